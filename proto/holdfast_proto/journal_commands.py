@@ -3,7 +3,7 @@
 The node and the SDK both decode commands through this table. Tables of behaviour for each command (validation, effect,
 description) assert that they cover it, so a command that is added here can't be forgotten there.
 
-A *command* records one operation of a handler, such as a sleep or a call; a *completion* delivers its result.
+A *command* records one operation of a handler, such as a sleep or a call.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Definitions that workers and nodes share besides worker.proto: version rules and the metadata of a session.
 
-A *worker* is a process that runs handlers and dials the nodes, instead of being dialled; its connection is a *session*.
-All workers that declare the same *version* of their code serve one *deployment*.
+A *worker* is a process that runs handlers and dials the nodes, instead of being dialled.
+All workers that declare the same *version* of their code serve one deployment.
 """
 
 from __future__ import annotations

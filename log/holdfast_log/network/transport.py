@@ -4,9 +4,6 @@ A transport guarantees only that a message arrives intact and comes from the nam
 lost, and reordered across a reconnection; the groups recover from that. Heartbeats, and the messages of other groups,
 may pass a large message. Otherwise those sent in one loop iteration travel together. A transport never blocks and its
 queues are bounded: when a peer falls behind, entries are dropped first (`on_dropped`).
-
-*Links* are separate connections for the layers above the log. In the handshake (`Hello`), ``incarnation`` identifies a
-node's write-ahead log, and ``boot`` its process starts.
 """
 
 from __future__ import annotations

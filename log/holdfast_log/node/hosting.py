@@ -12,8 +12,8 @@ A node that joins an existing group opens it *without members*. It therefore nev
 node that may have forgotten its promises. It learns the membership, and when it may vote, from the group's log. The WAL
 records that a group was dropped, so that a later start does not found it again.
 
-To *found* a group is to be one of its initial members. *Promises* are votes and acknowledgements; ``lost`` means that
-this disk may lack some that the node made.
+To *found* a group is to be one of its initial members. ``lost`` means that this disk may lack promises that the node
+made.
 """
 
 from __future__ import annotations

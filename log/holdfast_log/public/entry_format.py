@@ -15,8 +15,6 @@
               +------+---------------+-------------+-----------+        all little-endian
 
 Records are never parsed: a request's bytes are joined here and sliced again for a reader.
-
-A public log stores users' records, numbered by *offset*, in Raft entries. A *trim* discards the oldest records.
 """
 
 from __future__ import annotations

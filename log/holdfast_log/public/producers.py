@@ -4,7 +4,7 @@ A repeated request is recognised by producer and sequence. The state is bounded,
 never on a clock, so that all replicas agree. Beyond `PRODUCERS_MAX` the producer with the oldest last append is
 evicted; beyond `RANGES_MAX`, a producer's oldest range.
 
-A *producer* is a named writer that numbers its own records with *sequences*; *offsets* number all records of the log.
+A *producer* is a named writer that numbers its own records with *sequences*.
 """
 
 from __future__ import annotations

@@ -6,8 +6,6 @@
 
 If a proposal is refused, all waiting requests are refused too. Otherwise a producer's later request could overtake the
 refused one, whose retry would then look like a duplicate.
-
-A request appends users' records to a public log, or *trims* its oldest ones.
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@ A trimmed log is rebuilt from its remaining entries. Each entry carries its own 
 the earlier ones is still in the log, with the producers' state up to that point. The state is therefore complete once
 all committed entries have been read, and is not used before that.
 
-A *public log* stores users' records, numbered by *offset*, in Raft entries; a *trim* discards the oldest records. The
-*producers' state* is each writer's next sequence number, by which repeated appends are detected.
+A *trim* discards the oldest records.
+The *producers' state* is each writer's next sequence number, by which repeated appends are detected.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""The election timer, and the tally of votes.
-
-A *forgetful* voter reports that its disk may have lost an earlier vote; for when its vote counts, see `quorum`.
-"""
+"""The election timer, and the tally of votes."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Runs the protocol of `trust` for one replica: exchanges standings and verdicts, and readmits nodes that lost data.
 
 A node's *standing* reports what its disk held at startup, and a peer's *verdict* replies whether that lacks anything
-that the peer remembers of it. A node that has lost data is *flagged* on its own disk and *distrusted* by its peers. The
-leader demotes it to a *returning* learner, and promotes it again once it has caught up.
+that the peer remembers of it. A node that has lost data is flagged on its own disk and *distrusted* by its peers. The
+leader demotes it to a returning learner, and promotes it again once it has caught up.
 """
 
 from __future__ import annotations

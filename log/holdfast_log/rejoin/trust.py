@@ -14,7 +14,7 @@ remember, however: which disk it had, the highest term that it used, and the hig
   disk waits only for a grace period. A node with an empty disk waits for all of them, because it can't distinguish a
   new cluster from a lost disk. All initial members of a cluster must therefore be up at the same time once.
 * A node that is not trusted records that in its WAL (it is *flagged*). It continues to follow but does not campaign,
-  and its votes and acknowledgements don't count. The leader demotes it to a *returning* learner as soon as possible.
+  and its votes and acknowledgements don't count. The leader demotes it to a returning learner as soon as possible.
 * The flagged node learns the membership by a linearizable read. Once it is not a voter, nothing relies on its earlier
   promises: it clears the flag, informs the leader, and is promoted again when it has caught up.
 * In a group of two voters, each has every committed entry and every decision needs both. Nothing then depends on what

@@ -3,8 +3,6 @@
 An endpoint starts a step without waiting for its Run command, or the state commands before it, to be stored. To the
 rest of the node, held commands are therefore commands that the network has delayed: while a longer step runs, the step
 and the state that was set before it become visible up to two intervals later.
-
-A *flush* is the frames that an endpoint (the app) sent in one write.
 """
 
 from __future__ import annotations

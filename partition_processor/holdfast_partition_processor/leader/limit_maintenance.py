@@ -14,9 +14,7 @@ the highest waiting priority instead, under its own fairness key, because at the
 only resume. A step with a weight can also starve at the head of the queue, while lighter steps of a higher priority
 pass it without waiting and keep the rate in use. So at each interval such a step moves to the first priority.
 
-A *waiter* is an invocation or step that is queued for a permit. A limit's numbers are *declared* in code, and an
-operator's *rule* overrides them; the *catalog* of what is deployed has both. The waiters of one priority are served
-round robin by *fairness key*, such as a tenant's name.
+A *waiter* is an invocation or step that is queued for a permit.
 """
 
 from __future__ import annotations

@@ -7,9 +7,6 @@ other holds everything that was acknowledged.
 Nodes that were down cannot distinguish an older copy of a disk from its latest state, so a node with newer records must
 be reachable when the copy is used. A restore therefore follows the documented procedure: all other nodes are up and
 have had time to store their records, and no other fault is injected until they have checked the copy.
-
-A starting node reports what its disk holds, and each peer's *verdict* states whether anything is missing. A replica
-that has lost data is ``flagged``. The leader demotes it to a learner, which is ``returning`` until it has caught up.
 """
 
 from __future__ import annotations

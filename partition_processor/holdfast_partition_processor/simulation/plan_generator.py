@@ -1,7 +1,7 @@
 """Generates the plan of a simulation run from a seed: the cluster's settings, the clients' work and the faults.
 
 Each seed has its own mix of faults and its own limits, which may be tiny or generous (swarm testing). A ``draw_``
-function picks a value at random. The *storm* is the phase of a run in which faults are injected.
+function picks a value at random.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ no run doubled      no due time of a schedule has two runs
 limit               no more invocations or steps run at once than their limit allows, across all partitions
 ==================  ====================================================================================================
 
-Simulated handlers run *programs*, which add to a counter in their object, its *number*. An invocation has a ``flow`` if
+Simulated handlers run programs, which add to a counter in their object, its *number*. An invocation has a ``flow`` if
 it runs under a limit.
 """
 

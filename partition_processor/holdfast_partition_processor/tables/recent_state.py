@@ -4,7 +4,7 @@ Each call sends its object's state to the handler. Without the cache, it would s
 unwritten changes; see `overlay`). A cached state is from some moment since the last write-back started. The active
 overlay has every change since then, and applying one of them twice is harmless.
 
-Changes go to the *active* overlay. A *write-back* freezes it, starts a new one, and writes the frozen one to the file.
+Changes go to the *active* overlay. A write-back freezes it, starts a new one, and writes the frozen one to the file.
 An object's rows form one ``group``, in which ``sub`` is the name of a state value.
 """
 

@@ -8,8 +8,7 @@
 A pool has the interface of a dialled `Endpoint`, but it can't connect: it only waits. While it has no worker, attempts
 fail as unreachable, which uses up none of their retries and frees their slots, and `when_up` wakes them.
 
-A *worker* is a process of an app that runs handlers. Its session is one long request, which carries a stream for each
-attempt.
+A worker's session is one long request, which carries a stream for each attempt.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 They are stored in the invocation's row, and indexed in ATTRIBUTES so that a search does not read all invocations. Both
 are retained as long as the invocation.
 
-The index has one *group* (key prefix) for each pair of name and value, with a row for each invocation that has it.
+The index has one group for each pair of name and value, with a row for each invocation that has it.
 """
 
 from __future__ import annotations

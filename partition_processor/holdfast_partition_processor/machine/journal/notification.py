@@ -1,6 +1,5 @@
 """Builds the Notification frames of a journal, and their keys in the COMPLETED_COMMANDS table.
 
-A journal records one invocation's *commands* (its handler's requests, such as calls and sleeps) and their results.
 A notification is a *completion* (the result of a command, identified by its completion id) or a *signal* (a message
 from outside, identified by index or name). COMPLETED_COMMANDS maps each key to the notification's journal index.
 

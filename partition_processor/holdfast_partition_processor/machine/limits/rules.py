@@ -7,9 +7,6 @@ cluster has a node that can't read format 3.
 
 Steps declare their limits when they run, so the catalog does not know those. The partition that owns a limit stores the
 latest such declaration.
-
-An invocation's *flow* lists the concurrency and rate limits that apply to it, each as a `Use`: the limit's name with
-such a copy of its numbers.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@
 When the attempt ends, `InvocationUpdate.save` releases the permits of its steps, unless they are detached. The next
 attempt requests them again.
 
-A step with a *weight* counts as that much against the limit's rate, and sends a StepSettlement before its permit is
+A step with a weight counts as that much against the limit's rate, and sends a StepSettlement before its permit is
 released. Without one, as after a crash, the weight stays counted.
 """
 

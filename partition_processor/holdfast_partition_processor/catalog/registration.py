@@ -18,7 +18,7 @@ revisions, in the order of the log.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from enum import Enum
 from typing import Protocol
 
@@ -132,7 +132,7 @@ def plan_registration(
     except BadFlow as error:
         raise IncompatibleDeployment(str(error)) from None
     if not (force or breaking):
-        _check_types(catalog, manifest)
+        check_service_types(catalog, manifest, remedy=lambda _: "use breaking to accept that")
     planned = Deployment(
         id=known.id if known is not None else id,
         address=address,
@@ -247,7 +247,7 @@ def _check_protocol(manifest: Manifest, address: str) -> None:
         )
 
 
-def _check_types(catalog: Catalog, manifest: Manifest) -> None:
+def check_service_types(catalog: Catalog, manifest: Manifest, *, remedy: Callable[[Deployment], str]) -> None:
     """Raise IncompatibleDeployment if the manifest changes the type of a registered service."""
     for service in manifest.services:
         registered = catalog.services.get(service.name)
@@ -255,7 +255,7 @@ def _check_types(catalog: Catalog, manifest: Manifest) -> None:
             raise IncompatibleDeployment(
                 f"service {service.name!r} is registered as {registered.service.type.display_name} "
                 f"(revision {registered.revision}, {registered.deployment.id}) and would become "
-                f"{service.type.display_name}, which makes its state unreachable; use breaking to accept that"
+                f"{service.type.display_name}, which makes its state unreachable; {remedy(registered.deployment)}"
             )
 
 

@@ -23,6 +23,7 @@ from holdfast_partition_processor.catalog.registration import (
     Manifest,
     Registration,
     RegistrationOutcome,
+    check_service_types,
     describe_changes,
     number_revisions,
     plan_registration,
@@ -76,7 +77,7 @@ def plan_version(
         use, notes = _with_share(known.use, offer.share), tuple(_period_notes(known, manifest))
         outcome = RegistrationOutcome.UNCHANGED if use == known.use else RegistrationOutcome.OVERWRITTEN
         return Registration(outcome, replace(known, use=use), notes)
-    _check_types(catalog, manifest)
+    check_service_types(catalog, manifest, remedy=_rename_or_remove)
     source = ((SOURCE_METADATA, offer.source),) if offer.source else ()
     metadata = (*source, *changes_metadata(catalog.deployments.values(), catalog.services, manifest.services, now_ms))
     if offer.types:
@@ -224,15 +225,9 @@ def _dropped_service_notes(catalog: Catalog, manifest: Manifest) -> Iterator[str
             )
 
 
-def _check_types(catalog: Catalog, manifest: Manifest) -> None:
-    for service in manifest.services:
-        registered = catalog.services.get(service.name)
-        if registered is not None and registered.service.type is not service.type:
-            raise IncompatibleDeployment(
-                f"service {service.name!r} is registered as {registered.service.type.display_name} and would become "
-                f"{service.type.display_name}, which makes its state unreachable; rename it, or first remove "
-                f"the deployments that have it (`holdfast deployments remove {registered.deployment.id} --force`)"
-            )
+def _rename_or_remove(holder: Deployment) -> str:
+    command = f"holdfast deployments remove {holder.id} --force"
+    return f"rename it, or first remove the deployments that have it (`{command}`)"
 
 
 def _differences(known: Deployment, manifest: Manifest) -> Iterator[str]:

@@ -24,7 +24,7 @@ from holdfast_partition_processor.invoker.protocol_versions import WITH_ACKS, WI
 from holdfast_partition_processor.invoker.state_reads import SMALL_BYTES_MAX, StateReads, is_large
 from holdfast_partition_processor.machine.invocation.references import reset_points
 from holdfast_partition_processor.model.command import Deployment, InvokedBy, Target
-from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.invocation import OWN_PROTOCOL, Invocation
 from holdfast_partition_processor.model.scope import split
 from holdfast_partition_processor.model.tables import Expiring, StepRecord, state_value
 from holdfast_partition_processor.model.trace import Spans
@@ -148,7 +148,7 @@ class Opener:
         trace = None if attempt.trace is None else attempt.trace.context
         start = _start_frame(attempt, text_id, key, state, now_ms)
         stream.prepare(row, text_id, key, trace, self._spans is not None)
-        if attempt.protocol:
+        if attempt.protocol != OWN_PROTOCOL:
             return start + stream.notifications(journal)
         if row.list_bytes and stream.defers_input:
             journal = self.list_items.insert(row.target, journal)

@@ -175,10 +175,18 @@ class AttemptTrace:
         attributes = (*outer.attributes, ("restate.invocation.attempt", self._attempt), *_deployment(resolved))
         self._pending_spans.append(
             Span(
-                self.context, parent_id=outer.id, name=span_name("invocation-attempt", self._invocation.target), kind=INTERNAL,
-                start_ns=self._started_ns, end_ns=now_ns, attributes=attributes, error=error, events=tuple(self._events), events_dropped=self._dropped,
+                self.context,
+                parent_id=outer.id,
+                name=span_name("invocation-attempt", self._invocation.target),
+                kind=INTERNAL,
+                start_ns=self._started_ns,
+                end_ns=now_ns,
+                attributes=attributes,
+                error=error,
+                events=tuple(self._events),
+                events_dropped=self._dropped,
             )
-        )  # fmt: skip
+        )
         if over:
             self._pending_spans.append(outer.end(failure, now_ns))
 

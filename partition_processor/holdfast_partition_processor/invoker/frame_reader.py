@@ -45,7 +45,7 @@ from holdfast_partition_processor.model.command import (
 )
 from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.frame_body import InvalidFrame
-from holdfast_partition_processor.model.invocation import Invocation, Suspicion
+from holdfast_partition_processor.model.invocation import OWN_PROTOCOL, Invocation, Suspicion
 from holdfast_partition_processor.model.release import KEPT_CALLS_FORMAT, REFUSED_CALLS_FORMAT
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
@@ -166,7 +166,7 @@ class FrameReader(msgspec.Struct, eq=False):
         """Parse and validate all frames of a flush. If one is invalid, raise FrameRefused, and none is stored."""
         received = Received()
         handler = self.invocation.target.type
-        kinds = _KINDS_FOR_RESTATE if self.protocol else _KINDS_IN_SESSIONS
+        kinds = _KINDS_FOR_RESTATE if self.protocol != OWN_PROTOCOL else _KINDS_IN_SESSIONS
         frame: ParsedFrame | None
         try:
             for code, flags, body in split_frames(data):
@@ -256,7 +256,7 @@ class FrameReader(msgspec.Struct, eq=False):
         elif announced is not None or self.invocation.commands <= 1:
             problem = "was proposed before" if announced in (_PROPOSAL, _ACK) else "belongs to no durable step"
             raise InvalidFrame(f"the outcome of step {number} {problem}")
-        if flags & REQUESTED_ACK and (not self.protocol or self.protocol >= WITH_ACKS):
+        if flags & REQUESTED_ACK and (self.protocol == OWN_PROTOCOL or self.protocol >= WITH_ACKS):
             self._completions[number] = _ACK
             self.unacknowledged_steps += 1
         else:
@@ -288,7 +288,9 @@ class FrameReader(msgspec.Struct, eq=False):
         catalog, caller = self.catalog(), self.resolved.deployment
         namespace = namespace_of(self.invocation.target.service)
         try:
-            call = catalog.call_of(message, idempotency_key, may_be_empty=self.protocol > 0, namespace=namespace)
+            call = catalog.call_of(
+                message, idempotency_key, may_be_empty=self.protocol != OWN_PROTOCOL, namespace=namespace
+            )
             if (call.flow or call.start) and call.target.namespace != namespace:
                 check_exported_call(catalog, call, message.headers)
         except CatalogError as error:
@@ -416,7 +418,8 @@ class FrameReader(msgspec.Struct, eq=False):
         if frame.body == self.earlier_output:
             self.earlier_output = None
             return None
-        if not self.protocol and (self._has_output or self.invocation.output_index):  # For Restate, the last counts.
+        # For Restate, the last output counts.
+        if self.protocol == OWN_PROTOCOL and (self._has_output or self.invocation.output_index):
             raise InvalidFrame("Output: the invocation already has one")
         self._has_output = True
         received.outputs += 1
@@ -442,7 +445,7 @@ class FrameReader(msgspec.Struct, eq=False):
 
     def _read_control(self, received: Received, code: int, body: bytes) -> None:
         """Read a frame that does not change the invocation. Raises InvalidFrame, DecodeError."""
-        if self.protocol and code > _SIGNAL:
+        if self.protocol != OWN_PROTOCOL and code > _SIGNAL:
             raise InvalidFrame(f"message type 0x{code:04x} is not part of the service protocol")
         if code == _LOG:
             received.logged.append(StoredFrame(code, body[:LOG_BYTES_MAX]))

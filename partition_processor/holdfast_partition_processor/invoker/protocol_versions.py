@@ -40,7 +40,7 @@ def choose_version(invocation: Invocation, deployment: Deployment, version_max: 
     low, high = deployment.min_protocol_version, deployment.max_protocol_version
     if is_restate:
         low_ours, wanted = PROTOCOL_VERSION_MIN, min(high, version_max)
-    elif low <= PROTOCOL_VERSION <= high and not invocation.protocol:
+    elif low <= PROTOCOL_VERSION <= high and invocation.uses_own_sdk:
         return 0
     else:
         low_ours, wanted = PROTOCOL_VERSION, PROTOCOL_VERSION

@@ -169,7 +169,7 @@ def _waits_for_itself(context: ApplyContext, target: c.Target, caller_id: bytes)
     if target.type is not _EXCLUSIVE or locks.holder(context, target) != caller_id:
         return False
     caller = load(context, caller_id)
-    return caller is None or not caller.row.protocol
+    return caller is None or caller.row.uses_own_sdk
 
 
 def _refuse_second_run(context: ApplyContext, command: c.Invoke) -> None:

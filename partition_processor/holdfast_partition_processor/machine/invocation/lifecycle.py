@@ -507,7 +507,7 @@ def kill(context: ApplyContext, update: InvocationUpdate) -> None:
     if update.row.status is Status.INVOKED:
         retained_permits.retain_for_kill(context, update)
         context.actions.append(AbortAttempt(update.id))
-    elif update.row.retry_count and not update.row.protocol and _has_unrecorded_detached_steps(context, update):
+    elif update.row.retry_count and update.row.uses_own_sdk and _has_unrecorded_detached_steps(context, update):
         context.actions.append(DetachedStepsKilled(update.row))
     if update.length > update.commands:  # Each call has a notification, so without any there are no callees.
         for callee in callees(context.storage, update.id):

@@ -225,7 +225,7 @@ def apply_call(context: ApplyContext, update: InvocationUpdate, frame: StoredFra
     if resolved.start is not None:
         check_start("Call", message.headers)
     has_needless_key = target.type is _WORKFLOW_RUN and message.HasField("idempotency_key")
-    if has_needless_key and not update.row.protocol:  # Restate's SDKs may send one, which is ignored.
+    if has_needless_key and update.row.uses_own_sdk:  # Restate's SDKs may send one, which is ignored.
         raise _invalid_call(message, "a workflow runs once per key, a call to it takes no idempotency key")
     if resolved.flow is not None and resolved.flow.held and not holds.has_permits(update.row, resolved.flow.held):
         raise _invalid_call(message, "it is made under a permit that the invocation does not hold")
@@ -335,7 +335,7 @@ def _get_output(context: ApplyContext, update: InvocationUpdate, message: pb.Get
     target = attached_id("GetInvocationOutput", message, update.row.target.namespace)
     sink = _sink(update, M.GET_INVOCATION_OUTPUT, message)
     namespace = access.sender_namespace(context, update.row)
-    context.send(Attach(target, sink, wait=False, must_exist=update.row.protocol > 0, namespace=namespace))
+    context.send(Attach(target, sink, wait=False, must_exist=not update.row.uses_own_sdk, namespace=namespace))
 
 
 # ------------------------------------------------------------ signals

@@ -46,7 +46,7 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import AbortAttempt, EffectsStored
 from holdfast_partition_processor.model.frame_body import InvalidFrame
-from holdfast_partition_processor.model.invocation import LastFailure, Status, Waiting
+from holdfast_partition_processor.model.invocation import OWN_PROTOCOL, LastFailure, Status, Waiting
 from holdfast_partition_processor.model.release import ENDINGS_FORMAT, FRAME_FORMATS
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
@@ -118,7 +118,7 @@ def _current(context: ApplyContext, command: c.Effects | c.AttemptFailed) -> Inv
 
 
 def _end_frame(context: ApplyContext, update: InvocationUpdate, frame: c.StoredFrame, message: pb.EndMessage) -> bool:
-    if update.row.protocol and any(isinstance(sent, c.Cancel) for sent in context.queue):
+    if update.row.protocol != OWN_PROTOCOL and any(isinstance(sent, c.Cancel) for sent in context.queue):
         # An invocation that it cancelled may be the next for its object, and must not start: cancel that one first.
         update.save(context, _INVOKED)
         context.queue.append(c.Effects(update.id, update.row.attempt, (frame,), incarnation=update.row.incarnation))

@@ -125,17 +125,15 @@ def arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def main() -> int:
+def main() -> None:
     options = arguments()
     for framework in options.framework or FRAMEWORKS:
         script = Reader()
         with ScriptedModel(script) as model:
             environment = {**OFFLINE, "TRAVEL_FRAMEWORK": framework, "MODEL_URL": model.url}
             measure = partial(rows, options, framework, script)
-            if code := show_rows("agents", "tests.agents.travel.app", measure, as_json=options.json, **environment):
-                return code
-    return 0
+            show_rows("agents", "tests.agents.travel.app", measure, as_json=options.json, **environment)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -12,8 +12,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import os
-import shutil
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -28,8 +26,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from benchmarks.harness.approval_desk import exchange
 from benchmarks.harness.process_usage import resident_mib
 from benchmarks.harness.report import Row
+from benchmarks.harness.work_directory import work_directory
 from examples.demo.cluster import Cluster, Machine
-from examples.demo.processes import ROOT, Process
+from examples.demo.processes import Process
 from holdfast_proto import admin_pb2, admin_pb2_grpc
 
 SEND = b"POST /jobs/run/send HTTP/1.1\r\nhost: holdfast\r\ncontent-length: 0\r\n\r\n"
@@ -113,7 +112,7 @@ def _rows(
     yield Row("its memory with jobs queued", queued, resident_mib(first.process.pid), "MiB", "level")
 
 
-def main() -> int:
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="one JSON object per row")
     parser.add_argument("--nodes", type=int, choices=(1, 3), default=3)
@@ -122,12 +121,10 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=20.0, help="measured time with all workers (20)")
     parser.add_argument("--sizes", type=int, nargs="+", default=[2, 8, 32, 1], help="jobs at once, for each worker")
     options = parser.parse_args()
-    directory = ROOT / ".bench" / f"backlog-{os.getpid()}"
-    directory.mkdir(parents=True)
-    cluster = Cluster(directory, [Machine()] * options.nodes)
-    address = cluster.grpc[0]
-    workers = [Worker(directory, n, size, address, options.job_seconds) for n, size in enumerate(options.sizes)]
-    try:
+    with work_directory("backlog") as directory:
+        cluster = Cluster(directory, [Machine()] * options.nodes)
+        address = cluster.grpc[0]
+        workers = [Worker(directory, n, size, address, options.job_seconds) for n, size in enumerate(options.sizes)]
         with ExitStack() as stack:
             stack.callback(cluster.close)
             for worker in workers:
@@ -136,12 +133,7 @@ def main() -> int:
             admin = admin_pb2_grpc.AdminStub(stack.enter_context(grpc.insecure_channel(address)))
             for row in _rows(cluster.ports[0], admin, workers, options):
                 row.show(options.json)
-    except (RuntimeError, TimeoutError, grpc.RpcError) as error:
-        print(f"benchmark failed: {error!r}\nlogs: {directory}", file=sys.stderr)
-        return 1
-    shutil.rmtree(directory)
-    return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -12,7 +12,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import os
-import shutil
 import statistics
 import subprocess
 import sys
@@ -28,10 +27,9 @@ import uvloop
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.harness import workloads
-from benchmarks.harness.load import LoadFailed
 from benchmarks.harness.report import Row
+from benchmarks.harness.work_directory import work_directory
 from examples.demo.cluster import Machine, serving
-from examples.demo.processes import ROOT
 from holdfast_proto import admin_pb2, admin_pb2_grpc
 
 IN_FLIGHT = 256
@@ -103,24 +101,17 @@ def measure_command(*arguments: str) -> tuple[float, float]:
     return round(time.perf_counter() - started, 2), round(peak_mib, 1)
 
 
-def main() -> int:
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="one JSON object per row on standard output")
     parser.add_argument("--seconds", type=float, default=4.0, help="load on each node in one round (4)")
     parser.add_argument("--rounds", type=int, default=3, metavar="N", help="rounds for the cost (3)")
     parser.add_argument("--workflows", type=int, default=0, metavar="N", help="continue until N checkouts have run")
     options = parser.parse_args()
-    directory = ROOT / ".bench" / f"backup-{os.getpid()}"
-    directory.mkdir(parents=True)
-    try:
+    with work_directory("backup") as directory:
         for row in rows(directory, options):
             row.show(options.json)
-    except (LoadFailed, RuntimeError, TimeoutError, grpc.RpcError, subprocess.CalledProcessError) as error:
-        print(f"benchmark failed: {error!r}\nlogs: {directory}", file=sys.stderr)
-        return 1
-    shutil.rmtree(directory)
-    return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -171,12 +171,12 @@ def arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def main() -> int:
+def main() -> None:
     options = arguments()
-    return show_rows(
+    show_rows(
         "bulk", "benchmarks.apps.bulk", lambda cluster, app: Bench(cluster, app).rows(options), as_json=options.json
     )
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -85,14 +85,14 @@ def _admin(cluster: Cluster, number: int) -> admin_pb2_grpc.AdminStub:
     return admin_pb2_grpc.AdminStub(grpc.insecure_channel(cluster.grpc[number]))
 
 
-def main() -> int:
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="one JSON object per row on standard output")
     parser.add_argument("--invocations", type=int, default=100_000, metavar="N", help="how many to kill (100,000)")
     parser.add_argument("--seconds", type=float, default=5.0, help="time for which calls are measured before (5)")
     parser.add_argument("--fail-over", action="store_true", help="use three nodes, and kill one during the job")
     options = parser.parse_args()
-    return show_rows(
+    show_rows(
         "bulk_jobs",
         "benchmarks.apps.bulk",
         lambda cluster, _: Bench(cluster).rows(options),
@@ -102,4 +102,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

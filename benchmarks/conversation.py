@@ -95,7 +95,7 @@ def _written_bytes(pid: int) -> int:
     return int(counters["wchar"])
 
 
-def main() -> int:
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="one JSON object per row on standard output")
     parser.add_argument("--turns", type=int, default=200, metavar="N", help="turns of the conversation (200)")
@@ -106,7 +106,7 @@ def main() -> int:
         os.environ["MODEL_URL"] = "" if options.agent == "plain" else model.url
         os.environ["PYDANTIC_AI_NO_BANNER"] = os.environ["PYDANTIC_AI_NO_VERSION_CHECK"] = "1"
         os.environ["WINDOW"] = "" if options.window is None else str(options.window)
-        return show_rows(
+        show_rows(
             "conversation",
             "benchmarks.apps.conversation",
             lambda cluster, app: rows(options.turns, cluster, app),
@@ -115,4 +115,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

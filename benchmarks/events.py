@@ -62,7 +62,7 @@ class Bench:
             self._client.call(until, self._started, 0)
 
 
-def main() -> int:
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="one JSON object per row on standard output")
     parser.add_argument("--waiting", type=int, default=100_000, metavar="N", help="runs that never match (100,000)")
@@ -74,8 +74,8 @@ def main() -> int:
         with SyncClient(cluster.grpc[0]) as client:
             yield from Bench(client, cluster.nodes[0], app).rows(options)
 
-    return show_rows("events", "benchmarks.apps.events", rows, as_json=options.json)
+    show_rows("events", "benchmarks.apps.events", rows, as_json=options.json)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

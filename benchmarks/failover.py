@@ -16,7 +16,6 @@ import asyncio
 import json
 import os
 import random
-import shutil
 import signal
 import statistics
 import sys
@@ -31,10 +30,9 @@ from rich.console import Console
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks.harness.load import LoadFailed
 from benchmarks.harness.retrying_clients import RetryingClients
+from benchmarks.harness.work_directory import work_directory
 from benchmarks.systems.netlab import NetLab, NoNamespaces, net_lab
-from examples.demo import processes
 from examples.demo.cluster import Cluster, Machine, serving
 
 CLIENTS = 16
@@ -163,7 +161,7 @@ def show(row: Row, console: Console) -> None:
     )
 
 
-def main() -> int:
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="one JSON object on standard output")
     parser.add_argument("--kills", type=int, default=10, help="how often the leader is killed (10)")
@@ -179,21 +177,17 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1, help="seed for choosing nodes and durations (1)")
     options = parser.parse_args()
     console = Console(stderr=options.json, highlight=False)
-    directory = processes.ROOT / ".bench" / f"failover-{os.getpid()}"
-    directory.mkdir(parents=True)
-    try:
-        with running(directory) as site, asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            row = runner.run(run(site, options, console))
-    except (LoadFailed, RuntimeError, TimeoutError) as error:
-        print(f"benchmark failed: {error!r}\nlogs: {directory}", file=sys.stderr)
-        return 1
-    shutil.rmtree(directory)
+    with (
+        work_directory("failover") as directory,
+        running(directory) as site,
+        asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
+    ):
+        row = runner.run(run(site, options, console))
     if options.json:
         print(json.dumps(asdict(row)))
     else:
         show(row, console)
-    return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

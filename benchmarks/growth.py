@@ -1,6 +1,6 @@
 """Measures a workflow's cost in written bytes, memory and CPU as a partition retains more and more finished ones.
 
-    python -m benchmarks.growth [--retained 30000 300000] [--partitions 4]
+    python benchmarks/growth.py [--retained 30000 300000] [--partitions 4]
 
 There is no network. One partition applies its share of the checkout workflows of `apply.py` and writes back after every
 128, which corresponds to a node at about 1,000 workflows per second. Each row averages the last 20 write-backs before
@@ -12,9 +12,12 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import sys
 import tempfile
 import time
 from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.apply import IN_FLIGHT, batches, checkout
 from holdfast_partition_processor.machine.state_machine import StateMachine

@@ -76,7 +76,7 @@ def rows(options: argparse.Namespace, cluster: Cluster) -> Iterator[Row]:
             yield Row(f"{name}: cause", options.children, explained, "s")
 
 
-def main() -> int:
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="one JSON object per row on standard output")
     parser.add_argument("--children", type=int, default=10_000, metavar="N", help="children of a parent (10,000)")
@@ -85,8 +85,8 @@ def main() -> int:
     parser.add_argument("--browser", default=shutil.which("chromium"), metavar="PATH", help="Chromium's executable")
     options = parser.parse_args()
     app = "benchmarks.apps.large_invocations"
-    return show_rows("invocation-page", app, lambda cluster, _: rows(options, cluster), as_json=options.json)
+    show_rows("invocation-page", app, lambda cluster, _: rows(options, cluster), as_json=options.json)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

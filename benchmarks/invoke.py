@@ -12,8 +12,6 @@ import argparse
 import asyncio
 import itertools
 import json
-import os
-import shutil
 import sys
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -25,8 +23,8 @@ from rich.table import Table
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.harness.load import GrpcLoad, LoadFailed, Samples
+from benchmarks.harness.work_directory import work_directory
 from benchmarks.harness.workloads import WORKLOADS, Row, Running, Workload, grpc_requests, holdfast, measure
-from examples.demo.processes import ROOT
 
 IN_FLIGHT = (1, 16, 64, 256)
 STORE_SECONDS_MAX = 300.0
@@ -112,12 +110,10 @@ def arguments() -> argparse.Namespace:
     return options
 
 
-def main() -> int:
+def main() -> None:
     options = arguments()
     console = Console(stderr=options.json, highlight=False, width=None if sys.stdout.isatty() else 150)
-    directory = ROOT / ".bench" / f"invoke-{os.getpid()}"
-    directory.mkdir(parents=True)
-    try:
+    with work_directory("invoke") as directory:
         rows = []
         for processes in dict.fromkeys(options.processes):
             own_directory = directory / f"processes-{processes}"
@@ -129,12 +125,7 @@ def main() -> int:
                 rows += runner.run(run(running, processes, options, console))
         if not options.json:
             show(rows, console)
-    except (LoadFailed, RuntimeError, TimeoutError) as error:
-        print(f"benchmark failed: {error!r}\nlogs: {directory}", file=sys.stderr)
-        return 1
-    shutil.rmtree(directory)
-    return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

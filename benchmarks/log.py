@@ -15,7 +15,6 @@ import argparse
 import asyncio
 import json
 import os
-import shutil
 import statistics
 import sys
 import time
@@ -31,8 +30,8 @@ from rich.table import Table
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.harness.process_usage import cpu_seconds
+from benchmarks.harness.work_directory import work_directory
 from benchmarks.systems.replicated_logs import Append, Etcd, Holdfast, Nats, System
-from examples.demo.processes import ROOT
 
 SYSTEMS: dict[str, Callable[[], System]] = {
     "holdfast": Holdfast,
@@ -157,7 +156,7 @@ def arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def main() -> int:
+def main() -> None:
     options = arguments()
     console = Console(stderr=options.json, highlight=False, width=None if sys.stdout.isatty() else 180)
     payloads = options.payload or sorted({payload for payload, _ in CASES})
@@ -172,19 +171,16 @@ def main() -> int:
             if missing:
                 console.print(f"{name} is left out: {missing}")
                 continue
-            directory = ROOT / ".bench" / f"log-{os.getpid()}-{name}"
-            directory.mkdir(parents=True)
-            durable[system.name] = system.durable
-            try:
-                system.start(directory)
-                rows += runner.run(run(system, cases, options, console))
-            finally:
-                system.stop()
-            shutil.rmtree(directory)
+            with work_directory(f"log-{name}") as directory:
+                durable[system.name] = system.durable
+                try:
+                    system.start(directory)
+                    rows += runner.run(run(system, cases, options, console))
+                finally:
+                    system.stop()
     if not options.json:
         show(rows, durable, console)
-    return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

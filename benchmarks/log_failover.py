@@ -13,7 +13,6 @@ import argparse
 import asyncio
 import json
 import os
-import shutil
 import statistics
 import sys
 import time
@@ -25,8 +24,8 @@ from rich.console import Console
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from benchmarks.harness.work_directory import work_directory
 from benchmarks.systems.log_cluster import LogCluster
-from examples.demo.processes import ROOT
 from holdfast.log import LogClient
 
 OUTSTANDING = 32
@@ -114,22 +113,20 @@ async def resumed(load: Load, before: int) -> None:
         await asyncio.sleep(0.02)
 
 
-def main() -> int:
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="one JSON object on standard output")
     parser.add_argument("--kills", type=int, default=20, help="how often the leader is killed (20)")
     options = parser.parse_args()
     console = Console(stderr=options.json, highlight=False)
-    directory = ROOT / ".bench" / f"failover-{os.getpid()}"
-    directory.mkdir(parents=True)
-    cluster = LogCluster(directory)
-    try:
-        cluster.start()
-        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            row = runner.run(run(cluster, options.kills, console))
-    finally:
-        cluster.close()
-    shutil.rmtree(directory)
+    with work_directory("failover") as directory:
+        cluster = LogCluster(directory)
+        try:
+            cluster.start()
+            with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+                row = runner.run(run(cluster, options.kills, console))
+        finally:
+            cluster.close()
     if options.json:
         print(json.dumps(asdict(row)))
     else:
@@ -137,8 +134,7 @@ def main() -> int:
             f"{row.kills} kills of the leader: median gap {row.median_gap_ms:.0f} ms (target <= {MEDIAN_TARGET_MS}), "
             f"longest {row.max_gap_ms:.0f} ms (target <= {MAX_TARGET_MS}), {row.appends_per_s:,.0f} appends/s meanwhile"
         )
-    return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

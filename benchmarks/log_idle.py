@@ -11,8 +11,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
-import shutil
 import statistics
 import sys
 import time
@@ -25,8 +23,8 @@ from rich.table import Table
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.harness.process_usage import cpu_seconds, resident_mib
+from benchmarks.harness.work_directory import work_directory
 from benchmarks.systems.log_cluster import LogCluster
-from examples.demo.processes import ROOT
 
 TARGET_SHARE = 0.05
 QUIET_SHARE = 0.02  # Below this share of a core, a node counts as quiescent.
@@ -88,28 +86,25 @@ def show(rows: list[Row], console: Console) -> None:
     console.print(f"silent after {statistics.mean(row.silent_after_s for row in rows):.0f} s")
 
 
-def main() -> int:
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="one JSON object per row on standard output")
     parser.add_argument("--groups", type=int, default=1000)
     parser.add_argument("--seconds", type=float, default=5.0, help="measured time (5)")
     options = parser.parse_args()
     console = Console(stderr=options.json, highlight=False)
-    directory = ROOT / ".bench" / f"idle-{os.getpid()}"
-    directory.mkdir(parents=True)
-    cluster = LogCluster(directory, logs=options.groups)
-    try:
-        rows = measure(cluster, options.groups, options.seconds, console)
-    finally:
-        cluster.close()
-    shutil.rmtree(directory)
+    with work_directory("idle") as directory:
+        cluster = LogCluster(directory, logs=options.groups)
+        try:
+            rows = measure(cluster, options.groups, options.seconds, console)
+        finally:
+            cluster.close()
     if options.json:
         for row in rows:
             print(json.dumps(asdict(row)))
     else:
         show(rows, console)
-    return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -13,7 +13,6 @@ import argparse
 import asyncio
 import json
 import os
-import shutil
 import sys
 import time
 from dataclasses import asdict, dataclass
@@ -25,9 +24,9 @@ from rich.table import Table
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from benchmarks.harness.work_directory import work_directory
 from benchmarks.systems.log_cluster import LogCluster
 from examples.demo.cluster import Machine
-from examples.demo.processes import ROOT
 from holdfast.log import LogClient
 from holdfast_log import NodeIdentity, Wal
 from holdfast_log.runtime.disk import FileDisk
@@ -93,7 +92,7 @@ def measure(runner: asyncio.Runner, directory: Path, payload_bytes: int, size: i
     )
 
 
-def main() -> int:
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="one JSON object per row on standard output")
     parser.add_argument("--mib", type=int, default=1024, help="size of the log (1024)")
@@ -102,11 +101,11 @@ def main() -> int:
     rows = []
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         for payload_bytes in PAYLOADS:
-            directory = ROOT / ".bench" / f"recovery-{os.getpid()}-{payload_bytes}"
-            directory.mkdir(parents=True)
-            with console.status(f"{options.mib} MiB in records of {payload_bytes} bytes"):
+            with (
+                work_directory(f"recovery-{payload_bytes}") as directory,
+                console.status(f"{options.mib} MiB in records of {payload_bytes} bytes"),
+            ):
                 rows.append(measure(runner, directory, payload_bytes, options.mib * MIB))
-            shutil.rmtree(directory)
             if options.json:
                 print(json.dumps(asdict(rows[-1])), flush=True)
     if not options.json:
@@ -120,8 +119,7 @@ def main() -> int:
                 f"{row.start_s:.2f}", f"{row.empty_start_s:.2f}",
             )  # fmt: skip
         console.print(table)
-    return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

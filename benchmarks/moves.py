@@ -8,9 +8,7 @@ the moment at which it was due. The new worker serves the calls and checks the j
 from __future__ import annotations
 
 import argparse
-import os
 import re
-import shutil
 import sys
 import time
 import urllib.request
@@ -25,9 +23,10 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.harness.beside_sleepers import POLL_SECONDS, p99, probe, start_sleepers
 from benchmarks.harness.report import Row
+from benchmarks.harness.work_directory import work_directory
 from examples.demo.client import Client
 from examples.demo.cluster import Cluster, Machine
-from examples.demo.processes import ROOT, Process
+from examples.demo.processes import Process
 from holdfast_proto import admin_pb2_grpc
 
 SECONDS_MAX = 3_600.0
@@ -83,27 +82,21 @@ def rows(cluster: Cluster, directory: Path, count: int, seconds: float) -> Itera
             yield Row("p99 growth", count, round(meanwhile - before, 2), "ms", "100,000: < 50 ms")
 
 
-def main() -> int:
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="one JSON object per row on standard output")
     parser.add_argument("--invocations", type=int, default=100_000, metavar="N", help="how many to move (100,000)")
     parser.add_argument("--seconds", type=float, default=10.0, help="time for which calls are measured before (10)")
     options = parser.parse_args()
-    directory = ROOT / ".bench" / f"moves-{os.getpid()}"
-    directory.mkdir(parents=True)
-    cluster = Cluster(directory, [Machine()])
-    try:
-        cluster.start()
-        for row in rows(cluster, directory, options.invocations, options.seconds):
-            row.show(options.json)
-    except (RuntimeError, TimeoutError, grpc.RpcError) as error:
-        print(f"benchmark failed: {error!r}\nlogs: {directory}", file=sys.stderr)
-        return 1
-    finally:
-        cluster.close()
-    shutil.rmtree(directory)
-    return 0
+    with work_directory("moves") as directory:
+        cluster = Cluster(directory, [Machine()])
+        try:
+            cluster.start()
+            for row in rows(cluster, directory, options.invocations, options.seconds):
+                row.show(options.json)
+        finally:
+            cluster.close()
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

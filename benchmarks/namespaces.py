@@ -13,8 +13,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
-import os
-import shutil
 import sys
 import urllib.request
 from itertools import cycle
@@ -24,6 +22,7 @@ import uvloop
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from benchmarks.harness.work_directory import work_directory
 from benchmarks.overload import DRAIN_SECONDS_MAX, OTHER_CALLS_PER_SECOND, PIPELINED, OpenLoop
 from examples.demo import processes
 from examples.demo.cluster import Cluster, Machine, serving
@@ -86,7 +85,7 @@ def run(cluster: Cluster, options: argparse.Namespace) -> dict[str, float]:
         app.kill()
 
 
-def main() -> int:
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="one JSON object on standard output")
     parser.add_argument("--seconds", type=float, default=30.0, help="length of the flood (30)")
@@ -95,19 +94,13 @@ def main() -> int:
     parser.add_argument("--connections", type=int, default=512, help="connections of the flood (512)")
     parser.add_argument("--running-per-partition", type=int, default=0, help="quota of the flooded namespace (none)")
     options = parser.parse_args()
-    directory = processes.ROOT / ".bench" / f"namespaces-{os.getpid()}"
-    (directory / FLOODED).mkdir(parents=True)
-    try:
+    with work_directory("namespaces") as directory:
+        (directory / FLOODED).mkdir(parents=True)
         with serving(APP, directory, [Machine()], SERVICES="1") as (cluster, _):
             figures = {name: round(value, 1) for name, value in run(cluster, options).items()}
-    except (OSError, RuntimeError) as error:
-        print(f"benchmark failed: {error!r}\nlogs: {directory}", file=sys.stderr)
-        return 1
-    shutil.rmtree(directory)
     lines = (f"{name.replace('_', ' '):32}{value:10,g}" for name, value in figures.items())
     print(json.dumps(figures) if options.json else "\n".join(lines))
-    return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

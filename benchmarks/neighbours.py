@@ -15,9 +15,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
-import os
 import re
-import shutil
 import statistics
 import sys
 import time
@@ -29,7 +27,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.harness.process_usage import cpu_seconds
-from examples.demo import processes
+from benchmarks.harness.work_directory import work_directory
 from examples.demo.cluster import Cluster, Machine, serving
 
 APP = "benchmarks.apps.neighbours"
@@ -142,7 +140,7 @@ async def timed_call(address: str, path: str, body: bytes) -> float | None:
     return time.perf_counter() - started if status == b"200" else None
 
 
-def main() -> int:
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="one JSON object on standard output")
     parser.add_argument("--parts", nargs="+", choices=("timers", "large"), default=("timers", "large"))
@@ -150,9 +148,8 @@ def main() -> int:
     parser.add_argument("--megabytes", type=float, default=30.0, help="size of each workflow's value (30)")
     parser.add_argument("--rounds", type=int, default=3, help="how often the four workflows run (3)")
     options = parser.parse_args()
-    directory = processes.ROOT / ".bench" / f"neighbours-{os.getpid()}"
-    figures: Figures = {}
-    try:
+    with work_directory("neighbours") as directory:
+        figures: Figures = {}
         for part in options.parts:
             (directory / part).mkdir(parents=True)
             with serving(APP, directory / part, [Machine()] * (1 if part == "timers" else 3)) as (cluster, _):
@@ -160,15 +157,10 @@ def main() -> int:
                     figures |= due_timers(cluster, options.timers)
                 else:
                     figures |= large_values(cluster, options.megabytes, options.rounds)
-    except (OSError, RuntimeError) as error:
-        print(f"benchmark failed: {error!r}\nlogs: {directory}", file=sys.stderr)
-        return 1
-    shutil.rmtree(directory)
     figures = {name: round(value, 3) for name, value in figures.items()}
     lines = (f"{name.replace('_', ' '):32}{value:10,g}" for name, value in figures.items())
     print(json.dumps(figures) if options.json else "\n".join(lines))
-    return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -35,10 +35,10 @@ from rich.table import Table
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.harness.load import HttpLoad, LoadFailed, Samples
+from benchmarks.harness.work_directory import work_directory
 from benchmarks.harness.workloads import WORKLOADS, Running, http_requests
 from benchmarks.systems.switchable_tracing_node import COUNTS, EXPORTER
 from examples.demo.cluster import Machine, serving
-from examples.demo.processes import ROOT
 
 NOTHING, UI = "nothing", "web UI open"
 CONFIGURATIONS = {NOTHING: "", "traces of 1 %": "0.01", "traces of all": "1", UI: ""}
@@ -241,7 +241,7 @@ def show(measured: dict[str, Costs], options: argparse.Namespace, console: Conso
     console.print(f"Target: {TARGET}.")
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
+def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=150, help="with and without, for each row (150)")
     parser.add_argument("--seconds", type=float, default=0.3, help="length of each half of a round (0.3)")
@@ -250,22 +250,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--only", default="", metavar="WORDS", help="run only the rows whose name contains this")
     options = parser.parse_args(arguments)
     browser = shutil.which("chromium") or shutil.which("google-chrome") or ""
-    directory = ROOT / ".bench" / f"observing-{os.getpid()}"
-    measured = {}
-    try:
+    with work_directory("observing") as directory:
+        measured = {}
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             for number, configuration in enumerate(CONFIGURATIONS):
                 if options.only in configuration and (browser or configuration != UI):
                     place = directory / str(number)
                     place.mkdir(parents=True)
                     measured[configuration] = runner.run(run(configuration, options, place, browser))
-    except (LoadFailed, RuntimeError, TimeoutError) as error:
-        print(f"benchmark failed: {error!r}\nlogs: {directory}", file=sys.stderr)
-        return 1
-    show(measured, options, Console(highlight=False, width=None if sys.stdout.isatty() else 120))
-    shutil.rmtree(directory, ignore_errors=True)
-    return 0
+        show(measured, options, Console(highlight=False, width=None if sys.stdout.isatty() else 120))
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -153,7 +153,7 @@ async def _measure(running: Running, options: argparse.Namespace) -> list[Row]:
     ]
 
 
-def main() -> int:
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="one JSON object per row")
     parser.add_argument("--multiple", type=float, default=3.0, help="rate of sends, as a multiple of the peak (3)")
@@ -166,8 +166,8 @@ def main() -> int:
     def rows(cluster: Cluster, app: Process) -> Iterator[Row]:
         yield from uvloop.run(_measure(Running(cluster.ports, [cluster.nodes[0].pid], app.pid), options))
 
-    return show_rows("overload", "benchmarks.apps.standard", rows, as_json=options.json)
+    show_rows("overload", "benchmarks.apps.standard", rows, as_json=options.json)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -28,7 +28,6 @@ import itertools
 import json
 import math
 import os
-import shutil
 import statistics
 import sys
 import time
@@ -45,6 +44,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from benchmarks.harness import profile, purge
 from benchmarks.harness.approval_desk import Desk, exchange
 from benchmarks.harness.load import LoadFailed
+from benchmarks.harness.work_directory import work_directory
 from benchmarks.harness.workloads import (
     ALL,
     LIMITED,
@@ -244,29 +244,23 @@ def arguments() -> argparse.Namespace:
     return options
 
 
-def main() -> int:
+def main() -> None:
     options = arguments()
-    desk, directory = Desk(processes.free_ports(1)), processes.ROOT / ".bench" / f"peers-{os.getpid()}"
+    desk = Desk(processes.free_ports(1))
     os.environ["DESK_PORT"] = str(desk.port)
-    try:
-        with ExitStack() as stack:
-            up: dict[str, Running] = {}
-            directories: dict[str, Path] = {}
-            for number, system in enumerate([*options.systems, *options.also]):
-                directories[system] = directory / f"{number}-{Path(system).name.strip('.')}"
-                started = starter(system, options, directories[system])
-                if started is None:
-                    print(INSTALL.format(options.peers), file=sys.stderr)
-                else:
-                    up[system] = stack.enter_context(started)
-            if up:
-                uvloop.run(run(up, directories, desk, options))
-    except (LoadFailed, RuntimeError, OSError) as error:
-        print(f"failed: {error!r}\nlogs: {directory}", file=sys.stderr)
-        return 1
-    shutil.rmtree(directory)
-    return 0
+    with work_directory("peers") as directory, ExitStack() as stack:
+        up: dict[str, Running] = {}
+        directories: dict[str, Path] = {}
+        for number, system in enumerate([*options.systems, *options.also]):
+            directories[system] = directory / f"{number}-{Path(system).name.strip('.')}"
+            started = starter(system, options, directories[system])
+            if started is None:
+                print(INSTALL.format(options.peers), file=sys.stderr)
+            else:
+                up[system] = stack.enter_context(started)
+        if up:
+            uvloop.run(run(up, directories, desk, options))
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import os
 import shutil
 import subprocess
 import sys
@@ -16,15 +15,13 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
-import grpc
 import uvloop
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.backup import HOLDFAST, System, measure_command
-from benchmarks.harness.load import LoadFailed
 from benchmarks.harness.report import Row
-from examples.demo.processes import ROOT
+from benchmarks.harness.work_directory import work_directory
 
 PARTITIONS = 16
 ROUND_SECONDS_MAX = 10.0
@@ -49,24 +46,16 @@ def rows(directory: Path, options: argparse.Namespace) -> Iterator[Row]:
         shutil.rmtree(target)
 
 
-def main() -> int:
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="one JSON object per row on standard output")
     parser.add_argument("--workflows", type=int, default=5_000, metavar="N", help="run at least N checkouts (5,000)")
     parser.add_argument("--keep", action="store_true", help="keep the old directory and the backup in .bench/")
     options = parser.parse_args()
-    directory = ROOT / ".bench" / f"repartition-{os.getpid()}"
-    directory.mkdir(parents=True)
-    try:
+    with work_directory("repartition", keep=options.keep) as directory:
         for row in rows(directory, options):
             row.show(options.json)
-    except (LoadFailed, RuntimeError, TimeoutError, grpc.RpcError, subprocess.CalledProcessError) as error:
-        print(f"benchmark failed: {error!r}\nlogs: {directory}", file=sys.stderr)
-        return 1
-    if not options.keep:
-        shutil.rmtree(directory)
-    return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

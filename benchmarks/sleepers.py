@@ -117,12 +117,10 @@ def arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def main() -> int:
+def main() -> None:
     options = arguments()
-    return show_rows(
-        "sleepers", "benchmarks.apps.bulk", lambda cluster, _: Bench(cluster).rows(options), as_json=options.json
-    )
+    show_rows("sleepers", "benchmarks.apps.bulk", lambda cluster, _: Bench(cluster).rows(options), as_json=options.json)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

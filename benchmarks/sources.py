@@ -102,13 +102,13 @@ class Sources:
         return self.bench.sends(count, self._handled)
 
 
-def main() -> int:
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="one JSON object per row on standard output")
     parser.add_argument("--records", type=int, default=20_000, metavar="N", help=f"a multiple of {SENDS_PER_HANDLER}")
     parser.add_argument("--rounds", type=int, default=2, metavar="N")
     options = parser.parse_args()
-    return show_rows(
+    show_rows(
         "sources",
         "benchmarks.apps.bulk",
         lambda cluster, app: Sources(cluster, app).rows(options),
@@ -117,4 +117,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

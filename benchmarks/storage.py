@@ -18,7 +18,6 @@ import argparse
 import asyncio
 import base64
 import os
-import shutil
 import sys
 import time
 from collections.abc import Iterator
@@ -32,10 +31,11 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from benchmarks.harness.load import HttpLoad, LoadFailed, Samples
 from benchmarks.harness.process_usage import cpu_seconds
 from benchmarks.harness.report import Row
+from benchmarks.harness.work_directory import work_directory
 from benchmarks.harness.workloads import OVER_HTTP, PROGRAMS, WORKLOADS, http_requests
 from examples.demo.client import Client
 from examples.demo.cluster import Cluster, Machine
-from examples.demo.processes import ROOT, Process, free_ports, register
+from examples.demo.processes import Process, free_ports, register
 
 MEASURED = PROGRAMS | WORKLOADS | OVER_HTTP
 SECONDS_MAX = 600.0
@@ -135,7 +135,7 @@ def disk(directory: Path, python: Path, count: int, megabytes: float) -> Iterato
         yield Row("copies", 1, round((used - before) / len(value), 2), "times the value", "2")
 
 
-def main() -> int:
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="one JSON object per row on standard output")
     parser.add_argument("--runs", type=int, default=10_000, metavar="N", help="of each workload (10,000)")
@@ -144,20 +144,15 @@ def main() -> int:
     parser.add_argument("--megabytes", type=float, default=10, metavar="N", help="the size of the value (10)")
     parser.add_argument("--python", type=Path, default=Path(sys.executable), help="of the environment to measure")
     options = parser.parse_args()
-    directory, python = ROOT / ".bench" / f"storage-{os.getpid()}", options.python.absolute()
-    try:
+    python = options.python.absolute()
+    with work_directory("storage") as directory:
         if options.only != "cpu":
             for row in disk(directory / "disk", python, options.runs, options.megabytes):
                 row.show(options.json)
         if options.only != "disk":
             for row in cpu(directory / "cpu", python, options.runs, options.retention):
                 row.show(options.json)
-    except (RuntimeError, TimeoutError) as error:
-        print(f"benchmark failed: {error!r}\nlogs: {directory}", file=sys.stderr)
-        return 1
-    shutil.rmtree(directory)
-    return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

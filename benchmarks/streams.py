@@ -75,12 +75,12 @@ def rows(options: argparse.Namespace, cluster: Cluster, app: Process) -> Iterato
             yield row
 
 
-def main() -> int:
+def main() -> None:
     options = arguments()
-    return show_rows(
+    show_rows(
         "streams", "benchmarks.apps.streams", lambda cluster, app: rows(options, cluster, app), as_json=options.json
     )
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -62,7 +62,7 @@ async def measure(options: argparse.Namespace, cluster: Cluster) -> list[Row]:
         return alone + await _compare(client, "concurrent", options.in_flight, max(options.requests // 100, 1), ROUNDS)
 
 
-def main() -> int:
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="one JSON object per row on standard output")
     parser.add_argument("--nodes", type=int, choices=(1, 3), default=1, help="replicas of each partition (1)")
@@ -73,8 +73,8 @@ def main() -> int:
     def rows(cluster: Cluster, app: object) -> Iterator[Row]:
         yield from asyncio.run(measure(options, cluster))
 
-    return show_rows("updates", "benchmarks.apps.updates", rows, as_json=options.json, nodes=options.nodes)
+    show_rows("updates", "benchmarks.apps.updates", rows, as_json=options.json, nodes=options.nodes)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

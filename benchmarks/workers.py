@@ -9,8 +9,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import itertools
-import os
-import shutil
 import sys
 from pathlib import Path
 from statistics import median
@@ -21,9 +19,8 @@ from rich.table import Table
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks.harness.load import LoadFailed
+from benchmarks.harness.work_directory import work_directory
 from benchmarks.harness.workloads import ALL, Row, Running, holdfast, holdfast_with_worker, measure
-from examples.demo.processes import ROOT
 
 WARM_UP_SECONDS = 0.3
 
@@ -45,7 +42,7 @@ async def compare(dialled: Running, worker: Running, options: argparse.Namespace
     return table
 
 
-def main() -> int:
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--nodes", type=int, choices=(1, 3), default=1)
     parser.add_argument("--seconds", type=float, default=1.0, help="measured time per round (1)")
@@ -53,22 +50,16 @@ def main() -> int:
     parser.add_argument("--in-flight", type=int, nargs="+", default=[1, 64, 256], metavar="N")
     parser.add_argument("--workloads", nargs="+", choices=list(ALL), default=["greet", "steps3"])
     options = parser.parse_args()
-    directory = ROOT / ".bench" / f"workers-{os.getpid()}"
-    for name in ("dialled", "worker"):
-        (directory / name).mkdir(parents=True)
-    try:
+    with work_directory("workers") as directory:
+        for name in ("dialled", "worker"):
+            (directory / name).mkdir(parents=True)
         with (
             holdfast(directory / "dialled", options.nodes) as dialled,
             holdfast_with_worker(directory / "worker", options.nodes) as worker,
             asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
         ):
             Console(highlight=False).print(runner.run(compare(dialled, worker, options)))
-    except (LoadFailed, RuntimeError, TimeoutError) as error:
-        print(f"benchmark failed: {error!r}\nlogs: {directory}", file=sys.stderr)
-        return 1
-    shutil.rmtree(directory)
-    return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

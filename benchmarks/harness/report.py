@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import json
-import os
-import shutil
-import sys
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass
 
-import grpc
-
+from benchmarks.harness.work_directory import work_directory
 from examples.demo.cluster import Cluster, Machine, serving
-from examples.demo.processes import ROOT, Process
+from examples.demo.processes import Process
 
 
 @dataclass(frozen=True)
@@ -45,16 +41,11 @@ def show_rows(
     as_json: bool,
     nodes: int = 1,
     **environment: str,
-) -> int:
-    """Start nodes and ``app``, print the rows, and return the exit code. The logs are retained after a failure."""
-    directory = ROOT / ".bench" / f"{name}-{os.getpid()}"
-    directory.mkdir(parents=True)
-    try:
-        with serving(app, directory, [Machine()] * nodes, **environment) as (cluster, process):
-            for row in rows(cluster, process):
-                row.show(as_json)
-    except (RuntimeError, TimeoutError, grpc.RpcError) as error:
-        print(f"benchmark failed: {error!r}\nlogs: {directory}", file=sys.stderr)
-        return 1
-    shutil.rmtree(directory)
-    return 0
+) -> None:
+    """Start nodes and ``app``, and print the rows."""
+    with (
+        work_directory(name) as directory,
+        serving(app, directory, [Machine()] * nodes, **environment) as (cluster, process),
+    ):
+        for row in rows(cluster, process):
+            row.show(as_json)

@@ -60,6 +60,12 @@ class Mutant:
     together_with: Mutant | None = None
     """A bug in another module that is injected too."""
 
+    def applied_to(self, source: str) -> str:
+        for old, new in self.changes:
+            assert source.count(old) == 1, f"{self.name}: {source.count(old)} times in {self.module}: {old}"
+            source = source.replace(old, new)
+        return source
+
 
 def mutant(name: str, bug: str, module: str, old: str, new: str, finder: Finder | None = None) -> Mutant:
     return Mutant(name, bug, module, ((old, new),), finder or Core())

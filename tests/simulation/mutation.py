@@ -28,10 +28,7 @@ class MutatedLoader(importlib.machinery.SourceFileLoader):
     def get_code(self, fullname: str) -> CodeType:
         source = self.get_source(fullname)
         assert source is not None
-        for old, new in self.mutant.changes:
-            assert source.count(old) == 1, f"{self.mutant.name}: {source.count(old)} times in {fullname}: {old}"
-            source = source.replace(old, new)
-        code = compile(source, self.path, "exec")
+        code = compile(self.mutant.applied_to(source), self.path, "exec")
         assert isinstance(code, CodeType)
         return code
 

@@ -310,21 +310,27 @@ class IngestAck(_message.Message):
 
     OFFSET_FIELD_NUMBER: _builtins.int
     HISTORY_FIELD_NUMBER: _builtins.int
+    LAST_DROPPED_FIELD_NUMBER: _builtins.int
     offset: _builtins.int
     """all records up to this one are durable; after a lost connection, resume after it"""
     history: _builtins.str
     """changes when the cluster is restored or recovered; see IngestBatch"""
+    last_dropped: _builtins.int
+    """The highest offset of this stream that is known to have started nothing, because the producer had reached it before."""
     def __init__(
         self,
         *,
         offset: _builtins.int = ...,
         history: _builtins.str = ...,
+        last_dropped: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_last_dropped", b"_last_dropped", "last_dropped", b"last_dropped"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["history", b"history", "offset", b"offset"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_dropped", b"_last_dropped", "history", b"history", "last_dropped", b"last_dropped", "offset", b"offset"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__last_dropped: _TypeAlias = _typing.Literal["last_dropped"]  # noqa: Y015
+    _WhichOneofArgType__last_dropped: _TypeAlias = _typing.Literal["_last_dropped", b"_last_dropped"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__last_dropped) -> _WhichOneofReturnType__last_dropped | None: ...
 
 Global___IngestAck: _TypeAlias = IngestAck  # noqa: Y015
 

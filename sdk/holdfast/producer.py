@@ -2,7 +2,7 @@
 
 ::
 
-    async with client.ingest("orders.csv") as producer:
+    async with client.ingest("orders-2026-03-01.csv") as producer:
         for offset, line in enumerate(lines):
             await producer.send(place, line, offset=offset)
 
@@ -63,6 +63,12 @@ class Producer:
         """The offset up to which all sent records have durable invocations; -1 if none has yet, or if the cluster
         was found to be restored."""
         return self._stream.durable
+
+    @property
+    def last_dropped(self) -> int:
+        """The highest offset that the cluster is known to have dropped, because an earlier producer with this name had
+        reached it; -1 if there is none. For a new sequence, any other value means that records were lost."""
+        return self._stream.last_dropped
 
     def options(self, **options: Unpack[RecordOptions]) -> Record:
         """Return a record with the given options, ready to be sent::

@@ -197,8 +197,8 @@ def test_logs_of_format_3_are_restored_completely_although_their_reports_name_ot
 ):
     durable = OrderedSender._durable
 
-    def acknowledge_as_format_3(sender, epoch, sequence):
-        durable(sender, epoch, sequence)
+    def acknowledge_as_format_3(sender, epoch, *outcome):
+        durable(sender, epoch, *outcome)
         if epoch == sender._epoch and sender._in_flight:
             sender.acknowledged = next(iter(sender._in_flight)) - 1
 

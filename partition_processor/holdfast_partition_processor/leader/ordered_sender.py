@@ -30,6 +30,12 @@ RETRY_SECONDS_MIN = 0.02
 RETRY_SECONDS_MAX = 1.0
 
 
+class OnDurable(Protocol):
+    """Reports that a message is in its target's log. Only the records of producers are reported as duplicates."""
+
+    def __call__(self, is_duplicate: bool = False, /) -> None: ...
+
+
 class Courier(Protocol):
     """Takes a message to the leader of a partition.
 
@@ -37,9 +43,7 @@ class Courier(Protocol):
     raises LogError if the message certainly did not arrive. Once a message has failed, all that were sent after it and
     before ``failed`` was called must fail too."""
 
-    def __call__(
-        self, target: int, ingest: Ingest, durable: Callable[[], None], failed: Callable[[], None]
-    ) -> None: ...
+    def __call__(self, target: int, ingest: Ingest, durable: OnDurable, failed: Callable[[], None]) -> None: ...
 
 
 class OrderedSender:
@@ -65,6 +69,9 @@ class OrderedSender:
         It is never a number in a gap, which belongs to a message for another target."""
         self.durable_bytes = 0
         """The size of all messages that the target's log has taken; it stays 0 without ``bytes_max``."""
+        self.last_duplicate = 0
+        """The highest number that the target had passed before this sender first sent it; 0 if none is known."""
+        self._resent_through = 0  # Up to this number, a duplicate may stem from this sender's own retries.
         self._target = target
         self._courier = courier
         self._read_backlog = read_backlog
@@ -125,9 +132,11 @@ class OrderedSender:
             self._failed(epoch)
         return epoch == self._epoch
 
-    def _durable(self, epoch: int, sequence: int) -> None:
+    def _durable(self, epoch: int, sequence: int, is_duplicate: bool = False) -> None:
         if epoch != self._epoch:
             return
+        if is_duplicate and sequence > self._resent_through:
+            self.last_duplicate = max(self.last_duplicate, sequence)
         size = self._in_flight.pop(sequence)[1]
         self._in_flight_bytes -= size
         self.durable_bytes += size
@@ -144,6 +153,7 @@ class OrderedSender:
             return
         self._epoch += 1
         self._in_flight, self._in_flight_bytes, self._window = OrderedDict(), 0, 1
+        self._resent_through = max(self._resent_through, self._last_sent)
         self._last_sent = self.acknowledged
         self._is_behind = True
         self._retry = asyncio.get_running_loop().call_later(self._back_off.next_pause(), self._retry_now)

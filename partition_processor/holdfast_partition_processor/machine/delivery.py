@@ -54,6 +54,18 @@ def apply_ingest(context: ApplyContext, command: c.Ingest) -> None:
     context.queue.append(command.message)
 
 
+def is_duplicate(storage: t.TableReader, producer: bytes, sequence: int) -> bool:
+    """Return whether `apply_ingest` would drop this record of an external producer."""
+    if sequence > (storage.get(t.DEDUP, b"", producer) or 0):
+        return False
+    row = storage.get(t.PRODUCER_GAPS, b"", producer)
+    return row is None or not _is_in_gap(row, sequence)
+
+
+def _is_in_gap(row: t.ProducerGaps, sequence: int) -> bool:
+    return any(after < sequence < before for after, before in row.gaps)
+
+
 def _record_gap(context: ApplyContext, producer: bytes, highest: int, sequence: int) -> None:
     """If this is the producer's first new record since a restore or a recovery, remember what it has skipped."""
     history = context.storage.get(t.META, b"", HISTORY_START)
@@ -68,7 +80,7 @@ def _record_gap(context: ApplyContext, producer: bytes, highest: int, sequence: 
 def _take_from_gap(context: ApplyContext, producer: bytes, sequence: int) -> bool:
     """Return whether the record lies in a gap. If so, the gap then starts after it."""
     row = context.storage.get(t.PRODUCER_GAPS, b"", producer)
-    if row is None or not any(after < sequence < before for after, before in row.gaps):
+    if row is None or not _is_in_gap(row, sequence):
         return False
     gaps = tuple((sequence if after < sequence < before else after, before) for after, before in row.gaps)
     context.storage.put(t.PRODUCER_GAPS, b"", producer, t.ProducerGaps(row.history_start_ms, gaps))

@@ -90,10 +90,14 @@ class Connection(Protocol):
         ...
 
     async def ingest(
-        self, batches: Callable[[], AsyncIterator[pb.IngestBatch]], acknowledged: Callable[[int, str], None]
+        self,
+        batches: Callable[[], AsyncIterator[pb.IngestBatch]],
+        acknowledged: Callable[[int, str], None],
+        dropped: Callable[[int], None] | None = None,
     ) -> None:
         """Send records until all are durable. After a broken stream, ``batches`` is called again for the unacknowledged
-        ones. ``acknowledged`` gets the offset and the history of each `pb.IngestAck`.
+        ones. ``acknowledged`` gets the offset and the history of each `pb.IngestAck`, and ``dropped`` its
+        ``last_dropped``, if it has one.
         """
         ...
 
@@ -200,9 +204,12 @@ class CodedConnection(Connection):
         return self._connection.prepared(self._encode(record))
 
     async def ingest(
-        self, batches: Callable[[], AsyncIterator[pb.IngestBatch]], acknowledged: Callable[[int, str], None]
+        self,
+        batches: Callable[[], AsyncIterator[pb.IngestBatch]],
+        acknowledged: Callable[[int, str], None],
+        dropped: Callable[[int], None] | None = None,
     ) -> None:
-        await self._connection.ingest(batches, acknowledged)
+        await self._connection.ingest(batches, acknowledged, dropped)
 
     async def close(self) -> None:
         await self._connection.close()

@@ -45,6 +45,7 @@ class Window:
         self.durable = -1  # All records up to this offset are durable.
         self._sent: deque[tuple[int, pb.IngestRecord]] = deque()  # Sent on the current stream.
         self._unsent: deque[tuple[int, pb.IngestRecord]] = deque()
+        self._resent_through = -1  # The highest offset that was in flight when a stream was lost.
         self.bytes = 0
 
     def __len__(self) -> int:
@@ -89,8 +90,14 @@ class Window:
             self.bytes -= size
             self.durable = record.offset
 
+    def is_resent(self, offset: int) -> bool:
+        """Return whether the cluster may have got this record from a stream that was lost."""
+        return offset <= self._resent_through
+
     def rewind(self) -> None:
         """Mark all records as unsent, because the stream was lost."""
+        if self._sent:
+            self._resent_through = max(self._resent_through, self._sent[-1][1].offset)
         self._unsent.extendleft(reversed(self._sent))
         self._sent.clear()
 
@@ -113,6 +120,7 @@ class RecordStream:
         self._producer = producer
         self._seconds_max = seconds_max
         self._window = Window()
+        self.last_dropped = -1
         self._last = -1  # The offset of the last added record.
         self._send_lock = asyncio.Lock()  # Concurrent senders proceed in order of arrival.
         self._wake = asyncio.Event()  # Set when there are records to send, or the producer is finishing.
@@ -173,7 +181,7 @@ class RecordStream:
 
     async def _send(self) -> None:
         try:
-            await self._connection.ingest(self._batches, self._acknowledged)
+            await self._connection.ingest(self._batches, self._acknowledged, self._dropped)
         except IngressError as error:
             if error.code != RESTORED:
                 raise
@@ -228,3 +236,16 @@ class RecordStream:
     def _acknowledged(self, offset: int, history: str) -> None:
         self._window.acknowledged(offset, history)
         self._changed.set()
+
+    def _dropped(self, offset: int) -> None:
+        """Warn once. It can't be an error: a program that starts over looks the same, and its bodies may differ too."""
+        if self._window.is_resent(offset):
+            return
+        if self.last_dropped < 0:
+            logger.warning(
+                "the cluster dropped records of producer %r, such as offset %d, because that name has reached their "
+                "offsets before. That is right if you are resending a sequence; a new one needs a new name",
+                self._producer,
+                offset,
+            )
+        self.last_dropped = max(self.last_dropped, offset)

@@ -391,12 +391,17 @@ class EngineConnection(Connection):
         return record
 
     async def ingest(
-        self, batches: Callable[[], AsyncIterator[pb.IngestBatch]], acknowledged: Callable[[int, str], None]
+        self,
+        batches: Callable[[], AsyncIterator[pb.IngestBatch]],
+        acknowledged: Callable[[int, str], None],
+        dropped: Callable[[int], None] | None = None,
     ) -> None:
         async for batch in batches():
             for record in batch.records:
-                await self._driver.ask("Ingest", pb.IngestBatch(producer=batch.producer, records=[record]))
+                ack = await self._driver.ask("Ingest", pb.IngestBatch(producer=batch.producer, records=[record]))
                 acknowledged(record.offset, "")
+                if dropped is not None and ack.HasField("last_dropped"):
+                    dropped(ack.last_dropped)
 
     async def close(self) -> None:
         await self._driver.app.steps.resources.close()

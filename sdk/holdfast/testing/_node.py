@@ -10,7 +10,7 @@ import asyncio
 import math
 import random
 from collections.abc import Callable, Coroutine
-from typing import Any, cast
+from typing import Any
 
 import grpc.aio
 
@@ -193,8 +193,8 @@ class EngineNode:
                 work: Coroutine[Any, Any, Any] = self._admin.run(method.removeprefix(ADMIN_PREFIX), request)
             elif isinstance(request, admin.PutScheduleRequest | admin.ScheduleRequest):
                 work = self._change_schedule(request)
-            elif method == "Stream":
-                work = self._read_stream(request)
+            elif method in ("Stream", "Ingest"):
+                work = self._first_response(method, request)
             else:
                 work = getattr(self._servicer, method)(request, _ServicerContext(request))
             task = self.process.loop.create_task(work)
@@ -204,13 +204,13 @@ class EngineNode:
         self.process.run(begin)
         return answer
 
-    async def _read_stream(self, request: Any) -> object:
-        """Return the first response of a Stream call."""
+    async def _first_response(self, method: str, request: object) -> object:
+        """Return the first response of a streaming call."""
         try:
-            await self._servicer.Stream(request, cast("Any", _FirstResponseContext(request)))
+            await getattr(self._servicer, method)(request, _FirstResponseContext(request))
         except _FirstResponse as first:
             return first.answer
-        raise AssertionError("a stream ends with a result")
+        raise AssertionError("a stream ends with a result or an acknowledgement")
 
     async def _change_schedule(self, request: admin.PutScheduleRequest | admin.ScheduleRequest) -> object:
         schedules = ScheduleAdmin({PARTITION: self._processor}, 1, lambda: self._catalog)
@@ -249,9 +249,6 @@ class _ServicerContext:
 
     async def read(self) -> object:
         return self._requests.pop() if self._requests else grpc.aio.EOF
-
-    async def write(self, answer: object) -> None:
-        """Discard an acknowledgement; the normal end of the stream implies it."""
 
     async def abort(self, status: object, message: str, metadata: tuple[tuple[str, str], ...]) -> None:
         details = dict(metadata)

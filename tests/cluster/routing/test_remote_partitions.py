@@ -24,6 +24,7 @@ from holdfast_log.runtime.scheduler import LoopScheduler
 from holdfast_log.types import LogError, Overloaded
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Cancel, Command, HandlerType, Ingest, Invoke, Target
 from tests.cluster.ingress.fakes import FakePartition
 from tests.waiting import until
@@ -258,7 +259,7 @@ async def test_no_message_between_partitions_overtakes_one_that_failed(nodes: No
     def deliver(sequence: int) -> None:
         message = Ingest(3, sequence, Cancel(ID))
         nodes.routers["a"].deliver(
-            0, message, lambda: outcomes.append(f"durable {sequence}"), lambda: outcomes.append(f"failed {sequence}")
+            0, message, lambda _: outcomes.append(f"durable {sequence}"), lambda: outcomes.append(f"failed {sequence}")
         )
 
     deliver(1)
@@ -274,3 +275,19 @@ async def test_no_message_between_partitions_overtakes_one_that_failed(nodes: No
     await until(lambda: len(deliveries) == 3)
     await nodes.elect("c")
     assert outcomes[3:] == ["failed 2"], "a message in flight to the old leader must be resent before later ones"
+
+
+async def test_a_leader_tells_another_node_which_records_of_a_producer_it_drops(nodes: Nodes) -> None:
+    await nodes.elect("b")
+    producer, leader = bytes(16), nodes.partitions["b"]
+    leader.storage.put(t.DEDUP, b"", producer, 21)
+    leader.storage.put(t.PRODUCER_GAPS, b"", producer, t.ProducerGaps(1, ((9, 20),)))
+    call = Invoke(ID, Target("greeter", "greet", None, HandlerType.SERVICE), b"")
+    duplicates: list[bool] = []
+    for sequence in (9, 10, 21, 22):
+        nodes.routers["a"].deliver(0, Ingest(producer, sequence, call), duplicates.append, pytest.fail)
+    await nodes.asked("b", 4)
+    for _, durable, _ in leader.deliveries:
+        durable()
+    await until(lambda: len(duplicates) == 4)
+    assert duplicates == [True, False, True, False]

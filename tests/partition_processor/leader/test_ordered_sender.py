@@ -10,7 +10,7 @@ import pytest
 
 from holdfast_log.types import Overloaded
 from holdfast_partition_processor.leader import ordered_sender
-from holdfast_partition_processor.leader.ordered_sender import OrderedSender
+from holdfast_partition_processor.leader.ordered_sender import OnDurable, OrderedSender
 from holdfast_partition_processor.model.command import HandlerType, Ingest, Invoke, Target
 from tests.waiting import until
 
@@ -23,11 +23,11 @@ class FakeTarget:
     def __init__(self) -> None:
         self.applied: list[int] = []
         self.received: list[int] = []
-        self.pending: list[tuple[Ingest, Callable[[], None], Callable[[], None]]] = []
+        self.pending: list[tuple[Ingest, OnDurable, Callable[[], None]]] = []
         self.refuses = False
         self.capacity = 1_000
 
-    def __call__(self, target: int, ingest: Ingest, durable: Callable[[], None], failed: Callable[[], None]) -> None:
+    def __call__(self, target: int, ingest: Ingest, durable: OnDurable, failed: Callable[[], None]) -> None:
         if self.refuses or len(self.pending) == self.capacity:
             raise Overloaded("the log is full")
         self.received.append(ingest.sequence)
@@ -161,3 +161,15 @@ async def test_all_messages_are_applied_in_order_under_random_failures(seed: int
     source.target.refuses = False
     await source.drain()
     assert source.target.applied == sent[1:]
+
+
+async def test_a_duplicate_is_reported_unless_a_retry_may_have_caused_it() -> None:
+    source = Source()
+    source.send(1)
+    source.target.lose_leadership()
+    source.send(2)
+    for expected in (0, 2):
+        await until(lambda: bool(source.target.pending))
+        _, durable, _ = source.target.pending.pop()
+        durable(True)
+        assert source.sender.last_duplicate == expected

@@ -339,3 +339,31 @@ async def test_the_engine_names_refused_records() -> None:
     async with Engine([app.counter]) as engine:
         with pytest.raises(IngressError, match="record at offset 4: service 'greeter' is not registered"):
             await produce(engine.ingest("orders"), [4])
+
+
+# ---------------------------------------------------------------- a name that was used before
+
+
+async def check_dropped_records_are_reported(client: Client | Engine, name: str, caplog) -> None:
+    for offsets, last_dropped, warnings in ((range(5), -1, 0), (range(5, 9), -1, 0), (range(12), 8, 1)):
+        await produce(producer := client.ingest(name), offsets)
+        assert caplog.text.count(f"dropped records of producer {name!r}") == warnings
+        assert producer.last_dropped == last_dropped
+
+
+async def test_a_node_reports_dropped_records(client: Client, unique: str, caplog) -> None:
+    await check_dropped_records_are_reported(client, unique, caplog)
+
+
+async def test_the_engine_reports_dropped_records(caplog) -> None:
+    async with Engine([app.greeter]) as engine:
+        await check_dropped_records_are_reported(engine, "orders.csv", caplog)
+
+
+def test_a_record_that_the_client_itself_resends_does_not_count_as_dropped() -> None:
+    window = Window()
+    window.add(pb.IngestRecord(offset=3))
+    window.next_batch()
+    window.add(pb.IngestRecord(offset=4))
+    window.rewind()
+    assert [window.is_resent(offset) for offset in (3, 4)] == [True, False]

@@ -96,7 +96,7 @@ class IngestStream:
                 if self._acknowledged_offset < self._durable_offset:
                     self._acknowledged_offset = self._durable_offset
                     self._history = self._history or self._read_history()
-                    await context.write(pb.IngestAck(offset=self._acknowledged_offset, history=self._history))
+                    await context.write(self._acknowledgement())
             if reader.done():
                 reader.result()
             if self._refusal is not None:
@@ -105,6 +105,12 @@ class IngestStream:
             reader.cancel()
             for sender in self._senders.values():
                 sender.close()
+
+    def _acknowledgement(self) -> pb.IngestAck:
+        ack = pb.IngestAck(offset=self._acknowledged_offset, history=self._history)
+        if sequence := max(sender.last_duplicate for sender in self._senders.values()):
+            ack.last_dropped = sequence - 1
+        return ack
 
     async def _read(self, context: Context) -> None:
         """Read the client's batches and submit their records, pausing while too many are in flight."""

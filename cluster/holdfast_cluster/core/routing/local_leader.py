@@ -45,8 +45,10 @@ from holdfast_cluster.core.routing.messages import (
 from holdfast_cluster.core.routing.request import LeaderState, Request, RequestHolder
 from holdfast_log.types import LogError, LogFull, NotLeader
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError
+from holdfast_partition_processor.leader.ordered_sender import OnDurable
 from holdfast_partition_processor.leader.outbox import DELIVERY_SECONDS_MAX
 from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.machine.delivery import is_duplicate
 from holdfast_partition_processor.machine.deployments import read_catalog_rows
 from holdfast_partition_processor.machine.invocation import original_input
 from holdfast_partition_processor.machine.invocation.queries import read_stream
@@ -213,11 +215,15 @@ class LocalLeader(RequestHolder):
         else:
             self._refuse(request, ingress_error.from_log(error))
 
-    def deliver(self, target: int, ingest: Ingest, durable: Callable[[], None], failed: Callable[[], None]) -> None:
+    def deliver(self, target: int, ingest: Ingest, durable: OnDurable, failed: Callable[[], None]) -> None:
         """Submit an outbox message or a producer's record. Raises LogError if it is not accepted."""
         # A source of type bytes is an external producer; messages of other partitions are not checked.
-        if type(ingest.source) is bytes and type(ingest.message) is Invoke and self._admission is not None:
-            self._admission.check_backlog(self.processor, ingest.message)
+        if type(ingest.source) is bytes and type(ingest.message) is Invoke:
+            if self._admission is not None:
+                self._admission.check_backlog(self.processor, ingest.message)
+            if self.processor.is_leading and is_duplicate(self.processor.storage, ingest.source, ingest.sequence):
+                self.processor.submit(ingest, partial(durable, True), failed)
+                return
         self.processor.submit(ingest, durable, failed)
 
     def drop(self, request: Request) -> None:

@@ -244,6 +244,7 @@ class Delivered(msgspec.Struct, frozen=True, array_like=True, tag=7):
 
     number: int
     durable: bool
+    is_duplicate: bool = False
 
 
 Message: TypeAlias = Presence | Asked | Answered | LeaderUnavailable | Dropped | Delivery | Delivered

@@ -45,6 +45,7 @@ from holdfast_cluster.core.routing.messages import (
 from holdfast_cluster.core.routing.request import Request, RequestHolder
 from holdfast_cluster.core.routing.router import Router
 from holdfast_log.types import LogError, LogFull, NotLeader
+from holdfast_partition_processor.leader.ordered_sender import OnDurable
 from holdfast_partition_processor.model.command import Ingest
 
 logger = logging.getLogger(__name__)
@@ -64,7 +65,7 @@ class PendingDelivery(NamedTuple):
     """An outbox message that has not been acknowledged yet, with the callbacks for its success and its failure."""
 
     channel: PartitionPair
-    durable: Callable[[], None]
+    durable: OnDurable
     failed: Callable[[], None]
 
 
@@ -108,7 +109,7 @@ class RemoteNode(RequestHolder):
         if self._requests_sent.pop(request.number, None) is not None:
             self.post(Dropped(request.number))
 
-    def deliver(self, target: int, ingest: Ingest, durable: Callable[[], None], failed: Callable[[], None]) -> None:
+    def deliver(self, target: int, ingest: Ingest, durable: OnDurable, failed: Callable[[], None]) -> None:
         number = self._last_number = self._last_number + 1
         channel = (ingest.source, target)
         self._deliveries_sent[number] = PendingDelivery(channel, durable, failed)
@@ -139,7 +140,7 @@ class RemoteNode(RequestHolder):
             case Delivery():
                 self._receive_delivery(message)
             case Delivered(number=number, durable=durable):
-                self._delivered(number, durable)
+                self._delivered(number, durable, message.is_duplicate)
             case LeaderUnavailable(number=number, maybe_accepted=maybe_accepted, full=full):
                 request = self._requests_sent.pop(number, None)
                 if request is not None:
@@ -154,13 +155,13 @@ class RemoteNode(RequestHolder):
             case Presence():
                 self.presence = message
 
-    def _delivered(self, number: int, durable: bool) -> None:
+    def _delivered(self, number: int, durable: bool, is_duplicate: bool = False) -> None:
         """Finish a delivery. A failure starts a new epoch, which separates the resent messages from those in flight."""
         sent = self._deliveries_sent.pop(number, None)
         if sent is None:
             return
         if durable:
-            sent.durable()
+            sent.durable(is_duplicate)
         else:
             self._epochs[sent.channel] = self._epochs.get(sent.channel, 0) + 1
             sent.failed()
@@ -190,8 +191,8 @@ class RemoteNode(RequestHolder):
             self._failed_epochs[channel] = max(epoch, self._failed_epochs.get(channel, -1))
             self.post(Delivered(number, durable=False))
 
-        def durable() -> None:
-            self.post(Delivered(number, durable=True))
+        def durable(is_duplicate: bool = False) -> None:
+            self.post(Delivered(number, durable=True, is_duplicate=is_duplicate))
 
         if leader is None or leader is self or epoch <= self._failed_epochs.get(channel, -1):
             failed()

@@ -21,6 +21,7 @@ from holdfast_cluster.core.routing.local_leader import LocalLeader, refusal
 from holdfast_cluster.core.routing.request import Request, RequestHolder
 from holdfast_cluster.core.routing.subscribers import Subscribers
 from holdfast_log.types import NotLeader
+from holdfast_partition_processor.leader.ordered_sender import OnDurable
 from holdfast_partition_processor.model.command import Ingest
 from holdfast_partition_processor.model.ids import partition_of_id
 
@@ -46,7 +47,7 @@ class Peer(Protocol):
     def ask(self, request: Request) -> None:
         """Forward a request to the peer."""
 
-    def deliver(self, target: int, ingest: Ingest, durable: Callable[[], None], failed: Callable[[], None]) -> None:
+    def deliver(self, target: int, ingest: Ingest, durable: OnDurable, failed: Callable[[], None]) -> None:
         """Send an outbox message. Raises LogError if it is not accepted."""
 
     def reclaim_requests(self, partition: int) -> list[Request]:
@@ -253,7 +254,7 @@ class Router(RequestHolder):
 
     # ------------------------------------------------------------ between partitions
 
-    def deliver(self, target: int, ingest: Ingest, durable: Callable[[], None], failed: Callable[[], None]) -> None:
+    def deliver(self, target: int, ingest: Ingest, durable: OnDurable, failed: Callable[[], None]) -> None:
         """Send an outbox message to the target partition's leader. Raises LogError if it is not accepted."""
         leader = self._leaders[target]
         if leader is None:

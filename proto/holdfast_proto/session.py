@@ -25,9 +25,6 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from functools import lru_cache
-from itertools import chain, compress
-from operator import eq
 from typing import Protocol
 
 import msgspec
@@ -41,10 +38,9 @@ from holdfast_proto.framing import (
     MessageType,
     decode_frames,
     encode_frame,
-    read_varint,
     split_frames,
-    varint,
 )
+from holdfast_proto.session_flush import join_flush, split_flush
 
 logger = logging.getLogger(__name__)
 
@@ -244,7 +240,7 @@ class SessionStream(Flow):
             return
         if len(frames) > LARGE_BYTES:
             session.put(self.id, frames)
-            session.put(self.id, last)  # `_join_flush` joins the two without an extra copy.
+            session.put(self.id, last)  # `join_flush` joins the two without an extra copy.
         else:
             session.put(self.id, frames + last)
         self.close()
@@ -523,7 +519,7 @@ class Session(Flow):
         else:
             self._ids, self._frames = [], []
         if hello is None and silence_ms is None and size > JOINED_PIECE_BYTES * len(ids):
-            return _join_flush(ids, frames)
+            return join_flush(ids, frames)
         return ep.SessionFlush(stream_ids=ids, frames=frames, hello=hello, silence_ms=silence_ms).SerializeToString()
 
     # ------------------------------------------------------------ incoming
@@ -533,7 +529,7 @@ class Session(Flow):
         ids: Sequence[int]
         frames: Sequence[bytes]
         self._silent_seconds = 0.0
-        if len(data) > UNCOPIED_BYTES and self.ready and (split := _split_flush(data)) is not None:
+        if len(data) > UNCOPIED_BYTES and self.ready and (split := split_flush(data)) is not None:
             ids, frames = split
         else:
             try:
@@ -639,53 +635,6 @@ class Session(Flow):
         if not self._unexpected_logged:  # Only once per session, so that a peer cannot fill the log.
             self._unexpected_logged = True
             logger.warning("%s sent %s; ignored", self.peer_name, what)
-
-
-def _join_flush(ids: Sequence[int], frames: Sequence[bytes]) -> bytes:
-    """Encode a `SessionFlush` like protobuf, but copy each byte once instead of twice. Adjacent pieces of the same
-    stream are merged, which saves the peer from doing it.
-    """
-    numbers, sizes = list(ids), list(map(len, frames))
-    prefixes = list(map(_piece_prefix, sizes))
-    continuations = list(compress(range(1, len(ids)), map(eq, ids, ids[1:])))
-    for position in reversed(continuations):
-        sizes[position - 1] += sizes[position]
-        prefixes[position - 1], prefixes[position] = _piece_prefix(sizes[position - 1]), b""
-        del numbers[position]
-    parts = [ep.SessionFlush(stream_ids=numbers).SerializeToString()]
-    parts += chain.from_iterable(zip(prefixes, frames, strict=True))
-    return b"".join(parts)
-
-
-@lru_cache(maxsize=4_096)
-def _piece_prefix(size: int) -> bytes:
-    return b"\x12" + varint(size)
-
-
-def _split_flush(data: bytes) -> tuple[list[int], list[bytes]] | None:
-    """Decode what `_join_flush` encodes. Return None for any other layout, which protobuf may still accept."""
-    ids: list[int] = []
-    frames: list[bytes] = []
-    position, size = 0, len(data)
-    try:
-        while position < size:
-            tag = data[position]
-            length, position = read_varint(data, position + 1)
-            end = position + length
-            if end > size or tag not in (0x0A, 0x12):
-                return None
-            if tag == 0x12:
-                frames.append(data[position:end])
-            else:
-                while position < end:
-                    number, position = read_varint(data, position)
-                    ids.append(number)
-                if position != end:
-                    return None
-            position = end
-    except IndexError:
-        return None
-    return ids, frames
 
 
 def _merged(pairs: Iterable[tuple[int, bytes]]) -> Iterable[tuple[int, bytes]]:

@@ -12,6 +12,7 @@ from holdfast_proto import session as sessions
 from holdfast_proto.framing import HEADER_BYTES, decode_frames, encode_frame
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.session import FrameTooLarge, Limits, Session, SessionStream, SessionViolation
+from holdfast_proto.session_flush import join_flush, split_flush
 
 
 @dataclass
@@ -418,13 +419,13 @@ def test_large_flushes_are_written_and_read_as_protobuf_does(seed: int) -> None:
     ids = [0, 1, 127, 128, 70_000, 2**32 - 1] * rng.randrange(1, 30)
     frames = [rng.randbytes(rng.choice((0, 1, 127, 128, 20_000))) for _ in ids]
     theirs = ep.SessionFlush(stream_ids=ids, frames=frames).SerializeToString()
-    assert sessions._join_flush(ids, frames) == theirs
-    assert sessions._split_flush(theirs) == (ids, frames)
-    assert sessions._split_flush(sessions._join_flush([5, 5, 6], [b"a", b"b", b"c"])) == ([5, 6], [b"ab", b"c"])
+    assert join_flush(ids, frames) == theirs
+    assert split_flush(theirs) == (ids, frames)
+    assert split_flush(join_flush([5, 5, 6], [b"a", b"b", b"c"])) == ([5, 6], [b"ab", b"c"])
     for _ in range(200):
         broken = bytearray(theirs)
         broken[rng.randrange(min(len(broken), 400))] = rng.randrange(256)
-        split = sessions._split_flush(bytes(broken[: rng.randrange(len(broken) + 1)]))
+        split = split_flush(bytes(broken[: rng.randrange(len(broken) + 1)]))
         if split is not None:
             assert ep.SessionFlush(stream_ids=split[0], frames=split[1]).ByteSize() <= len(broken)
 

@@ -12,13 +12,8 @@ from msgspec.structs import replace
 
 from holdfast_cluster.admin.commands import submit_command
 from holdfast_cluster.core.routing.admin_error import InvalidRequest, NotFound, Refused
-from holdfast_partition_processor.catalog.flow_rules import (
-    BadFlow,
-    DeclaredLimit,
-    FlowRules,
-    check_pattern,
-    format_rate,
-)
+from holdfast_partition_processor.catalog.flow_rules import FlowRules, check_pattern
+from holdfast_partition_processor.catalog.flow_syntax import BadFlow, DeclaredLimit, format_rate
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.command import SetLimitRule

@@ -7,7 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 
-from holdfast_partition_processor.catalog.flow_rules import BadFlow, FlowRules, stored_declared
+from holdfast_partition_processor.catalog.flow_declarations import stored_declared
+from holdfast_partition_processor.catalog.flow_rules import FlowRules
+from holdfast_partition_processor.catalog.flow_syntax import BadFlow
 from holdfast_partition_processor.model.command import Handler, HandlerType, Service
 from holdfast_partition_processor.model.flow import FailureHandler, Flow
 from holdfast_proto.namespaces import local_name, namespace_of, qualify

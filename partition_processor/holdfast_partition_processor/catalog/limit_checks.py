@@ -11,15 +11,9 @@ from typing import Any
 import msgspec
 
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.catalog.flow_rules import (
-    DECODE_ERRORS,
-    BadFlow,
-    Declaration,
-    declarations_of,
-    format_limit,
-    parse_template,
-    stored_declared,
-)
+from holdfast_partition_processor.catalog.flow_declarations import Declaration, declarations_of, stored_declared
+from holdfast_partition_processor.catalog.flow_syntax import BadFlow, format_limit
+from holdfast_partition_processor.catalog.flow_templates import DECODE_ERRORS, parse_template
 from holdfast_partition_processor.model.command import Deployment, Handler, HandlerType, Service
 from holdfast_proto.events import SUBSCRIPTIONS
 

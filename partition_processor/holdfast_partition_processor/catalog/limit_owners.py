@@ -15,16 +15,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 
 from holdfast_partition_processor.catalog.catalog import Catalog, FlowRefused
-from holdfast_partition_processor.catalog.flow_rules import (
-    FAIR_HEADER,
-    PRIORITY_HEADER,
-    SCOPE_HEADER,
-    BadFlow,
-    Template,
-    declarations_of,
-    format_limit,
-    stored_declared,
-)
+from holdfast_partition_processor.catalog.flow_declarations import declarations_of, stored_declared
+from holdfast_partition_processor.catalog.flow_rules import FAIR_HEADER, PRIORITY_HEADER, SCOPE_HEADER
+from holdfast_partition_processor.catalog.flow_syntax import BadFlow, format_limit
+from holdfast_partition_processor.catalog.flow_templates import Template
 from holdfast_partition_processor.catalog.rule_book import matches
 from holdfast_partition_processor.model.command import Deployment, ResolvedCall, Service
 from holdfast_partition_processor.model.flow import SCOPE, Flow

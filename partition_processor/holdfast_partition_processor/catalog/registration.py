@@ -27,7 +27,7 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog import failure_handlers, subscriptions
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.catalog.flow_rules import BadFlow
+from holdfast_partition_processor.catalog.flow_syntax import BadFlow
 from holdfast_partition_processor.catalog.in_use import offers_of, revisions_of
 from holdfast_partition_processor.catalog.limit_checks import (
     check_gatherings,

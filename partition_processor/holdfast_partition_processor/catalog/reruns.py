@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from holdfast_partition_processor.catalog.flow_rules import BadFlow
+from holdfast_partition_processor.catalog.flow_syntax import BadFlow
 from holdfast_partition_processor.model.command import HandlerType, Target
 from holdfast_proto.endings import RERUN_HEADER
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 
-from holdfast_partition_processor.catalog.flow_rules import BadFlow
+from holdfast_partition_processor.catalog.flow_syntax import BadFlow
 from holdfast_partition_processor.catalog.in_use import ServiceUse, is_replaced
 from holdfast_partition_processor.model.command import Handler, Service
 from holdfast_proto.events import SUBSCRIPTIONS, BadEvent, check_name

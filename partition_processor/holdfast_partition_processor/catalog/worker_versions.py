@@ -13,7 +13,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog.catalog import SPREAD_MS, Catalog
-from holdfast_partition_processor.catalog.flow_rules import BadFlow
+from holdfast_partition_processor.catalog.flow_syntax import BadFlow
 from holdfast_partition_processor.catalog.in_use import STORE_METADATA, has_renamed, offers_of, stores_of, uses_of
 from holdfast_partition_processor.catalog.input_changes import changes_metadata
 from holdfast_partition_processor.catalog.limit_owners import TOKEN_METADATA, check_declarations

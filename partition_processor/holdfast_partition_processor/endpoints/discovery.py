@@ -13,7 +13,8 @@ from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog import registration
-from holdfast_partition_processor.catalog.flow_rules import BadFlow, read_declared
+from holdfast_partition_processor.catalog.flow_declarations import read_declared
+from holdfast_partition_processor.catalog.flow_syntax import BadFlow
 from holdfast_partition_processor.catalog.handler_options import OptionRefused, read_options
 from holdfast_partition_processor.catalog.registration import protocol_versions
 from holdfast_partition_processor.catalog.schedule_options import (

@@ -18,7 +18,7 @@ from holdfast_partition_processor.catalog.catalog import (
     UnknownHandler,
     UnknownService,
 )
-from holdfast_partition_processor.catalog.flow_rules import BadFlow
+from holdfast_partition_processor.catalog.flow_syntax import BadFlow
 from holdfast_partition_processor.catalog.limit_owners import check_exported_call, check_step
 from holdfast_partition_processor.invoker.attempt_failure import FrameRefused
 from holdfast_partition_processor.invoker.attempt_stream import AttemptStream

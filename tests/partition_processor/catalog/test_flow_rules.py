@@ -11,14 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from holdfast_partition_processor.catalog.catalog import Catalog, FlowRefused
-from holdfast_partition_processor.catalog.flow_rules import (
-    DECODE_ERRORS,
-    BadFlow,
-    CallFlowOptions,
-    FlowRules,
-    parse_rate,
-    read_declared,
-)
+from holdfast_partition_processor.catalog.flow_declarations import read_declared
+from holdfast_partition_processor.catalog.flow_rules import FlowRules
+from holdfast_partition_processor.catalog.flow_syntax import BadFlow, parse_rate
+from holdfast_partition_processor.catalog.flow_templates import DECODE_ERRORS, CallFlowOptions
 from holdfast_partition_processor.catalog.limit_checks import expiry_notes
 from holdfast_partition_processor.machine.limits.rate import SLOTS, due_ms, started
 from holdfast_partition_processor.model import command as c

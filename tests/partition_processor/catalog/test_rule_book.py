@@ -9,7 +9,9 @@ import re
 import pytest
 
 from holdfast_partition_processor.catalog.catalog import Catalog, FlowRefused
-from holdfast_partition_processor.catalog.flow_rules import BadFlow, CallFlowOptions, current_uses
+from holdfast_partition_processor.catalog.flow_rules import current_uses
+from holdfast_partition_processor.catalog.flow_syntax import BadFlow
+from holdfast_partition_processor.catalog.flow_templates import CallFlowOptions
 from holdfast_partition_processor.catalog.limit_checks import check_limits, conflict_notes
 from holdfast_partition_processor.catalog.rule_book import RuleBook, matches
 from holdfast_partition_processor.model import command as c

@@ -8,7 +8,7 @@ from holdfast_cluster.admin.invocations.resetting import check_step
 from holdfast_cluster.admin.invocations.steering import refusal_of
 from holdfast_cluster.admin.jobs.actions import ACTIONS, IDS_MAX, Action
 from holdfast_cluster.core.routing.admin_error import InvalidRequest
-from holdfast_partition_processor.catalog.flow_rules import BadFlow, parse_rate
+from holdfast_partition_processor.catalog.flow_syntax import BadFlow, parse_rate
 from holdfast_partition_processor.machine.jobs import DONE_OUTCOMES, SKIPPED_OUTCOMES
 from holdfast_partition_processor.model.action import Outcome, Reply
 from holdfast_partition_processor.model.job import Job, JobItem

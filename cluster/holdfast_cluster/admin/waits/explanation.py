@@ -15,7 +15,7 @@ from holdfast_cluster.admin.waits.cause_text import put_into_words
 from holdfast_cluster.admin.waits.causes import REMARKS
 from holdfast_cluster.admin.waits.graph import PERMIT_WAITS, WaitGraph, vertex_of
 from holdfast_cluster.admin.waits.questions import CallsOf
-from holdfast_partition_processor.catalog.flow_rules import format_limit
+from holdfast_partition_processor.catalog.flow_syntax import format_limit
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.admin_pb2 import Cause
 from holdfast_proto.identifiers import decode_invocation_id

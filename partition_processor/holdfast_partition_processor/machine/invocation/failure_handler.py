@@ -10,7 +10,8 @@ import msgspec
 from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
-from holdfast_partition_processor.catalog.flow_rules import CALL_OPTION_HEADERS, CallFlowOptions, current_uses
+from holdfast_partition_processor.catalog.flow_rules import CALL_OPTION_HEADERS, current_uses
+from holdfast_partition_processor.catalog.flow_templates import CallFlowOptions
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Failure, HandlerType, Invoke, InvokedBy, Target

@@ -22,7 +22,7 @@ from contextlib import suppress
 import msgspec
 from msgspec.structs import replace
 
-from holdfast_partition_processor.catalog.flow_rules import BadFlow, DeclaredLimit
+from holdfast_partition_processor.catalog.flow_syntax import BadFlow, DeclaredLimit
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation import lifecycle
 from holdfast_partition_processor.machine.invocation.queries import callee_of

@@ -16,7 +16,8 @@ from itertools import chain, islice
 from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
-from holdfast_partition_processor.catalog.flow_rules import CallFlowOptions, current_uses, is_limited
+from holdfast_partition_processor.catalog.flow_rules import current_uses, is_limited
+from holdfast_partition_processor.catalog.flow_templates import CallFlowOptions
 from holdfast_partition_processor.catalog.rule_book import RuleBook
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.model import command as c

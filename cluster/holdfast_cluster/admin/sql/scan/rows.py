@@ -42,7 +42,7 @@ from holdfast_cluster.admin.sql.scan.invocation_columns import (
 from holdfast_cluster.admin.sql.scan.journal_columns import EVENT_COLUMNS, JOURNAL_COLUMNS
 from holdfast_cluster.admin.sql.scan.table import PartitionView, Read, SqlTable
 from holdfast_cluster.admin.sql.scan.values import signed, signed_key_of, time_text, utf8_text
-from holdfast_partition_processor.catalog.flow_rules import format_rate
+from holdfast_partition_processor.catalog.flow_syntax import format_rate
 from holdfast_partition_processor.machine.limits import rate
 from holdfast_partition_processor.machine.objects import lists
 from holdfast_partition_processor.model import tables as t

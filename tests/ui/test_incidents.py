@@ -84,11 +84,22 @@ def test_a_runaway_outlives_a_kill_and_is_then_ended(node, page, chains):
     assert node.json("services", "resume", "crawl") == {"changed": False}
 
 
+def test_times_in_a_message_fit_their_sentence(node, page):
+    open_page(page, node)
+    texts = page.evaluate("""async () => {
+        const [{ richText }, { h }] = await Promise.all([import("/ui/parts.js"), import("/ui/dom.js")]);
+        const messages = ["sleeps until 2999", "starts at 2999", "slept until 2001"];
+        return messages.map(text => h("p", richText(`${text}-01-01 00:00:00.000 UTC`)).textContent.split(/ [0-9]/)[0]);
+    }""")
+    assert texts == ["sleeps for another", "starts in", "slept until"]
+
+
 def test_a_waiting_approval_is_answered_in_a_form_that_refuses_wrong_answers(node, page):
     question = hostile("Refund 250 EUR?")
     refund = send(node, "refunds/refund", question)
     open_page(page, node, "invocations?service=refunds")
     wait_for_text(page.locator(".rows"), question)
+    assert "holdfast.questions" not in page.locator(".rows").inner_text()
     open_page(page, node)
     page.get_by_role("link", name="Question", exact=True).click()
     dialog = open_dialog(page, "Answer…")

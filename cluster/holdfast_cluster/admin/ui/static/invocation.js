@@ -202,7 +202,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 			["Attempts", String(row.attempt)],
 			row.pinned_deployment_id && ["Deployment", link(`invocations?deployment=${row.pinned_deployment_id}`, {}, h("code", row.pinned_deployment_id))],
 			row.idempotency_key && ["Idempotency key", h("code", row.idempotency_key)],
-			row.attributes.length > 0 && ["Attributes", tags(row)],
+			tags(row).length > 0 && ["Attributes", tags(row)],
 			["Partition", link("cluster", {}, String(row.partition))]
 		]);
 	}

@@ -59,6 +59,7 @@ export const until = iso => {
 };
 const JUST_NOW_MS = 5000;
 const relative = iso => (since(iso) > JUST_NOW_MS ? h("span", ago(iso), " ago") : until(iso));
+const lasting = iso => (since(iso) < 0 ? h("time", dated(iso), `for another ${duration(-since(iso))}`) : h("span", "until ", relative(iso)));
 
 /** Renders service/key/handler, with the handler in bold. CSS truncates a long key. */
 export function target(row) {
@@ -85,12 +86,15 @@ export function withAddress(text) {
 	return [text, permits.address && `--address ${permits.address}`, NAMESPACE && `--namespace ${NAMESPACE}`].filter(Boolean).join(" ");
 }
 
-/** Renders a message from the node, with `commands` as code, ids as links, and times as "in 42 s" or "42 s ago". */
+/** Renders a message from the node, with `commands` as code, ids as links, and times as "in 42 s", "for another 42 s" or "42 s ago". */
 export function richText(text, links = true) {
 	return text.split(/(`[^`]+`|\w*(?:inv|sign)_\w+|(?:at |until )?\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d+ UTC)/).map((piece, n) => {
 		if (n % 2 === 0) return piece;
 		if (piece[0] === "`") return h("code", withAddress(piece.slice(1, -1)));
-		if (piece.endsWith("UTC")) return relative(piece.replace(/^\D+/, "").replace(" UTC", "Z").replace(" ", "T"));
+		if (piece.endsWith("UTC")) {
+			const iso = piece.replace(/^\D+/, "").replace(" UTC", "Z").replace(" ", "T");
+			return piece.startsWith("until") ? lasting(iso) : relative(iso);
+		}
 		const cut = `…${piece.slice(-8)}`;
 		return links && piece.startsWith("inv_") ? toInvocation(piece, cut) : h("code", { title: piece }, cut);
 	});
@@ -151,8 +155,11 @@ export function grid(names, rows) {
 	);
 }
 
+/** Returns whether an attribute is the SDK's list of open questions, which pages show as their texts. */
+export const listsQuestions = tag => tag.startsWith("holdfast.questions=");
+
 /** Renders an invocation's attributes, each as a link to the invocations that share it. */
-export const tags = row => row.attributes.map(tag => link(`invocations?target=${url(tag)}`, { class: "tag" }, tag));
+export const tags = row => row.attributes.filter(tag => !listsQuestions(tag)).map(tag => link(`invocations?target=${url(tag)}`, { class: "tag" }, tag));
 
 export function toast(text) {
 	const box = document.getElementById("toast");

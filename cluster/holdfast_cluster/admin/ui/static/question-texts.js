@@ -1,8 +1,9 @@
 // The texts of the open questions of listed invocations. Each takes a request, so they load in the background, one at a time.
 import * as api from "./api.js";
+import { listsQuestions } from "./parts.js";
 
 const FRESH_MS = 15_000;
-const asks = row => !row.completed_at && row.attributes.some(tag => tag.startsWith("holdfast.questions="));
+const asks = row => !row.completed_at && row.attributes.some(listsQuestions);
 
 async function textOf(id) {
 	try {

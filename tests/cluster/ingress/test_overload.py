@@ -116,7 +116,8 @@ async def test_a_full_backlog_refuses_new_work_of_that_service_before_the_log(tm
         assert refusal.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
         assert refusal.value.trailing_metadata()["retry-after"] == "1"
         assert site.refused == 3
-        assert [each.value for each in site.leader.readings() if each.metric is metrics.BACKLOG].count(BACKLOG) == 1
+        backlogs = [each.value for each in site.leader.status.readings() if each.metric is metrics.BACKLOG]
+        assert backlogs.count(BACKLOG) == 1
 
         assert (await site.send(0, idempotency_key="0")).json["status"] == "PreviouslyAccepted"
         assert (await site.send(5, "/worker/work/send?delay=1ms")).status == 202
@@ -195,7 +196,7 @@ async def test_a_client_whose_timeout_ends_during_the_delay_reports_the_refusal(
 async def test_sends_to_an_absent_app_are_no_backlog(tmp_path: Path) -> None:
     async with running(tmp_path, app=False) as site:
         assert (await site.send(0)).status == 202
-        await until(lambda: site.leader.attempts.failures[FailureClass.CONNECTION])
+        await until(lambda: site.leader.apps.attempts.failures[FailureClass.CONNECTION])
         answers = await asyncio.gather(*[site.send(number) for number in range(10 * BACKLOG)])
         assert {answer.status for answer in answers} == {202}
 

@@ -5,9 +5,11 @@ from __future__ import annotations
 import random
 import time
 
+import msgspec
 import pytest
 
-from holdfast_cluster.core.metrics.history import HANDLERS_MAX, SLOTS, History, merged
+from holdfast_cluster.admin.cluster.history import HISTORY_OF_NODE
+from holdfast_cluster.core.metrics.history import HANDLERS_MAX, RINGS, SLOTS, History, merged
 
 
 def test_nodes_are_added_up_and_old_slots_are_forgotten():
@@ -43,3 +45,11 @@ def test_handlers_beyond_the_limit_share_a_row():
     for number in range(2 * HANDLERS_MAX):
         history.count("s", f"h{number}", 1, False)
     assert merged(15, [history.slots(15)], time.time())[2]["other"].completed == HANDLERS_MAX
+
+
+def test_nodes_exchange_their_slots_in_the_released_encoding():
+    history = History(lambda: 7 * RINGS[15])
+    history.count("shop", "buy", took_ms=0, failed=True, times=2)
+    released = msgspec.msgpack.encode([[7, {"shop/buy": [2, 2, {0: 2}]}]])
+    assert HISTORY_OF_NODE.response.encode(history.slots(15)) == released
+    assert HISTORY_OF_NODE.response.decode(released) == history.slots(15)

@@ -4660,16 +4660,20 @@ class GetStatusRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     WITH_FINDINGS_FIELD_NUMBER: _builtins.int
+    EMPTY_IF_LIMITED_FIELD_NUMBER: _builtins.int
     with_findings: _builtins.bool
     """Also query the other nodes, which may take seconds while some are down."""
+    empty_if_limited: _builtins.bool
+    """Give a token for some services or namespaces an empty response instead of a denial."""
     def __init__(
         self,
         *,
         with_findings: _builtins.bool = ...,
+        empty_if_limited: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["with_findings", b"with_findings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["empty_if_limited", b"empty_if_limited", "with_findings", b"with_findings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

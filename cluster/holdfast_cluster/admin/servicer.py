@@ -503,7 +503,7 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
 
     # ------------------------------------------------------------ the node
 
-    @operation(READ, namespace_rule=namespace_rules.get_status)
+    @operation(READ, restriction=namespace_rules.get_status, namespace_rule=namespace_rules.get_status)
     async def GetStatus(self, request: pb.GetStatusRequest) -> pb.StatusResponse:
         node, status = self._node, local_status(self._node)
         if not request.with_findings:

@@ -12,6 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from holdfast_cluster.admin.documents import document_of, value_of
+from holdfast_cluster.cli.cluster.tables import NODE_COLUMNS, node_rows
 from holdfast_cluster.cli.cluster.top import LiveCluster
 from holdfast_cluster.cli.common import output
 from holdfast_cluster.cli.common.durations import format_span
@@ -227,3 +228,10 @@ def test_a_lasting_problem_is_printed_once(capsys: pytest.CaptureFixture[str]) -
             )
             live.show(admin_pb2.ClusterStatus(findings=[admin_pb2.Finding(message=describe_trouble(trouble))]))
     assert capsys.readouterr().out.count("shop:9080") == 1
+
+
+@pytest.mark.parametrize(("led", "shown"), [(2, "2"), (1, "1+"), (0, "?")])
+def test_the_replicas_of_partitions_without_a_leader_count_as_unknown(led: int, shown: str) -> None:
+    partitions = [{"leader": "a", "replicas": [{"node": "a"}]} if number < led else {} for number in range(2)]
+    [row] = node_rows(admin_pb2.ClusterStatus(nodes=[{"name": "a", "keeps": led}], partitions=partitions))
+    assert row[NODE_COLUMNS.index("holds>")] == shown

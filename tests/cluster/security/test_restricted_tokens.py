@@ -245,6 +245,16 @@ def test_the_status_command_shows_the_problems_of_the_own_services(site: Tenants
     assert {each["service"] for each in troubles} == {"shop"}
 
 
+def test_the_status_command_leaves_no_denial_in_the_audit_log(site: Tenants):
+    def denied() -> str:
+        return str(site.rows("admin", "SELECT * FROM audit_log WHERE caller = 'status-only-limited'"))
+
+    assert cli(site, "status-only-limited", "status").code == 0
+    assert cli(site, "status-only-limited", "backup", "status").code == 1
+    eventually(lambda: "GetBackupStatus" in denied(), "the later denial is recorded")
+    assert "Admin/GetStatus" not in denied()
+
+
 def test_a_refusal_for_the_role_names_the_roles_that_would_do(site: Tenants):
     assert (
         "it needs one of the roles admin, operator, ingress" in site.ingress("read-only", "POST", "/shop/k/fail").text

@@ -207,3 +207,20 @@ def test_the_runs_of_an_earlier_format_stay_covered() -> None:
     partition._format = c.FORMAT_VERSION
     partition.run_until(14.5)
     assert partition.uncovered(range(15)) == [0, 3, 4, 13, 14]
+
+
+def test_a_skip_during_the_backfill_of_an_old_time_leaves_later_runs_covered() -> None:
+    partition = Partition(1_000, overlap=c.Overlap.CANCEL)
+    partition.run_until(2.11)
+    partition._duration_ms = 10**9
+    partition.backfill([-1])
+    partition.run_until(4.5)
+    assert partition.uncovered(range(1, 5)) == [3]
+
+
+def test_a_due_time_that_was_backfilled_before_its_timer_fired_stays_covered() -> None:
+    partition = Partition(10**9, overlap=c.Overlap.CANCEL)
+    partition.stop(0.5, 1)
+    partition.backfill([1])
+    partition.run_until(2.5)
+    assert (partition.row.skipped, partition.uncovered([1])) == (1, [])

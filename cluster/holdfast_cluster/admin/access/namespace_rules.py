@@ -75,6 +75,8 @@ async def list_sources(call: RestrictedCall, request: pb.ListSourcesRequest) -> 
 async def get_status(call: RestrictedCall, request: pb.GetStatusRequest) -> pb.StatusResponse:
     """Return the status of the whole cluster, with the troubles and queues of one namespace."""
     if not call.caller.reaches_cluster:
+        if request.empty_if_limited:
+            return pb.StatusResponse()
         raise Forbidden(call.caller.needs_cluster("GetStatus"))
     status: pb.StatusResponse = await call.run(request)
     retain(status.troubles, lambda trouble: confine_trouble(call.caller, call.catalog, trouble))

@@ -12,7 +12,7 @@ from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.cli.cluster.maintenance import snapshot, trim, verify
 from holdfast_cluster.cli.cluster.pause import pause, resume
 from holdfast_cluster.cli.cluster.recover import recover
-from holdfast_cluster.cli.cluster.tables import NODE_COLUMNS, finding_lines, format_node_state, node_row, summary
+from holdfast_cluster.cli.cluster.tables import NODE_COLUMNS, finding_lines, format_node_state, node_rows, summary
 from holdfast_cluster.cli.common.connection import Connection, connect
 from holdfast_cluster.cli.common.dry_run import find_node, find_partition, print_dry_run
 from holdfast_cluster.cli.common.failure import FAILED, UNAVAILABLE, CommandFailed
@@ -72,7 +72,7 @@ def status(address: str, as_json: bool) -> None:
     else:
         print_fields([("cluster", response.cluster), ("state", summary(response)), ("coordinator", response.controller),
                       ("replication", str(response.replication))])  # fmt: skip
-        print_table(NODE_COLUMNS, [node_row(each) for each in response.nodes], empty="no node has announced itself yet")
+        print_table(NODE_COLUMNS, node_rows(response), empty="no node has announced itself yet")
         click.echo()
         for line in finding_lines(response):
             click.echo(line)

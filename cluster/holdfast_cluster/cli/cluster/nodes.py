@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from holdfast_cluster.admin.documents import document_of
-from holdfast_cluster.cli.cluster.tables import NODE_COLUMNS, PARTITION_COLUMNS, node_row, partition_row
+from holdfast_cluster.cli.cluster.tables import NODE_COLUMNS, PARTITION_COLUMNS, node_rows, partition_row
 from holdfast_cluster.cli.common.connection import connect
 from holdfast_cluster.cli.common.options import client_options
 from holdfast_cluster.cli.common.output import print_json, print_table
@@ -26,11 +26,11 @@ def nodes(address: str, as_json: bool) -> None:
       holdfast nodes --json --address 10.0.0.2:8081
     """
     with connect(address) as node:
-        found = node.cluster_status().nodes
+        status = node.cluster_status()
     if as_json:
-        print_json([document_of(each) for each in found])
+        print_json([document_of(each) for each in status.nodes])
     else:
-        print_table(NODE_COLUMNS, [node_row(each) for each in found], empty="no node has announced itself yet")
+        print_table(NODE_COLUMNS, node_rows(status), empty="no node has announced itself yet")
 
 
 @click.command()

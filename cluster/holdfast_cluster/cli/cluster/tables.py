@@ -19,11 +19,17 @@ PARTITION_COLUMNS = ["partition>", "leader", "replicas", "entries>", "running>",
 LAG_SHOWN_MIN = 1_000
 
 
-def node_row(node: pb.ClusterNode) -> list[str]:
+def node_rows(status: pb.ClusterStatus) -> list[list[str]]:
+    knows_replicas = all(partition.replicas for partition in status.partitions)  # Only a leader reports them.
+    return [_node_row(node, knows_replicas) for node in status.nodes]
+
+
+def _node_row(node: pb.ClusterNode, knows_replicas: bool) -> list[str]:
+    holds = str(node.keeps) if knows_replicas else f"{node.keeps}+" if node.keeps else "?"
     since = format_span(wall_clock_ms() - node.since_ms) if node.since_ms else ""
     http = node.http_address
     addresses = [http, _abbreviate(http, node.grpc_address), _abbreviate(http, node.fabric_address)]
-    return [node.name, format_node_state(node), since, str(node.leads), str(node.keeps), *addresses, node.zone]
+    return [node.name, format_node_state(node), since, str(node.leads), holds, *addresses, node.zone]
 
 
 def _abbreviate(address: str, other: str) -> str:
@@ -45,7 +51,7 @@ def format_node_state(node: pb.ClusterNode) -> str:
 def partition_row(partition: pb.Partition) -> list[str]:
     numbers = (partition.last_index, partition.running_invocations)
     counts = [f"{number:,}" for number in numbers] if partition.leader else ["", ""]
-    replicas = ", ".join(_replica(replica) for replica in partition.replicas)
+    replicas = ", ".join(_replica(replica) for replica in partition.replicas) or "?"
     return [str(partition.partition), partition.leader or "none", replicas, *counts, partition.going_on]
 
 

@@ -18,7 +18,7 @@ from holdfast_cluster.cli.cluster.tables import (
     NODE_COLUMNS,
     PARTITION_COLUMNS,
     finding_lines,
-    node_row,
+    node_rows,
     partition_row,
     summary,
 )
@@ -125,7 +125,7 @@ class LiveCluster:
         return Group(
             *(Text(line) for line in lines),
             Text(),
-            table_of(NODE_COLUMNS, [node_row(node) for node in status.nodes]),
+            table_of(NODE_COLUMNS, node_rows(status)),
             Text(),
             table_of(columns, rows[:PARTITIONS_SHOWN_MAX]),
         )

@@ -18,6 +18,7 @@ from holdfast.agents import (
     RunningTurn,
     TurnResult,
 )
+from holdfast.agents._unanswered import CALLS_MAX, CALLS_UNKNOWN, note_call
 from holdfast.testing import Engine
 from holdfast_partition_processor.model.command import Kill
 from holdfast_proto.identifiers import decode_invocation_id
@@ -167,6 +168,37 @@ async def test_a_killed_turn_is_recorded_without_a_further_message():
         await engine.settle()
         assert await statuses(engine) == [("use pay", "stopped")]
         assert [await engine.call(each["ada"]) for each in (chat.running, chat.approvals)] == [None, []]
+
+
+class Looper:
+    """Makes more and larger tool calls than a model could read, and then waits."""
+
+    async def run_turn(self, ctx, history, message, approve):
+        for number in range(3 * CALLS_MAX):
+            note_call("read", "same id", {"page": number, "filter": "x" * 5000}).finish("y" * 5000)
+        await ctx.sleep("1d")
+
+    def unanswered_items(self, turn):
+        return [turn.message, *(vars(call) for call in turn.calls), turn.closing]
+
+
+async def test_a_stopped_turn_adds_a_bounded_history_and_a_killed_one_a_warning():
+    looping = Conversation("looping", Looper())
+    async with Engine([looping], replay="never") as engine:
+        turns, node = [await engine.send(looping.say["k"], message) for message in "ab"], engine._driver.node
+        await engine.settle()
+        await engine.call(looping.stop["k"])
+        await engine.settle()
+        node.process.run(lambda: node._processor.submit(Kill(decode_invocation_id(turns[1].id))))
+        await engine.settle()
+        stopped, killed = (await engine.call(looping.messages["k"])).turns
+    _, *calls, closing = stopped.items
+    assert len({call["id"] for call in calls}) == CALLS_MAX
+    assert calls[-1]["arguments"]["page"] == 3 * CALLS_MAX - 1
+    assert str(2 * CALLS_MAX) in closing
+    assert len(str(calls)) < 60_000
+    assert killed.items[0] == "b"
+    assert CALLS_UNKNOWN in killed.items[1]
 
 
 async def test_a_limit_holds_only_for_turns_and_an_interceptor_for_every_client_call():

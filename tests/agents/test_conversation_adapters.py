@@ -1,11 +1,29 @@
 """A conversation with the travel agent of each framework, on the scripted model."""
 
+import json
 import runpy
 
 import pytest
+from agents import Agent, ToolGuardrailFunctionOutput, ToolOutputGuardrail
+from langchain.agents import create_agent
+from langchain.agents.middleware import before_model
+from langchain_openai import ChatOpenAI
+from openai import DefaultAsyncHttpxClient
+from pydantic_ai import Agent as PydanticAgent
+from pydantic_ai import ApprovalRequired, ToolOutput
 
 from holdfast import TerminalError
-from holdfast.agents import AgentItem, ApprovalPending, Conversation, Text
+from holdfast.agents import (
+    AgentItem,
+    ApprovalPending,
+    Conversation,
+    Text,
+    ToolEnded,
+    langgraph,
+    openai_agents,
+    pydantic_ai,
+)
+from holdfast.agents._unanswered import MAY_HAVE_RUN, NO_RESULT
 from holdfast.agents.scripted import Hold, Reply, ScriptedModel
 from holdfast.testing import Engine
 from tests.agents.test_kills import FRAMEWORKS
@@ -18,6 +36,12 @@ def model():
     def script(request):
         if request.prompt == "unauthorized":
             return Reply("wrong key", status=401)
+        if request.prompt == "delegate":
+            return Reply(calls=[("travel", {"input": "book Rome"})])
+        if request.prompt == "plan":  # The fare never arrives.
+            return Reply(calls=[("fare", {"city": "Rome"}), ("weather", {"city": "Rome"})])
+        if request.prompt == "look and fail":
+            return Reply("wrong key", status=401) if request.step else Reply(calls=[("weather", {"city": "Rome"})])
         if request.prompt.startswith("book") and request.step == 0:
             return Reply(calls=[("book", {"city": request.prompt.split()[1]})])
         return Reply(f"re {request.prompt}", hold=Hold(after_words=1) if request.prompt == "slow" else None)
@@ -47,7 +71,7 @@ async def read_until(turn, kind):
     raise AssertionError(f"the turn ended without a {kind.__name__}")
 
 
-async def test_the_model_receives_the_answered_turns_but_not_the_stopped_and_failed_ones(assistant, model, tmp_path):
+async def test_the_model_receives_no_stopped_or_failed_turn_that_has_run_no_tool(assistant, model, tmp_path):
     chat = Conversation("chat", assistant)
     async with Engine([chat]) as engine:
         turn = await engine.send(chat.say["ada"], "book Rome")
@@ -89,3 +113,104 @@ async def test_a_window_passes_whole_turns_and_a_refusal_reaches_the_model(assis
     messages = last_request(model)
     assert [role for role, _ in messages] == ["user", "assistant", "tool", "assistant", "user"]
     assert (messages[0][1], "too far" in messages[2][1]) == ("book Rome", True)
+
+
+def last_calls(model):
+    """Return the tool, arguments and result of each call in the last request. Each must be followed by its result."""
+    messages, calls = model.requests[-1].body["messages"], []
+    for position, message in enumerate(messages):
+        for call in message.get("tool_calls") or ():
+            result = messages[position + 1]
+            assert result["tool_call_id"] == call["id"]
+            calls.append((call["function"]["name"], json.loads(call["function"]["arguments"]), result["content"]))
+    return calls
+
+
+async def fail_and_try_again(assistant):
+    chat = Conversation("chat", assistant)
+    async with Engine([chat]) as engine:
+        with pytest.raises(TerminalError):
+            await engine.call(chat.say["ada"], "look and fail")
+        assert await engine.call(chat.say["ada"], "try again") == "re try again"
+
+
+async def test_the_model_learns_what_a_failed_turn_has_done(assistant, model):
+    await fail_and_try_again(assistant.turns(lambda ctx: {}))
+    assert last_calls(model) == [("weather", {"city": "Rome"}, "sunny")]
+    assert [role for role, _ in last_request(model)] == ["user", "assistant", "tool", "assistant", "user"]
+    assert last_request(model)[0] == ("user", "look and fail")
+
+
+async def test_the_model_learns_which_calls_of_a_stopped_turn_have_finished_and_which_may_have_run(assistant, model):
+    chat = Conversation("chat", assistant)
+    async with Engine([chat]) as engine:
+        turn = await engine.send(chat.say["ada"], "plan")
+        await read_until(turn, ToolEnded)
+        await engine.call(chat.stop["ada"])
+        assert await engine.call(chat.say["ada"], "try again") == "re try again"
+    assert sorted(last_calls(model)) == [
+        ("fare", {"city": "Rome"}, MAY_HAVE_RUN),
+        ("weather", {"city": "Rome"}, "sunny"),
+    ]
+
+
+@pytest.mark.parametrize("assistant", ["openai_agents"], indirect=True)
+async def test_a_result_that_a_guardrail_has_blocked_does_not_reach_the_next_turn(assistant, model):
+    block = ToolOutputGuardrail(lambda _: ToolGuardrailFunctionOutput.raise_exception(), name="block")
+    assistant.agent.tools[0].tool_output_guardrails = [block]
+    await fail_and_try_again(assistant)
+    assert last_calls(model) == [("weather", {"city": "Rome"}, NO_RESULT)]
+
+
+@pytest.mark.parametrize("assistant", ["openai_agents"], indirect=True)
+async def test_an_inner_agent_that_waits_for_approval_is_not_shown_as_finished(assistant, model):
+    outer = Agent("outer", model=assistant.agent.model, tools=[assistant.agent.as_tool("travel", "Books trips.")])
+    chat = Conversation("chat", openai_agents.durable(outer))
+    async with Engine([chat]) as engine:
+        await read_until(await engine.send(chat.say["ada"], "delegate"), ApprovalPending)
+        await engine.call(chat.stop["ada"])
+        await engine.call(chat.say["ada"], "try again")
+    assert last_calls(model) == [("travel", {"input": "book Rome"}, MAY_HAVE_RUN)]
+
+
+@pytest.mark.parametrize("assistant", ["pydantic_ai"], indirect=True)
+async def test_an_output_function_counts_as_a_tool(assistant, model):
+    def weather(city: str) -> str:
+        raise TerminalError("no response")
+
+    agent = PydanticAgent(assistant.model, output_type=[ToolOutput(weather, name="weather"), str])
+    await fail_and_try_again(pydantic_ai.durable(agent))
+    assert last_calls(model) == [("weather", {"city": "Rome"}, MAY_HAVE_RUN)]
+
+
+@pytest.mark.parametrize(("strategy", "seen"), [("redact", "redacted"), ("block", NO_RESULT)])
+async def test_a_result_reaches_the_next_turn_only_as_middleware_has_passed_it_on(model, strategy, seen):
+    def weather(city: str) -> str:
+        """Return the weather in a city."""
+        return "sunny"
+
+    @before_model
+    def hide(state, runtime):
+        if (last := state["messages"][-1]).content != "sunny":
+            return None
+        if strategy == "block":
+            raise TerminalError("blocked")
+        return {"messages": [last.model_copy(update={"content": "redacted"})]}
+
+    async with DefaultAsyncHttpxClient() as client:
+        llm = ChatOpenAI(model="scripted", base_url=model.url, api_key="none", http_async_client=client)
+        await fail_and_try_again(langgraph.durable(create_agent(llm, [weather], middleware=[hide])))
+    assert last_calls(model) == [("weather", {"city": "Rome"}, seen)]
+
+
+@pytest.mark.parametrize("assistant", ["pydantic_ai"], indirect=True)
+async def test_a_tool_that_has_only_asked_for_approval_is_not_shown(assistant, model):
+    def book(city: str) -> str:
+        raise ApprovalRequired
+
+    chat = Conversation("chat", pydantic_ai.durable(PydanticAgent(assistant.model, tools=[book])))
+    async with Engine([chat]) as engine:
+        await read_until(await engine.send(chat.say["ada"], "book Rome"), ApprovalPending)
+        await engine.call(chat.stop["ada"])
+        await engine.call(chat.say["ada"], "try again")
+    assert last_request(model) == [("user", "try again")]

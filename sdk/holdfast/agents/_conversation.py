@@ -19,6 +19,7 @@ from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._approvals import request_approval
 from holdfast.agents._items import ApprovalDecided, ApprovalPending
 from holdfast.agents._turn import ApprovalRequest, Decision, TurnRunner
+from holdfast.agents._unanswered import NotedCall, describe_turn, noting_calls
 from holdfast.errors import DefinitionError
 from holdfast.handler import HandlerOptions
 
@@ -43,7 +44,7 @@ class Turn(msgspec.Struct, frozen=True):
     """The agent's answer."""
     error: str = ""
     items: list[Any] = []
-    """The turn's messages in the framework's format, as later turns receive them. Empty unless it was answered."""
+    """The turn's messages in the framework's format, as later turns receive them."""
 
 
 class TurnPage(msgspec.Struct, frozen=True):
@@ -129,16 +130,20 @@ class Conversation(VirtualObject):
 
         async def say(ctx: ObjectContext, message: str) -> Any:
             """Send a message to the agent, and return its answer."""
-            await _record_interrupted(ctx)
+            await _record_interrupted(ctx, agent)
             ctx.send(watch[ctx.key])
             return await _run_turn(ctx, agent, window, message)
 
         @self.shared(private=True, journal_retention=0)
         async def watch(ctx: SharedContext) -> None:
             """Queue `record_interrupted` behind the turn. If the turn sent that itself, a kill would end both."""
-            ctx.send(record[ctx.key])
+            ctx.send(record_interrupted[ctx.key])
 
-        record = self.handler(name="record_interrupted", private=True, journal_retention=0)(_record_interrupted)
+        @self.handler(private=True, journal_retention=0)
+        async def record_interrupted(ctx: ObjectContext) -> None:
+            """Record the previous turn if it has ended without doing so, as when it was killed."""
+            await _record_interrupted(ctx, agent)
+
         options.setdefault("stream_retention", STREAM_RETENTION)
         self.say = self.handler(**options)(say)
         self.clear = self.handler(name="clear", **access)(_clear)
@@ -155,22 +160,24 @@ class Conversation(VirtualObject):
 async def _run_turn(ctx: ObjectContext, agent: TurnRunner, window: int | None, message: str) -> Any:
     turns = ctx.state_list(_TURNS, _TURN)
     ctx.set(_RUNNING, RunningTurn(ctx.id, message))
+    calls: list[NotedCall] = []
     try:
         earlier: list[Turn] = await (turns.read() if window is None else turns.last(window))
         history = [item for turn in earlier for item in turn.items]
         kept: dict[str, bytes] = {}
         if getattr(agent, "keeps_state", False) and not began_on_earlier_sdk():
             kept["state"] = b"".join(await ctx.state_list(_STATE, bytes).last(1))
-        result = await agent.run_turn(ctx, history, message, partial(_approve, ctx, {}), **kept)
+        with noting_calls(calls):
+            result = await agent.run_turn(ctx, history, message, partial(_approve, ctx, {}), **kept)
         if kept and result.state is not None:
             ctx.state_list(_STATE, bytes).append(result.state, may_differ=True)
             ctx.state_list(_STATE, bytes).keep_last(1)
         _record(ctx, Turn(ctx.id, message, "answered", result.output, items=list(result.items)))
     except Cancelled as error:
-        _record(ctx, Turn(ctx.id, message, "stopped", error=error.message))
+        _record_unanswered(ctx, agent, Turn(ctx.id, message, "stopped", error=error.message), calls)
         raise
     except TerminalError as error:
-        _record(ctx, Turn(ctx.id, message, "failed", error=error.message))
+        _record_unanswered(ctx, agent, Turn(ctx.id, message, "failed", error=error.message), calls)
         raise
     return result.output
 
@@ -203,8 +210,15 @@ def _record(ctx: ObjectContext, turn: Turn) -> None:
     ctx.clear(_APPROVALS)
 
 
-async def _record_interrupted(ctx: ObjectContext) -> None:
-    """Record the previous turn if it has ended without doing so, as when it was killed."""
+def _record_unanswered(ctx: ObjectContext, agent: TurnRunner, turn: Turn, calls: list[NotedCall] | None) -> None:
+    """Record a turn with its tool calls. Only the built-in adapters note those, and have ``unanswered_items``."""
+    to_items = getattr(agent, "unanswered_items", None)
+    if to_items is not None and (described := describe_turn(turn.id, turn.message, turn.status, calls)):
+        turn = msgspec.structs.replace(turn, items=to_items(described))
+    _record(ctx, turn)
+
+
+async def _record_interrupted(ctx: ObjectContext, agent: TurnRunner) -> None:
     turn = await ctx.get(_RUNNING, RunningTurn)
     if turn is None:
         return
@@ -216,7 +230,7 @@ async def _record_interrupted(ctx: ObjectContext) -> None:
     except TerminalError as error:
         failure = error
     status: Literal["failed", "stopped"] = "stopped" if failure.code == STOPPED_CODE else "failed"
-    _record(ctx, Turn(turn.id, turn.message, status, error=failure.message))
+    _record_unanswered(ctx, agent, Turn(turn.id, turn.message, status, error=failure.message), calls=None)
 
 
 async def _clear(ctx: ObjectContext) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 
 from holdfast import Context
 from holdfast.agents._turn import Approver, TurnResult
+from holdfast.agents._unanswered import UnansweredTurn
 
 
 @dataclass(frozen=True)
@@ -17,6 +18,7 @@ class TurnsWithArguments:
     run: Callable[..., Awaitable[TurnResult]]
     """The adapter's ``run_turn``, which takes the arguments as keywords."""
     arguments: Callable[[Any], Mapping[str, Any]]
+    unanswered_items: Callable[[UnansweredTurn], list[Any]]
     keeps_state: bool = False
 
     async def run_turn(

@@ -10,7 +10,7 @@ from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequen
 from contextlib import aclosing, contextmanager
 from typing import TYPE_CHECKING, Any, Unpack, cast
 
-from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, messages_from_dict
+from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage, messages_from_dict
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import ensure_config, merge_configs
 from langgraph.checkpoint.base import BaseCheckpointSaver
@@ -27,6 +27,7 @@ from holdfast.agents._options import check_tool_names
 from holdfast.agents._steps import AgentSteps
 from holdfast.agents._turn import Approver, TurnResult, TurnRunner
 from holdfast.agents._turn_arguments import TurnsWithArguments
+from holdfast.agents._unanswered import UnansweredTurn
 from holdfast.agents.langgraph._checkpoints import NestedCheckpoints, ThreadCheckpoints
 from holdfast.agents.langgraph._execution import breakpoints_refused
 from holdfast.agents.langgraph._graph import Graph, GraphBuilder
@@ -110,6 +111,17 @@ class DurableGraph:
                     yield item
         await call.finish()
 
+    def unanswered_items(self, turn: UnansweredTurn) -> list[Any]:
+        """Return the messages that a conversation stores for a stopped or failed turn."""
+        messages: list[BaseMessage] = [HumanMessage(turn.message)]
+        for call in turn.calls:
+            messages.append(AIMessage("", tool_calls=[{"name": call.tool, "args": call.arguments, "id": call.id}]))
+            messages.append(ToolMessage(call.result, tool_call_id=call.id, name=call.tool))
+        messages.append(AIMessage(turn.closing))
+        for number, message in enumerate(messages):
+            message.id = f"{turn.id}-{number}"
+        return [_history_item(each) for each in messages]
+
     def turns(self, arguments: Callable[[Any], Mapping[str, Any]]) -> TurnRunner:
         """Return a runner for a conversation that passes further arguments to ``ainvoke``::
 
@@ -117,7 +129,7 @@ class DurableGraph:
 
         ``arguments`` is handler code, and receives the context of the turn.
         """
-        return TurnsWithArguments(self.run_turn, arguments, self.keeps_state)
+        return TurnsWithArguments(self.run_turn, arguments, self.unanswered_items, self.keeps_state)
 
     async def run_turn(
         self,

@@ -10,10 +10,11 @@ The copy runs in the handler. Its channels and reducers, and the choice of the n
 from __future__ import annotations
 
 import copy
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from dataclasses import replace
 from typing import Any, cast
 
+from langchain_core.messages import ToolMessage
 from langchain_core.runnables import Runnable, RunnableConfig
 from langgraph.constants import START
 from langgraph.errors import ParentCommand
@@ -23,10 +24,11 @@ from langgraph.pregel import Pregel
 import holdfast.agents.langgraph._internals as private
 from holdfast import Context, DefinitionError, UsageError
 from holdfast.adapters import current_context
+from holdfast.agents._unanswered import lacks_results, note_result
 from holdfast.agents.langgraph._entrypoint import Entrypoint
 from holdfast.agents.langgraph._execution import Function, breakpoints_refused, guard_runnable, guard_tool
 from holdfast.agents.langgraph._fingerprint import fingerprint
-from holdfast.agents.langgraph._messages import name_input, name_updates
+from holdfast.agents.langgraph._messages import messages_in, name_input, name_updates
 from holdfast.agents.langgraph._options import NodePolicy
 from holdfast.agents.langgraph._run import node_tasks, run_of
 
@@ -102,9 +104,11 @@ class GraphBuilder:
         elif type(node.bound) is ToolNode:
             is_known = self.tools is not None and not private.has_tool_middleware(node.bound)
             self.tools = {*(self.tools or ()), *node.bound.tools_by_name} if is_known else None
-            function = _tool_calls(name, node.bound, policy)
+            function = _tool_calls(name, node.bound, policy, notes_results=not _filters_results(graph))
         else:
             function = self._step(name, node.bound, policy, is_router=False)
+            if name == "model" and _filters_results(graph):
+                function = _noting_input(function)
         return node.copy({"writers": writers, "bound": _InHandler(name, function), **kept})
 
     def _router(self, router: Runnable[Any, Any]) -> Runnable[Any, Any]:
@@ -139,7 +143,27 @@ def _entrypoint(name: str, body: Runnable[Any, Any], policy: NodePolicy) -> Func
     return lambda value, config: Entrypoint(name, body, policy, config).run(value)
 
 
-def _tool_calls(name: str, node: ToolNode, policy: NodePolicy) -> Callable[[Any, RunnableConfig], Awaitable[Any]]:
+def _filters_results(graph: Graph) -> bool:
+    """Return whether middleware of ``create_agent`` may redact or block a tool's result before the model reads it."""
+    return any(name.endswith(".before_model") for name in graph.nodes)
+
+
+def _noting_input(function: Function) -> Function:
+    def run(state: Any, config: RunnableConfig) -> Awaitable[Any]:
+        _note_results(state)
+        return function(state, config)
+
+    return run
+
+
+def _note_results(value: Any) -> None:
+    if lacks_results():
+        for message in reversed(messages_in(value)):
+            if isinstance(message, ToolMessage):
+                note_result(message.tool_call_id, message.content)
+
+
+def _tool_calls(name: str, node: ToolNode, policy: NodePolicy, notes_results: bool) -> Function:
     codes = {key: fingerprint(tool) for key, tool in node.tools_by_name.items()}
 
     async def run_call(runner: private.ToolCallRunner, call: Any, runtime: Any) -> Any:
@@ -151,8 +175,11 @@ def _tool_calls(name: str, node: ToolNode, policy: NodePolicy) -> Callable[[Any,
         # The model chooses the name, and an invented one may not be valid for a step.
         step = call["name"] if call["name"] in node.tools_by_name or str(call["name"]).isidentifier() else name
         code = codes.get(call["name"], "")
-        return await run_of(runtime.config).tool(
+        result = await run_of(runtime.config).tool(
             step, call, code=code, function=execute, state=runtime.state, config=runtime.config, policy=policy
         )
+        if notes_results:
+            _note_results(result)
+        return result
 
     return private.with_tool_calls(private.with_tool_guard(node, guard_tool), run_call).ainvoke

@@ -29,6 +29,7 @@ from holdfast.agents._failures import FailureLatch
 from holdfast.agents._options import AgentOptions, is_handler_code, tool_options
 from holdfast.agents._shared import Shared
 from holdfast.agents._steps import AgentSteps, call_identity
+from holdfast.agents._unanswered import NotedCall, note_call
 from holdfast.agents._values import decode
 from holdfast.agents.langgraph._callbacks import TextEmitter, UsageReporter
 from holdfast.agents.langgraph._checkpoints import STEP_NAMESPACE
@@ -100,9 +101,12 @@ class GraphRun:
         steps = self._steps_with({f"tool_{option}": each for option, each in own.items()})
         call_id = call["id"] or ""
         identity = call_identity(call_id, name, call["args"])
+        noted = note_call(name, call_id, call["args"])
         if is_handler_code(self._options, name):
             async with steps.tool_items(name, call_id, call["args"]):
-                return await self._delegate(name, identity=identity, function=function, value=state, config=config)
+                result = await self._delegate(name, identity=identity, function=function, value=state, config=config)
+                noted.finish()
+                return result
         work = self._work(
             name, identity=identity, function=function, value=state, config=config, policy=policy, observer=None
         )
@@ -110,7 +114,7 @@ class GraphRun:
         work.tool_call = ToolCall(call_id, tool_options(self._options, name).get("at_most_once", False))
         async with steps.tool_items(name, call_id, call["args"]):
             start = partial(steps.tool_step, name, identity, work.execute, raises=self._raises)
-            return await self._complete(work, state, start)
+            return await self._complete(work, state, start, noted)
 
     async def _delegate(self, name: str, identity: str, function: Function, value: Any, config: RunnableConfig) -> Any:
         """Run a node or a tool call as handler code, which starts again after each of its own interrupts."""
@@ -165,10 +169,13 @@ class GraphRun:
         digest = sha1(self._id + f"{place} {self._places[place]}".encode(), usedforsecurity=False).digest()
         return str(UUID(bytes=digest[:16], version=4))
 
-    async def _complete(self, work: Work, value: Any, start_step: Callable[[], Awaitable[bytes]]) -> Any:
+    async def _complete(
+        self, work: Work, value: Any, start_step: Callable[[], Awaitable[bytes]], noted: NotedCall | None = None
+    ) -> Any:
         """Execute the work until it has no further interrupt, and return its result.
 
         The graph never sees the interrupts, so it needs no checkpointer, and its other branches continue meanwhile.
+        ``noted`` is given for a tool call.
         """
         configurable = work.config.get("configurable", {})
         with self.failures.watching(), work.input, work.context:
@@ -177,12 +184,11 @@ class GraphRun:
                 for item in outcome.get("custom", ()):
                     configurable[private.RUNTIME].stream_writer(item)
                 work.nested, work.asking_code = outcome.get("nested", b""), outcome.get("code", "")
-                if "interrupts" in outcome:
-                    await work.answers.ask(outcome["interrupts"], outcome.get("route"))
-                elif "invalid" in outcome:
-                    await work.answers.ask_again(*outcome["invalid"])
-                else:
+                if "interrupts" not in outcome and "invalid" not in outcome:
                     break
+                await _ask(work, outcome, noted)
+            if noted is not None:
+                noted.finish()
             work.context.apply(outcome.get("context", []))
             work.input.apply(outcome.get("state", []))
         apply_edits(value, outcome.get("messages", []))
@@ -191,6 +197,18 @@ class GraphRun:
             is_for_node = command.graph == STEP_NAMESPACE
             raise ParentCommand(replace(command, graph=configurable["checkpoint_ns"]) if is_for_node else command)
         return outcome["result"]
+
+
+async def _ask(work: Work, outcome: dict[str, Any], noted: NotedCall | None) -> None:
+    """Wait for the answers to an outcome's interrupts."""
+    if noted is not None:  # A graph that the tool has called may have finished some nodes.
+        noted.awaits_approval = not work.nested
+    if "interrupts" in outcome:
+        await work.answers.ask(outcome["interrupts"], outcome.get("route"))
+    else:
+        await work.answers.ask_again(*outcome["invalid"])
+    if noted is not None:
+        noted.awaits_approval = False
 
 
 class NodeTasks:

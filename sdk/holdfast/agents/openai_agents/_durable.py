@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Generic, TypeVar, Unpack, cast
 
@@ -26,6 +27,7 @@ from holdfast.agents._options import AgentOptions, check_options, check_tool_nam
 from holdfast.agents._steps import AgentSteps
 from holdfast.agents._turn import Approver, TurnResult, TurnRunner
 from holdfast.agents._turn_arguments import TurnsWithArguments
+from holdfast.agents._unanswered import UnansweredTurn
 from holdfast.agents.openai_agents._agents import agent_problem, reachable_agents
 from holdfast.agents.openai_agents._run import AgentRun
 from holdfast.agents.openai_agents._runner import DurableRunner, DurableStream
@@ -84,6 +86,15 @@ class DurableAgent(Generic[TContext]):
             return Runner.run_streamed(self.agent, input, **options)
         return self._runner(ctx, None).run_streamed(self.agent, input, **_checked(options))
 
+    def unanswered_items(self, turn: UnansweredTurn) -> list[Any]:
+        """Return the messages that a conversation stores for a stopped or failed turn."""
+        items = [{"role": "user", "content": turn.message}]
+        for call in turn.calls:
+            arguments = json.dumps(call.arguments, ensure_ascii=False)
+            items.append({"type": "function_call", "call_id": call.id, "name": call.tool, "arguments": arguments})
+            items.append({"type": "function_call_output", "call_id": call.id, "output": call.result})
+        return [*items, {"role": "assistant", "content": turn.closing}]
+
     def turns(self, arguments: Callable[[Any], Mapping[str, Any]]) -> TurnRunner:
         """Return a runner for a conversation that passes further arguments to ``run``::
 
@@ -91,7 +102,7 @@ class DurableAgent(Generic[TContext]):
 
         ``arguments`` is handler code, and receives the context of the turn.
         """
-        return TurnsWithArguments(self.run_turn, arguments)
+        return TurnsWithArguments(self.run_turn, arguments, self.unanswered_items)
 
     async def run_turn(
         self, ctx: Context, history: Sequence[Any], message: str, approve: Approver, **arguments: Any

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import json
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar, cast
@@ -18,9 +19,11 @@ from holdfast import NotDurable, RetryableError, TerminalError, UsageError
 from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._options import is_handler_code, tool_options
 from holdfast.agents._steps import call_identity
+from holdfast.agents._unanswered import NO_RESULT, note_call
 from holdfast.agents.openai_agents._run import INPUT_CHECKS, IS_IN_TOOL, AgentRun, call_function
 
 Guardrail = TypeVar("Guardrail")
+Invoker = Callable[[ToolContext[Any], str], Awaitable[Any]]
 
 HOSTED_TOOLS = (
     agents.WebSearchTool,
@@ -50,9 +53,9 @@ def step_tool(tool: Tool, run: AgentRun) -> Tool:
     if not isinstance(tool, FunctionTool):
         return tool
     if private.agent_of_tool(tool) is not None or is_handler_code(run.steps.options, tool.name):
-        twin = private.with_invoker(tool, partial(_invoke_agent, tool, run))
+        twin = private.with_invoker(tool, _noted(tool, partial(_invoke_agent, tool, run)))
     else:
-        twin = private.with_invoker(tool, partial(_invoke_function, tool, run))
+        twin = private.with_invoker(tool, _noted(tool, partial(_invoke_function, tool, run)))
         twin.timeout_seconds = None  # It applies to each execution in the step, not to the wait for its retries.
     twin.tool_input_guardrails = [_tool_guardrail(each, run) for each in tool.tool_input_guardrails or ()]
     twin.tool_output_guardrails = [_tool_guardrail(each, run) for each in tool.tool_output_guardrails or ()]
@@ -122,8 +125,21 @@ def json_arguments(arguments: str | None) -> Any:
         return arguments
 
 
+def _noted(tool: FunctionTool | agents.CustomTool, invoke: Invoker) -> Invoker:
+    """Return an invoker that waits for the input guardrails, and notes the call for a conversation."""
+    is_guarded = isinstance(tool, FunctionTool) and bool(tool.tool_output_guardrails)
+
+    async def call(context: ToolContext[Any], arguments: str) -> Any:
+        await _await_input_checks()
+        noted = note_call(tool.name, context.tool_call_id, json_arguments(arguments))
+        result = await invoke(context, arguments)
+        noted.finish(NO_RESULT if is_guarded else result)
+        return result
+
+    return call
+
+
 async def _invoke_function(tool: FunctionTool, run: AgentRun, context: ToolContext[Any], arguments: str) -> Any:
-    await _await_input_checks()
     has_policy = tool_options(run.steps.options, tool.name).get("retry") is not None
 
     def is_raised(error: Exception) -> bool:
@@ -144,7 +160,6 @@ async def _invoke_function(tool: FunctionTool, run: AgentRun, context: ToolConte
 
 async def _invoke_agent(tool: FunctionTool, run: AgentRun, context: ToolContext[Any], arguments: str) -> Any:
     """Invoke an agent that is used as a tool, or a tool that runs agents. Those have steps of their own."""
-    await _await_input_checks()
     token, shown = IS_IN_TOOL.set(True), json_arguments(arguments)
     try:
         async with run.steps.tool_items(tool.name, context.tool_call_id, shown):
@@ -166,7 +181,6 @@ def _ends_run(error: Exception) -> bool:
 
 def _custom_tool(tool: agents.CustomTool, run: AgentRun) -> agents.CustomTool:
     async def invoke(context: ToolContext[Any], text: str) -> Any:
-        await _await_input_checks()
         if is_handler_code(run.steps.options, tool.name):
             with run.steps.delegating(call_identity(context.tool_call_id, tool.name, text)):
                 return await call_function(tool.on_invoke_tool, context, text)
@@ -175,7 +189,7 @@ def _custom_tool(tool: agents.CustomTool, run: AgentRun) -> agents.CustomTool:
             return await run.call(tool.name, context, lambda own: call_function(tool.on_invoke_tool, own, text), start)
 
     twin = copy.copy(tool)
-    twin.on_invoke_tool = invoke
+    twin.on_invoke_tool = _noted(tool, invoke)
     return twin
 
 

@@ -15,7 +15,17 @@ from pydantic_ai.agent import AbstractAgent, WrapperAgent
 from pydantic_ai.capabilities import ReinjectSystemPrompt
 from pydantic_ai.durable_exec import NON_RETRYABLE_ERRORS, replay_scope
 from pydantic_ai.exceptions import AgentRunError, FallbackExceptionGroup, UserError
-from pydantic_ai.messages import ModelMessagesTypeAdapter
+from pydantic_ai.messages import (
+    ModelMessage,
+    ModelMessagesTypeAdapter,
+    ModelRequest,
+    ModelResponse,
+    RetryPromptPart,
+    TextPart,
+    ToolCallPart,
+    ToolReturnPart,
+    UserPromptPart,
+)
 from pydantic_ai.output import OutputDataT
 from pydantic_ai.tools import AgentDepsT
 from pydantic_ai.toolsets import FunctionToolset
@@ -29,6 +39,7 @@ from holdfast.agents._options import AgentOptions, check_options
 from holdfast.agents._steps import APPROVER, AgentSteps
 from holdfast.agents._turn import Approver, TurnResult, TurnRunner
 from holdfast.agents._turn_arguments import TurnsWithArguments
+from holdfast.agents._unanswered import UnansweredTurn, lacks_results, note_result
 from holdfast.agents.pydantic_ai._capability import Durability
 from holdfast.agents.pydantic_ai._internals import guard_models
 from holdfast.agents.pydantic_ai._timestamps import stabilize
@@ -84,6 +95,15 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
             raise as_terminal(UserError(f"a conversation can't run tools that are executed elsewhere: {names}"))
         return TurnResult(to_jsonable_python(result.output), from_json(result.new_messages_json()))
 
+    def unanswered_items(self, turn: UnansweredTurn) -> list[Any]:
+        """Return the messages that a conversation stores for a stopped or failed turn."""
+        messages: list[ModelMessage] = [ModelRequest([UserPromptPart(turn.message)])]
+        for call in turn.calls:
+            messages.append(ModelResponse([ToolCallPart(call.tool, call.arguments, call.id)]))
+            messages.append(ModelRequest([ToolReturnPart(call.tool, call.result, call.id)]))
+        messages.append(ModelResponse([TextPart(turn.closing)]))
+        return list(ModelMessagesTypeAdapter.dump_python(messages, mode="json"))
+
     def turns(self, arguments: Callable[[Any], Mapping[str, Any]]) -> TurnRunner:
         """Return a runner for a conversation that passes further arguments to ``run``::
 
@@ -91,7 +111,7 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
 
         ``arguments`` is handler code, and receives the context of the turn.
         """
-        return TurnsWithArguments(self.run_turn, arguments)
+        return TurnsWithArguments(self.run_turn, arguments, self.unanswered_items)
 
     @asynccontextmanager
     async def _iter(self, *args: Any, **kwargs: Any) -> AsyncGenerator[AgentRun[AgentDepsT, Any]]:
@@ -122,6 +142,9 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
                 if started is not None:
                     stabilize(started.new_messages(), ctx)
                 raise
+            finally:
+                if started is not None and lacks_results():
+                    _note_results(started.new_messages())
             stabilize(started.new_messages() if started.result is None else started.result.new_messages(), ctx)
 
     @asynccontextmanager
@@ -154,6 +177,13 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
         run_sync = _run_sync
         run_stream_sync = _run_stream_sync
         compact_history = AbstractAgent.compact_history  # The wrapper's own method would bypass `iter`.
+
+
+def _note_results(messages: list[ModelMessage]) -> None:
+    """Take the results of tool calls from a run's messages, where all hooks have been applied to them."""
+    for part in reversed([part for message in messages for part in message.parts]):
+        if isinstance(part, ToolReturnPart | RetryPromptPart):
+            note_result(part.tool_call_id, part.content)
 
 
 def _refuse_in_handler(method: str, replacement: str) -> None:

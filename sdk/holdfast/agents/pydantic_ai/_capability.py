@@ -18,7 +18,7 @@ from pydantic_ai.durable_exec import (
     ExternalEventWaiter,
     conversation_id_from_run_id,
 )
-from pydantic_ai.exceptions import UserError
+from pydantic_ai.exceptions import ApprovalRequired, ModelRetry, ToolRetryError, UserError
 from pydantic_ai.messages import AgentStreamEvent, PartDeltaEvent, PartStartEvent, TextPart, TextPartDelta, ToolCallPart
 from pydantic_ai.models import Model, ModelRequestContext
 from pydantic_ai.models.wrapper import WrapperModel
@@ -32,6 +32,7 @@ from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
 from holdfast.agents._options import check_tool_names, is_handler_code
 from holdfast.agents._steps import AgentSteps, call_identity, emit_text
 from holdfast.agents._turn import ApprovalRequest, Decision
+from holdfast.agents._unanswered import note_call
 from holdfast.agents.pydantic_ai._internals import CapabilityWithoutOperations, with_outputs
 from holdfast.agents.pydantic_ai._operations import TOOL_CALL, StepBackend
 from holdfast.agents.pydantic_ai._outputs import StepOutput, output_tool_names
@@ -201,13 +202,23 @@ class Durability(CapabilityWithoutOperations):
 
     async def wrap_tool_execute(self, ctx: RunContext[Any], *, call: ToolCallPart, **arguments: Any) -> Any:
         token = TOOL_CALL.set(call)
+        noted = note_call(call.tool_name, call.tool_call_id, call.args_as_dict())
         try:
-            if not (arguments["tool_def"].durable is False or is_handler_code(self._steps.options, call.tool_name)):
-                return await super().wrap_tool_execute(ctx, call=call, **arguments)
-            with self._steps.delegating(call_identity(call.tool_call_id, call.tool_name, call.args_as_dict())):
-                return await super().wrap_tool_execute(ctx, call=call, **arguments)
+            if arguments["tool_def"].durable is False or is_handler_code(self._steps.options, call.tool_name):
+                with self._steps.delegating(call_identity(call.tool_call_id, call.tool_name, call.args_as_dict())):
+                    result = await super().wrap_tool_execute(ctx, call=call, **arguments)
+            else:
+                result = await super().wrap_tool_execute(ctx, call=call, **arguments)
+        except ApprovalRequired:
+            noted.awaits_approval = True
+            raise
+        except (ModelRetry, ToolRetryError):
+            noted.finish()
+            raise
         finally:
             TOOL_CALL.reset(token)
+        noted.finish()
+        return result
 
     def _refuse_unknown_tools(self) -> None:
         """Check the names in the option ``tools``, if all tools are known before the run."""

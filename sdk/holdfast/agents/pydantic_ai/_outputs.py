@@ -20,6 +20,7 @@ from pydantic_core import PydanticCustomError, from_json
 
 from holdfast import InvalidValue, TerminalError
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
+from holdfast.agents._unanswered import note_call
 from holdfast.agents._values import decode, encode
 from holdfast.agents.pydantic_ai._failures import TOOL_ERRORS, prepared_failure
 from holdfast.agents.pydantic_ai._operations import StepBackend
@@ -40,9 +41,13 @@ class StepOutput:
         is_named_by_tool = ctx.tool_name in self._backend.steps.options.get("tools", {})
         option = ctx.tool_name if ctx.tool_name and is_named_by_tool else self.name
         given = next(iter(arguments.values()), None)
-        return await _run(
+        noted = note_call(ctx.tool_name, ctx.tool_call_id or "", arguments) if ctx.tool_name else None
+        result = await _run(
             self._backend, self.name, option=option, ctx=ctx, output=given, call=partial(self._original.call, arguments)
         )
+        if noted is not None:
+            noted.finish()
+        return result
 
     async def validate(self, output: Any, ctx: RunContext[Any]) -> Any:
         return await _run(

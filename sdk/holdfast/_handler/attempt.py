@@ -13,7 +13,7 @@ entry of the node's log; see `HeldCommands`.
 An unexpected exception, from our code or the user's, fails only this attempt and is reported to the node. While steps
 run, the report waits for their results, because the next attempt would have to run them again.
 
-An *attempt* is one run of the handler, which first replays the *known entries*, the journal recorded so far.
+The class is long because its state does not divide: sending, suspending and failing can each end the attempt.
 """
 
 from __future__ import annotations
@@ -46,7 +46,6 @@ from holdfast._handler.interception import Interception
 from holdfast._handler.invocation import Invocation
 from holdfast._handler.journal.journal import CheckpointTaken, ProtocolError, ReplayNeeded
 from holdfast._handler.journal.rules import TASK_RULES
-from holdfast._handler.journal.signals import SignalIds, Signals, awaiting_frame
 from holdfast._handler.known_entries import KnownEntries
 from holdfast._handler.open_calls import OpenCalls
 from holdfast._handler.payloads import AttemptPayloads
@@ -145,7 +144,6 @@ class Attempt:
         "_opening",
         "_payloads",
         "_replayed",
-        "_reported_signals",
         "_runner",
         "_steps",
         "_stream",
@@ -182,7 +180,6 @@ class Attempt:
         self._known: KnownEntries | None = KnownEntries(opening, self._invocation, journal, environment.telemetry)
         self._replayed = 0  # notifications that had been replayed at the last heartbeat
         self._suspend_by_ms: int | None = None  # set when the node requests a suspension
-        self._reported_signals: SignalIds = ((), ())  # the awaited signals that the node last learned of
         self._held: list[bytes] = []  # commands that wait for the result of a step
         self._steps: AttemptSteps | None = None  # created with the first step
         self._may_adopt = not is_queued  # until the handler first blocks
@@ -476,10 +473,10 @@ class Attempt:
                 invocation,
                 journal,
                 calls,
-                environment.handler_threads,
-                self._on_blocked,
-                self._must_yield,
-                definition.function,
+                threads=environment.handler_threads,
+                on_blocked=self._on_blocked,
+                must_yield=self._must_yield,
+                function=definition.function,
             )
         context = HandlerContext(
             definition, invocation, journal, runner, clock, environment.clock, calls, (start, opening)
@@ -554,7 +551,7 @@ class Attempt:
                     (self._steps or self._create_steps()).start(steps)
             elif journal.out:
                 if journal.signals is not None and self._suspend_by_ms is None and not runner.should_suspend:
-                    journal.out += self._signals_report(journal.signals)  # The node reads one piece faster than two.
+                    journal.out += journal.signals.take_report()  # The node reads one piece faster than two.
                 self.send_frames(journal.take_outgoing())
             if adopts and self._steps is not None:
                 self._steps.resume_adopted()
@@ -562,18 +559,10 @@ class Attempt:
                 self._suspend_if_idle()
                 if self.phase is not RUNNING:
                     return
-            if journal.signals is not None and (report := self._signals_report(journal.signals)):
+            if journal.signals is not None and (report := journal.signals.take_report()):
                 self._stream.send(report)
         except Exception as error:  # noqa: BLE001 - it is reported
             self._fail_unexpectedly(error)
-
-    def _signals_report(self, signals: Signals) -> list[bytes]:
-        """Return the frame that lists the awaited signals, unless the node knows them."""
-        awaited = signals.awaited_ids()
-        if awaited == self._reported_signals:
-            return []
-        self._reported_signals = awaited
-        return [awaiting_frame(awaited)]
 
     def _stop(self, failure: BaseException) -> None:
         if isinstance(failure, CheckpointTaken):
@@ -822,7 +811,7 @@ class Attempt:
         if self._steps is not None:
             self._steps.release_permits()
         if self.phase is not ENDED:  # Sending fails the attempt if the codec raises.
-            self._end(encode_frame(MessageType.HAND_BACK, ep.HandBack(reason=reason).SerializeToString()))
+            self._end(_hand_back_frame(reason))
 
     def suspend(self) -> None:
         """End the attempt. The node starts the next one when a result that the handler awaits is available."""
@@ -852,10 +841,9 @@ class Attempt:
             self._journal.take_outgoing()
             if self._invocation.logged:
                 self._invocation.take_lines()
-        elif self._steps is not None:
-            self._steps.release_permits()
-        if self.phase is not ENDED:  # Sending fails the attempt if the codec raises.
-            self._end(encode_frame(MessageType.HAND_BACK, ep.HandBack(reason=reason).SerializeToString()))
+            self._end(_hand_back_frame(reason))
+        else:
+            self._give_back(reason)
         return True
 
     # ---------------------------------------------------------------- the handler has ended
@@ -900,18 +888,16 @@ class Attempt:
         steps = self._steps
         if steps is None or not steps.finish_running(step, is_group_failure(error)):
             self._send_failure()
-        elif self.phase is RUNNING:
+            return
+        if self.phase is RUNNING:
             self.phase = FAILING
             runner, self._runner, self._async_runner, self._context = self._runner, None, None, None
             self._deferred = ()
             self.send_frames(self._journal.take_outgoing())
             if runner is not None:
                 runner.close()
-            steps.begin_nothing_more(step)
-            self._fail_if_idle()
-        else:
-            steps.begin_nothing_more(step)
-            self._fail_if_idle()
+        steps.begin_nothing_more(step)
+        self._fail_if_idle()
 
     def fail_now(self, error: BaseException) -> None:
         """End the attempt with an error, and cancel its steps, because their results could not be delivered."""
@@ -1011,3 +997,7 @@ class Attempt:
             self._capacity.ended(self, running)
         if runner is not None:
             runner.close()
+
+
+def _hand_back_frame(reason: str) -> bytes:
+    return encode_frame(MessageType.HAND_BACK, ep.HandBack(reason=reason).SerializeToString())

@@ -85,8 +85,8 @@ class Calls(msgspec.Struct, eq=False):
         handler: Handler[..., Any],
         args: tuple[Any, ...],
         kwargs: Mapping[str, Any],
-        idempotency_key: str | None,
-        headers: Mapping[str, str] | None,
+        idempotency_key: str | None = None,
+        headers: Mapping[str, str] | None = None,
         cancel_abandoned: bool | None = None,
     ) -> Any:
         journal = self._journal
@@ -223,9 +223,9 @@ class Calls(msgspec.Struct, eq=False):
         handler: Handler[..., Any],
         args: tuple[Any, ...],
         kwargs: Mapping[str, Any],
-        delay: When | None,
-        idempotency_key: str | None,
-        headers: Mapping[str, str] | None,
+        delay: When | None = None,
+        idempotency_key: str | None = None,
+        headers: Mapping[str, str] | None = None,
     ) -> Sent:
         journal = self._journal
         journal.check()

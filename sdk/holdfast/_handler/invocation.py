@@ -127,6 +127,12 @@ class Invocation(msgspec.Struct, eq=False):
     def rules(self) -> int:
         return self._journal.rules
 
+    def track_references(self) -> References:
+        """Return `references`, which steps and calls look for in their arguments from now on."""
+        if self.references is None:
+            self.references = References()
+        return self.references
+
     def share_log(self, earlier: Invocation) -> None:
         """Take over what the steps of an earlier attempt have logged since it ended, and what they will log."""
         if self.logged is None:

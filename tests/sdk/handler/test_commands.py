@@ -3,7 +3,7 @@
 import pytest
 
 from holdfast._handler.journal import commands
-from holdfast._handler.journal.journal import issued_at
+from holdfast._handler.journal.places import issued_at
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import REQUESTED_ACK, MessageType, encode_frame
 

@@ -180,7 +180,7 @@ async def test_tasks_that_drew_under_an_earlier_release_keep_their_values(monkey
     drawn: list[str] = []
     async with Engine([payments, drawing(0, drawn)]) as engine:
         with monkeypatch.context() as earlier:
-            earlier.setattr("holdfast._handler.context.current_durable_task", lambda: None)
+            earlier.setattr("holdfast._handler.random_values.current_durable_task", lambda: None)
             earlier.setattr("holdfast._handler.calls.current_task_path", lambda: 0)
             handle = await engine.send_by_name("drawing", "draw")
             await engine.settle()

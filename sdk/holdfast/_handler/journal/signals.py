@@ -123,7 +123,16 @@ class _Source(msgspec.Struct, eq=False):
 class Signals:
     """Matches incoming signals with the handler's waiters, and buffers whichever comes first."""
 
-    __slots__ = ("_asked", "_awakeables", "_early_awakeables", "_is_lazy", "_named", "update_waiter", "updates")
+    __slots__ = (
+        "_asked",
+        "_awakeables",
+        "_early_awakeables",
+        "_is_lazy",
+        "_named",
+        "_reported",
+        "update_waiter",
+        "updates",
+    )
 
     def __init__(self, is_lazy: bool) -> None:
         self._is_lazy = is_lazy
@@ -131,6 +140,7 @@ class Signals:
         self._early_awakeables: dict[int, pb.Notification] = {}
         self._named: dict[str, NamedSignals] = {}
         self._asked: dict[str, NamedSignals] = {}  # In the order of their first wait, on which replay may depend.
+        self._reported: SignalIds = ((), ())  # The awaited signals that the node last learned of.
         self.updates: deque[pb.Notification] = deque()
         """The signals that are updates, until the run takes them from here."""
         self.update_waiter: Waiter | None = None
@@ -190,6 +200,14 @@ class Signals:
             names = (*names, UPDATE_SIGNAL)
         return tuple(indexes), names
 
+    def take_report(self) -> list[bytes]:
+        """Return the frame that lists the awaited signals, unless the node knows them."""
+        awaited = self.awaited_ids()
+        if awaited == self._reported:
+            return []
+        self._reported = awaited
+        return [_awaiting_frame(awaited)]
+
     def record_taken(self, checkpoint: ep.Checkpoint) -> None:
         """Add to a checkpoint which named signals the handler has awaited or inspected since they arrived."""
         for name, named in self._named.items():
@@ -208,7 +226,7 @@ class Signals:
 
 
 @lru_cache(maxsize=64)
-def awaiting_frame(ids: SignalIds) -> bytes:
+def _awaiting_frame(ids: SignalIds) -> bytes:
     """Encode the frame that shows operators which signals a handler awaits, which the journal does not record."""
     future = pb.Future(waiting_signals=ids[0], waiting_named_signals=ids[1])
     return encode_frame(MessageType.AWAITING_ON, pb.AwaitingOnMessage(awaiting_on=future).SerializeToString())

@@ -17,7 +17,7 @@ from uuid import UUID
 
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.diagnostics.loops import CallPath, call_path, follows_in_loop
-from holdfast._handler.invocation import Invocation
+from holdfast._handler.invocation import CURRENT, Invocation
 from holdfast._handler.journal.rules import REFERENCE_RULES
 from holdfast._handler.journal.step_identity import references_in
 from holdfast._sdk_logger import SdkLogger
@@ -103,6 +103,15 @@ def check_work_of_batch(
     if invocation.rules >= REFERENCE_RULES and not may_be_workflow:
         raise UsageError(_KEY_NEEDED % caller())
     _warn_once(_KEY_NEEDED)
+
+
+def warn_if_in_step() -> None:
+    """Warn about a plain ``ctx.uuid()`` in a step. It is not refused, because released programs may do that."""
+    if CURRENT.get()[2]:
+        _warn_once(
+            "ctx.uuid() is drawn inside a step, in %s: a retry gets another value, and a later step may get the same "
+            "one. Draw it in the handler, as in ctx.run(charge, ctx.uuid())"
+        )
 
 
 def _item_needed() -> UsageError:

@@ -17,6 +17,13 @@ DEADLINE_CODE = 408
 DEADLINE_KEY = "deadline"
 """The metadata key that tells the failure of a passed deadline from others with its code. It holds the duration."""
 
+UNDO_FAILED = "and this could not be undone"
+UNDO_UNFINISHED = "and its handler could not finish, so its work may not be undone"
+STEP_MAY_ACT = "a repeated cancellation ended the wait for a running step, which may still act after its undo"
+NOT_UNDONE_NOTES = (UNDO_FAILED, UNDO_UNFINISHED, STEP_MAY_ACT)
+"""What a failure's message gains if work may still stand. Nodes look for these, so their wording is fixed. Metadata
+would not do: released SDKs set none, and a caller that wraps an error keeps only its text."""
+
 _GUARD = "needs a newer node;"
 
 

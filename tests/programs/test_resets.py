@@ -220,10 +220,19 @@ class Operator:
     async def rerun(self, order: Order) -> None:
         """Two callers ask for a new run at once. It has new items, which are paid only if its references are new."""
         self._count("rerun", order)
+        stages, failure = self.generator.stages(), self.row(order.id).failure
+        sends = [self._client.send(order.run, stages, rerun_failed=True) for _ in range(2)]
+        first, second = await asyncio.gather(*sends, return_exceptions=True)
+        if isinstance(first, IngressError):
+            assert first.code == 409
+            assert failure is not None
+            assert re.search("killed|undo", failure.message), "a run that has undone its work is replaced"
+            self.generator.charges = [each for each in self.generator.charges if each not in str(stages)]
+            return
+        assert not any(isinstance(each, BaseException) for each in (first, second))
         self.abandoned.append(replace(order))
-        order.stages, order.earlier_runs, order.refusal, order.is_forced = self.generator.stages(), 1, "", False
+        order.stages, order.earlier_runs, order.refusal, order.is_forced = stages, 1, "", False
         self._renewed.add(order.id)
-        await asyncio.gather(*(self._client.send(order.run, order.stages, rerun_failed=True) for _ in range(2)))
 
     async def resume(self, order: Order) -> None:
         self._count("resume", order)

@@ -120,6 +120,27 @@ class InvocationStopped(msgspec.Struct, frozen=True):
     failure: Failure
 
 
+class InputIgnored(msgspec.Struct, frozen=True):
+    """Report that a call started nothing, although the invocation that has its key got other input."""
+
+    invocation: Invocation
+
+
+class RerunRefused(msgspec.Struct, frozen=True):
+    """Report that ``rerun_failed`` was refused for a sender that gets no response."""
+
+    reason: str
+
+
+class PromiseCompletedLate(msgspec.Struct, frozen=True):
+    """Report that a promise was completed after its key's last run had ended."""
+
+    workflow: str
+    key: str
+    name: str
+    reaches_next_run: bool
+
+
 class PromiseDropped(msgspec.Struct, frozen=True):
     """Report that a promise was completed for a workflow key whose run did not start in time, and was deleted."""
 
@@ -261,6 +282,9 @@ Action: TypeAlias = (
     | InvocationCompleted
     | InvocationStopped
     | InvocationTimed
+    | InputIgnored
+    | RerunRefused
+    | PromiseCompletedLate
     | PromiseDropped
     | LimitServed
     | LimitWaited

@@ -89,6 +89,10 @@ class Formatter:
                 at_hand = ", journal at hand" if journal is not None else ""
                 pinned = f" at {row.deployment}" if row.deployment else ""
                 return f"start {self._name(row.id)}#{row.attempt}{pinned}, {row.journal_length} entries{at_hand}"
+            case a.InputIgnored(invocation=row):
+                return f"warn of other input for {self._name(row.id)}"
+            case a.PromiseCompletedLate(name=name):
+                return f"warn of the late promise {name}"
             case a.InboxInterrupted():
                 return "interrupt the inbox"
             case a.AbortAttempt(id=who):

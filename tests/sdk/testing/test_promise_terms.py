@@ -95,3 +95,16 @@ async def test_a_second_click_on_a_used_link_is_refused(caplog) -> None:
         assert await handle.result() == "grace"
         await engine.advance("9h")
         assert (rows(engine), "promise" in caplog.text) == (0, False)
+
+
+async def test_a_click_that_may_be_meant_for_an_ended_run_is_reported(caplog) -> None:
+    async with Engine([expense]) as engine:
+        assert await engine.call(run["ada"]) == "expired"
+        await engine.call(approve["ada"], "late")
+        assert "key 'ada', was completed after its run had ended" in caplog.text
+        await engine.call(approve["bob"], "grace")
+        assert await engine.call(run["bob"]) == "grace"
+        await engine.advance("4h")
+        assert "'bob'" not in caplog.text
+        await engine.call(approve["bob"], "alan")
+        assert "key 'bob', was completed again" in caplog.text

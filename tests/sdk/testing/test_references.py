@@ -323,7 +323,8 @@ async def test_a_named_reference_depends_on_its_run_but_not_on_the_order_of_sign
             await engine.settle()
             await handle.kill()
             await engine.reset(handle.id)
-        await handle.kill()
+        await handle.cancel()
+        await engine.settle()
         return [given.pop(name) for name in "ab"]
 
     async with Engine([account]) as engine:

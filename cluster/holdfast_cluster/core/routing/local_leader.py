@@ -282,10 +282,9 @@ class LocalLeader(RequestHolder):
             return
         assert isinstance(question, (StartCall, StartSend)), "other questions ask for no reply"
         previously = reply.outcome is not _ACCEPTED
-        if previously and reply.outcome is Outcome.CONFLICT and isinstance(question, StartCall):
-            self._refuse(
-                request, IngressError(409, "the workflow method was already invoked", invocation_id=request.id)
-            )
+        if previously and reply.outcome is Outcome.CONFLICT and (reply.detail or isinstance(question, StartCall)):
+            message = reply.detail or "the workflow method was already invoked"
+            self._refuse(request, IngressError(409, message, invocation_id=request.id))
             return
         if previously and self._has_other_body(question.command):
             message = "this idempotency key was used before, with another body; nothing was started"

@@ -20,15 +20,16 @@ from holdfast_partition_processor.machine.invocation import (
     late_results,
     left_calls,
     lifecycle,
+    original_input,
     retention,
     workflow_updates,
 )
 from holdfast_partition_processor.machine.invocation.queries import result_of
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.objects import locks
-from holdfast_partition_processor.machine.reset import earlier_runs
+from holdfast_partition_processor.machine.reset import earlier_runs, rerun
 from holdfast_partition_processor.model import command as c
-from holdfast_partition_processor.model.action import InvocationCompleted, Outcome
+from holdfast_partition_processor.model.action import InputIgnored, InvocationCompleted, Outcome, RerunRefused
 from holdfast_partition_processor.model.event import SUBSCRIBER_CALLED
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.release import RESET_FORMAT, SCHEDULED_WORKFLOWS_FORMAT
@@ -88,6 +89,11 @@ def _create(context: ApplyContext, command: c.Invoke) -> None:
 
 def _call_existing(context: ApplyContext, update: InvocationUpdate, command: c.Invoke) -> None:
     """Handle a call whose id stays in use."""
+    # A handler that calls a workflow gets 409, and a client that reuses an idempotency key gets 422.
+    gets_error = command.sink is not None if retention.is_workflow(update.row) else bool(command.request)
+    is_silent = not (gets_error or _has_unique_id(update))
+    if is_silent and original_input.plainly_differs(context.storage, update.row, command.input):
+        context.actions.append(InputIgnored(update.row))
     if not retention.is_workflow(update.row):
         _attach_to_existing(context, update, command, Outcome.PREVIOUSLY_ACCEPTED)
     elif command.by is c.InvokedBy.SCHEDULE and context.format >= SCHEDULED_WORKFLOWS_FORMAT:
@@ -128,6 +134,13 @@ def _may_be_replaced(context: ApplyContext, run: Invocation) -> bool:
 
 
 def _replace_failed_run(context: ApplyContext, failed: InvocationUpdate, command: c.Invoke) -> None:
+    if reason := rerun.refusal(context.storage, failed.row):
+        context.reply(command.request, Outcome.CONFLICT, reason)
+        if command.sink is not None:
+            context.respond(command.sink, None, c.Failure(SECOND_RUN.code, reason))
+        elif not command.request:
+            context.actions.append(RerunRefused(reason))
+        return
     is_kept = not failed.row.journal_purged and failed.length <= earlier_runs.ENTRIES_MAX
     copy_id = earlier_runs.keep(context, failed.row) if is_kept else b""
     retention.purge(context, failed)

@@ -18,7 +18,7 @@ from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.release import INPUT_DIGEST_FORMAT
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.events import CODED_AT_RANDOM, CODED_HEADER
-from holdfast_proto.framing import HEADER_BYTES
+from holdfast_proto.framing import CODEC_MARK, HEADER_BYTES
 
 DIGEST_BYTES = 16
 
@@ -39,6 +39,11 @@ def differs(storage: t.TableReader, row: Invocation, input: bytes) -> bool:
         return _digest(_body(input)) != row.input_digest
     body = _stored_body(storage, row)
     return body is not None and body != _body(input)
+
+
+def plainly_differs(storage: t.TableReader, row: Invocation, input: bytes) -> bool:
+    """Like `differs`, for a sender that can't be asked whether its codec encodes equal values differently."""
+    return not _body(input).startswith(CODEC_MARK) and differs(storage, row, input)
 
 
 def _is_incomparable(input: bytes) -> bool:

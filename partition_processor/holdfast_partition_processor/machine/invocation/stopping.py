@@ -26,7 +26,7 @@ from holdfast_partition_processor.machine.invocation.update import InvocationUpd
 from holdfast_partition_processor.model.command import AttemptFailed, Cancel, Failure, Pause, Retry
 from holdfast_partition_processor.model.invocation import Invocation, LastFailure, Status, Stop
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.endings import DEADLINE_CODE, DEADLINE_KEY
+from holdfast_proto.endings import DEADLINE_CODE, DEADLINE_KEY, UNDO_UNFINISHED
 from holdfast_proto.framing import SIGNAL_CANCEL
 from holdfast_proto.quantity import format_duration
 
@@ -89,7 +89,7 @@ def abandon(context: ApplyContext, update: InvocationUpdate, last: LastFailure) 
     assert update.row.stop is not None
     cause = update.row.stop.cause
     if update.row.has_reached_app:
-        message = f"{cause.message}; and its handler could not finish, so its work may not be undone"
+        message = f"{cause.message}; {UNDO_UNFINISHED}"
         reason = "" if last.failure.message == cause.message else f": {last.failure.message}"
         cause = replace(cause, message=message + reason)
     for _, callee in pending_calls(context.storage, update.id):

@@ -22,10 +22,10 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.action import PromiseDropped
+from holdfast_partition_processor.model.action import PromiseCompletedLate, PromiseDropped
 from holdfast_partition_processor.model.command import Failure, HandlerType, ResponseSink
 from holdfast_partition_processor.model.ids import workflow_id
-from holdfast_partition_processor.model.invocation import Status
+from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.release import PROMISE_TERMS_FORMAT
 from holdfast_partition_processor.model.tables import Promise, PromiseTerm, TimerKind
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES
@@ -69,16 +69,22 @@ def complete(
         return ALREADY_COMPLETED
     workflow, key = target.service, target.key or ""
     has_terms = context.format >= PROMISE_TERMS_FORMAT and retention_ms is not None
-    if has_terms and target.type is not HandlerType.WORKFLOW_RUN and not _has_run(context, workflow, key):
+    run = update.row if target.type is HandlerType.WORKFLOW_RUN else _run_of(context, workflow, key)
+    if has_terms and not _owns_promises(run):
         term = context.storage.get(t.PROMISE_TERMS, b"", _timer_of(workflow, key, name))
         if term is not None and term.is_missed:
             return MISSED
         if term is not None and term.used_digest == _digest(result):
             return USED
+        if term is not None and term.used_digest:  # It can't be told from an early result for the next run.
+            context.actions.append(PromiseCompletedLate(workflow, key, name, reaches_next_run=True))
         until_ms = t.clamp_time(context.now_ms + max(retention_ms or 0, EARLY_MS_MIN))
         _set_term(context, PromiseTerm(workflow, key, name, until_ms, is_missed=False))
-    if has_terms and (missed := _sinks_of_ended_run(context, workflow, key, promise)):
+    if has_terms and run is not None and run.status is Status.COMPLETED:
+        missed = tuple(sink for sink in promise.waiting if sink.caller == run.id)
         result = replace(result, waiting=missed)  # It stays missed.
+        if not run.object_purged and missed == promise.waiting:  # It is accepted for shared handlers and for a reset.
+            context.actions.append(PromiseCompletedLate(workflow, key, name, reaches_next_run=False))
     context.storage.put(t.PROMISES, update.object, name.encode(), result)
     for sink in promise.waiting:
         context.respond(sink, result.value, result.failure)
@@ -116,25 +122,18 @@ def end_term(context: ApplyContext, timer: bytes) -> None:
     term = context.storage.get(t.PROMISE_TERMS, b"", timer)
     assert term is not None, "a term and its timer are deleted together"
     context.storage.delete(t.PROMISE_TERMS, b"", timer)
-    if not (term.is_missed or term.used_digest) and not _has_run(context, term.workflow, term.key):
+    if not (term.is_missed or term.used_digest) and not _owns_promises(_run_of(context, term.workflow, term.key)):
         context.storage.delete(t.PROMISES, t.object_group(term.workflow, term.key), term.name.encode())
         context.actions.append(PromiseDropped(term.workflow, term.key, term.name))
 
 
-def _has_run(context: ApplyContext, workflow: str, key: str) -> bool:
-    """Return whether the key has a run that will delete its promises: one that is delayed, active or retained."""
-    run = context.storage.get_invocation(t.sortable_id(workflow_id(workflow, key)))
+def _run_of(context: ApplyContext, workflow: str, key: str) -> Invocation | None:
+    return context.storage.get_invocation(t.sortable_id(workflow_id(workflow, key)))
+
+
+def _owns_promises(run: Invocation | None) -> bool:
+    """Return whether it is a run that will delete its key's promises: one that is delayed, active or retained."""
     return run is not None and not run.object_purged
-
-
-def _sinks_of_ended_run(context: ApplyContext, workflow: str, key: str, promise: Promise) -> tuple[ResponseSink, ...]:
-    """Return where the key's run waited for the promise, if that run has ended."""
-    if not promise.waiting:
-        return ()
-    run_id = workflow_id(workflow, key)
-    run = context.storage.get_invocation(t.sortable_id(run_id))
-    has_ended = run is not None and run.status is Status.COMPLETED
-    return tuple(sink for sink in promise.waiting if has_ended and sink.caller == run_id)
 
 
 def _digest(result: Promise) -> bytes:

@@ -249,7 +249,7 @@ def _cause_of_failure(run: RecordedRun) -> Entry | None:
     failures = [each for each, _ in failed if cancellation is None or each.index < cancellation.index]
     ending = run.row.failure
     if ending is None or ending == lifecycle.KILLED:  # A saga that was interrupted first finishes undoing.
-        return cancellation if ending is not None and not _unfinished(run, run.undos) else None
+        return cancellation if ending is not None and not run.unfinished(run.undos) else None
     for each, command in failed:
         if command in run.undos and each.message.failure.message in ending.message:
             return each
@@ -330,12 +330,6 @@ def _check_values_are_stored(storage: t.Storage, row: Invocation, cut: int) -> N
     raise ResetRefused(Outcome.CONFLICT, f"entry {index} read {what}; reset it from that entry or an earlier one")
 
 
-def _unfinished(run: RecordedRun, undos: list[Entry]) -> list[Entry]:
-    """Return the undos that have not succeeded, or after which their saga has not gone on."""
-    last = {each.issued_at.undo.began_after: each for each in undos}.values()
-    return [each for each in undos if not run.has_succeeded(each) or (each.issued_at.undo.left and each in last)]
-
-
 def _aftermath_doubts(run: RecordedRun, cut: int, aftermath: Aftermath) -> Iterator[str]:
     undos, handler = aftermath.undos, aftermath.failure_handler
     earlier = [each for each in run.steps if each.index < aftermath.start and run.has_succeeded(each)]
@@ -345,7 +339,7 @@ def _aftermath_doubts(run: RecordedRun, cut: int, aftermath: Aftermath) -> Itera
     if handler is not None:
         report = encode_invocation_id(failure_handler.callee_id(run.row, handler))
         yield f"its failure handler {handler.handler} ({report}) may have undone {at_risk}"
-    if unfinished := _unfinished(run, undos):
+    if unfinished := run.unfinished(undos):
         yield f"the undoing of a saga has not finished at {listed(unfinished)}, so its work may be done twice"
     if unknown := [each for each in undos if not each.issued_at.undo.HasField("drawn_after")]:
         yield (

@@ -146,6 +146,11 @@ class RecordedRun:
         result = self.result_of(step)
         return step.code in (M.ONE_WAY_CALL, M.PUBLISH_EVENT) or (result is not None and not result.is_failure)
 
+    def unfinished(self, undos: list[Entry]) -> list[Entry]:
+        """Return the undos that have not succeeded, or after which their saga has not gone on."""
+        last = {each.issued_at.undo.began_after: each for each in undos}.values()
+        return [each for each in undos if not self.has_succeeded(each) or (each.issued_at.undo.left and each in last)]
+
     def index_after(self, commands: int) -> int:
         """Return the index of the command that follows this many."""
         return min(self.commands[commands].index, self.end) if commands < len(self.commands) else self.end

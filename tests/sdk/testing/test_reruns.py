@@ -1,0 +1,134 @@
+"""``rerun_failed`` does not replace a run that could not undo its work."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+import pytest
+
+from holdfast import Context, IngressError, RetryPolicy, Service, TerminalError, Workflow, WorkflowContext, saga
+from holdfast.testing import Engine
+from holdfast_partition_processor.model.command import Purge
+from tests.sdk.testing.step_tools import submit
+
+orders, shop = Workflow("orders", journal_retention="1h"), Service("shop")
+charges: list[str] = []
+
+
+def charge(plan: str) -> None:
+    charges.append(plan)
+
+
+def refund(plan: str) -> None:
+    if "no refund" in plan:
+        raise TerminalError("the bank refuses")
+    charges.remove(plan)
+
+
+async def buy(ctx: Context, plan: str) -> None:
+    async with saga(ctx) as steps:
+        steps.undo(refund, plan)
+        await ctx.run(charge, plan)
+        if plan == "killed":
+            await ctx.awakeable(str)
+        if plan != "good":
+            raise TerminalError("out of stock")
+
+
+@shop.handler
+async def buy_elsewhere(ctx: Context, plan: str) -> None:
+    await buy(ctx, plan)
+
+
+@orders.main
+async def place(ctx: WorkflowContext, plan: str) -> None:
+    if plan == "killed after a checkpoint":
+        await ctx.run(charge, plan)
+        await ctx.checkpoint("killed while idle")
+    if plan == "killed while idle":
+        await ctx.promise("go", str)
+    try:
+        await (ctx.call(buy_elsewhere, plan) if "callee" in plan else buy(ctx, plan))
+    except TerminalError:
+        if "reworded" in plan:
+            raise TerminalError("sorry") from None
+        raise
+
+
+@shop.handler
+async def retry(ctx: Context, waits: bool) -> None:
+    if waits:
+        await ctx.call(place["o"], "good", rerun_failed=True)
+    else:
+        ctx.send(place["o"], "good", rerun_failed=True)
+
+
+@pytest.fixture
+async def engine() -> AsyncIterator[Engine]:
+    charges.clear()
+    async with Engine([orders, shop]) as engine:
+        yield engine
+
+
+async def fail(engine: Engine, plan: str, age: str = "1s") -> str:
+    run = await engine.send(place["o"], plan)
+    await engine.settle()
+    if "killed" in plan:
+        await run.kill()
+    await engine.advance(age)
+    return run.id
+
+
+@pytest.mark.parametrize(
+    ("plan", "age"),
+    [
+        ("killed", "1s"),
+        ("killed", "2h"),
+        ("killed after a checkpoint", "1s"),
+        ("no refund", "2h"),
+        ("no refund, reworded", "1s"),
+        ("no refund in a callee", "1s"),
+    ],
+)
+async def test_work_that_was_not_undone_is_repeated_only_after_a_purge(engine: Engine, plan: str, age: str) -> None:
+    run_id = await fail(engine, plan, age)
+    for start in (engine.send, engine.call):
+        with pytest.raises(IngressError, match=f"purge {run_id}") as refused:
+            await start(place["o"], "good", rerun_failed=True)
+        assert refused.value.code == 409
+    assert charges == [plan]
+    submit(engine, Purge, run_id)
+    await engine.call(place["o"], "good", rerun_failed=True)
+    assert charges == [plan, "good"]
+
+
+@pytest.mark.parametrize(("plan", "age"), [("refunded", "1s"), ("refunded", "2h"), ("killed while idle", "1s")])
+async def test_a_run_that_left_nothing_behind_is_replaced(engine: Engine, plan: str, age: str) -> None:
+    await fail(engine, plan, age)
+    await engine.call(place["o"], "good", rerun_failed=True)
+    assert charges == ["good"]
+
+
+async def test_a_handlers_call_gets_the_refusal_and_that_of_its_send_is_logged(engine: Engine, caplog) -> None:
+    run_id = await fail(engine, "killed")
+    with pytest.raises(TerminalError, match=f"purge {run_id}"):
+        await engine.call(retry, True)
+    caplog.clear()
+    await engine.call(retry, False)
+    assert f"purge {run_id}" in caplog.text
+    assert charges == ["killed"]
+
+
+async def test_a_run_that_its_retry_policy_has_killed_is_not_replaced() -> None:
+    strict = Workflow("strict")
+
+    @strict.main(retry=RetryPolicy(max_attempts=1), on_max_attempts="kill")
+    async def run(ctx: WorkflowContext) -> None:
+        await ctx.run(charge, "killed")
+        raise ConnectionError
+
+    async with Engine([strict]) as engine:
+        with pytest.raises(TerminalError):
+            await engine.call(run["o"])
+        with pytest.raises(IngressError, match="purge"):
+            await engine.send(run["o"], rerun_failed=True)

@@ -394,7 +394,10 @@ class AttachRequest(_message.Message):
     INVOCATION_ID_FIELD_NUMBER: _builtins.int
     IDEMPOTENT_REQUEST_FIELD_NUMBER: _builtins.int
     WORKFLOW_FIELD_NUMBER: _builtins.int
+    CANCEL_TOKEN_FIELD_NUMBER: _builtins.int
     invocation_id: _builtins.str
+    cancel_token: _builtins.bytes
+    """for Cancel: random, and the same in each retry, so that a retry is not a second cancellation"""
     @_builtins.property
     def idempotent_request(self) -> _protocol_pb2.IdempotentRequestTarget: ...
     @_builtins.property
@@ -405,10 +408,11 @@ class AttachRequest(_message.Message):
         invocation_id: _builtins.str = ...,
         idempotent_request: _protocol_pb2.IdempotentRequestTarget | None = ...,
         workflow: _protocol_pb2.WorkflowTarget | None = ...,
+        cancel_token: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["idempotent_request", b"idempotent_request", "invocation_id", b"invocation_id", "target", b"target", "workflow", b"workflow"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["idempotent_request", b"idempotent_request", "invocation_id", b"invocation_id", "target", b"target", "workflow", b"workflow"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel_token", b"cancel_token", "idempotent_request", b"idempotent_request", "invocation_id", b"invocation_id", "target", b"target", "workflow", b"workflow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_target: _TypeAlias = _typing.Literal["invocation_id", "idempotent_request", "workflow"]  # noqa: Y015
     _WhichOneofArgType_target: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015

@@ -24,6 +24,7 @@ class CutOffAtFirst(IngressServicer):
 
     def __init__(self) -> None:
         self.asked = 0
+        self.cancel_tokens: list[bytes] = []
 
     async def InvokeStream(
         self, batches: AsyncIterator[pb.InvokeBatch], context: Context
@@ -48,11 +49,22 @@ class CutOffAtFirst(IngressServicer):
             await context.abort(grpc.StatusCode.UNAVAILABLE, "nothing was started", (("x-holdfast-code", "503"),))
         return pb.SendResponse(invocation_id=ID)
 
+    async def Cancel(self, request: pb.AttachRequest, context: Context) -> pb.CompletionResponse:
+        self.cancel_tokens.append(request.cancel_token)
+        if len(self.cancel_tokens) == 1:
+            await context.abort(grpc.StatusCode.UNAVAILABLE, "the connection was lost")
+        return pb.CompletionResponse()
+
 
 @pytest.fixture
-async def client() -> AsyncIterator[Client]:
+def fake_node() -> CutOffAtFirst:
+    return CutOffAtFirst()  # type: ignore[abstract]
+
+
+@pytest.fixture
+async def client(fake_node: CutOffAtFirst) -> AsyncIterator[Client]:
     server = grpc.aio.server()
-    add_IngressServicer_to_server(CutOffAtFirst(), server)  # type: ignore[abstract]
+    add_IngressServicer_to_server(fake_node, server)
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     async with Client(f"127.0.0.1:{port}") as client:
@@ -73,3 +85,10 @@ async def test_a_call_with_an_idempotency_key_is_sent_again_when_it_may_have_bee
 
 async def test_request_that_certainly_did_not_start_is_retried_without_a_key(client: Client) -> None:
     assert (await client.send(greet, "Ada")).id == ID
+
+
+async def test_only_the_retries_of_a_cancellation_share_its_token(client: Client, fake_node: CutOffAtFirst) -> None:
+    for _ in range(2):
+        await client.cancel(ID)
+    first, retried, second = fake_node.cancel_tokens
+    assert first == retried != second

@@ -206,7 +206,8 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
     async def Cancel(self, request: pb.AttachRequest, context: Context) -> pb.CompletionResponse:
         def start(future: asyncio.Future[pb.CompletionResponse]) -> FutureSignal:
             signal = FutureSignal(self._ingress, future)
-            self._ingress.cancel(signal, _invocation_id(self._ingress, request), grpc_caller())
+            invocation_id = _invocation_id(self._ingress, request)
+            self._ingress.cancel(signal, invocation_id, grpc_caller(), token=request.cancel_token)
             return signal
 
         return await _answer(self._ingress, context, start)

@@ -512,10 +512,11 @@ class Ingress:
         else:
             self._catch_up(submit)
 
-    def cancel(self, request: SignalRequest, invocation_id: bytes, caller: Caller) -> None:
+    def cancel(self, request: SignalRequest, invocation_id: bytes, caller: Caller, *, token: bytes = b"") -> None:
         """Request cancellation of an invocation; it is not an error if it has ended. Raises IngressError."""
         self.requests.prepare(request, invocation_id)
-        self._ask_for(caller, request, Submit(Cancel(invocation_id, namespace=caller.namespace)))
+        sent_id = sha256(token).digest() if token else self._new_id()[UNIQUE]
+        self._ask_for(caller, request, Submit(Cancel(invocation_id, namespace=caller.namespace, sent_id=sent_id)))
 
     # ------------------------------------------------------------ questions and commands
 

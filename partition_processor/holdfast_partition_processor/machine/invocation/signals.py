@@ -124,6 +124,11 @@ def apply_cancel(context: ApplyContext, command: c.Cancel) -> None:
         context.reply(command.request, Outcome.DONE)
         return
     context.reply(command.request, Outcome.APPENDED)
+    if command.sent_id and context.format >= SIGNAL_RECORDS_FORMAT:
+        sent = sent_key(command.sent_id)
+        if context.storage.get(t.COMPLETED_COMMANDS, update.sub, sent) is not None:
+            return  # It was resent. As a second cancellation, it would interrupt the handler's cleanup.
+        context.storage.put(t.COMPLETED_COMMANDS, update.sub, sent, update.length)
     is_from_caller = not command.request
     if not (is_from_caller and update.row.stop is not None and was_just_cancelled(context, update)):
         request_cancel(context, update, CANCEL)

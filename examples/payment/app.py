@@ -32,7 +32,7 @@ async def place(ctx: Context, order: Order) -> str:
         steps.undo(refund, reference, order.cents)
         await ctx.run(charge, reference, order.cents)
 
-        return await ctx.run(ship, reference, order.city)
+        return await steps.commit(ship, reference, order.city)
 
 
 def take(reference: str, item: str, world: World = needs(the_world)) -> None:

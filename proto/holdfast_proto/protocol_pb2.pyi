@@ -1968,6 +1968,7 @@ class IssuedAt(_message.Message):
     STEP_FIELD_NUMBER: _builtins.int
     READ_SIGNALS_FIELD_NUMBER: _builtins.int
     DRAWS_FIELD_NUMBER: _builtins.int
+    TEXTS_FIELD_NUMBER: _builtins.int
     AT_MOST_ONCE_FIELD_NUMBER: _builtins.int
     UNDO_FIELD_NUMBER: _builtins.int
     CANCELLED_AFTER_FIELD_NUMBER: _builtins.int
@@ -1986,6 +1987,8 @@ class IssuedAt(_message.Message):
     """in an Output: how many of the journal's named signals the handler has read"""
     draws: _builtins.bytes
     """of a Run, once the handler has drawn random values: how many, and which of them the step got"""
+    texts: _builtins.bytes
+    """of a Run in a saga: a checksum of each string among its arguments; a codec encodes it"""
     at_most_once: _builtins.bool
     """of a Run with that option"""
     cancelled_after: _builtins.int
@@ -2011,6 +2014,7 @@ class IssuedAt(_message.Message):
         step: _builtins.bytes = ...,
         read_signals: _builtins.int | None = ...,
         draws: _builtins.bytes = ...,
+        texts: _builtins.bytes = ...,
         at_most_once: _builtins.bool = ...,
         undo: Global___Undo | None = ...,
         cancelled_after: _builtins.int | None = ...,
@@ -2020,7 +2024,7 @@ class IssuedAt(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_cancelled_after", b"_cancelled_after", "_drawn_after", b"_drawn_after", "_read_signals", b"_read_signals", "cancelled_after", b"cancelled_after", "drawn_after", b"drawn_after", "read_signals", b"read_signals", "undo", b"undo"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cancelled_after", b"_cancelled_after", "_drawn_after", b"_drawn_after", "_read_signals", b"_read_signals", "at_most_once", b"at_most_once", "cancelled_after", b"cancelled_after", "drawn_after", b"drawn_after", "draws", b"draws", "in_except", b"in_except", "place", b"place", "read_signals", b"read_signals", "rules", b"rules", "shares_with", b"shares_with", "stacktrace", b"stacktrace", "step", b"step", "undo", b"undo"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cancelled_after", b"_cancelled_after", "_drawn_after", b"_drawn_after", "_read_signals", b"_read_signals", "at_most_once", b"at_most_once", "cancelled_after", b"cancelled_after", "drawn_after", b"drawn_after", "draws", b"draws", "in_except", b"in_except", "place", b"place", "read_signals", b"read_signals", "rules", b"rules", "shares_with", b"shares_with", "stacktrace", b"stacktrace", "step", b"step", "texts", b"texts", "undo", b"undo"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__cancelled_after: _TypeAlias = _typing.Literal["cancelled_after"]  # noqa: Y015
     _WhichOneofArgType__cancelled_after: _TypeAlias = _typing.Literal["_cancelled_after", b"_cancelled_after"]  # noqa: Y015

@@ -20,22 +20,27 @@ Nothing is undone until the work that the block began has ended: otherwise a roo
 cancelled. Its tasks and calls are cancelled and awaited. Its running steps finish, and are not retried. A repeated
 cancellation of the invocation is passed on to the calls, and ends the wait for a step that hangs. No cancellation or
 timeout interrupts a compensation.
+
+Run a step that can't be undone with `Saga.commit`. Otherwise a cancellation would let it finish, and undo the rest.
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextvars import ContextVar
 from functools import cache, partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ParamSpec, Self, cast, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, Unpack, cast, overload
 
+from holdfast._handler.commit import Commit
 from holdfast._handler.diagnostics.failure import causes_of, final_cause
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.invocation import current
+from holdfast._handler.journal.commits import extend_message
 from holdfast._handler.journal.rules import CURRENT_RULES, TASK_RULES
+from holdfast._handler.journal.waiter import WatchedWaiter
 from holdfast._handler.open_calls import SAGA_BLOCK, SagaBlock
 from holdfast._handler.runners.async_runner import AsyncRunner
 from holdfast._handler.runners.runner import DurableFuture
@@ -44,16 +49,17 @@ from holdfast._handler.steps.step import STARTED_STEPS
 from holdfast._handler.threads import describe
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.wire import decode_none, format_error
-from holdfast.context import Context, Future
+from holdfast.context import Context, Future, StepOptions
 from holdfast.errors import Cancelled, TerminalError, UsageError
 from holdfast.handler import Handler
 from holdfast_proto.asyncio_internals import anyio_shield
-from holdfast_proto.protocol_pb2 import IssuedAt, Undo
+from holdfast_proto.protocol_pb2 import Failure, IssuedAt, Undo
 
 if TYPE_CHECKING:
     from holdfast._handler.context import HandlerContext
 
 P = ParamSpec("P")
+R = TypeVar("R")
 
 logger = SdkLogger()
 
@@ -74,7 +80,9 @@ class Saga:
         self._enclosing: tuple[Saga, ...] = ()
         self._left_standing: set[str] = set()  # The locations of inner sagas that succeeded without `undo_with_outer`.
         self._registered: list[tuple[str, partial[Future[Any]]]] = []
-        self._position = 0  # The number of commands that precede the block.
+        self._position = 0  # The number of commands that precede the block, or the end of its latest commit.
+        self._has_committed = False
+        self._commits: list[Commit] = []  # Those that may still run, including those of inner sagas.
         self._failures: list[str] = []
         self._started_steps: list[int] = []
         self._outer_steps: list[int] | None = None  # The started steps of the enclosing saga.
@@ -90,10 +98,64 @@ class Saga:
     def undo(self, action: Any, /, *args: Any, **kwargs: Any) -> None:
         """Run ``action`` with these arguments if the block fails: a function as with ``ctx.run``, a handler as with
         ``ctx.call``."""
+        self._registered.append(self._prepare(action, args, kwargs))
+        self._block.has_undos = True
+        self._block.unclaimed_undos += 1
+
+    @overload
+    def commit(self, action: Handler[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]: ...
+    @overload
+    def commit(
+        self, action: Callable[P, Coroutine[Any, Any, R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Future[R]: ...
+    @overload
+    def commit(self, action: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]: ...
+    @overload
+    def commit(self, action: Callable[[], Awaitable[R] | R], /, **options: Unpack[StepOptions]) -> Future[R]: ...
+    def commit(self, action: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:
+        """Run what can't be undone: a function as with ``ctx.run``, a handler as with ``ctx.call``, with their options.
+
+        It is not interrupted, and is retried as usual. A cancellation, a deadline or a timeout takes effect at the next
+        wait after it. If it succeeds, or raises `OutcomeUnknown`, the undos registered so far are discarded. So are
+        those of the sagas around this one, unless it has ``undo_with_outer=False``.
+        """
+        name, start = self._prepare(action, args, kwargs)
+        sagas = _OPEN_SAGAS.get()
+        if self not in sagas or not self._block.is_open:
+            raise UsageError(f"commit was called outside the block of its saga, in {caller()}")
+        on_committed = partial(self._discard_undos, sagas)
+        if self._handler is None:
+            return cast("Future[Any]", _commit_without_journal(start(), on_committed))
+        journal, runner, _ = self._handler.saga_parts()
+        journal.check()
+        commit = Commit(name, journal, runner, on_committed)
+        if commit.begin(start):
+            sagas[0]._block.steps_without_undo.pop(commit.completion_id, None)
+            for each in sagas:
+                each._commits = [*each._running_commits(), commit]
+                each._block.has_undos = True
+        return commit.future
+
+    def _running_commits(self) -> list[Commit]:
+        return [each for each in self._commits if not each.ended.done()]
+
+    def _discard_undos(self, sagas: tuple[Saga, ...]) -> None:
+        """Make the work so far final. ``sagas`` are those around the commit, innermost first."""
+        is_final = True
+        for depth, each in enumerate(sagas):
+            if is_final:
+                each._registered.clear()
+                each._block.unclaimed_undos = 0
+                each._has_committed = True
+                if self._handler is not None:
+                    each._position = self._handler.saga_parts()[0].command_index
+                is_final = each._undo_with_outer is not False or depth < sagas.index(self)
+            each._block.has_undos = bool(each._registered or each._running_commits())
+
+    def _prepare(self, action: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[str, partial[Future[Any]]]:
         start: Callable[..., Future[Any]] = self._ctx.call if isinstance(action, Handler) else self._ctx.run
         name = describe(action.definition.function if isinstance(action, Handler) else action)
-        self._registered.append((name, partial(start, action, *args, **kwargs)))
-        self._block.has_undos = True
+        return name, partial(start, action, *args, **kwargs)
 
     def _enter(self) -> None:
         invocation = current()[0]
@@ -104,7 +166,8 @@ class Saga:
         _OPEN_SAGAS.set((self, *self._enclosing))
         self._outer_steps = STARTED_STEPS.get()
         STARTED_STEPS.set(self._started_steps)
-        self._block = SagaBlock(SAGA_BLOCK.get(), has_undos=bool(self._registered))
+        undos = self._registered
+        self._block = SagaBlock(SAGA_BLOCK.get(), has_undos=bool(undos), undos=undos, unclaimed_undos=len(undos))
         SAGA_BLOCK.set(self._block)
         if self._handler is not None:
             journal, runner, open_calls = self._handler.saga_parts()
@@ -119,6 +182,18 @@ class Saga:
 
         A cancellation may end a wait early, so the same future may come again.
         """
+        if error is None and (unawaited := self._running_commits()):
+            yield from self._wait_for_commits()
+            if (failed := next((each for each in unawaited if each.error is not None), None)) is not None:
+                yield from self._leave(failed.error)
+                failed.future.result()  # This raises its error.
+        yield from self._leave(error)
+
+    def _wait_for_commits(self) -> Iterator[Future[Any]]:
+        while running := self._running_commits():
+            yield running[-1].ended
+
+    def _leave(self, error: BaseException | None) -> Iterator[Future[Any]]:
         _OPEN_SAGAS.set(self._enclosing)
         STARTED_STEPS.set(self._outer_steps)
         SAGA_BLOCK.set(self._block.outer)
@@ -138,11 +213,17 @@ class Saga:
                 return
             earlier_cancels = journal.cancels - journal.cancel_requested
             if journal.rules >= TASK_RULES:
+                succeeded = self._watch_steps_without_undo()
                 yield from self._stop_tasks()
+                yield from self._wait_for_commits()
                 self._hand_steps_outwards()  # The tasks may have begun more.
                 yield from self._stop_calls_and_steps()
-            elif self._registered and (steps := self._context.abandon_steps(self._started_steps)) is not None:
-                yield from _until_done(steps)
+                if succeeded and self._registered:
+                    self._report_step_without_undo(succeeded[0], error)
+            else:
+                yield from self._wait_for_commits()
+                if self._registered and (steps := self._context.abandon_steps(self._started_steps)) is not None:
+                    yield from _until_done(steps)
             for location in sorted(self._left_standing):
                 self._context.log.warning(
                     "the saga in %s is not undone, although the saga around it has failed. %s",
@@ -187,13 +268,38 @@ class Saga:
             self._outer_steps += self._started_steps
 
     def _report_left_steps(self, *errors: BaseException | None) -> None:
-        """Extend the cancellation's message. Another error in its place would get past ``except Cancelled``."""
         self._has_left_steps = False
         self._context.log.warning(_STEP_MAY_ACT)
         for error in errors:
-            if isinstance(error, Cancelled) and _STEP_MAY_ACT not in error.message:
-                error.message = f"{error.message}; {_STEP_MAY_ACT}"
-                error.args = (error.message, *error.args[1:])
+            if isinstance(error, Cancelled):
+                extend_message(error, _STEP_MAY_ACT)
+
+    def _watch_steps_without_undo(self) -> list[str]:
+        """Return a list that gets the names of those that are running now and go on to succeed."""
+        journal = self._context.saga_parts()[0]
+        succeeded: list[str] = []
+
+        def note(name: str, failure: Failure | None) -> None:
+            if failure is None:
+                succeeded.append(name)
+
+        for number, name in self._block.steps_without_undo.items():
+            if (waiter := journal.waiter(number)) is not None:
+                journal.wait(number, WatchedWaiter(waiter, partial(note, name), awaited=False))
+        return succeeded
+
+    def _report_step_without_undo(self, name: str, error: BaseException) -> None:
+        if not isinstance(error, Cancelled | asyncio.CancelledError | TimeoutError):
+            return
+        note = (
+            f"step {name!r} went on to succeed and seems to have no undo, but the rest of its saga is undone: "
+            "if it can't be undone, run it with the saga's commit()"
+        )
+        journal = self._context.saga_parts()[0]
+        # The marker keeps the message as it was for a journal of an earlier SDK, whose commands may contain it.
+        if isinstance(error, Cancelled) and journal.patched(f"(undo without {journal.delivered})"):
+            extend_message(error, note)
+        self._context.log.warning("%s", note)
 
     def _raise_failures(self, error: BaseException, rules: int, cancellation: Cancelled | None = None) -> None:
         """Raise TerminalError if a compensation failed, because that needs a person's attention."""
@@ -293,7 +399,8 @@ class Saga:
         left = len(self._registered) - 1
         mark = Undo(block_after=self._position, began_after=began, left=left)
         drawn = self._context.references.undo(action, tuple(args), start.keywords, began)
-        if drawn is not None and not self._block.task:
+        # To renew a reference from before a commit, a reset would have to repeat the commit.
+        if drawn is not None and not self._block.task and not (self._has_committed and drawn < self._position):
             mark.drawn_after = drawn
         before = journal.annotation
         journal.annotation += IssuedAt(undo=mark).SerializeToString()
@@ -351,6 +458,21 @@ def saga(ctx: Context, *, undo_with_outer: bool | None = None) -> Saga:
 def _warn_of_nesting(location: str) -> None:
     """Warn once for each location, and before anything fails, so that the first test shows it."""
     logger.warning("the saga in %s will not be undone if the saga around it fails. %s", location, _NESTING_ADVICE)
+
+
+def _commit_without_journal(result: Any, on_committed: Callable[[], None]) -> Any:
+    """Commit in a unit test, whose own context has returned ``result`` for the step."""
+
+    async def wait() -> Any:
+        value = await result
+        on_committed()
+        return value
+
+    if inspect.iscoroutine(result) or asyncio.isfuture(result):
+        return wait()
+    result.result()
+    on_committed()
+    return result
 
 
 def _count_down(count: int, future: DurableFuture[None]) -> Callable[[object], None]:

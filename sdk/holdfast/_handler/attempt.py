@@ -525,6 +525,8 @@ class Attempt:
                 self._emitter.flush()
             if journal.commands_left and outcome is None:
                 journal.check_all_issued(ends=False)
+            if context.replayed_texts is not None:
+                context.check_undos(self._environment.is_strict)
             if journal.failure is not None:
                 self._stop(journal.failure)
                 return

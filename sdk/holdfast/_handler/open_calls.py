@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -37,8 +38,21 @@ class SagaBlock(msgspec.Struct, eq=False):
     task: int = 0
     """The `DurableTask.serial` of the task that entered it."""
     has_undos: bool = False
+    """Whether the handler must not end before it does. That is also so while its commit runs."""
+    undos: list[tuple[str, partial[Any]]] = []
+    """The name of each undo that has not ended, and its call of ``ctx.run`` or ``ctx.call``."""
+    unclaimed_undos: int = 0
+    steps_without_undo: dict[int, str] = {}
+    """The names of the steps for which `claim_undo` found none, by completion id."""
     is_leaving: bool = False
     """Whether its body has ended. It stays open while it is undone."""
+
+    def claim_undo(self) -> bool:
+        """Guess whether the next step or call has an undo: each is taken to belong to one that begins after it."""
+        if self.unclaimed_undos:
+            self.unclaimed_undos -= 1
+            return True
+        return self.outer is not None and self.outer.claim_undo()
 
     def is_within(self, block: SagaBlock) -> bool:
         return self is block or (self.outer is not None and self.outer.is_within(block))
@@ -122,6 +136,8 @@ class OpenCalls(msgspec.Struct, eq=False):
 
     def add(self, call: OpenCall) -> None:
         self.calls[call] = None
+        if call.block is not None:
+            call.block.claim_undo()
         call.future.on_cancel = call.abandon
 
     def remove(self, call: OpenCall) -> None:

@@ -194,6 +194,8 @@ def _convert_step_mark(body: bytes, codec: Codec, convert: Convert) -> bytes:
     command.DiscardUnknownFields()
     extra.DiscardUnknownFields()
     extra.step = convert(codec, extra.step)
+    if extra.texts:
+        extra.texts = convert(codec, extra.texts)
     return command.SerializeToString() + extra.SerializeToString()
 
 

@@ -79,6 +79,7 @@ class Replay:
             on_failure=lambda invocation, error, step: setattr(self, "error", error),
             codec=environment.codec,
             journal=lambda invocation_id, command_bytes_max: self.journal,
+            is_strict=True,
             failures=_NoFailureLog(),
             context=environment.context,
         )

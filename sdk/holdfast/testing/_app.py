@@ -94,6 +94,7 @@ class EngineApp:
             telemetry=telemetry,
             monotonic_ms=clock.now_ms,
             suspends_eagerly=replays,
+            is_strict=True,
         )
         self._wake = wake
         self._crash_rate = crash_rate

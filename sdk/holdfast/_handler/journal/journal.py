@@ -30,9 +30,11 @@ from typing import Any
 from google.protobuf.message import Message
 
 from holdfast._handler.diagnostics.location import caller
+from holdfast._handler.journal.commits import Commits
 from holdfast._handler.journal.mismatch import (
     PATCHED,
     describe,
+    explain_changed_undo,
     explain_mismatch,
     explain_missing,
     explain_moved_step,
@@ -123,6 +125,7 @@ class Journal:
         "command_bytes_max",
         "command_index",
         "commands_left",
+        "commits",
         "delivered",
         "failure",
         "has_stray_draws",
@@ -162,6 +165,7 @@ class Journal:
         self.cancelled_from = 0
         """The first completion id that was allocated after the latest of them, or 0."""
         self._cancel_signal: pb.Notification | None = None  # the latest of them
+        self.commits: Commits | None = None
         self.delivered = 0
         """The number of notifications delivered."""
         self.command_index: int = 0
@@ -253,6 +257,8 @@ class Journal:
         elif (number := notification.completion_id) or notification.HasField("completion_id"):
             self._deliver_completion(number, notification)
         elif notification.signal_id == SIGNAL_CANCEL:
+            if self.commits is not None and self.commits.postpones(notification):
+                return
             if not self.cancels:
                 self.annotation = IssuedAt(cancelled_after=self._position).SerializeToString()
             self.cancel_requested = True
@@ -261,6 +267,18 @@ class Journal:
             self._cancel_signal = notification
         else:
             self._create_signals().deliver(notification)
+
+    def track_commits(self) -> Commits:
+        if self.commits is None:
+            self.commits = Commits()
+        return self.commits
+
+    def end_commit(self, committed: str | None) -> None:
+        """Let the cancellations that a commit has postponed come next; see `Commits.end`."""
+        due = self.track_commits().end(committed)
+        self.notifications.extendleft(reversed(due))
+        if self.known_left:
+            self.known_left += len(due)
 
     def _create_signals(self) -> Signals:
         if self.signals is None:
@@ -382,6 +400,11 @@ class Journal:
         position, step = self.command_index - 1, describe(MessageType.RUN, recorded)
         text = explain_other_draws(self.invocation_id, position, step, caller())
         return self._stop(text, (position, MessageType.RUN, step))
+
+    def stop_for_undo(self, undo: str, position: int, recorded: bytes) -> None:
+        """End the attempt because an undo has other arguments than its recorded step; see `step_texts`."""
+        text = explain_changed_undo(self.invocation_id, position, recorded, undo)
+        self._stop(text, (position, MessageType.RUN, describe(MessageType.RUN, recorded)))
 
     def peek(self) -> tuple[int, bytes] | None:
         """Return the type and body of the next recorded command, or None if all have been replayed."""
@@ -529,7 +552,8 @@ class Journal:
     def cancellation(self) -> Cancelled:
         """Return a new error for the latest cancel signal that was delivered, or else for the first pending one."""
         signal = self._cancel_signal or next(each for each in self._queued_signals() if each.signal_id == SIGNAL_CANCEL)
-        return cancellation_error(signal)
+        error = cancellation_error(signal)
+        return error if self.commits is None else self.commits.annotate(error)
 
     def unread_signals(self) -> Counter[str]:
         """Count, by name, the signals that have arrived and that the handler has not read."""
@@ -539,6 +563,8 @@ class Journal:
 
     def _queued_signals(self) -> list[pb.Notification]:
         queued = list(self.notifications)  # The event loop may append while a `def` handler runs.
+        if self.commits is not None:
+            queued[:0] = self.commits.postponed
         return [each for each in queued if not isinstance(each, tuple) and not each.HasField("completion_id")]
 
     # ---------------------------------------------------------------- ownership

@@ -254,6 +254,18 @@ def explain_other_draws(invocation_id: str, position: int, step: str, where: str
     return "\n".join(lines)
 
 
+def explain_changed_undo(invocation_id: str, position: int, recorded: bytes, undo: str) -> str:
+    """Describe a step that shares an argument with an undo, and was recorded with another one."""
+    lines = [
+        f"The code does not match the journal of {invocation_id} at command {position + 1}.",
+        f"  recorded: {describe(M.RUN, recorded)}{format_place(recorded)}",
+        f"  A string or UUID that it shares with the undo {undo} has changed, so that would not undo what it did.",
+        *_ADVICE,
+        "Draw references with ctx.uuid(). If the difference is harmless, give the step an identity=.",
+    ]
+    return "\n".join(lines)
+
+
 def without_advice(explanation: str) -> str:
     """Return what an explanation of this module says about the difference itself."""
     return explanation.partition("\n" + _ADVICE[0])[0]

@@ -76,7 +76,7 @@ def arguments_field(
     The UUIDs among the arguments are appended to ``passed``.
     """
     if type(function) is not FunctionType or function.__closure__ or function.__defaults__:
-        args = (*args, *_bound_values(function))
+        args = (*args, *bound_values(function))
     if kwargs:
         args = (*args, *chain.from_iterable(sorted(kwargs.items())))
     if not args:
@@ -108,7 +108,7 @@ def _unless_generated(references: Container[bytes], passed: list[bytes] | None, 
     return b"" if text.startswith(b"sign_1") else text
 
 
-def _field_values(value: object) -> list[object]:
+def field_values(value: object) -> list[object]:
     """Return the values of a model's fields; none for any other object."""
     return [getattr(value, name, None) for name in field_names(type(value))]
 
@@ -121,8 +121,8 @@ class SmallValueEncoder:
     """
 
     def __init__(self) -> None:
-        self._unsorted = Encoder(enc_hook=_field_values)
-        self._sorted = Encoder(enc_hook=_field_values, order="deterministic")
+        self._unsorted = Encoder(enc_hook=field_values)
+        self._sorted = Encoder(enc_hook=field_values, order="deterministic")
         self._measures_first = False
 
     def encode(self, value: object) -> bytearray:
@@ -146,12 +146,12 @@ def _encode_bounded(encoder: Encoder, value: object) -> bytearray:
 _SMALL_VALUES = SmallValueEncoder()
 
 
-def _bound_values(function: Any) -> list[Any]:
+def bound_values(function: Any) -> list[Any]:
     """Return the arguments that a partial, a method or a closure holds. Lists and dicts among the variables are left
     out, because steps often collect their results in them."""
     if isinstance(function, partial):
         bound = cast("Any", function)
-        return [*_bound_values(bound.func), *bound.args, *chain.from_iterable(sorted(bound.keywords.items()))]
+        return [*bound_values(bound.func), *bound.args, *chain.from_iterable(sorted(bound.keywords.items()))]
     if isinstance(function, MethodType):
         return [function.__self__] if field_names(type(function.__self__)) else []
     if not isinstance(function, FunctionType):
@@ -189,7 +189,7 @@ def _add_parts(values: Any, parts: list[object]) -> None:
             _add_parts(tuple(islice(chain.from_iterable(value.items()), PARTS_MAX)), parts)
         elif names := field_names(kind):
             parts.append(len(names))
-            _add_parts(_field_values(value), parts)
+            _add_parts(field_values(value), parts)
         elif isinstance(value, Enum):
             parts.append(value.name)
         else:

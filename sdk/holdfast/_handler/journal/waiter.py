@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+from collections.abc import Callable
+from typing import Any, Protocol
 
 from holdfast_proto import protocol_pb2 as pb
 
@@ -48,3 +49,27 @@ class SignalSource(Protocol):
     def match(self) -> None:
         """Hand the available signals to the futures that are awaited, oldest first."""
         ...
+
+
+class WatchedWaiter:
+    """Stands in for the waiter of a step or a call, and reports its result even if its future was cancelled."""
+
+    def __init__(self, waiter: Any, on_result: Callable[[pb.Failure | None], None], *, awaited: bool) -> None:
+        self._waiter = waiter
+        self._on_result = on_result
+        self._is_always_awaited = awaited
+
+    @property
+    def awaited(self) -> bool:
+        return self._is_always_awaited or self._waiter.awaited
+
+    def complete(self, notification: pb.Notification) -> None:
+        self._waiter.complete(notification)
+        self._on_result(notification.failure if notification.HasField("failure") else None)
+
+    def resolve(self, value: Any) -> None:
+        self._waiter.resolve(value)
+        self._on_result(None)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._waiter, name)

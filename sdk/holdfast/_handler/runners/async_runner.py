@@ -200,6 +200,9 @@ class AsyncRunner:
             if not main.done() and (not failed or next(self._journal.awaited(), None) is None):
                 main.cancel()
                 self._loop.run()
+        if self._journal.commits is not None:
+            self._journal.commits.fail_refused(self._journal.cancellation)
+            self._loop.run()
         del main  # as in `run`
 
     def _wind_down(self, main: DurableTask[Any]) -> bool:
@@ -380,6 +383,8 @@ class GuardedFuture(AsyncFuture[T]):
 
     postpones_cancel: Callable[[Any], bool] | None = None
     """Takes the message of a cancellation, and returns whether the owner will carry that out later."""
+    outlasts_scopes = False
+    """Whether a cancel scope of anyio must leave the task that awaits it alone. The scope tries again later."""
 
     def cancel(self, msg: Any = None) -> bool:
         if not self.done() and self.postpones_cancel is not None and self.postpones_cancel(msg):

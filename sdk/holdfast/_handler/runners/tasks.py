@@ -26,7 +26,7 @@ import msgspec
 from holdfast._handler.journal.draws import CountingRandom
 from holdfast._values.changes import cached_by_class
 from holdfast.errors import Cancelled
-from holdfast_proto.asyncio_internals import is_anyio_reason, wrap_task_group_exit, wrap_timeouts
+from holdfast_proto.asyncio_internals import awaited_future, is_anyio_reason, wrap_task_group_exit, wrap_timeouts
 
 T = TypeVar("T")
 
@@ -177,6 +177,9 @@ class DurableTask(asyncio.Task[T]):
         is_passed_on = isinstance(cause, TaskCancelled) and self.serial <= cause.last_serial
         request = cast("TaskCancelled", cause).request if is_passed_on else None
         if msg is not None and is_anyio_reason(msg):
+            if getattr(awaited_future(self), "outlasts_scopes", False):
+                loop.anyio.stop_spinning()
+                return True
             if msg == self._anyio_reason or loop.anyio.defer(self, msg, request):
                 return True
             if request is not None:

@@ -160,6 +160,8 @@ class ThreadRunner:
             journal.deliver_next()
             if journal.cancel_requested and self._calls.are_ids_known:
                 self._cancel()
+                if journal.commits is not None:
+                    journal.commits.fail_refused(journal.cancellation)
             is_due = self.background is not None and not self._is_shielding and self.background.is_due
             if is_due or self._interruption is not None or (self._awaits is not None and self._awaits.done()):
                 self._state = _State.RUNNING

@@ -9,9 +9,9 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable
 
-from holdfast._handler.steps.step import Step
+from holdfast._handler.steps.step import IS_COMMIT, Step
 from holdfast._values import wire
-from holdfast.errors import OutcomeUnknown
+from holdfast.errors import OutcomeUnknown, TerminalError
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType, encode_frame
@@ -48,12 +48,23 @@ def unknown_outcome(step: Step, reason: str) -> OutcomeUnknown:
     return OutcomeUnknown(f"the outcome of step {step.name!r} is unknown: {reason}, and it runs at most once")
 
 
+def is_unknown(failure: TerminalError) -> bool:
+    return _MARK.items() <= failure.metadata.items()
+
+
+def unknown_if_commit(step: Step, failure: TerminalError) -> TerminalError:
+    """Return the error for a step that fails although it may have acted. A saga must not undo its block for that."""
+    if not step.context.get(IS_COMMIT):
+        return failure
+    return OutcomeUnknown(f"{failure.message}; it may have acted, so its saga is not undone", code=failure.code)
+
+
 def failure_decoder(other: Callable[[pb.Failure], Exception]) -> Callable[[pb.Failure], Exception]:
     """Return the decoder for the failures of such a step. ``other`` decodes the exceptions that it declares."""
 
     def decode(failure: pb.Failure) -> Exception:
         terminal, rebuilt = wire.from_failure(failure), other(failure)
-        if isinstance(rebuilt, OutcomeUnknown) or not _MARK.items() <= terminal.metadata.items():
+        if isinstance(rebuilt, OutcomeUnknown) or not is_unknown(terminal):
             return rebuilt
         error = OutcomeUnknown(terminal.message, code=terminal.code)
         error.metadata = terminal.metadata

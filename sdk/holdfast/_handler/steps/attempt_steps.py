@@ -427,7 +427,7 @@ class AttemptSteps:
         if turns is None:
             return True
         if (failure := turns.exhaustion(step, self._executor.now_ms())) is not None:
-            _refuse_start(step, failure)
+            _refuse_start(step, at_most_once.unknown_if_commit(step, failure))
             return False
         is_only_step = self._detached.invocations == len(self.executing) == 1
         return turns.may_begin(step, partial(self._begin_turn, step), is_only_step)
@@ -742,6 +742,8 @@ class AttemptSteps:
     def _propose_failure(
         self, step: Step, failure: TerminalError, raised: BaseException | None = None, stacktrace: str = ""
     ) -> None:
+        if raised is None or step.has_timed_out:  # The function itself has not failed.
+            failure = at_most_once.unknown_if_commit(step, failure)
         self._propose(step, self._with_details(step, proposals.failure_frame(step, failure, raised), stacktrace))
 
     def _propose(self, step: Step, frame: bytes) -> None:

@@ -43,6 +43,8 @@ from holdfast_proto.framing import FRAME_BYTES_MAX
 
 STARTED_STEPS: ContextVar[list[int] | None] = ContextVar("holdfast_begun_steps", default=None)
 """The list in which the enclosing `saga` collects the completion ids of the steps that its block starts."""
+IS_COMMIT: ContextVar[bool] = ContextVar("holdfast_is_commit", default=False)
+"""Whether the step is that of `Saga.commit`."""
 
 _TELLING = Lock()
 """Keeps a step's thread from being told to stop while the step is adopted."""

@@ -223,7 +223,7 @@ class AuditTable:
                 expiry_due = loop.time() + min(EXPIRY_SECONDS_MAX, self._retention_ms / 1_000)
                 has_work |= is_due(processor.storage, processor.clock_ms(), self._retention_ms)
             try:
-                while has_work and await self._submit(processor, ()) is Outcome.APPENDED:  # noqa: ASYNC110 - a pace
+                while has_work and await self._submit(processor, ()) is Outcome.IN_PROGRESS:  # noqa: ASYNC110 - a pace
                     await asyncio.sleep(0.01)
             except AdminError as error:
                 logger.debug("old audit records can't be deleted yet: %s", error.message)

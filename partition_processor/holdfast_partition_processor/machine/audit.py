@@ -45,10 +45,10 @@ _DAY_MS = 86_400_000
 
 
 def apply_record_audit(context: ApplyContext, command: RecordAudit) -> None:
-    """Reply APPENDED if more records may be due for deletion, and otherwise DONE."""
+    """Reply IN_PROGRESS if more records may be due for deletion, and otherwise DONE."""
     budget = len(command.records) + DELETED_RECORDS_MAX
     apply = _apply if context.format >= AUDIT_SHARES_FORMAT else _apply_without_shares
-    context.reply(command.request, Outcome.APPENDED if apply(context, command, budget) else Outcome.DONE)
+    context.reply(command.request, Outcome.IN_PROGRESS if apply(context, command, budget) else Outcome.DONE)
 
 
 def is_due(storage: t.TableReader, now_ms: int, retention_ms: int) -> bool:

@@ -38,7 +38,7 @@ from holdfast_proto.identifiers import INVOCATION_ID_BYTES
 DELETED_ITEMS_MAX = 250
 """Items that one command deletes, so that it does not delay calls."""
 
-DONE_OUTCOMES = frozenset({Outcome.DONE, Outcome.APPENDED})
+DONE_OUTCOMES = frozenset({Outcome.DONE, Outcome.IN_PROGRESS})
 SKIPPED_OUTCOMES = frozenset(
     {Outcome.NOT_FOUND, Outcome.ALREADY_COMPLETED, Outcome.RUNNING, Outcome.UNDER_WAY, Outcome.SUPERSEDED}
 )
@@ -147,7 +147,7 @@ def apply_delete_job(context: ApplyContext, command: DeleteJob) -> None:
     for sub in subs:
         context.storage.delete(t.JOB_ITEMS, key, sub)
     if len(subs) == DELETED_ITEMS_MAX:
-        context.reply(command.request, Outcome.APPENDED)
+        context.reply(command.request, Outcome.IN_PROGRESS)
         return
     context.storage.delete(t.JOB_PARTS, b"", key)
     context.storage.delete(t.JOB_IDS, b"", key)

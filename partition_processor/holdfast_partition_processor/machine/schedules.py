@@ -125,7 +125,7 @@ def apply_schedule_fired(context: ApplyContext, command: c.ScheduleFired) -> Non
 
 
 def apply_run_schedule(context: ApplyContext, command: c.RunSchedule) -> None:
-    """Start or queue a manual run or a backfill. Reply DONE if a run started, and APPENDED if all of them wait."""
+    """Start or queue a manual run or a backfill. Reply DONE if a run started, and IN_PROGRESS if all of them wait."""
     row = _load(context, command.id)
     if row is None:
         context.reply(command.request, Outcome.NOT_FOUND)
@@ -152,7 +152,7 @@ def apply_run_schedule(context: ApplyContext, command: c.RunSchedule) -> None:
     if row.started > before.started:
         context.reply(command.request, Outcome.DONE, encode_invocation_id(row.last_id))
     else:
-        context.reply(command.request, Outcome.APPENDED, encode_invocation_id(row.running_id))
+        context.reply(command.request, Outcome.IN_PROGRESS, encode_invocation_id(row.running_id))
 
 
 def run_ended(context: ApplyContext, command: c.InvocationResponse) -> None:

@@ -200,8 +200,8 @@ class DetachedStepsKilled(msgspec.Struct, frozen=True, gc=False):
 class Outcome(Enum):
     """The result of a command, as reported in a `Reply`.
 
-    DONE means that the command took full effect. APPENDED means that it was recorded and takes effect later, as when a
-    running handler is cancelled. GONE means that the journal that the command needs has been purged.
+    DONE means that the command took full effect. IN_PROGRESS means that it was recorded and takes effect later, as when
+    a running handler is cancelled. GONE means that the journal that the command needs has been purged.
 
     The values are stored in the items of jobs.
     """
@@ -209,7 +209,7 @@ class Outcome(Enum):
     ACCEPTED = "accepted"
     PREVIOUSLY_ACCEPTED = "previously accepted"
     DONE = "done"
-    APPENDED = "appended"
+    IN_PROGRESS = "appended"
     NOT_FOUND = "not found"
     ALREADY_COMPLETED = "already completed"
     NOT_COMPLETED = "not completed"

@@ -116,7 +116,7 @@ class AdvanceJobPart(msgspec.Struct, frozen=True, array_like=True, tag=72):
 
 
 class DeleteJob(msgspec.Struct, frozen=True, array_like=True, tag=74):
-    """Delete some of a job's rows in this partition. The reply is APPENDED while rows remain, and then DONE."""
+    """Delete some of a job's rows in this partition. The reply is IN_PROGRESS while rows remain, and then DONE."""
 
     job: str
     request: int = 0

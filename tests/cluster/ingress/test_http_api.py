@@ -268,7 +268,7 @@ async def test_a_signal_has_a_unique_id_unless_its_idempotency_key_repeats(site:
     async with connect(site.server.port) as client:
         for headers in keys:
             await site.asked(client, f"/restate/invocation/{recipient}/signal/news", b"1", **headers)
-            site.partition.reply(Outcome.APPENDED)
+            site.partition.reply(Outcome.IN_PROGRESS)
             assert (await client.answer()).status == 202
     first, second, third, fourth = [
         command.sent_id for command in site.partition.submitted[-4:] if isinstance(command, NotifySignal)

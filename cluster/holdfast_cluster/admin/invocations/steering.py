@@ -86,7 +86,7 @@ async def steer(
 
 def _response_of(reply: Reply, text: str, early: int = 0) -> pb.InvocationResponse:
     """Convert a reply to the rpc's response. Raises AdminError."""
-    if reply.outcome is Outcome.APPENDED:
+    if reply.outcome is Outcome.IN_PROGRESS:
         return pb.InvocationResponse(outcome=pb.InvocationResponse.APPENDED)
     if reply.outcome is not Outcome.DONE:
         raise refusal_of(reply, text, early)

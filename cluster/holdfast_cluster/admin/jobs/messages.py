@@ -149,7 +149,7 @@ def result_of(item: JobItem) -> pb.JobItem.Result.ValueType:
 def item_message(invocation_id: bytes, item: JobItem) -> pb.JobItem:
     message = pb.JobItem(id=encode_invocation_id(invocation_id), result=result_of(item))
     if message.result == pb.JobItem.DONE:
-        message.appended = Outcome(item.outcome) is Outcome.APPENDED
+        message.appended = Outcome(item.outcome) is Outcome.IN_PROGRESS
         message.new_id = encode_invocation_id(item.new_id) if item.new_id else ""
     elif message.result != pb.JobItem.PENDING:
         error = refusal_of(Reply(request=0, outcome=Outcome(item.outcome), detail=item.detail), message.id)

@@ -161,7 +161,9 @@ class JobParts:
                 return await self._select(processor, step)
             case Submit(command=command):
                 reply = await submit_command(processor, lambda number: replace(command, request=number))
-                return StepResult(b"" if reply.outcome is Outcome.APPENDED else None, _progress(processor, command.job))
+                return StepResult(
+                    b"" if reply.outcome is Outcome.IN_PROGRESS else None, _progress(processor, command.job)
+                )
             case Run():
                 return await self._run(processor, step)
             case Freeze():

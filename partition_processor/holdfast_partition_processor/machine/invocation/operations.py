@@ -105,7 +105,7 @@ def _pause(context: ApplyContext, update: InvocationUpdate) -> Outcome:
             update.record(context, Status.PAUSED)
             update.save(context, Status.INVOKED, pause_requested=True)
             context.actions.append(SuspendAttempt(update.id, update.row.attempt))
-            return Outcome.APPENDED
+            return Outcome.IN_PROGRESS
         case _:
             assert_never(update.row.status)
 

@@ -68,7 +68,7 @@ def _notify(context: ApplyContext, command: c.NotifySignal, key: bytes, only_onc
     if not update.row.has_started:
         context.reply(command.request, Outcome.NOT_FOUND, "the invocation has not started")
         return
-    context.reply(command.request, Outcome.APPENDED)
+    context.reply(command.request, Outcome.IN_PROGRESS)
     if only_once and context.storage.get(t.COMPLETED_COMMANDS, update.sub, key) is not None:
         return  # A client that got no response may complete an awakeable twice. The first result counts.
     update.notify(context, key, MessageType.SIGNAL, command.notification)
@@ -80,7 +80,7 @@ def _notify_by_name(context: ApplyContext, command: c.NotifySignal, name: str) -
     sub, sent = t.sortable_id(command.id), sent_key(command.sent_id)
     is_duplicate = command.sent_id and context.storage.get(t.COMPLETED_COMMANDS, sub, sent) is not None
     if is_duplicate and access.load_for(context, command) is not None:
-        context.reply(command.request, Outcome.APPENDED)
+        context.reply(command.request, Outcome.IN_PROGRESS)
         return
     if command.start is not None:
         workflow_updates.start_if_absent(context, command.start)
@@ -89,7 +89,7 @@ def _notify_by_name(context: ApplyContext, command: c.NotifySignal, name: str) -
     update = _recipient(context, command)
     if update is None:
         return
-    context.reply(command.request, Outcome.APPENDED)
+    context.reply(command.request, Outcome.IN_PROGRESS)
     if update.row.status is Status.INBOXED:
         locks.interrupt(context, update.object)
     if command.sent_id:
@@ -116,14 +116,14 @@ def apply_cancel(context: ApplyContext, command: c.Cancel) -> None:
         context.reply(command.request, Outcome.INVALID, workflow_updates.CANNOT_CANCEL)
         return
     if members.withdraw(context, update.row, lifecycle.CANCELLED):
-        context.reply(command.request, Outcome.APPENDED)
+        context.reply(command.request, Outcome.IN_PROGRESS)
         return
     if not update.row.has_started:
         lifecycle.report_to_trace(context, update, lifecycle.CANCELLED)
         lifecycle.finish(context, update, value=None, failure=lifecycle.CANCELLED)
         context.reply(command.request, Outcome.DONE)
         return
-    context.reply(command.request, Outcome.APPENDED)
+    context.reply(command.request, Outcome.IN_PROGRESS)
     if command.sent_id and context.format >= SIGNAL_RECORDS_FORMAT:
         sent = sent_key(command.sent_id)
         if context.storage.get(t.COMPLETED_COMMANDS, update.sub, sent) is not None:

@@ -217,3 +217,24 @@ async def test_signals_that_the_handler_did_not_notice_are_delivered_again(handl
         for letter in ("a", "b", "c", "d", "end"):
             await engine.signal(handle.id, "letters", letter)
         assert await handle.result() == ["a", "c", "d"]
+
+
+@pytest.mark.parametrize("fate", ["open", "cancelled", "answered"])
+async def test_a_checkpoint_warns_of_an_awakeable_whose_answer_would_be_lost(fate: str, caplog) -> None:
+    service = Service("approvals")
+
+    @service.handler
+    async def ask(ctx: Context, earlier: str = "") -> str:
+        if earlier:
+            return earlier
+        approval = ctx.awakeable(str)
+        if fate == "cancelled":
+            approval.cancel()
+        elif fate == "answered":
+            ctx.resolve_awakeable(approval.id, "yes")
+            await approval
+        return await ctx.checkpoint(approval.id)
+
+    async with Engine([service]) as engine:
+        awakeable_id = await engine.call(ask)
+    assert caplog.text.count(awakeable_id) == (fate == "open")

@@ -171,6 +171,9 @@ class Signals:
         else:
             waiter.complete(early)
 
+    def unanswered_awakeables(self) -> list[Waiter]:
+        return list(self._awakeables.values())
+
     def wait_for_name(self, name: str, waiter: SignalWaiter, delivered: int) -> None:
         """``delivered`` is the number of notifications delivered so far."""
         named = self._of_name(name)

@@ -20,7 +20,8 @@ DEADLINE_KEY = "deadline"
 UNDO_FAILED = "and this could not be undone"
 UNDO_UNFINISHED = "and its handler could not finish, so its work may not be undone"
 STEP_MAY_ACT = "a repeated cancellation ended the wait for a running step, which may still act after its undo"
-NOT_UNDONE_NOTES = (UNDO_FAILED, UNDO_UNFINISHED, STEP_MAY_ACT)
+COMMITTED = "which is committed"
+NOT_UNDONE_NOTES = (UNDO_FAILED, UNDO_UNFINISHED, STEP_MAY_ACT, COMMITTED)
 """What a failure's message gains if work may still stand. Nodes look for these, so their wording is fixed. Metadata
 would not do: released SDKs set none, and a caller that wraps an error keeps only its text."""
 

@@ -53,6 +53,7 @@ from holdfast.context import Context, Future, StepOptions
 from holdfast.errors import Cancelled, TerminalError, UsageError
 from holdfast.handler import Handler
 from holdfast_proto.asyncio_internals import anyio_shield
+from holdfast_proto.endings import STEP_MAY_ACT, UNDO_FAILED
 from holdfast_proto.protocol_pb2 import Failure, IssuedAt, Undo
 
 if TYPE_CHECKING:
@@ -66,7 +67,6 @@ logger = SdkLogger()
 _OPEN_SAGAS: ContextVar[tuple[Saga, ...]] = ContextVar("holdfast_open_sagas", default=())
 """The sagas around the current code, innermost first. A task may outlive those in which it began."""
 _NESTING_ADVICE = "Write saga(ctx, undo_with_outer=True) to undo it too, or False if this is intended"
-_STEP_MAY_ACT = "a repeated cancellation ended the wait for a running step, which may still act after its undo"
 
 
 class Saga:
@@ -269,10 +269,10 @@ class Saga:
 
     def _report_left_steps(self, *errors: BaseException | None) -> None:
         self._has_left_steps = False
-        self._context.log.warning(_STEP_MAY_ACT)
+        self._context.log.warning(STEP_MAY_ACT)
         for error in errors:
             if isinstance(error, Cancelled):
-                extend_message(error, _STEP_MAY_ACT)
+                extend_message(error, STEP_MAY_ACT)
 
     def _watch_steps_without_undo(self) -> list[str]:
         """Return a list that gets the names of those that are running now and go on to succeed."""
@@ -307,7 +307,7 @@ class Saga:
             cause = final_cause(error, rules) or cancellation
             if cause is None:
                 cause = Cancelled() if isinstance(error, asyncio.CancelledError) else TerminalError(format_error(error))
-            message = f"{cause.message}; and this could not be undone: {'; '.join(self._failures)}"
+            message = f"{cause.message}; {UNDO_FAILED}: {'; '.join(self._failures)}"
             raise TerminalError(message, code=cause.code) from error
 
     @property

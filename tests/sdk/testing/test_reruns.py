@@ -29,7 +29,10 @@ async def buy(ctx: Context, plan: str) -> None:
     async with saga(ctx) as steps:
         steps.undo(refund, plan)
         await ctx.run(charge, plan)
-        if plan == "killed":
+        if plan == "committed":
+            await steps.commit(str.upper, plan)
+            ctx.cancel(ctx.id)
+        if plan in ("killed", "committed"):
             await ctx.awakeable(str)
         if plan != "good":
             raise TerminalError("out of stock")
@@ -84,6 +87,7 @@ async def fail(engine: Engine, plan: str, age: str = "1s") -> str:
     [
         ("killed", "1s"),
         ("killed", "2h"),
+        ("committed", "1s"),
         ("killed after a checkpoint", "1s"),
         ("no refund", "2h"),
         ("no refund, reworded", "1s"),

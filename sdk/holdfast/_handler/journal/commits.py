@@ -17,6 +17,7 @@ from collections.abc import Callable
 from holdfast._handler.journal.waiter import Waiter
 from holdfast.errors import Cancelled
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.endings import COMMITTED
 
 COMMITTED_KEY = "committed"
 """The metadata of a cancellation that names the latest commit before it."""
@@ -65,7 +66,7 @@ class Commits:
     def annotate(self, error: Cancelled) -> Cancelled:
         """Let the cancellation tell its reader what it has come too late for."""
         if self._latest:
-            extend_message(error, f"too late for {self._latest}, which is committed")
+            extend_message(error, f"too late for {self._latest}, {COMMITTED}")
             error.metadata = {**error.metadata, COMMITTED_KEY: self._latest}
         return error
 

@@ -20,6 +20,7 @@ from holdfast import (
     VirtualObject,
     Workflow,
     WorkflowContext,
+    saga,
 )
 from holdfast._serving import session
 from tests.cluster.real_node import start_node
@@ -216,6 +217,14 @@ def changing(is_changed):
         await ctx.signal("go", str)
 
     @service.handler
+    async def prefixed_reference(ctx: Context) -> None:
+        async with saga(ctx) as steps:
+            reference = ("pay-" if is_changed else "") + str(ctx.uuid())
+            steps.undo(step, reference)
+            await ctx.run(step, reference)
+            await ctx.signal("go", str)
+
+    @service.handler
     async def swapped_references(ctx: Context) -> None:
         references = ctx.uuid(), ctx.uuid()
         await ctx.run(step, references[is_changed])
@@ -250,6 +259,7 @@ DIFFERENCES = {
     "shifted_awakeable": "waits for an awakeable, which this code does not",
     "added_draw": r"test_moves.py:\d+.* ctx.random were added, removed or reordered",
     "swapped_references": "ctx.random were added, removed or reordered",
+    "prefixed_reference": "shares with the undo",
     "dropped": "has no handler changed/dropped",
 }
 

@@ -45,6 +45,8 @@ def test_failed_workflows_are_reset_by_id_by_filter_and_by_restart(real: RealNod
         assert real.done("invocations", "restart", ids[1], "--keep-through", "2") == ids[1]
         for each in ids[:2]:
             assert real.done("invocations", "attach", each) == '"shipped"'
+        refused = real.cli("invocations", "reset", *ids[:2], "--from", "ship", "--rate", "100/s")
+        assert [refused.err.count(each) for each in ids[:2]] == [1, 1], refused.err
 
         assert real.json("invocations", "reset", "--service", name, "--dry-run")["ids"] == [ids[2]]
         report = real.json("invocations", "reset", "--service", name, "--yes")

@@ -37,6 +37,10 @@ class CommandFailed(click.ClickException):
         self._next_step = advice(next_step or _next_step(exit_code, context))
         self.exit_code = exit_code  # type: ignore[misc]  # click declares it as a class variable
 
+    def about(self, subject: str) -> CommandFailed:
+        """Return this error with ``subject`` in front of its message."""
+        return CommandFailed(f"{subject}: {self.message}", self.exit_code, self._next_step)
+
     def show(self, file: IO[Any] | None = None) -> None:
         if self._as_json:
             error = {

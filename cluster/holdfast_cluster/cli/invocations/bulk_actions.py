@@ -141,7 +141,7 @@ def run(
             selected = _select(node, operation, selection, yes=True, as_json=as_json) if selected is None else selected
             tally = _run_waves(node, operation, selected)
         try:
-            _report(operation, tally, as_json)
+            _report(operation, tally, as_json, is_single=len(ids) == 1)
         finally:
             if operation.stops_work and not ids:
                 _report_remaining(node, operation, selection, tally)
@@ -406,7 +406,8 @@ def _record_outcome(tally: Tally, invocation_id: str, outcome: int, new_id: str)
     (tally.appended if appended else tally.done).append(invocation_id)
 
 
-def _report(operation: Operation, tally: Tally, as_json: bool) -> None:
+def _report(operation: Operation, tally: Tally, as_json: bool, *, is_single: bool) -> None:
+    """Print the results. Each error names its invocation, unless the operator has named a single one."""
     if as_json:
         failed = [{"id": invocation_id, "message": error.message} for invocation_id, error in tally.failed]
         new_ids = {"new_ids": tally.new_ids} if operation.rpc == RESTART.rpc else {}
@@ -417,7 +418,11 @@ def _report(operation: Operation, tally: Tally, as_json: bool) -> None:
         _print_summary(operation, tally)
     if operation.fields.get("keep_through") and any(old != new for old, new in tally.new_ids.items()):
         click.echo(advice(NEW_IDENTITY), err=True)
-    _raise_errors([error for _, error in tally.failed])
+    _raise_errors([error if is_single else _naming(invocation_id, error) for invocation_id, error in tally.failed])
+
+
+def _naming(invocation_id: str, error: CommandFailed) -> CommandFailed:
+    return error if invocation_id in error.message else error.about(invocation_id[:80])
 
 
 def _raise_errors(errors: list[CommandFailed]) -> None:

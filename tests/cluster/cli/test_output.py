@@ -235,3 +235,13 @@ def test_the_replicas_of_partitions_without_a_leader_count_as_unknown(led: int, 
     partitions = [{"leader": "a", "replicas": [{"node": "a"}]} if number < led else {} for number in range(2)]
     [row] = node_rows(admin_pb2.ClusterStatus(nodes=[{"name": "a", "keeps": led}], partitions=partitions))
     assert row[NODE_COLUMNS.index("holds>")] == shown
+
+
+def test_an_error_with_a_subject_suggests_the_address_once() -> None:
+    @click.command()
+    @client_options
+    def fail(address: str, as_json: bool) -> None:
+        raise CommandFailed("see `holdfast status`").about("inv_1")
+
+    shown = CliRunner().invoke(fail, ["--address", "127.0.0.1:1"]).stderr
+    assert "inv_1: see `holdfast status --address 127.0.0.1:1`" in shown

@@ -32,6 +32,7 @@ class CommandFailed(click.ClickException):
 
     def __init__(self, message: str, exit_code: int = FAILED, next_step: str = "") -> None:
         super().__init__(advice(message))
+        self._without_options = message, next_step
         context = click.get_current_context(silent=True)
         self._as_json = context is not None and bool(context.meta.get(AS_JSON))
         self._next_step = advice(next_step or _next_step(exit_code, context))
@@ -39,7 +40,8 @@ class CommandFailed(click.ClickException):
 
     def about(self, subject: str) -> CommandFailed:
         """Return this error with ``subject`` in front of its message."""
-        return CommandFailed(f"{subject}: {self.message}", self.exit_code, self._next_step)
+        message, next_step = self._without_options
+        return CommandFailed(f"{subject}: {message}", self.exit_code, next_step)
 
     def show(self, file: IO[Any] | None = None) -> None:
         if self._as_json:

@@ -20,7 +20,6 @@ from pydantic_ai.messages import (
     ModelMessagesTypeAdapter,
     ModelRequest,
     ModelResponse,
-    RetryPromptPart,
     TextPart,
     ToolCallPart,
     ToolReturnPart,
@@ -141,10 +140,9 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
             except Exception:
                 if started is not None:
                     stabilize(started.new_messages(), ctx)
+                    _note_results(started)
                 raise
-            finally:
-                if started is not None and lacks_results():
-                    _note_results(started.new_messages())
+            _note_results(started)
             stabilize(started.new_messages() if started.result is None else started.result.new_messages(), ctx)
 
     @asynccontextmanager
@@ -179,10 +177,12 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
         compact_history = AbstractAgent.compact_history  # The wrapper's own method would bypass `iter`.
 
 
-def _note_results(messages: list[ModelMessage]) -> None:
+def _note_results(run: AgentRun[Any, Any]) -> None:
     """Take the results of tool calls from a run's messages, where all hooks have been applied to them."""
-    for part in reversed([part for message in messages for part in message.parts]):
-        if isinstance(part, ToolReturnPart | RetryPromptPart):
+    if not lacks_results():
+        return
+    for part in reversed([part for message in run.new_messages() for part in message.parts]):
+        if isinstance(part, ToolReturnPart):
             note_result(part.tool_call_id, part.content)
 
 

@@ -5,7 +5,9 @@ A command's module is imported only when the command is used, so its one-line su
 
 from __future__ import annotations
 
+import atexit
 import errno
+import gc
 import io
 import os
 import sys
@@ -69,6 +71,9 @@ COMMANDS = {
 
 LONG_RUNNING_COMMANDS = ("server", "simulate", "kafka", "outbox", "mcp")
 """Commands that write a log, where an unexpected exception belongs with its traceback. Others print one line."""
+
+GC_THRESHOLD = 20_000
+"""Most of a command's objects come from imports and are never garbage, so Python's default collects too often."""
 
 EPILOG = """\b
 Exit codes: 0 done, 1 the operation failed, 2 wrong usage, 3 not found,
@@ -167,6 +172,8 @@ def cli() -> None:
 
 def main(arguments: list[str] | None = None) -> Any:
     """Run the ``holdfast`` command. Never returns."""
+    gc.set_threshold(GC_THRESHOLD)
+    atexit.register(gc.freeze)  # Otherwise the interpreter scans and frees all modules just before the process ends.
     # Otherwise gRPC logs each failed TLS handshake, without an address and even in the middle of JSON output.
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     for stream in (sys.stdout, sys.stderr):

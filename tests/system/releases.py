@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import io
 import os
 import subprocess
@@ -20,24 +21,41 @@ PREVIOUS = "26d8b732"
 """The release that writes format 3."""
 RELEASES = (FIRST, SECOND, PREVIOUS)
 PACKAGES = ("proto", "log", "partition_processor", "cluster", "sdk")
+EXTRACTED = ROOT / ".venv" / "releases"
+"""All tests share these copies and their bytecode, because compiling a release takes longer than starting it."""
 
 
 def code_of(commit: str, directory: Path) -> list[str]:
-    """Extract the packages of a commit, and return their paths. They run with the dependencies of this release."""
-    archive = subprocess.run(
-        ["git", "archive", commit, *PACKAGES], cwd=ROOT, capture_output=True, check=False, timeout=60
-    )
-    if archive.returncode:
+    """Link a commit's packages into a directory, and return their paths. They run with this release's dependencies."""
+    revision = _git(commit, "rev-parse", "--verify", f"{commit}^{{commit}}").decode().strip()
+    shared, code = EXTRACTED / revision, directory / commit
+    shared.mkdir(parents=True, exist_ok=True)
+    with (shared / ".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (shared / ".done").exists():
+            _extract(revision, shared)
+            (shared / ".done").touch()
+    if not code.exists():
+        code.parent.mkdir(parents=True, exist_ok=True)
+        code.symlink_to(shared)
+    return [str(code / package) for package in PACKAGES]
+
+
+def _git(commit: str, *arguments: str) -> bytes:
+    done = subprocess.run(["git", *arguments], cwd=ROOT, capture_output=True, check=False, timeout=60)
+    if done.returncode:
         pytest.skip(f"this checkout has no commit {commit}")
-    code = directory / commit
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
+    return done.stdout
+
+
+def _extract(commit: str, code: Path) -> None:
+    with tarfile.open(fileobj=io.BytesIO(_git(commit, "archive", commit, *PACKAGES))) as files:
         files.extraction_filter = getattr(tarfile, "data_filter", None)  # Python has it from 3.11.4 on
         files.extractall(code)
     # These releases read their version from the metadata of the distribution "holdfast", which is no longer installed.
     metadata = code / PACKAGES[0] / "holdfast-0.1.0.dist-info" / "METADATA"
     metadata.parent.mkdir(exist_ok=True)
     metadata.write_text("Metadata-Version: 2.1\nName: holdfast\nVersion: 0.1.0\n")
-    return [str(code / package) for package in PACKAGES]
 
 
 def environment_of(commit: str, directory: Path) -> dict[str, str]:

@@ -82,7 +82,8 @@ def main() -> None:
     parser.add_argument("--children", type=int, default=10_000, metavar="N", help="children of a parent (10,000)")
     parser.add_argument("--entries", type=int, default=5_000, metavar="N", help="entries of the journal (5,000)")
     parser.add_argument("--repeats", type=int, default=3, metavar="N", help="how often each page is opened (3)")
-    parser.add_argument("--browser", default=shutil.which("chromium"), metavar="PATH", help="Chromium's executable")
+    installed = shutil.which("chromium") or shutil.which("chromium-headless-shell")
+    parser.add_argument("--browser", default=installed, metavar="PATH", help="Chromium's executable")
     options = parser.parse_args()
     app = "benchmarks.apps.large_invocations"
     show_rows("invocation-page", app, lambda cluster, _: rows(options, cluster), as_json=options.json)

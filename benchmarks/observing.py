@@ -249,7 +249,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--in-flight", type=int, default=64)
     parser.add_argument("--only", default="", metavar="WORDS", help="run only the rows whose name contains this")
     options = parser.parse_args(arguments)
-    browser = shutil.which("chromium") or shutil.which("google-chrome") or ""
+    browser = shutil.which("chromium") or shutil.which("google-chrome") or shutil.which("chromium-headless-shell") or ""
     with work_directory("observing") as directory:
         measured = {}
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:

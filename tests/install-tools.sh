@@ -11,7 +11,11 @@ need() {  # need PACKAGE PROGRAM...: the package is missing unless one of the pr
     for program in "$@"; do command -v "$program" >/dev/null && return; done
     missing="$missing $package"
 }
-need chromium chromium chromium-browser google-chrome
+if grep -qsx ID=debian /etc/os-release; then  # Ubuntu lacks this package, which runs the tests faster.
+    need chromium-headless-shell chromium-headless-shell
+else
+    need chromium chromium chromium-browser google-chrome
+fi
 need postgresql initdb
 need pgbouncer pgbouncer
 need nginx nginx

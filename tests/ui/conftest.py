@@ -24,7 +24,9 @@ from tests.waiting import SECONDS_MAX, eventually
 
 
 def chromium() -> str | None:
-    return shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
+    """Prefer the headless shell, which has the same engine and opens a page with a third of the CPU."""
+    programs = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
+    return next(filter(None, map(shutil.which, programs)), None)
 
 
 @pytest.fixture(scope="module")
@@ -71,11 +73,12 @@ def shop() -> Iterator[RealNode]:
             node.process.stop()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def nodes() -> Iterator[list[RealNode]]:
     """Three nodes with a continuous backup, on which the shop is registered but has not been called.
 
-    Tests share them, so each uses its own names and leaves the nodes running."""
+    Tests share them, so each uses its own names and leaves the nodes running. The scope is one module, because
+    starting them takes as much CPU as a minute of leaving them idle."""
     with TemporaryDirectory(prefix="holdfast-ui-", ignore_cleanup_errors=True) as name:
         directory = Path(name)
         # With this grace, no version of workers takes over in the middle of a dialog.

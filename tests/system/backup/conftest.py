@@ -7,7 +7,7 @@ from tests.system.backup.azurite import CONTAINER, azure_server
 from tests.system.backup.seaweed import BUCKET, s3_server
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
 def s3_environment(tmp_path_factory):
     with s3_server(tmp_path_factory.mktemp("seaweedfs")) as environment:
         yield environment
@@ -19,7 +19,7 @@ def s3(s3_environment, monkeypatch, tmp_path):
     return f"s3://{BUCKET}/{tmp_path.name}"
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
 def azure_environment(tmp_path_factory):
     with azure_server(tmp_path_factory.mktemp("azurite")) as environment:
         yield environment

@@ -3,27 +3,32 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
 
+ROOT = Path(__file__).parents[2]
 TYPED = Path(__file__).parent / "typed"
 MARK = "# wrong"
 SECONDS_MAX = 900
 
-pytestmark = [pytest.mark.slow(40), pytest.mark.timeout(SECONDS_MAX + 30)]
+# Without a duration, the tests stay together on one worker and share the run of pyright.
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(SECONDS_MAX + 30)]
 
 
-@pytest.fixture
-def program(tmp_path: Path) -> Path:
+@pytest.fixture(scope="module")
+def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A user's project with two files and holdfast installed. None of this repository's settings apply to it."""
-    shutil.copy(TYPED / "user_code.py", tmp_path / "user_code.py")
-    shutil.copy(TYPED / "wrong_code.txt", tmp_path / "wrong_code.py")
-    return tmp_path
+    folder = tmp_path_factory.mktemp("typed")
+    shutil.copy(TYPED / "user_code.py", folder / "user_code.py")
+    shutil.copy(TYPED / "wrong_code.txt", folder / "wrong_code.py")
+    return folder
 
 
 def marked_lines() -> set[int]:
@@ -38,39 +43,40 @@ def check(command: list[str], folder: Path) -> str:
 
 
 def test_mypy_strict_accepts_good_code_and_finds_every_mistake(program: Path) -> None:
-    output = check([sys.executable, "-m", "mypy", "--strict", "user_code.py", "wrong_code.py"], program)
+    cache = f"--cache-dir={ROOT / '.mypy_cache' / 'user'}"  # `make lint` may be writing its own at the same time.
+    output = check([sys.executable, "-m", "mypy", "--strict", cache, "user_code.py", "wrong_code.py"], program)
     found = re.findall(r"^(\w+)\.py:(\d+): error: (.*)$", output, re.MULTILINE)
     assert [f"{line}: {message}" for name, line, message in found if name == "user_code"] == []
     assert {int(line) for name, line, _ in found if name == "wrong_code"} == marked_lines()
 
 
-def test_pyright_strict_accepts_good_code_and_finds_every_mistake(program: Path) -> None:
+@pytest.fixture(scope="module")
+def pyright_errors(program: Path) -> list[tuple[Path, int, str]]:
+    """The errors in the user's project and in the SDK. One run checks both, so that it analyzes the SDK once."""
     if shutil.which("node") is None:
         pytest.skip("pyright runs on node.js, which is not installed here (it would have to be downloaded)")
-    environment = Path(sys.prefix)
-    settings = {"typeCheckingMode": "strict", "venvPath": str(environment.parent), "venv": environment.name}
+    sdk = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["pyright"]
+    included, excluded = (
+        [os.path.relpath(ROOT / path, program) for path in sdk[key]] for key in ("include", "exclude")
+    )
+    settings = {"typeCheckingMode": "strict", "include": [".", *included], "exclude": excluded}
     (program / "pyrightconfig.json").write_text(json.dumps(settings))
-    report = json.loads(check([sys.executable, "-m", "pyright", "--outputjson"], program))
-    found = [
-        (Path(item["file"]).stem, item["range"]["start"]["line"] + 1, item["message"])
+    options = ["--outputjson", "--pythonpath", sys.executable, "--pythonversion", "3.11"]
+    report = json.loads(check([sys.executable, "-m", "pyright", *options], program))
+    assert report["summary"]["filesAnalyzed"] > 100, "the SDK was not checked"
+    return [
+        (Path(item["file"]), item["range"]["start"]["line"] + 1, item["message"])
         for item in report["generalDiagnostics"]
         if item["severity"] == "error"
     ]
-    assert [f"{line}: {message}" for name, line, message in found if name == "user_code"] == []
-    assert {line for name, line, _ in found if name == "wrong_code"} == marked_lines()
 
 
-def test_the_sdk_itself_is_clean_under_pyright() -> None:
+def test_pyright_strict_accepts_good_code_and_finds_every_mistake(pyright_errors: list[tuple[Path, int, str]]) -> None:
+    assert [f"{line}: {message}" for path, line, message in pyright_errors if path.stem == "user_code"] == []
+    assert {line for path, line, _ in pyright_errors if path.stem == "wrong_code"} == marked_lines()
+
+
+def test_the_sdk_itself_is_clean_under_pyright(pyright_errors: list[tuple[Path, int, str]], program: Path) -> None:
     """Many users' editors run pyright's strict mode over the SDK. mypy checks it with the rest of the repository."""
-    if shutil.which("node") is None:
-        pytest.skip("pyright runs on node.js, which is not installed here (it would have to be downloaded)")
-    root = Path(__file__).parents[2]
-    done = subprocess.run(
-        [sys.executable, "-m", "pyright", "--pythonpath", sys.executable, "--pythonversion", "3.11"],
-        cwd=root,
-        capture_output=True,
-        text=True,
-        timeout=SECONDS_MAX,
-        check=False,
-    )
-    assert done.returncode == 0, done.stdout[-4000:]
+    errors = [f"{path}:{line}: {message}" for path, line, message in pyright_errors if path.parent != program]
+    assert not errors, "\n".join(errors)

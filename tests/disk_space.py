@@ -1,6 +1,6 @@
-"""A pytest plugin that deletes the large files of each test that passed.
+"""A pytest plugin that gives nodes small WAL segments, and deletes the large files of each test that passed.
 
-Each node reserves a WAL segment of 64 MiB, so one run would otherwise leave about 20 GB behind. pytest's own
+By default each new node writes a segment of 64 MiB, so one run would write and leave about 20 GB. pytest's own
 ``tmp_path_retention_policy`` removes the whole directory and then gives its name to a later test, for which the caches
 of imports and source lines would still hold the earlier test's files.
 """
@@ -15,6 +15,10 @@ from pathlib import Path
 import pytest
 
 LARGE_BYTES = 1 << 20
+
+
+def pytest_configure() -> None:
+    os.environ.setdefault("HOLDFAST_LOG_SEGMENT_SIZE", "8MiB")
 
 
 @pytest.fixture

@@ -40,7 +40,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 
 def test_a_full_disk_refuses_work_loses_nothing_and_recovers(small_disk: Path, tmp_path: Path) -> None:
-    with create(small_disk) as site:
+    with create(small_disk, "--set", "log.segment_size=64MiB") as site:
         site.node.log = tmp_path / "node.log"
         site.start_node()
         site.start_endpoint("tests.app")

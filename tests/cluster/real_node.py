@@ -46,6 +46,16 @@ class CommandResult:
         return json.loads(self.out)
 
 
+def run_cli(
+    *arguments: str, input: str | bytes | None = None, environment: dict[str, str] | None = None
+) -> CommandResult:
+    """Run ``holdfast ARGUMENTS`` in this process, which is half a second faster than starting a new one."""
+    ended = CliRunner().invoke(cli, arguments, prog_name="holdfast", env=environment, input=input)
+    if ended.exception is not None and not isinstance(ended.exception, SystemExit):
+        raise ended.exception
+    return CommandResult(ended.exit_code, ended.stdout, ended.stderr)
+
+
 @dataclass
 class RealNode:
     directory: Path
@@ -61,12 +71,8 @@ class RealNode:
         return f"127.0.0.1:{self.grpc}"
 
     def cli(self, *arguments: str, input: str | bytes | None = None) -> CommandResult:
-        """Run ``holdfast ARGUMENTS`` in this process, which is half a second faster than starting a new one."""
-        environment = {"HOLDFAST_ADDRESS": self.address, **self.environment}
-        ended = CliRunner().invoke(cli, arguments, prog_name="holdfast", env=environment, input=input)
-        if ended.exception is not None and not isinstance(ended.exception, SystemExit):
-            raise ended.exception
-        return CommandResult(ended.exit_code, ended.stdout, ended.stderr)
+        """Run a command against this node."""
+        return run_cli(*arguments, input=input, environment={"HOLDFAST_ADDRESS": self.address, **self.environment})
 
     def done(self, *arguments: str, input: str | bytes | None = None) -> str:
         """Run a command that must succeed, and return its output."""

@@ -21,6 +21,7 @@ from pathlib import Path
 import pytest
 
 from examples.demo.cluster import Cluster, serving
+from tests.system.pace import Pace
 from tests.waiting import eventually
 
 CLIENTS = 6
@@ -40,6 +41,7 @@ class Callers:
         self._busy = [-1] * CLIENTS  # the node that each client is calling; -1 for none
         self._changed = threading.Condition()
         self._ended = False
+        self._pace = Pace()
         self._threads = [threading.Thread(target=self._run, args=(number,)) for number in range(CLIENTS)]
 
     def __enter__(self) -> Callers:
@@ -58,6 +60,7 @@ class Callers:
         with self._changed:
             self._available.discard(node)
             assert self._changed.wait_for(lambda: node not in self._busy, SECONDS_MAX)
+        self.wait_for_responses(30)  # The clients are at full speed again when the fault comes.
         yield
         with self._changed:
             self._available.add(node)
@@ -65,12 +68,18 @@ class Callers:
     def wait_for_responses(self, count: int = 100) -> None:
         """Wait until this many more calls have succeeded."""
         wanted = self.answered.total() + count
-        eventually(lambda: bool(self.errors) or self.answered.total() >= wanted, f"{count} more answers", SECONDS_MAX)
+
+        def have_arrived() -> bool:
+            self._pace.hurry()
+            return bool(self.errors) or self.answered.total() >= wanted
+
+        eventually(have_arrived, f"{count} more answers", SECONDS_MAX)
         assert not self.errors, self.errors
 
     def _run(self, number: int) -> None:
         key = f"key-{number % KEYS}"
         while not self._ended and not self.errors:
+            time.sleep(self._pace.pause_seconds)
             with self._changed:
                 node = self._busy[number] = sorted(self._available)[number % len(self._available)]
             try:

@@ -6,6 +6,7 @@ module's ``async def answer(prompt) -> str`` runs it through its adapter, and ``
 stream.
 """
 
+import gc
 import importlib
 import os
 from pathlib import Path
@@ -41,5 +42,8 @@ async def ping(ctx: Context) -> None:
 
 
 if __name__ == "__main__":
+    gc.disable()  # The frameworks are imported faster without collections.
     agent = importlib.import_module(f"tests.agents.travel.{os.environ['TRAVEL_FRAMEWORK']}_agent")
+    gc.freeze()
+    gc.enable()
     serve([travel])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import signal
@@ -16,6 +15,7 @@ from typing import Any
 import pytest
 
 from examples.demo.processes import free_ports
+from tests.cluster.real_node import CommandResult, run_cli
 
 SCRIPT = str(Path(sys.executable).with_name("holdfast"))
 WAIT_SECONDS_MAX = 90.0
@@ -30,15 +30,13 @@ class LocalCluster:
         with self.log.open("w") as log:
             self.up = subprocess.Popen([SCRIPT, *arguments], stdout=log, stderr=log)
 
-    def run(self, *arguments: str, node: int = 0) -> subprocess.CompletedProcess[str]:
+    def run(self, *arguments: str, node: int = 0) -> CommandResult:
         address = f"127.0.0.1:{self.port + 10 * node + 1}"
-        return subprocess.run(
-            [SCRIPT, *arguments, "--address", address], capture_output=True, text=True, timeout=WAIT_SECONDS_MAX
-        )
+        return run_cli(*arguments, "--address", address)
 
     def json(self, *arguments: str, node: int = 0) -> Any:
         done = self.run(*arguments, "--json", node=node)
-        return json.loads(done.stdout) if done.stdout else None
+        return done.json if done.out else None
 
     def warnings(self) -> list[str]:
         findings = self.json("cluster", "status")["findings"]
@@ -82,7 +80,7 @@ def test_a_local_cluster_shows_its_state_survives_a_kill_and_stops_in_order(loca
         (f"node-{number}", "active", True, 4) for number in (1, 2, 3)
     ]
     assert all(len(partition["replicas"]) == 3 for partition in local.json("partitions", node=2))
-    assert "3 of 3 nodes up, 4 of 4 partitions" in local.run("cluster", "status").stdout
+    assert "3 of 3 nodes up, 4 of 4 partitions" in local.run("cluster", "status").out
 
     everywhere = [(partition, f"node-{node}") for partition in range(4) for node in (1, 2, 3)]
     saved = local.json("cluster", "snapshot", node=1)
@@ -95,37 +93,37 @@ def test_a_local_cluster_shows_its_state_survives_a_kill_and_stops_in_order(loca
         assert before["index"] < after["first_index"] <= after["snapshot_index"] + 1, (before, after)
         assert after["freed_bytes"]
     again = local.run("cluster", "trim", "--partition", "2", "--node", "node-2")
-    assert "nothing" in again.stdout, again
+    assert "nothing" in again.out, again
     for arguments, code, expected in (
         ((), 3, "node-9 holds no partition"),
         (("--partition", "0"), 2, "'node-9' does not host partition 0; node-1, node-2, node-3 do"),
     ):
         unknown = local.run("cluster", "snapshot", "--node", "node-9", *arguments)
-        assert (unknown.returncode, unknown.stdout) == (code, "")
-        assert expected in unknown.stderr
+        assert (unknown.code, unknown.out) == (code, "")
+        assert expected in unknown.err
 
     # Don't kill the coordinator: its successor allows a grace period, and the node would be back before that ends.
     name = next(name for name in ("node-3", "node-2") if name != local.json("cluster", "status")["controller"])
     killed = pid_of(local.data / name)
     os.kill(killed, signal.SIGKILL)
-    # Read the log, because on a busy machine a command may take longer to start than the node is down.
+    # Read the log, because on a busy machine a command may take longer than the node is down.
     warning = local.until(lambda: re.search(f"warning: {name} has been silent for .*", local.log.read_text()))
     assert "its 4 partitions continue with 2 of 3 replicas" in warning[0]
     local.until(lambda: not local.warnings())
     assert f"{name} was killed by SIGKILL" in local.log.read_text()
     assert pid_of(local.data / name) != killed
 
-    assert f"{name} holds no more partitions" in local.run("cluster", "drain", name).stdout
+    assert f"{name} holds no more partitions" in local.run("cluster", "drain", name).out
     assert not any(replica["node"] == name for one in local.json("partitions") for replica in one["replicas"])
-    assert local.run("cluster", "remove", name).stderr.strip() == f"holdfast: {name} is running: stop it first"
-    assert local.run("cluster", "add", name).returncode == 0
+    assert local.run("cluster", "remove", name).err.strip() == f"holdfast: {name} is running: stop it first"
+    assert local.run("cluster", "add", name).code == 0
     local.until(lambda: all(len(partition["replicas"]) == 3 for partition in local.json("partitions")))
-    assert "only 3 can hold partitions" in local.run("cluster", "configure", "--replication", "5").stdout
-    assert "all partitions have that many replicas" in local.run("cluster", "configure", "--replication", "3").stdout
+    assert "only 3 can hold partitions" in local.run("cluster", "configure", "--replication", "5").out
+    assert "all partitions have that many replicas" in local.run("cluster", "configure", "--replication", "3").out
     leader = local.json("partitions")[0]["leader"]
     other = "node-1" if leader != "node-1" else "node-2"
-    assert local.run("cluster", "transfer", "0", other).stdout == f"{other} leads partition 0\n"
+    assert local.run("cluster", "transfer", "0", other).out == f"{other} leads partition 0\n"
 
     local.up.send_signal(signal.SIGINT)
     assert local.up.wait(WAIT_SECONDS_MAX) == 0
-    assert local.run("nodes").returncode == 4, "a node is still running"
+    assert local.run("nodes").code == 4, "a node is still running"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -15,6 +14,7 @@ from examples.demo.cluster import Cluster, Machine, serving
 from examples.podcast.outside import Ledger
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import admin_pb2_grpc
+from tests.cluster.real_node import run_cli
 from tests.system.cluster.clients import Clients
 from tests.waiting import eventually
 
@@ -100,8 +100,8 @@ def test_the_replication_factor_changes_under_load(tmp_path: Path) -> None:
         with clients:
             wait_for(cluster, clients, lambda: has_replicas(3), "each partition has three replicas")
             for nodes in (5, 2, 3):
-                configure = [*machines[0].program, "cluster", "configure", "--replication", str(nodes)]
-                subprocess.run([*configure, "--address", cluster.grpc[3]], check=True, timeout=SECONDS_MAX)
+                done = run_cli("cluster", "configure", "--replication", str(nodes), "--address", cluster.grpc[3])
+                assert done.code == 0, done
                 placement = eventually(lambda: replica_nodes(cluster, 1), "all leaders report their replicas")
                 assert {len(each) for each in placement} == {nodes}, "the command returns only when it is done"
                 clients.wait_for_responses(RESPONSES)

@@ -4,10 +4,12 @@ import itertools
 import json
 import shutil
 import subprocess
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
@@ -15,9 +17,10 @@ from examples.demo.client import Client
 from examples.demo.cluster import serving
 from examples.demo.processes import Process
 from holdfast.log import SyncLogClient
-from tests.system.cluster.verification import SCRIPT, verify
+from tests.system.cluster.verification import verify
 from tests.waiting import eventually
 
+SCRIPT = str(Path(sys.executable).with_name("holdfast"))
 SECONDS_MAX = 120
 ACCOUNTS = [f"account-{number}" for number in range(8)]
 

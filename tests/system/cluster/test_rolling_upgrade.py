@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import re
 import signal
-import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -21,8 +19,9 @@ from examples.demo.cluster import Cluster
 from examples.demo.processes import Process, app_process, free_ports, register
 from holdfast_log.network.hello import outdated_release
 from holdfast_partition_processor.model.command import PEER_FORMAT_MIN
+from tests.cluster.real_node import run_cli
 from tests.system.cluster.upgrade_load import SECONDS_MAX, Load
-from tests.system.cluster.verification import SCRIPT, verify
+from tests.system.cluster.verification import verify
 from tests.system.releases import FIRST, PREVIOUS, SECOND, environment_of
 from tests.system.tracing.collector import collecting
 from tests.waiting import eventually
@@ -87,7 +86,7 @@ def restart_from_a_snapshot(cluster: Cluster, number: int, release: dict[str, st
     for other in set(range(len(cluster.nodes))) - {number}:
         for command in ("snapshot", "trim"):
             options = ["--node", cluster.names[other], "--address", cluster.grpc[other]]
-            subprocess.run([SCRIPT, "cluster", command, *options], check=True, timeout=60)
+            assert run_cli("cluster", command, *options).code == 0
     earlier_log = node.log.read_text()
     node.environment = release
     node.start()
@@ -101,9 +100,9 @@ def restart_from_a_snapshot(cluster: Cluster, number: int, release: dict[str, st
 def stored_tally(cluster: Cluster, app: str) -> dict[str, int]:
     """Return no counts if the query fails, as it may while leaderships return to the node that was upgraded last."""
     query = f"SELECT service_key, value_utf8 FROM state WHERE service_name = '{app}tally'"
-    command = [SCRIPT, "sql", "--json", "--address", cluster.grpc[0], query]
-    done = subprocess.run(command, stdout=subprocess.PIPE, check=False, timeout=60)
-    rows = [] if done.returncode else json.loads(done.stdout)["rows"]
+    done = run_cli("sql", "--json", "--address", cluster.grpc[0], query)
+    print(done.err, end="")
+    rows = [] if done.code else done.json["rows"]
     return {row["service_key"]: int(row["value_utf8"]) for row in rows}
 
 

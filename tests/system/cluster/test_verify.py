@@ -38,6 +38,8 @@ def test_replicas_are_equal_under_load_and_a_changed_row_is_found(tmp_path: Path
         with ThreadPoolExecutor(4) as threads:
             load = [threads.submit(add_until_stopped) for _ in range(4)]
             try:
+                for number in range(KEYS):  # Meanwhile the load gets under way.
+                    add(number)
                 code, partitions = verify(cluster)
             finally:
                 stopping.set()

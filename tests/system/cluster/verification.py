@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 import time
-from pathlib import Path
 
 from examples.demo.cluster import Cluster
+from tests.cluster.real_node import run_cli
 
-SCRIPT = str(Path(sys.executable).with_name("holdfast"))
 RETRY_SECONDS_MAX = 60.0
 
 
@@ -19,15 +16,15 @@ def verify(cluster: Cluster) -> tuple[int, dict[int, list[dict[str, str]]]]:
 
     The command is repeated while a leader or a replica can't be read, since a node that stalls for two seconds counts
     as down."""
-    command = [SCRIPT, "cluster", "verify", "--json", "--address", cluster.grpc[0]]
     deadline = time.monotonic() + RETRY_SECONDS_MAX
     while True:
-        done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
-        rows = json.loads(done.stdout or "[]")
+        done = run_cli("cluster", "verify", "--json", "--address", cluster.grpc[0])
+        rows = json.loads(done.out or "[]")
         if (rows and not any(row.get("failure") for row in rows)) or time.monotonic() > deadline:
             break
-    assert rows, done.stderr
+        time.sleep(0.2)
+    assert rows, done.err
     partitions: dict[int, list[dict[str, str]]] = {}
     for row in rows:
         partitions.setdefault(row["partition"], []).append(row)
-    return done.returncode, partitions
+    return done.code, partitions

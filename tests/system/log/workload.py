@@ -17,6 +17,7 @@ from contextlib import contextmanager
 from itertools import pairwise
 
 from holdfast.log import LogClient, LogUnavailable
+from tests.system.pace import FULL_SPEED_SECONDS, Pace
 
 SETTLE_SECONDS_MAX = 60.0
 CLIENT_SECONDS_MAX = 40.0
@@ -32,10 +33,11 @@ class Writer:
         self.client = LogClient(addresses, timeout=seconds_max)
         self._made = 0
 
-    async def run(self, stopping: asyncio.Event, acknowledged: list[float]) -> None:
+    async def run(self, stopping: asyncio.Event, pace: Pace, acknowledged: list[float]) -> None:
         async with self.client:
             while not stopping.is_set():
                 await asyncio.gather(*(self._append(acknowledged) for _ in range(AT_ONCE)))
+                await asyncio.sleep(pace.pause_seconds)
 
     async def _append(self, acknowledged: list[float]) -> None:
         number = self._made
@@ -58,7 +60,8 @@ def appending(addresses: list[str]) -> Iterator[None]:
 
         async def work() -> None:
             async with Workload(addresses, writers=2) as workload:
-                await asyncio.to_thread(over.wait)
+                while not await asyncio.to_thread(over.wait, FULL_SPEED_SECONDS / 2):
+                    workload.pace.hurry()  # A fault may come at any time.
             await workload.check()
 
         working = thread.submit(runner.run, work())
@@ -78,10 +81,11 @@ class Workload:
         self._addresses = addresses
         self._writers = [Writer(f"w{number}", addresses, seconds_max) for number in range(writers)]
         self._stopping = asyncio.Event()
+        self.pace = Pace()
         self._tasks: list[asyncio.Task[None]] = []
 
     async def __aenter__(self) -> Workload:
-        self._tasks = [asyncio.create_task(w.run(self._stopping, self.acknowledged)) for w in self._writers]
+        self._tasks = [asyncio.create_task(w.run(self._stopping, self.pace, self.acknowledged)) for w in self._writers]
         return self
 
     async def __aexit__(self, *error: object) -> None:
@@ -98,6 +102,7 @@ class Workload:
             assert time.monotonic() < started + seconds, (
                 f"{len(self.acknowledged) - before} of {count} within {seconds}"
             )
+            self.pace.hurry()
             await asyncio.sleep(0.01)
         times = [started, *self.acknowledged[before:]]
         return max(later - earlier for earlier, later in pairwise(times))

@@ -23,6 +23,7 @@ from examples.demo.processes import Process
 from tests.cluster.real_node import RealNode
 from tests.durations import short_and_long
 from tests.system.effects import ledger
+from tests.system.pace import Pace
 from tests.waiting import eventually
 
 ROOT = Path(__file__).parents[3]
@@ -44,6 +45,7 @@ class Fleet:
     def __init__(self, cluster, stack, replicas):
         self.ledger = cluster.directory / "ledger"
         self.workers = []
+        self.pace = Pace()
         self._cluster, self._stack, self._replicas = cluster, stack, replicas
         self._numbers = itertools.count()
 
@@ -58,7 +60,12 @@ class Fleet:
         worker = Process(release, [sys.executable, str(folder / "app.py")], folder.with_suffix(".log"), environment)
         self._stack.callback(worker.kill)
         worker.start()
-        eventually(lambda: " (dp_" in worker.log.read_text(), f"a worker of {release} registers", process=worker)
+
+        def has_registered():
+            self.pace.hurry()  # The change of versions must meet the full load.
+            return " (dp_" in worker.log.read_text()
+
+        eventually(has_registered, f"a worker of {release} registers", process=worker)
         return worker
 
     def roll_out(self, release):
@@ -76,9 +83,9 @@ class Fleet:
 class Load:
     """Clients that place orders until they are stopped, each on its own account, and the sleepers of each phase."""
 
-    def __init__(self, cluster, size):
+    def __init__(self, cluster, size, pace):
         self.orders, self.sleepers, self.longest_seconds = {}, {}, 0.0
-        self._cluster, self._size = cluster, size
+        self._cluster, self._size, self._pace = cluster, size, pace
         self._stopping = threading.Event()
         self._pool = ThreadPoolExecutor(CLIENTS)
         self._clients = [self._pool.submit(self._order, f"client-{number}") for number in range(CLIENTS)]
@@ -92,7 +99,7 @@ class Load:
 
     def _order(self, account):
         for order in (f"{account}/{number}" for number in itertools.count()):
-            if self._stopping.is_set():
+            if self._stopping.wait(self._pace.pause_seconds):
                 return
             started = time.monotonic()
             self.orders[order] = self.request("/orders/place", order, order)
@@ -107,6 +114,7 @@ class Load:
         earlier = set(self.orders.copy())
 
         def have_all_ordered():
+            self._pace.hurry()
             for client in self._clients:
                 assert not client.done(), client.exception()
             new = [
@@ -122,6 +130,7 @@ class Load:
         eventually(self._have_all_opened, "the sleepers sleep")
 
     def _have_all_opened(self):
+        self._pace.hurry()
         written = (self._cluster.directory / "ledger").read_text()
         return all(f'"open {key}"' in written for key in self.sleepers)
 
@@ -177,7 +186,7 @@ def test_a_day_of_deployments_needs_no_operator(size, tmp_path):
         cluster.start()
         fleet = Fleet(cluster, stack, size.replicas)
         fleet.roll_out("0")
-        load = Load(cluster, size)
+        load = Load(cluster, size, fleet.pace)
         stack.callback(load.stop)
         play_the_day(fleet, load, RealNode(tmp_path, cluster.nodes[0], grpc=cluster.ports[0] + 1), size.releases)
         load.stop()

@@ -26,6 +26,7 @@ from tests.cluster.real_node import RealNode
 from tests.cluster.workers.helpers import listed
 from tests.durations import short_and_long
 from tests.skips import needs_privileges
+from tests.system.pace import Pace
 from tests.waiting import eventually
 
 CLIENTS = 6
@@ -65,6 +66,7 @@ class Load:
         self.results = []
         self._cluster = cluster
         self._stopping = threading.Event()
+        self._pace = Pace()
         self._pool = ThreadPoolExecutor(CLIENTS)
         self._clients = [self._pool.submit(self._order, f"client-{number}") for number in range(CLIENTS)]
 
@@ -76,12 +78,13 @@ class Load:
 
     def _order(self, account):
         for number in itertools.count():
-            if self._stopping.is_set():
+            if self._stopping.wait(self._pace.pause_seconds):
                 return
             self.results.append((account, self.request("/orders/place", account, f"{account}-{number}")))
 
     def wait_for_orders(self, version):
         def count():
+            self._pace.hurry()
             for client in self._clients:
                 assert not client.done(), client.exception()
             return sum(labels[0] == version for _, labels in self.results)

@@ -56,7 +56,7 @@ COMMANDS = {
     "status": Entry("cluster.status", "Show the node and its partitions."),
     "cluster": Entry("cluster.commands", "Inspect and change the cluster; run one on this machine."),
     "audit": Entry("cluster.audit", "List the changes that operators have requested."),
-    "backup": Entry("cluster.backup", "Show, flush and verify the continuous backup."),
+    "backup": Entry("cluster.backup", "Show, update and verify the continuous backup."),
     "restore": Entry("node.restore", "Restore a backup into a new data directory."),
     "nodes": Entry("cluster.nodes", "List the nodes of the cluster."),
     "partitions": Entry("cluster.nodes", "List the partitions, their leaders and replicas."),

@@ -30,7 +30,7 @@ NO_BACKUP = "this cluster has no backup: set backup.url on every node"
 
 @click.group()
 def backup() -> None:
-    """Show, flush and verify the continuous backup, which the setting backup.url turns on.
+    """Show, update and verify the continuous backup, which the setting backup.url turns on.
 
     `holdfast restore` restores it.
 

@@ -234,11 +234,11 @@ next:
   2. Start this node with node.name={node.name}, node.cluster={node.cluster}, node.partitions={node.partitions} and \
 log.public_logs={config.log.public_logs}.
      Start any other nodes on empty data directories; they receive the data from this one.
-  3. The cluster is paused. Repeat the cancellations since the restored time: otherwise work that was undone, such as
-     a refunded order, goes on. Then run `holdfast cluster resume` to start invocations, timers and schedules.
+  3. The cluster is paused. Cancel the invocations that were undone after the restored time, such as refunded orders,
+     or they go on. Then run `holdfast cluster resume` to start invocations, timers and schedules.
 
 after that:
-  - Calls that were accepted after the restored time are lost; clients must send them again.
+  - Calls that were accepted after the restored time are lost; clients must send them again, unless they were undone.
   - Steps that ran after that time run again ({restored.running:,} invocations were running).
   - Outbox sources continue with the rows that are in their tables now. Rows that were delivered after that time have
     been deleted there, and are not delivered again.

@@ -325,6 +325,26 @@ async def test_a_running_step_may_become_a_commit():
         assert await run.result() == "ship"
 
 
+@pytest.mark.parametrize("options", [{"retry": RetryPolicy(max_attempts=2)}, {"at_most_once": True}, {}])
+@pytest.mark.parametrize("is_declared", [False, True])
+async def test_only_an_expected_error_proves_that_a_commit_has_failed(options, is_declared):
+    shop, refunds = Service("shop", on_max_attempts="fail", retry=RetryPolicy(max_attempts=3)), []
+
+    async def loses_its_reply() -> None:
+        raise ConnectionResetError
+
+    @shop.handler
+    async def order(ctx: Context) -> None:
+        async with saga(ctx) as steps:
+            steps.undo(refunds.append, "refund")
+            await steps.commit(loses_its_reply, **options, raises=OSError if is_declared else KeyError)
+
+    async with Engine([shop]) as engine:
+        with pytest.raises(TerminalError, match="ConnectionResetError") as failure:
+            await engine.call(order)
+    assert (refunds, failure.value.metadata.get("outcome")) == ((["refund"], None) if is_declared else ([], "unknown"))
+
+
 async def test_a_commit_outside_its_block_is_refused():
     with pytest.raises(HandlerFailed, match="outside the block"):
         await outcome(order(lambda ctx, steps: saga(ctx).commit(ship)))

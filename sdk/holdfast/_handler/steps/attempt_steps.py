@@ -737,6 +737,8 @@ class AttemptSteps:
     def _give_up(self, step: Step, failure: TerminalError, raised: BaseException) -> None:
         """Propose the failure that replaces an unexpected exception, whose traceback the handler never sees."""
         self._owner.report_giving_up(step, raised)
+        if not step.has_timed_out and (step.policy.raises is None or raised not in step.policy.raises):
+            failure = at_most_once.unknown_if_commit(step, failure)  # Perhaps only the reply was lost.
         self._propose_failure(step, failure, raised, final_traceback(raised))
 
     def _propose_failure(

@@ -18,8 +18,8 @@ therefore tolerate having nothing to undo and, like every step, running again.
 
 Nothing is undone until the work that the block began has ended: otherwise a room might be booked after its booking was
 cancelled. Its tasks and calls are cancelled and awaited. Its running steps finish, and are not retried. A repeated
-cancellation of the invocation is passed on to the calls, and ends the wait for a step that hangs. No cancellation or
-timeout interrupts a compensation.
+cancellation of the invocation is passed on to the calls, and gives a step that hangs one more minute. No cancellation
+or timeout interrupts a compensation.
 
 Run a step that can't be undone with `Saga.commit`. Otherwise a cancellation would let it finish, and undo the rest.
 """
@@ -39,7 +39,7 @@ from holdfast._handler.diagnostics.failure import causes_of, final_cause
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.invocation import current
 from holdfast._handler.journal.commits import extend_message
-from holdfast._handler.journal.rules import CURRENT_RULES, TASK_RULES
+from holdfast._handler.journal.rules import CURRENT_RULES, GRACE_RULES, TASK_RULES
 from holdfast._handler.journal.waiter import WatchedWaiter
 from holdfast._handler.open_calls import SAGA_BLOCK, SagaBlock
 from holdfast._handler.runners.async_runner import AsyncRunner
@@ -63,6 +63,9 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 logger = SdkLogger()
+
+GRACE_MS = 60_000
+"""How long a saga still waits for its running steps after a repeated cancellation, which may be a double click."""
 
 _OPEN_SAGAS: ContextVar[tuple[Saga, ...]] = ContextVar("holdfast_open_sagas", default=())
 """The sagas around the current code, innermost first. A task may outlive those in which it began."""
@@ -361,20 +364,34 @@ class Saga:
         steps = self._context.abandon_steps(self._started_steps) if self._registered else None
         cancels_max = max(journal.cancels, 1)
         yield from self._until_done_or_cancelled(steps, cancels_max)
-        if self._registered and journal.cancels <= cancels_max:
+        if self._registered and not self._has_given_up(cancels_max):
             threads = self._context.wait_for_threads(self._started_steps)
             yield from self._until_done_or_cancelled(threads, cancels_max)
-            if threads is not None and journal.cancels <= cancels_max and not threads.result():
+            if threads is not None and not self._has_given_up(cancels_max) and not threads.result():
                 self._failures.append("what a step that timed out may still do, as its thread has not ended")
         for end in ends:
             yield from _until_done(end)
 
     def _until_done_or_cancelled(self, future: Future[Any] | None, cancels_max: int) -> Iterator[Future[Any]]:
-        while future is not None and not future.done():
+        if future is None:
+            return
+        journal = self._context.saga_parts()[0]
+        while not future.done() and journal.cancels <= cancels_max:
             yield future
-            if self._context.saga_parts()[0].cancels > cancels_max and not future.done():
-                self._has_left_steps = True
-                future.cancel()
+        if future.done():
+            return
+        if journal.rules >= GRACE_RULES:
+            limit = self._context.cancel_after(GRACE_MS, future, name="(wait for running steps)")
+            yield from _until_done(future)
+            self._has_left_steps |= limit.has_cancelled
+        else:
+            self._has_left_steps = True
+            future.cancel()
+
+    def _has_given_up(self, cancels_max: int) -> bool:
+        """Return whether a repeated cancellation has ended the wait for the block's steps."""
+        journal = self._context.saga_parts()[0]
+        return self._has_left_steps if journal.rules >= GRACE_RULES else journal.cancels > cancels_max
 
     def _compensate(self) -> Iterator[Future[Any]]:
         began = 0 if self._handler is None else self._handler.saga_parts()[0].position

@@ -10,6 +10,7 @@ import pytest
 
 from holdfast import Context, Handler, IngressError, Service, TerminalError, saga
 from holdfast.testing import Engine, HandlerFailed
+from tests.sdk.testing.step_tools import pass_time
 from tests.waiting import until
 
 travel = Service("travel")
@@ -210,7 +211,16 @@ async def test_running_step_ends_before_its_compensation(handler: Handler[[], No
         assert world == []
 
 
-async def test_running_step_ends_before_its_compensation_on_cancel(monkeypatch: pytest.MonkeyPatch) -> None:
+@tour.handler
+def blocks_for_a_room(ctx: Context) -> None:
+    with saga(ctx) as steps:
+        steps.undo(cancel_booking, "hotel")
+        ctx.run(book_slowly, "hotel").result()
+
+
+@pytest.mark.parametrize("handler", [waits_for_a_room, blocks_for_a_room])
+@pytest.mark.parametrize("clicks", [1, 2, 3])
+async def test_running_step_ends_before_its_compensation_on_cancel(monkeypatch, handler, clicks) -> None:
     has_begun, hotel_answers = threading.Event(), threading.Event()
 
     def book_when_answered(what: str) -> None:
@@ -220,29 +230,32 @@ async def test_running_step_ends_before_its_compensation_on_cancel(monkeypatch: 
 
     monkeypatch.setitem(globals(), "book_slowly", book_when_answered)
     async with Engine([tour]) as engine:
-        run = await engine.send(waits_for_a_room)
+        run = await engine.send(handler)
         await until(has_begun.is_set)
-        await engine.cancel(run.id)
-        await asyncio.sleep(0.05)  # Time for a compensation that would not wait.
+        for _ in range(clicks):
+            await engine.cancel(run.id)
+            await asyncio.sleep(0.05)  # Time for a compensation that would not wait.
+        await pass_time(engine, 50)
         hotel_answers.set()
-        with pytest.raises(TerminalError, match="cancelled"):
+        with pytest.raises(TerminalError, match=r"cancelled$"):
             await run.result()
         await asyncio.sleep(0.1)
         assert world == []
 
 
-async def test_second_cancellation_stops_waiting_for_a_hung_step(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("handler", [waits_for_a_room, blocks_for_a_room])
+async def test_a_repeated_cancellation_limits_the_wait_for_a_hung_step(monkeypatch, handler) -> None:
     has_begun, hangs = threading.Event(), threading.Event()
     monkeypatch.setitem(globals(), "book_slowly", lambda what: has_begun.set() or hangs.wait(60))
     monkeypatch.setitem(globals(), "cancel_booking", lambda what: world.append("undone"))
     async with Engine([tour]) as engine:
-        run = await engine.send(waits_for_a_room)
+        run = await engine.send(handler)
         await until(has_begun.is_set)
-        for _ in range(2):
-            await asyncio.sleep(0.05)
-            assert world == []
+        while not world:
             await engine.cancel(run.id)
-        with pytest.raises(TerminalError, match="cancelled"):
+            await asyncio.sleep(0.01)
+            await pass_time(engine, 30)
+        with pytest.raises(TerminalError, match="may still act"):
             await run.result()
         assert world == ["undone"]
         hangs.set()

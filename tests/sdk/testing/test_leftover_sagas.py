@@ -9,6 +9,7 @@ import pytest
 
 from holdfast import Cancelled, Context, RetryPolicy, Service, TerminalError, saga
 from holdfast.testing import Engine
+from tests.sdk.testing.step_tools import pass_time
 
 trips = Service("trips", on_max_attempts="fail", retry=RetryPolicy(max_attempts=2))
 world: list[str] = []
@@ -193,6 +194,7 @@ async def test_a_second_cancellation_says_that_a_step_may_still_act() -> None:
         await gates["began"].wait()
         for _ in range(2):
             await engine.cancel(run.id)
+        await pass_time(engine, 70)
         with pytest.raises(TerminalError, match=r"cancelled; .* may still act"):
             await run.result()
         gates["answered"].set()

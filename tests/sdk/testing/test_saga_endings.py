@@ -18,6 +18,7 @@ from holdfast._handler.journal.rules import FUTURE_RULES, TASK_RULES
 from holdfast._handler.steps import retry_rules
 from holdfast._handler.steps.abandoned_threads import AbandonedThreads
 from holdfast.testing import Engine, HandlerFailed
+from tests.sdk.testing.step_tools import pass_time
 from tests.waiting import eventually
 
 shop = Service("shop")
@@ -103,6 +104,7 @@ async def test_a_second_cancellation_ends_the_wait_for_a_thread(monkeypatch: pyt
         await is_waiting.wait()
         for _ in range(2):
             await engine.cancel(run.id)
+        await pass_time(engine, 70)
         with pytest.raises(TerminalError, match="cancelled"):
             await run.result()
         assert world == ["asked", "refund"]

@@ -17,6 +17,8 @@ TASK_RULES = 1
 is read."""
 REFERENCE_RULES = 2
 """References that a restore would give to other events or to other items of a batch are refused."""
+GRACE_RULES = 2
+"""A repeated cancellation ends a saga's wait for its steps only after `compensation.GRACE_MS`."""
 CURRENT_RULES = REFERENCE_RULES
 RULES_FIELD = IssuedAt(rules=CURRENT_RULES).SerializeToString()
 """What the first command of a new journal ends with."""

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from functools import partial
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 from uuid import UUID
 from zlib import crc32
 
@@ -40,7 +40,7 @@ def checksums_of(function: Callable[..., Any], args: Iterable[Any], kwargs: Mapp
         if isinstance(value, str | UUID):
             texts.append(str(value))
         else:
-            fields: Iterable[object] = value.values() if type(value) is dict else field_values(value)
+            fields = cast("dict[object, object]", value).values() if type(value) is dict else field_values(value)
             strings = [str(each) for each in islice(fields, PARTS_MAX) if isinstance(each, str | UUID)]
             texts += [each for each in strings if _UUID.search(each, 0, CHARACTERS_MAX)]
     return {

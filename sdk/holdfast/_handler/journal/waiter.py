@@ -67,6 +67,9 @@ class WatchedWaiter:
         self._waiter.complete(notification)
         self._on_result(notification.failure if notification.HasField("failure") else None)
 
+    def fail(self, error: BaseException) -> None:
+        self._waiter.fail(error)
+
     def resolve(self, value: Any) -> None:
         self._waiter.resolve(value)
         self._on_result(None)

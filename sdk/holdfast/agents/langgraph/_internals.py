@@ -34,12 +34,13 @@ from langgraph.pregel import Pregel
 from langgraph.pregel._messages import StreamMessagesHandler, ensure_message_ids
 from langgraph.pregel._read import PregelNode
 from langgraph.pregel._write import ChannelWrite, ChannelWriteTupleEntry
-from langgraph.types import _interrupt_id as interrupt_id
-from langgraph.types import interrupt
+from langgraph.types import _interrupt_id, interrupt
 
 from holdfast_proto.frameworks import require_attributes, require_call, require_use
 
-__all__ = ["StreamMessagesHandler", "ensure_message_ids", "interrupt_id", "recast_checkpoint_ns"]
+__all__ = ["StreamMessagesHandler", "ensure_message_ids", "recast_checkpoint_ns"]
+
+interrupt_id = _interrupt_id
 
 CALL = _constants.CONFIG_KEY_CALL
 CHECKPOINTER = _constants.CONFIG_KEY_CHECKPOINTER

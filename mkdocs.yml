@@ -105,6 +105,7 @@ nav:
           - runbook.md
           - upgrading.md
   - Reference:
+      - caveats.md
       - handler-rules.md
       - flow-rules.md
       - deployment-rules.md

@@ -52,7 +52,7 @@ def audited(caplog):
 
 async def test_changes_and_refusals_are_audited_and_reads_are_not(node, audited):
     node.deploy("dp_1", service("greeter"))
-    admin, invocation_id = Admin(node), encode_invocation_id(node.invoke(1))
+    admin, invocation_id = node.servicer(), encode_invocation_id(node.invoke(1))
     await admin.execute(Admin.GetInvocation, pb.GetInvocationRequest(id=invocation_id), Caller("ada"))
     await admin.execute(Admin.KillInvocation, pb.InvocationRequest(id=invocation_id), Caller("ada"))
     with pytest.raises(NotFound):
@@ -71,7 +71,7 @@ async def test_a_change_is_audited_when_its_caller_disconnects(node, audited):
         await asyncio.Event().wait()
 
     slow = replace(Admin.RemoveDeployment, implementation=never_returns)
-    task = asyncio.create_task(Admin(node).execute(slow, pb.RemoveDeploymentRequest(id="dp_1"), Caller("ada")))
+    task = asyncio.create_task(node.servicer().execute(slow, pb.RemoveDeploymentRequest(id="dp_1"), Caller("ada")))
     await started.wait()
     task.cancel()
     await asyncio.wait([task])
@@ -82,7 +82,7 @@ async def test_a_change_is_audited_when_its_caller_disconnects(node, audited):
 async def test_a_refused_bulk_request_gets_one_entry_of_limited_size(node, audited):
     request = pb.SteerInvocationsRequest(method="KillInvocation", ids=["inv_1"] * 50_000)
     with pytest.raises(InvalidRequest):
-        await Admin(node).execute(Admin.SteerInvocations, request, Caller("ada"))
+        await node.servicer().execute(Admin.SteerInvocations, request, Caller("ada"))
     [(_, method, text)] = audited()
     assert (method, len(text) < 10_000) == ("SteerInvocations", True)
 

@@ -18,8 +18,8 @@ therefore tolerate having nothing to undo and, like every step, running again.
 
 Nothing is undone until the work that the block began has ended: otherwise a room might be booked after its booking was
 cancelled. Its tasks and calls are cancelled and awaited. Its running steps finish, and are not retried. A repeated
-cancellation of the invocation is passed on to the calls, and gives a step that hangs one more minute. No cancellation
-or timeout interrupts a compensation.
+cancellation of the invocation is passed on to the calls, and gives a step that hangs five more minutes. No
+cancellation or timeout interrupts a compensation.
 
 Run a step that can't be undone with `Saga.commit`. Otherwise a cancellation would let it finish, and undo the rest.
 """
@@ -64,8 +64,9 @@ R = TypeVar("R")
 
 logger = SdkLogger()
 
-GRACE_MS = 60_000
-"""How long a saga still waits for its running steps after a repeated cancellation, which may be a double click."""
+GRACE_MS = 5 * 60_000
+"""How long a saga still waits for its running steps after a repeated cancellation, which may be a double click.
+It outlasts the usual timeouts of HTTP clients."""
 
 _OPEN_SAGAS: ContextVar[tuple[Saga, ...]] = ContextVar("holdfast_open_sagas", default=())
 """The sagas around the current code, innermost first. A task may outlive those in which it began."""

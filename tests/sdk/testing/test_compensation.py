@@ -235,7 +235,7 @@ async def test_running_step_ends_before_its_compensation_on_cancel(monkeypatch, 
         for _ in range(clicks):
             await engine.cancel(run.id)
             await asyncio.sleep(0.05)  # Time for a compensation that would not wait.
-        await pass_time(engine, 50)
+        await pass_time(engine, 290)
         hotel_answers.set()
         with pytest.raises(TerminalError, match=r"cancelled$"):
             await run.result()

@@ -194,7 +194,7 @@ async def test_a_second_cancellation_says_that_a_step_may_still_act() -> None:
         await gates["began"].wait()
         for _ in range(2):
             await engine.cancel(run.id)
-        await pass_time(engine, 70)
+        await pass_time(engine, 310)
         with pytest.raises(TerminalError, match=r"cancelled; .* may still act"):
             await run.result()
         gates["answered"].set()

@@ -104,7 +104,7 @@ async def test_a_second_cancellation_ends_the_wait_for_a_thread(monkeypatch: pyt
         await is_waiting.wait()
         for _ in range(2):
             await engine.cancel(run.id)
-        await pass_time(engine, 70)
+        await pass_time(engine, 310)
         with pytest.raises(TerminalError, match="cancelled"):
             await run.result()
         assert world == ["asked", "refund"]

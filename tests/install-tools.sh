@@ -21,6 +21,7 @@ need pgbouncer pgbouncer
 need nginx nginx
 need nodejs node
 need npm npm  # `make tools` installs Azurite and the TypeScript client of MCP with it, which Debian does not package.
+need curl curl
 need git git
 need iproute2 ip
 need nftables nft

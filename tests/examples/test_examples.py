@@ -6,7 +6,6 @@ import importlib
 import json
 import re
 import shlex
-import shutil
 import subprocess
 from contextlib import nullcontext
 from datetime import timedelta
@@ -75,9 +74,8 @@ async def test_the_commands_of_a_readme_work(
         await engine.settle()  # one-way calls must write their ledgers before the directory changes back
 
 
+@pytest.mark.needs("openssl")
 async def test_a_webhook_signed_as_in_its_readme_is_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
-    if shutil.which("openssl") is None:
-        pytest.skip("the page signs with openssl, which is not installed")
     app = importlib.import_module("examples.webhook.app")
     monkeypatch.setattr(app, "SECRET", b"s3cret")
     url, _, body, _, header = signed_request()

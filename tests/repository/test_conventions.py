@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 import subprocess
 import tomllib
 import warnings
@@ -17,8 +18,9 @@ LEFTOVERS = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b|except Exception:\s*pass|exce
 
 
 def tracked_files(suffix: str) -> list[Path]:
-    listed = subprocess.run(["git", "ls-files", f"*{suffix}"], cwd=ROOT, capture_output=True, text=True, check=False)
-    if listed.returncode != 0:  # an unpacked source archive
+    command = ["git", "ls-files", f"*{suffix}"]
+    listed = shutil.which("git") and subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    if not listed or listed.returncode != 0:  # an unpacked source archive
         return [path for path in ROOT.rglob(f"*{suffix}") if ".venv" not in path.parts]
     return [ROOT / name for name in listed.stdout.splitlines() if (ROOT / name).exists()]
 

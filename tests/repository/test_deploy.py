@@ -29,8 +29,7 @@ def assert_accepted(*command: str | Path, cwd: Path = ROOT) -> None:
     """Assert that a command succeeds. Its program is looked up in the virtual environment first, then on the PATH."""
     name = str(command[0])
     program = shutil.which(name, path=str(Path(sys.executable).parent)) or shutil.which(name)
-    if program is None:
-        pytest.skip(f"{name} is not installed")
+    assert program is not None, f"{name} is not installed"
     done = subprocess.run(
         [program, *map(str, command[1:])], cwd=cwd, capture_output=True, text=True, timeout=60, check=False
     )
@@ -41,9 +40,8 @@ def test_the_node_accepts_the_example_configuration() -> None:
     assert load(DEPLOY / "holdfast.toml", {}).node.name == "node-1"
 
 
+@pytest.mark.needs("systemd-analyze")
 def test_systemd_accepts_the_unit() -> None:
-    if shutil.which("systemd-analyze") is None:
-        pytest.skip("systemd-analyze is not installed")
     done = subprocess.run(
         ["systemd-analyze", "verify", "--man=no", str(DEPLOY / "holdfast.service")],
         capture_output=True, text=True, timeout=60, check=False,
@@ -151,6 +149,7 @@ def test_kubernetes_starts_one_cluster_that_can_grow(tmp_path: Path) -> None:
 # ---------------------------------------------------------------- monitoring
 
 
+@pytest.mark.needs("promtool")
 def test_prometheus_accepts_configuration_and_alerts() -> None:
     assert_accepted("promtool", "check", "config", "prometheus.yml", cwd=DEPLOY / "prometheus")
     assert_accepted("promtool", "test", "rules", "alerts_test.yml", cwd=DEPLOY / "prometheus")
@@ -166,6 +165,7 @@ def dashboard_queries() -> list[str]:
     return [target["expr"] for panel in panels for target in panel.get("targets", ())]
 
 
+@pytest.mark.needs("promtool")
 def test_prometheus_accepts_the_queries_of_the_dashboard(tmp_path: Path) -> None:
     queries = [query.replace("$__rate_interval", "5m").replace("$instance", ".*") for query in dashboard_queries()]
     rules = [{"record": f"panel:{number}", "expr": query} for number, query in enumerate(queries)]

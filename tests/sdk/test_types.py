@@ -13,6 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.tools import tool
+
 ROOT = Path(__file__).parents[2]
 TYPED = Path(__file__).parent / "typed"
 MARK = "# wrong"
@@ -53,8 +55,7 @@ def test_mypy_strict_accepts_good_code_and_finds_every_mistake(program: Path) ->
 @pytest.fixture(scope="module")
 def pyright_errors(program: Path) -> list[tuple[Path, int, str]]:
     """The errors in the user's project and in the SDK. One run checks both, so that it analyzes the SDK once."""
-    if shutil.which("node") is None:
-        pytest.skip("pyright runs on node.js, which is not installed here (it would have to be downloaded)")
+    tool("node")  # Otherwise pyright would download it.
     sdk = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["pyright"]
     included, excluded = (
         [os.path.relpath(ROOT / path, program) for path in sdk[key]] for key in ("include", "exclude")

@@ -9,11 +9,10 @@ import subprocess
 import tarfile
 from pathlib import Path
 
-import pytest
-
 from examples.demo.processes import ROOT
+from tests.tools import FIRST_RELEASE, tool
 
-FIRST = "bf1521d"
+FIRST = FIRST_RELEASE
 """The release that writes format 1. It has no schedules, limits or traces."""
 SECOND = "f877f6e"
 """The release that writes format 2. It has no workers, jobs or backups."""
@@ -27,7 +26,7 @@ EXTRACTED = ROOT / ".venv" / "releases"
 
 def code_of(commit: str, directory: Path) -> list[str]:
     """Link a commit's packages into a directory, and return their paths. They run with this release's dependencies."""
-    revision = _git(commit, "rev-parse", "--verify", f"{commit}^{{commit}}").decode().strip()
+    revision = _git("rev-parse", "--verify", f"{commit}^{{commit}}").decode().strip()
     shared, code = EXTRACTED / revision, directory / commit
     shared.mkdir(parents=True, exist_ok=True)
     with (shared / ".lock").open("w") as lock:
@@ -41,15 +40,13 @@ def code_of(commit: str, directory: Path) -> list[str]:
     return [str(code / package) for package in PACKAGES]
 
 
-def _git(commit: str, *arguments: str) -> bytes:
-    done = subprocess.run(["git", *arguments], cwd=ROOT, capture_output=True, check=False, timeout=60)
-    if done.returncode:
-        pytest.skip(f"this checkout has no commit {commit}")
-    return done.stdout
+def _git(*arguments: str) -> bytes:
+    command = [tool("git history"), *arguments]
+    return subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, check=True, timeout=60).stdout
 
 
 def _extract(commit: str, code: Path) -> None:
-    with tarfile.open(fileobj=io.BytesIO(_git(commit, "archive", commit, *PACKAGES))) as files:
+    with tarfile.open(fileobj=io.BytesIO(_git("archive", commit, *PACKAGES))) as files:
         files.extraction_filter = getattr(tarfile, "data_filter", None)  # Python has it from 3.11.4 on
         files.extractall(code)
     # These releases read their version from the metadata of the distribution "holdfast", which is no longer installed.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -28,7 +29,12 @@ def runnable(document: Path) -> list[Block]:
     return [b for b in blocks(document) if b.mark == "client" or (b.language == "sh" and b.mark in ("", "until"))]
 
 
-@pytest.mark.parametrize("document", [d for d in DOCUMENTS if runnable(d)], ids=lambda document: document.name)
+def with_its_needs(document: Path) -> object:
+    words = {word for block in runnable(document) if block.language == "sh" for word in re.findall(r"\w+", block.text)}
+    return pytest.param(document, id=document.name, marks=pytest.mark.needs(*sorted(words & {"curl", "openssl"})))
+
+
+@pytest.mark.parametrize("document", [with_its_needs(d) for d in DOCUMENTS if runnable(d)])
 def test_commands_and_programs_of_a_document(document: Path, site: Site, tmp_path: Path) -> None:
     work = tmp_path / "work"
     work.mkdir()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,23 +18,16 @@ from examples.demo.cluster import serving
 from examples.demo.processes import Process
 from tests.cluster.real_node import RealNode, start_node
 from tests.cluster.workers.helpers import listed
+from tests.tools import tool
 from tests.ui.hostile import HOSTILE
 from tests.waiting import SECONDS_MAX, eventually
-
-
-def chromium() -> str | None:
-    """Prefer the headless shell, which has the same engine and opens a page with a third of the CPU."""
-    programs = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
-    return next(filter(None, map(shutil.which, programs)), None)
 
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Any]:
     """The scope is one module, because no test with its own event loop can run while Playwright is active."""
     sync_api = pytest.importorskip("playwright.sync_api", reason="playwright is missing: `make install` brings it")
-    path = chromium()
-    if path is None:
-        pytest.skip("there is no Chromium on the PATH: `make tools` installs it where it can")
+    path = tool("chromium")
     with sync_api.sync_playwright() as playwright:
         launched = playwright.chromium.launch(executable_path=path)
         yield launched

@@ -16,7 +16,8 @@ from playwright.sync_api import Browser, Page, sync_playwright
 from tests.cluster.real_node import RealNode, start_node
 from tests.repository.documents import blocks
 from tests.repository.sources import ROOT
-from tests.ui.conftest import chromium, open_dialog, open_page, populate_shop, send, wait_for_status
+from tests.tools import tool
+from tests.ui.conftest import open_dialog, open_page, populate_shop, send, wait_for_status
 
 CITIES = ("Oslo", "Lyon", "Kobe", "Turku")
 CUSTOMERS = ("Ada", "Bjarne", "Chidi", "Mei", "Noor")
@@ -118,7 +119,7 @@ def take_tutorial_picture(browser: Browser, into: Path) -> None:
 
 def main(into: Path) -> None:
     into.mkdir(parents=True, exist_ok=True)
-    with sync_playwright() as playwright, playwright.chromium.launch(executable_path=chromium()) as browser:
+    with sync_playwright() as playwright, playwright.chromium.launch(executable_path=tool("chromium")) as browser:
         for take in (take_resume_picture, take_tutorial_picture, take_shop_pictures):
             take(browser, into)
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import re
-import shutil
 import socket
 import threading
 from collections.abc import Iterator
@@ -20,7 +18,7 @@ import pytest
 from examples.demo.processes import ROOT, Process, free_ports
 from holdfast import Credentials, SyncClient
 from tests.cluster.security.tenants import FOREIGN, SECRET, Tenants, http, serving_tenants
-from tests.ui.conftest import chromium
+from tests.tools import tool
 from tests.waiting import SECONDS_MAX, eventually
 
 pytestmark = pytest.mark.slow(10)
@@ -55,7 +53,7 @@ def site(app_port: int) -> Iterator[Tenants]:
 @pytest.fixture(scope="module")
 def browser(browser: Any) -> Iterator[Any]:
     arguments = [f"--host-resolver-rules=MAP {HOST} 127.0.0.1", "--no-proxy-server"]
-    launched = browser.browser_type.launch(executable_path=chromium(), args=arguments)
+    launched = browser.browser_type.launch(executable_path=tool("chromium"), args=arguments)
     yield launched
     launched.close()
 
@@ -184,7 +182,6 @@ def test_the_example_of_the_manual_reads_a_stream_across_a_restart(site: Tenants
 
 def nginx(directory: Path, port: int, upstream: int) -> list[str]:
     """Return the command for the manual's configuration, with two more ways to forward."""
-    program = shutil.which("nginx", path=os.environ["PATH"] + ":/usr/sbin") or pytest.skip("nginx is not installed")
     locations = code_block("web-ui.md", "nginx") + (
         "location / { proxy_pass http://127.0.0.1:9070; } location /pages/ { proxy_pass http://127.0.0.1:9070/ui/; }"
     )
@@ -194,18 +191,16 @@ def nginx(directory: Path, port: int, upstream: int) -> list[str]:
         f"http {{ access_log off; {paths} server {{ listen 127.0.0.1:{port}; "
         f"{locations.replace('9070', str(upstream))} }} }}"
     )
-    return [program, "-e", "stderr", "-p", str(directory), "-c", str(directory / "nginx.conf")]
+    return [tool("nginx"), "-e", "stderr", "-p", str(directory), "-c", str(directory / "nginx.conf")]
 
 
 def traefik(directory: Path, port: int, upstream: int) -> list[str]:
     """Return the command for the manual's configuration, with one more router, which has no prefix."""
-    path = f"{ROOT}/.venv/traefik/bin{os.pathsep}{os.environ['PATH']}"
-    program = shutil.which("traefik", path=path) or pytest.skip("Traefik is not installed; `make tools` installs it")
     plain = '  routers:\n    plain: {rule: "PathPrefix(`/`)", service: holdfast}\n'
     routes = code_block("web-ui.md", "yaml").replace("9070", str(upstream)).replace("  routers:\n", plain)
     (directory / "routes.yml").write_text(routes)
     return [
-        program,
+        tool("traefik"),
         f"--entryPoints.web.address=127.0.0.1:{port}",
         f"--providers.file.filename={directory}/routes.yml",
         "--global.checkNewVersion=false",

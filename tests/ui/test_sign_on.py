@@ -3,7 +3,6 @@
 import asyncio
 import json
 import queue
-import shutil
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
@@ -19,26 +18,24 @@ from mcp.client.auth import AuthorizationCodeResult, OAuthClientProvider
 from mcp.client.streamable_http import streamable_http_client
 from mcp.shared.auth import OAuthClientMetadata
 
-from examples.demo.processes import ROOT, Process, free_ports
+from examples.demo.processes import Process, free_ports
 from holdfast_cluster.core.security.tokens import make_token
 from tests.cluster.real_node import start_node
 from tests.cluster.security.fake_provider import write_sign_on
 from tests.cluster.security.tenants import http
 from tests.cluster.security.test_tokens import entry
 from tests.system.mcp_gateway.gateways import APP, HttpGateway
+from tests.tools import tool
 from tests.ui.conftest import press
 from tests.waiting import SECONDS_MAX, eventually
 
-pytestmark = pytest.mark.slow(10)
-MODULES = ROOT / ".venv" / "oidc-provider" / "node_modules"
+pytestmark = [pytest.mark.slow(10), pytest.mark.needs("node", "oidc-provider")]
 SIGN_ON = "Continue with single sign-on"
 
 
 @pytest.fixture(scope="module")
 def site():
     """The UI is on localhost and the provider on 127.0.0.1, which are different sites to a browser."""
-    if not (shutil.which("node") and MODULES.exists()):
-        pytest.skip("oidc-provider is not installed; `make tools` installs it")
     with TemporaryDirectory(prefix="holdfast-", ignore_cleanup_errors=True) as name, ExitStack() as stack:
         directory, port, token = Path(name), free_ports(1), make_token("root")
         for file, text in (("secret", "s3cret+/:%"), ("root.token", token), ("tokens.toml", entry(token, "admin"))):
@@ -51,7 +48,7 @@ def site():
         stack.callback(node.process.kill)
         ui = f"http://localhost:{node.admin}/ui/"
         command = ["node", str(Path(__file__).with_name("oidc_provider.cjs")), str(port), f"{ui}callback"]
-        provider = Process("provider", command, directory / "provider.log", {"NODE_PATH": str(MODULES)})
+        provider = Process("provider", command, directory / "provider.log", {"NODE_PATH": tool("oidc-provider")})
         provider.start()
         stack.callback(provider.kill)
         stack.callback(node.app(directory / "app.sock", f"-m {APP}").kill)

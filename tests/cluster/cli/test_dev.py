@@ -119,9 +119,10 @@ def dev(start: Callable[..., Dev]) -> Dev:
 def test_an_edit_is_served_as_a_new_revision(dev: Dev) -> None:
     dev.expect("holdfast call shop/say")
     assert dev.call() == '"one"'
+    [address] = [each["address"] for each in dev.node.json("deployments", "list")["deployments"]]
     dev.write("words.py", "WORD = 'two'\n")
     dev.expect("words.py changed")
-    dev.expect(f"serving shop on unix:{dev.directory}/.holdfast/app.sock")
+    dev.expect(f"serving shop on {address}")
     dev.expect("app.py serves shop (say)")
     assert dev.call() == '"two"'
     [deployment] = dev.node.json("deployments", "list")["deployments"]
@@ -129,6 +130,7 @@ def test_an_edit_is_served_as_a_new_revision(dev: Dev) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.needs("curl")
 def test_the_commands_that_it_suggests_work(app: Path, start: Callable[..., Dev]) -> None:
     takes_a_name = APP.replace("(ctx: Context)", "(ctx: Context, name: str)").replace(
         "WORD\n\nif", "f'Hello {name}'\n\nif"

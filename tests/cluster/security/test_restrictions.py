@@ -74,6 +74,7 @@ def test_an_empty_list_of_services_does_not_mean_all(tmp_path):
 
 
 @pytest.mark.parametrize(("release", "known"), [(SECOND, ["plain"]), (PREVIOUS, ["plain", "limited", "status"])])
+@pytest.mark.needs("git history")
 def test_an_earlier_release_refuses_a_file_with_a_restriction_that_it_does_not_know(tmp_path, release, known):
     """The first release has no tokens at all."""
     entries = {"plain": ("operator", None), "limited": ("operator", ["shop"]), "status": ("status-only", None)}

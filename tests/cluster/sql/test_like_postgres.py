@@ -416,17 +416,20 @@ def selecting(condition):
 
 
 @pytest.mark.parametrize("condition", SAME_CONDITIONS.strip().splitlines())
+@pytest.mark.needs("postgresql")
 def test_a_condition_selects_the_same_rows(twins, database, condition):
     for statement in selecting(condition):
         assert ours(twins, statement) == theirs(database, statement), statement
 
 
 @pytest.mark.parametrize("statement", re.split(r"\n(?! )", SAME_STATEMENTS.strip()))
+@pytest.mark.needs("postgresql")
 def test_a_statement_has_the_same_answer(twins, database, statement):
     assert ours(twins, statement) == theirs(database, statement)
 
 
 @pytest.mark.parametrize(("condition", "equivalent"), EXTENSIONS.items())
+@pytest.mark.needs("postgresql")
 def test_an_extension_selects_the_same_rows_as_its_equivalent(twins, database, condition, equivalent):
     for statement, other in zip(selecting(condition), selecting(equivalent), strict=True):
         assert ours(twins, statement) == theirs(database, other), statement
@@ -434,6 +437,7 @@ def test_an_extension_selects_the_same_rows_as_its_equivalent(twins, database, c
 
 
 @pytest.mark.parametrize(("statement", "reason"), REFUSED_BY_BOTH.items())
+@pytest.mark.needs("postgresql")
 def test_what_postgres_refuses_is_refused(twins, database, statement, reason):
     with pytest.raises(psycopg.Error):
         database.execute(statement)
@@ -442,6 +446,7 @@ def test_what_postgres_refuses_is_refused(twins, database, statement, reason):
 
 
 @pytest.mark.parametrize(("statement", "reason"), REFUSED_ONLY_HERE.items())
+@pytest.mark.needs("postgresql")
 def test_what_is_ambiguous_or_unsupported_is_refused(twins, database, statement, reason):
     database.execute(statement)
     with pytest.raises(QueryError, match=reason):
@@ -475,6 +480,7 @@ def random_expression(drawn, depth):
     return drawn.choice(FORMS).format(*(random_expression(drawn, depth - 1) for _ in range(3)))
 
 
+@pytest.mark.needs("postgresql")
 def test_random_expressions_never_have_another_answer(twins, database):
     drawn, compared = random.Random(22), 0
     for _ in range(2_000):

@@ -2,14 +2,13 @@
 
 import asyncio
 import logging
-import os
-import shutil
 import socket
 import subprocess
 from contextlib import asynccontextmanager
 
 import pytest
 
+from examples.demo.processes import free_ports
 from holdfast import Service
 from holdfast.endpoint import Endpoint
 from holdfast_partition_processor.catalog.catalog import Catalog
@@ -17,10 +16,13 @@ from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSession
 from holdfast_proto import grpc_wire
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType as M
+from tests.tools import tool
 from tests.waiting import until
 
 from .conftest import Bench, deployment
 from .fake_endpoint import frame
+
+pytestmark = pytest.mark.needs("nginx")
 
 
 def listens(port):
@@ -30,16 +32,14 @@ def listens(port):
 
 @asynccontextmanager
 async def nginx(directory, upstream, directives):
-    program = shutil.which("nginx", path=os.environ["PATH"] + ":/usr/sbin") or pytest.skip("nginx is not installed")
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_ports(1)
     paths = "".join(f"{kind}_temp_path {kind};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
     server = f"listen 127.0.0.1:{port} http2; {directives} location / {{ grpc_pass grpc://{upstream}; }}"
     (directory / "nginx.conf").write_text(
         "daemon off; master_process off; pid nginx.pid; error_log stderr; events {}"
         f" http {{ access_log off; {paths} server {{ {server} }} }}"
     )
-    command = (program, "-e", "stderr", "-p", directory, "-c", directory / "nginx.conf")
+    command = (tool("nginx"), "-e", "stderr", "-p", directory, "-c", directory / "nginx.conf")
     process = await asyncio.create_subprocess_exec(*command, stdin=subprocess.DEVNULL)
     try:
         await until(lambda: listens(port))

@@ -80,6 +80,7 @@ def check_rows(store):
         assert (result and result.value) == (b"%d" % number if number % 2 else None)
 
 
+@pytest.mark.needs("git history")
 @pytest.mark.parametrize("release", ["bf1521d", "f877f6e"])
 async def test_tables_of_an_earlier_release_migrate_across_a_kill(tmp_path, release, caplog, monkeypatch):
     code, directory = code_of(release, tmp_path), tmp_path / "tables"

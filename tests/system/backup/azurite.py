@@ -2,16 +2,13 @@
 
 import base64
 import hmac
-import os
-import shutil
 from contextlib import closing, contextmanager
 from email.utils import formatdate
 from http.client import HTTPConnection
 from pathlib import Path
 
-import pytest
-
-from examples.demo.processes import ROOT, Process, free_ports
+from examples.demo.processes import Process, free_ports
+from tests.tools import tool
 from tests.waiting import eventually
 
 ACCOUNT, KEY, CONTAINER = "account", b"dummy", "backups"
@@ -20,13 +17,8 @@ ACCOUNT, KEY, CONTAINER = "account", b"dummy", "backups"
 @contextmanager
 def azure_server(directory: Path):
     """Yield the environment variables with which a client reaches the server, and no other."""
-    program = shutil.which(
-        "azurite-blob", path=f"{ROOT}/.venv/azurite/node_modules/.bin{os.pathsep}{os.environ['PATH']}"
-    )
-    if program is None:
-        pytest.skip("Azurite (azurite-blob) is not installed")
     port, key = free_ports(1), base64.b64encode(KEY).decode()
-    command = [program, "--blobHost", "127.0.0.1", "--blobPort", str(port)]
+    command = [tool("azurite"), "--blobHost", "127.0.0.1", "--blobPort", str(port)]
     command += ["--inMemoryPersistence", "--silent", "--disableTelemetry"]
     process = Process(
         "azurite", command, directory / "azurite.log", {"AZURITE_ACCOUNTS": f"{ACCOUNT}:{key}"}, directory

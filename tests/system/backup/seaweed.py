@@ -2,16 +2,15 @@
 
 import json
 import os
-import shutil
 from contextlib import contextmanager
 from pathlib import Path
 
 import botocore.config
 import botocore.exceptions
 import botocore.session
-import pytest
 
-from examples.demo.processes import ROOT, Process, free_ports
+from examples.demo.processes import Process, free_ports
+from tests.tools import tool
 from tests.waiting import eventually
 
 BUCKET = "backups"
@@ -21,9 +20,7 @@ ACCESS_KEY, SECRET_KEY = "dummy", "dummy-secret"
 @contextmanager
 def s3_server(directory: Path):
     """Yield the environment variables with which a client reaches the server, and no other."""
-    weed = shutil.which("weed", path=f"{ROOT}/.venv/seaweedfs/bin{os.pathsep}{os.environ['PATH']}")
-    if weed is None:
-        pytest.skip("SeaweedFS (weed) is not installed")
+    weed = tool("seaweedfs")
     identity = {
         "name": "test",
         "credentials": [{"accessKey": ACCESS_KEY, "secretKey": SECRET_KEY}],

@@ -6,18 +6,14 @@ import asyncio
 import itertools
 import json
 import os
-import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-import pytest
-
-from examples.demo.processes import ROOT
+from tests.tools import tool
 from tests.waiting import SECONDS_MAX
 
-MODULES = ROOT / ".venv/mcp-client/node_modules"
 LINE_BYTES_MAX = 32 * 1024 * 1024
 
 
@@ -70,11 +66,9 @@ def handle_in(result: dict) -> dict:
 @asynccontextmanager
 async def typescript_client(**options: object) -> AsyncIterator[TypeScriptClient]:
     """Connect a client that has listed the tools, and so checks results against their schemas."""
-    node = shutil.which("node")
-    if node is None or not MODULES.exists():
-        pytest.skip("the TypeScript client of MCP is not installed")
+    node = tool("node")
     script, pipe = str(Path(__file__).with_name("typescript_client.cjs")), asyncio.subprocess.PIPE
-    environment = {**os.environ, "NODE_PATH": str(MODULES)}
+    environment = {**os.environ, "NODE_PATH": tool("mcp-client")}
     process = await asyncio.create_subprocess_exec(
         node, script, json.dumps(options), stdin=pipe, stdout=pipe, env=environment, limit=LINE_BYTES_MAX
     )

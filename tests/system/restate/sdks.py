@@ -1,24 +1,21 @@
-"""Restate's official SDKs, from the package registries, and the processes that serve handlers with them."""
+"""Restate's official SDKs, which `make tools` installs by running this module, and processes that serve with them."""
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 import os
 import shutil
 import subprocess
 import sys
+from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
-import pytest
-
 from examples.demo.processes import ROOT, Process
+from tests.tools import tool
 
 HERE = Path(__file__).parent
 INSTALLED = ROOT / ".venv" / "restate-sdks"
-PYTHON_PACKAGES = ("restate-sdk[serde]==1.3.0", "hypercorn==0.18.0")
-SECONDS_MAX = 240.0
 MODES = {
     "TypeScript, both ways": ("node", "both ways"),
     "TypeScript, request-response": ("node", "request-response"),
@@ -29,8 +26,49 @@ MODES = {
 }
 
 
+@dataclass(frozen=True)
+class Package:
+    name: str
+    installer: tuple[str, ...]
+    arguments: tuple[str, ...] = ()
+    manifest: str = ""
+    """The text of its package.json."""
+
+    @property
+    def home(self) -> Path:
+        """A folder that changes with the versions."""
+        digest = hashlib.sha256(repr((self.arguments, self.manifest)).encode()).hexdigest()
+        return INSTALLED / f"{self.name}-{digest[:12]}"
+
+    def installed(self) -> Path:
+        """Return the folder, or skip the test."""
+        return Path(tool(f"Restate's {self.name} package", self.home / ".done")).parent
+
+    def install(self) -> None:
+        """Like the other steps of `make tools`, this reports a failure and goes on."""
+        if (self.home / ".done").exists():
+            return
+        print(f"installing Restate's {self.name} package into {self.home.relative_to(ROOT)}", flush=True)
+        self.home.mkdir(parents=True, exist_ok=True)
+        if self.manifest:
+            (self.home / "package.json").write_text(self.manifest)
+        try:
+            subprocess.run([*self.installer, *self.arguments], cwd=self.home, check=True)
+        except (OSError, subprocess.CalledProcessError) as error:
+            print(f"The installation failed, so the tests that need it can't run: {error}", file=sys.stderr)
+        else:
+            (self.home / ".done").touch()
+
+
+NPM = ("npm", "install", "--prefix", ".", "--loglevel", "error", "--no-audit", "--no-fund")
+PIP = (sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--target", ".")
+NODE_SDK = Package("node", NPM, manifest=(HERE / "package.json").read_text())
+PYTHON_SDK = Package("python", PIP, ("restate-sdk[serde]==1.3.0", "hypercorn==0.18.0"))
+COMMAND_LINE = Package("command-line", NPM, ("@restatedev/restate@1.7.12", "@restatedev/restate-sdk-clients@1.17.2"))
+
+
 def endpoint(mode: str, directory: Path, port: int, **environment: str) -> Process:
-    """Return a process that serves services.mjs or services.py. Skips the test if the SDK cannot be installed."""
+    """Return a process that serves services.mjs or services.py. Skips the test if the SDK is not installed."""
     language, how = MODES[mode]
     environment |= {"PORT": str(port), "MODE": how}
     log = directory / f"endpoint-{port}.log"
@@ -46,45 +84,21 @@ def endpoint(mode: str, directory: Path, port: int, **environment: str) -> Proce
 
 @cache
 def node_sdk() -> Path:
-    sources = [HERE / "package.json", HERE / "services.mjs"]
-    home = _installed(
-        "node", (HERE / "package.json").read_text(), ["npm", "install", "--no-audit", "--no-fund"], sources
-    )
-    for source in sources:  # Node.js looks for packages next to the script
-        copy = shutil.copy(source, home / f"{source.name}.{os.getpid()}")
-        os.replace(copy, home / source.name)  # atomically, since another worker's endpoint may be reading it
+    home = NODE_SDK.installed()
+    copy = shutil.copy(HERE / "services.mjs", home / f"services.mjs.{os.getpid()}")  # Node.js finds packages beside it.
+    os.replace(copy, home / "services.mjs")  # atomically, since another worker's endpoint may be reading it
     return home
 
 
-@cache
 def python_sdk() -> Path:
-    command = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--target", "."]
-    return _installed("python", repr(PYTHON_PACKAGES), [*command, *PYTHON_PACKAGES])
+    return PYTHON_SDK.installed()
 
 
-@cache
 def command_line() -> Path:
-    """Install Restate's CLI, which uses the admin port, together with its TypeScript client."""
-    packages = ["@restatedev/restate@1.7.12", "@restatedev/restate-sdk-clients@1.17.2"]
-    command = ["npm", "install", "--no-audit", "--no-fund", *packages]
-    return _installed("command-line", repr(command), command)
+    """Return the folder of Restate's CLI, which uses the admin port, and of its TypeScript client."""
+    return COMMAND_LINE.installed()
 
 
-def _installed(name: str, version: str, command: list[str], sources: list[Path] | None = None) -> Path:
-    """Install a package once for all tests and runs, and again when ``version`` changes."""
-    home = INSTALLED / f"{name}-{hashlib.sha256(version.encode()).hexdigest()[:12]}"
-    home.mkdir(parents=True, exist_ok=True)
-    with (home / ".lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if (home / ".done").exists():
-            return home
-        for source in sources or ():
-            shutil.copy(source, home)
-        try:
-            done = subprocess.run(command, cwd=home, capture_output=True, text=True, timeout=SECONDS_MAX, check=False)
-        except (OSError, subprocess.TimeoutExpired) as error:
-            pytest.skip(f"Restate's SDK for {name} can't be installed: {error}")
-        if done.returncode:
-            pytest.skip(f"Restate's SDK for {name} can't be installed: {done.stderr[-300:]}")
-        (home / ".done").touch()
-    return home
+if __name__ == "__main__":
+    for package in (NODE_SDK, PYTHON_SDK, COMMAND_LINE):
+        package.install()

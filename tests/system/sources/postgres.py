@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import pwd
-import shutil
 import socket
 import subprocess
 import tempfile
@@ -12,8 +11,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-import pytest
-
+from tests.tools import tool
 from tests.waiting import eventually
 
 USER = "postgres"
@@ -22,13 +20,7 @@ SETTINGS = ("fsync=off", "listen_addresses=", "log_min_messages=fatal")
 
 def programs() -> Path:
     """Return the directory of the server's programs."""
-    found = shutil.which("initdb")
-    directories = [Path(found).resolve().parent] if found else []
-    directories += sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True)
-    usable = [path for path in directories if (path / "pg_ctl").exists()]
-    if not usable:
-        pytest.skip("PostgreSQL is not installed: apt-get install postgresql")
-    return usable[0]
+    return Path(tool("postgresql")).resolve().parent
 
 
 def _run(directory: str, program: str, *arguments: str) -> None:
@@ -74,9 +66,7 @@ def running() -> Iterator[str]:
 @contextmanager
 def pooled(url: str) -> Iterator[str]:
     """Put a PgBouncer in transaction mode in front of the database, and yield the URL that leads through it."""
-    program = shutil.which("pgbouncer", path=f"{os.environ['PATH']}:/usr/sbin")
-    if program is None:
-        pytest.skip("PgBouncer is not installed: apt-get install pgbouncer")
+    program = tool("pgbouncer")
     directory = Path(url.partition("?host=")[2])
     (directory / "pgbouncer.ini").write_text(
         f"[databases]\n* = host={directory} user={USER}\n"

@@ -5,8 +5,6 @@ three nodes. Under load, a leader is killed and a new version is rolled out, and
 from __future__ import annotations
 
 import itertools
-import os
-import shutil
 import socket
 import subprocess
 import sys
@@ -27,6 +25,7 @@ from tests.cluster.workers.helpers import listed
 from tests.durations import short_and_long
 from tests.skips import needs_privileges
 from tests.system.pace import Pace
+from tests.tools import tool
 from tests.waiting import eventually
 
 CLIENTS = 6
@@ -47,7 +46,6 @@ def closed_namespace(stack, open_port):
 
 
 def nginx(directory, address, nodes):
-    program = shutil.which("nginx", path=os.environ["PATH"] + ":/usr/sbin") or pytest.skip("nginx is not installed")
     paths = "".join(f"{kind}_temp_path {kind};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
     upstream = "".join(f"server {node} fail_timeout=1s;" for node in nodes)
     server = f"listen {address} http2; client_max_body_size 0; location / {{ grpc_pass grpc://nodes; }}"
@@ -55,7 +53,7 @@ def nginx(directory, address, nodes):
         "daemon off; master_process off; pid nginx.pid; error_log stderr; events {}"
         f" http {{ access_log off; {paths} upstream nodes {{ {upstream} }} server {{ {server} }} }}"
     )
-    command = [program, "-e", "stderr", "-p", str(directory), "-c", str(directory / "nginx.conf")]
+    command = [tool("nginx"), "-e", "stderr", "-p", str(directory), "-c", str(directory / "nginx.conf")]
     return Process("nginx", command, directory / "nginx.log")
 
 
@@ -102,6 +100,7 @@ class Load:
 @pytest.mark.slow(20)
 @pytest.mark.timeout(600)
 @short_and_long("rounds", 1, 6)
+@pytest.mark.needs("nginx")
 def test_nothing_is_lost_in_a_fail_over_and_a_rolling_deployment(rounds, tmp_path):
     with ExitStack() as stack:
         port = free_ports(1)

@@ -424,7 +424,8 @@ class AsyncSignalFuture(AsyncFuture[T], SignalFuture[T]):
 
     def add_done_callback(self, fn: Callable[[Any], object], /, *, context: Context | None = None) -> None:
         self.noticed |= not self.is_pending
-        super().add_done_callback(fn, context=context or copy_context())
+        # A task passes its own context, which is falsy while it has no variables.
+        super().add_done_callback(fn, context=copy_context() if context is None else context)
         # `asyncio.wait` adds its callbacks in the order of a set, so the signals are handed out afterwards.
         if self.source is not None and self.source.expect(self):
             self.get_loop().call_soon(self.source.match)

@@ -124,8 +124,10 @@ async def test_http_needs_a_token_and_hides_it_from_handlers(guarded: Guarded) -
 
 async def test_probes_need_no_token_and_metrics_do(guarded: Guarded) -> None:
     port = guarded.node.admin
-    assert (await guarded.http(port, "GET", "/ready")).status == 200
-    assert (await guarded.http(port, "GET", "/metrics")).status == 401
+    for probe in ("/ready", "/ready?for=routing", "/health?from=balancer"):
+        assert (await guarded.http(port, "GET", probe)).status == 200, probe
+    for other in ("/metrics", "/metrics?/ready", "/services?x=/health", "/ready/../services", "/readyz"):
+        assert (await guarded.http(port, "GET", other)).status == 401, other
     assert (await guarded.http(port, "GET", "/metrics", "ingress")).status == 403
     page = (await guarded.http(port, "GET", "/metrics", "read-only")).body.decode()
     [ends] = re.findall(r'^holdfast_certificate_expires_timestamp_seconds\{for="clients"\} (\S+)', page, re.MULTILINE)

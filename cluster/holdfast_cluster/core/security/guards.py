@@ -46,12 +46,12 @@ Needed = Permission | Callable[[Request], Permission]
 
 
 def guard_http(
-    handler: Handler, tokens: Tokens | None, needed: Needed, *open_targets: bytes, checks_services: bool = False
+    handler: Handler, tokens: Tokens | None, needed: Needed, *open_paths: bytes, checks_services: bool = False
 ) -> Handler:
-    """Wrap a handler with the token check. ``open_targets`` need no token, nor do browsers' OPTIONS requests."""
+    """Wrap a handler with the token check. OPTIONS requests need no token, nor do ``open_paths`` with any query."""
     if tokens is None:
         return _OpenGuard(handler)
-    return _HttpGuard(handler, tokens, needed, open_targets, checks_services)
+    return _HttpGuard(handler, tokens, needed, open_paths, checks_services)
 
 
 def http_caller(request: Request) -> Caller:
@@ -126,13 +126,13 @@ class _OpenGuard(Screening):
 
 class _HttpGuard(Screening):
     def __init__(
-        self, handler: Handler, tokens: Tokens, needed: Needed, open_targets: tuple[bytes, ...], checks_services: bool
+        self, handler: Handler, tokens: Tokens, needed: Needed, open_paths: tuple[bytes, ...], checks_services: bool
     ) -> None:
         self._checks_services = checks_services
         self._handler = handler
         self._tokens = tokens
         self._needed = needed
-        self._open_targets = open_targets
+        self._open_paths = open_paths
 
     def screen(self, request: Request) -> bool:
         if not self._lacks_key(request):
@@ -167,7 +167,7 @@ class _HttpGuard(Screening):
 
     def _authorize(self, request: Request) -> bool:
         """Check the request's token and return True, or return False if it needs none. Raises Refused."""
-        if request.method == b"OPTIONS" or request.target in self._open_targets:
+        if request.method == b"OPTIONS" or request.target.partition(b"?")[0] in self._open_paths:
             return False
         tokens, needed = self._tokens, self._needed
         given, named = _credential(request), named_namespace(request)

@@ -9,7 +9,7 @@ import pytest
 import zstandard
 
 from examples.demo.processes import PORTS_PER_NODE, free_ports
-from holdfast import Context, Endpoint, ObjectContext, Service, VirtualObject
+from holdfast import Context, Endpoint, ObjectContext, Service, VirtualObject, Workflow, WorkflowContext
 from holdfast_cluster.admin.erasure import deletion, rpcs, steps, tracker
 from holdfast_cluster.node.node import Node
 from holdfast_partition_processor.model import tables as t
@@ -27,13 +27,13 @@ async def bundle(ctx: Context, texts: list[str]) -> None: ...
 
 
 @tally.handler
-async def count(ctx: ObjectContext, text: str) -> None:
-    ctx.set("letters", len(text))
+async def count(ctx: ObjectContext, letters: int) -> None:
+    ctx.set("letters", letters)
 
 
 @post.handler
 async def letter(ctx: Context, text: str) -> None:
-    await ctx.call(count["all"], text)
+    await ctx.call(count["all"], len(text))
 
 
 @customer.handler
@@ -121,7 +121,7 @@ async def test_no_file_has_the_values_or_the_key_afterwards_and_all_else_remains
         assert places(tmp_path) == places(tmp_path, KEY) == {"journal", "tables"}
         assert (await live.cli("erase", "customer", KEY, input="n\n")).code == 1
         preview = (await live.cli("erase", "customer", KEY, "--dry-run", "--json")).json
-        assert (preview["invocations"], preview["calls"], await keys(live)) == (1, 2, {KEY, "bob", "all"})
+        assert (preview["invocations"], preview["calls"], await keys(live)) == (1, 1, {KEY, "bob", "all"})
         assert preview["not_erased"] == ["the key tally/all, which was called"]
 
         erased = (await live.cli("erase", "customer", KEY, "--yes", "--wait", "1m", "--json")).json
@@ -129,7 +129,7 @@ async def test_no_file_has_the_values_or_the_key_afterwards_and_all_else_remains
         assert erased["id"] in (await live.cli("erasures")).out
         await live.poll(f"/audit?service=customer&search={erased['id']}", lambda page: len(page["records"]) == 2)
     async with live_node(tmp_path, has_app=False) as live:
-        assert (await keys(live), live.statuses()) == ({"bob", "all"}, {"COMPLETED": 3})
+        assert (await keys(live), live.statuses()) == ({"bob", "all"}, {"COMPLETED": 4})
         assert "in the same segment" in (await live.cli("log", "read")).out
 
 
@@ -177,6 +177,56 @@ async def test_unfinished_work_prevents_it_and_other_copies_are_erased_or_named(
         assert places(tmp_path) == set()
 
 
+async def test_it_changes_nothing_of_another_key_that_a_call_or_a_shared_batch_has_reached(tmp_path):
+    buyer, shop, payment = VirtualObject("buyer"), Service("shop"), Workflow("payment")
+    effects = []
+
+    @shop.handler
+    async def charge(ctx: Context, order: str) -> None:
+        await ctx.run(effects.append, order)
+
+    @payment.main
+    async def pay(ctx: WorkflowContext) -> None:
+        ctx.set("paid", True)
+        await ctx.call(charge, f"payment {ctx.key}")
+
+    @shop.handler(batch=2, max_wait="1h")
+    async def collect(ctx: Context, orders: list[str]) -> None:
+        for order in orders:
+            await ctx.call(pay[order])
+            await ctx.call(charge, f"fee {order}", idempotency_key=order)
+
+    @buyer.handler
+    async def buy(ctx: ObjectContext) -> None:
+        ctx.send(pay["of-the-month"])
+        ctx.send(collect, f"{ctx.key}-1")
+
+    async def invocations():
+        return {row["id"]: row["target"] for row in await live.sql("SELECT id, target FROM sys_invocation")}
+
+    async with (
+        live_node(tmp_path, has_app=False) as live,
+        Endpoint([buyer, shop, payment]).running("127.0.0.1:0") as port,
+    ):
+        assert (await live.cli("deployments", "register", f"127.0.0.1:{port}")).code == 0
+        for name in ("ada", "bob"):
+            await call(live, f"/buyer/{name}/buy", None)
+        await live.until_completed(13)
+        before = await invocations()
+
+        erased = await live.ok("POST", "/erasures", {"service": "buyer", "key": "ada"})
+
+        after = await invocations()
+        assert sorted(before[id] for id in before.keys() - after) == ["buyer/ada/buy", "shop/collect", "shop/collect"]
+        assert await keys(live) == {"of-the-month", "ada-1", "bob-1"}
+        [called, of_batch] = erased["not_erased"]
+        assert ("payment/of-the-month" in called, "shop/collect" in of_batch, "bob" in of_batch) == (True, True, False)
+        await call(live, "/shop/charge", "fee bob-1", {"idempotency-key": "bob-1"})
+        for key in ("bob-1", "of-the-month"):
+            assert (await live.request("POST", f"/payment/{key}/pay", port=live.node.http.port))[0] == 409
+        assert (await invocations(), len(effects)) == (after, 5)
+
+
 async def test_it_finds_the_calls_of_a_purged_invocation_and_stays_within_its_namespace(tmp_path):
     staging = {"holdfast-namespace": "staging"}
     async with live_node(tmp_path, has_app=False) as live, customers(live), customers(live, "staging"):
@@ -184,8 +234,8 @@ async def test_it_finds_the_calls_of_a_purged_invocation_and_stays_within_its_na
             "invocations"
         ]
         await live.ok("PATCH", f"/invocations/{saved['id']}/purge", headers=staging)
-        assert (await live.ok("POST", "/erasures", ERASE, headers=staging))["calls"] == 2
-        assert (KEY in await keys(live), live.statuses()) == (True, {"COMPLETED": 9})
+        assert (await live.ok("POST", "/erasures", ERASE, headers=staging))["calls"] == 1
+        assert (KEY in await keys(live), live.statuses()) == (True, {"COMPLETED": 10})
         [erasure] = (await live.ok("GET", "/erasures", headers=staging))["erasures"]
         assert (erasure["service"], await live.ok("GET", "/erasures")) == ("customer", {"erasures": []})
 

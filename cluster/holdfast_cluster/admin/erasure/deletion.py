@@ -2,6 +2,10 @@
 
 No index leads from a key or a caller to its invocations, as every call would pay for it. So each level of calls takes
 a scan of all partitions. The deepest level is purged first, so that a request that is repeated finds what is left.
+
+An erasure changes nothing of another key: a purged invocation takes a workflow's state with it, and would run again if
+it were repeated. So the search stops at another key's invocations, and at the calls of a batch, which may be for any of
+its items. The batch's run is purged, since it has a copy of the key's item, and each item keeps its own result.
 """
 
 from __future__ import annotations
@@ -32,8 +36,8 @@ class Extent:
     has_state: bool = False
     levels: list[list[Found]] = field(default_factory=list)
     """The key's invocations with their calls, then the calls of those, and so on."""
-    outside: list[Found] = field(default_factory=list)
-    """Their callers, and their calls to other namespaces."""
+    not_followed: dict[str, None] = field(default_factory=dict)
+    """The descriptions of their callers, and of their calls that are not the key's to erase, as an ordered set."""
     schedules: set[str] = field(default_factory=set)
 
     @property
@@ -45,18 +49,20 @@ class Extent:
 
     def not_erased(self) -> list[str]:
         """Describe where else values may have gone."""
-        places = [
-            f"the journal of the caller {encode_invocation_id(each.id)}"
-            if namespace_of(each.target.service) == namespace_of(self.service)
-            else f"{encode_invocation_id(each.id)} in another namespace"
-            for each in self.outside
-        ]
-        for each in self.invocations:
-            if each.target.key is not None and not self.is_own(each):
-                places.append(f"the key {local_name(each.target.service)}/{each.target.key}, which was called")
-            if each.has_sent_values:
-                places.append(f"events and signals from {local_name(each.target.service)}/{each.target.handler}")
-        return list(dict.fromkeys(places))
+        senders = (each.target.local_path for each in self.invocations if each.has_sent_values)
+        return [*self.not_followed, *dict.fromkeys(f"events and signals from {path}" for path in senders)]
+
+    def foreign_place(self, call: Found, batches: dict[bytes, str]) -> str | None:
+        """Describe a call that must be kept, or return None. ``batches`` has the handler of each batch's run."""
+        if self.is_own(call):
+            return None
+        if namespace_of(call.target.service) != namespace_of(self.service):
+            return f"{encode_invocation_id(call.id)} in another namespace"
+        if call.caller in batches:
+            return f"the calls of the batch {batches[call.caller]}, which may be for other keys"
+        if call.target.key is not None:
+            return f"the key {local_name(call.target.service)}/{call.target.key}, which was called"
+        return None
 
     def check_idle(self) -> None:
         """Raise Refused if something still works with the key's values, or would bring them back."""
@@ -74,18 +80,28 @@ async def find_extent(router: Router, service: str, key: str) -> Extent:
     """Raises AdminError."""
     extent, search = Extent(service, key), Search(service, key)
     seen: set[bytes] = set()
+    batches: dict[bytes, str] = {}
     while new := [each for each in await _search(router, search, extent) if each.id not in seen]:
         seen.update(each.id for each in new)
         _check_count(len(seen))
         level: list[Found] = []
         for each in new:
-            (level if namespace_of(each.target.service) == namespace_of(service) else extent.outside).append(each)
+            if place := extent.foreign_place(each, batches):
+                extent.not_followed[place] = None
+            else:
+                level.append(each)
+        if not level:
+            break
         extent.levels.append(level)
-        batches = frozenset(each.batch for each in level if each.batch)
-        search = Search(service, key, parents=frozenset(each.id for each in level), ids=batches)
+        runs = {each.batch: each.target.local_path for each in level if each.batch}
+        batches |= runs
+        search = Search(service, key, parents=frozenset(each.id for each in level), ids=frozenset(runs))
     if callers := frozenset(each.caller for each in extent.invocations if each.caller and extent.is_own(each)) - seen:
-        found = await _search(router, Search(service, key, ids=callers), extent)
-        extent.outside += [each for each in found if each.id in callers]
+        for each in await _search(router, Search(service, key, ids=callers), extent):
+            if each.id in callers:
+                id, is_near = encode_invocation_id(each.id), namespace_of(each.target.service) == namespace_of(service)
+                place = f"the journal of the caller {id}" if is_near else f"{id} in another namespace"
+                extent.not_followed[place] = None
     return extent
 
 

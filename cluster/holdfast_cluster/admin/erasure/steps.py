@@ -77,7 +77,7 @@ class Found(msgspec.Struct, frozen=True, array_like=True):
     target: c.Target
     is_completed: bool
     caller: bytes  # Empty unless a handler has started it.
-    batch: bytes  # The run of the batch that has a copy of its input, if any.
+    batch: bytes  # The run of the batch that has a copy of its input, if any. For such a run, its own id.
     has_sent_values: bool  # As events, signals or results of awakeables.
 
 
@@ -160,13 +160,17 @@ async def _search(storage: t.TableReader, search: Search) -> Result:
 
 
 def _describe(storage: t.TableReader, sub: bytes, row: Invocation) -> Found:
-    member = row.membership
+    member, batch = row.membership, b""
+    if row.flow is not None and row.flow.is_batch:
+        batch = row.id
+    elif member is not None and member.phase is MemberPhase.IN_BATCH:
+        batch = member.other
     return Found(
         id=row.id,
         target=row.target,
         is_completed=row.status is Status.COMPLETED,
         caller=row.by_id if row.by is c.InvokedBy.SERVICE else b"",
-        batch=member.other if member is not None and member.phase is MemberPhase.IN_BATCH else b"",
+        batch=batch,
         has_sent_values=any(int.from_bytes(frame.raw[:2]) in _SENDS_VALUE for _, frame in storage.scan(t.JOURNAL, sub)),
     )
 

@@ -13,6 +13,8 @@ from functools import cached_property
 
 import msgspec
 
+from holdfast_proto.tls import client_context
+
 logger = logging.getLogger(__name__)
 
 
@@ -105,12 +107,12 @@ class Tls:
         files = self.files
         contents = {path: _content(path) for path in self._paths()} | {"": b""}
         server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        server.minimum_version = ssl.TLSVersion.TLSv1_2
+        client = client_context(or_system=False)
         client.check_hostname = False  # the node's name is checked instead, see `connections.dial`
         if self._protocols:
             server.set_alpn_protocols(list(self._protocols))
         for context in (server, client):
-            context.minimum_version = ssl.TLSVersion.TLSv1_2
             try:
                 if files.certificate:
                     context.load_cert_chain(files.certificate, files.key, _no_password)

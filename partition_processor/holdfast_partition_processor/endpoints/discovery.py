@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-import ssl
 from collections.abc import Iterable
 
 import msgspec
@@ -43,6 +42,7 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.endings import EXPIRES, unguarded
 from holdfast_proto.grpc_wire import CallFailed, Code, unary_call
 from holdfast_proto.namespaces import qualify
+from holdfast_proto.tls import client_context
 from holdfast_proto.workflow_messages import UPDATE_METADATA
 
 NAME_BYTES_MAX = 128
@@ -105,7 +105,7 @@ async def discover(
     address: str,
     *,
     timeout_s: float = 10.0,
-    tls: MakeTls = ssl.create_default_context,
+    tls: MakeTls = client_context,
     registered: Iterable[Service] = (),
 ) -> Manifest:
     """Fetch and validate the manifest of a gRPC endpoint. Raises DiscoveryError.

@@ -25,6 +25,7 @@ from holdfast_proto.back_off import BackOff
 from holdfast_proto.framing import FRAME_BYTES_MAX
 from holdfast_proto.grpc_wire import CallFailed, Code, GrpcCall, start_call
 from holdfast_proto.http2 import Head, Http2Protocol, Settings
+from holdfast_proto.tls import client_context
 
 HTTPS_PORT = 443
 """gRPC's default port for an address that has none."""
@@ -448,8 +449,6 @@ def forked_channel(target: str, options: Sequence[tuple[str, int]], roots: str |
     """Create a channel from grpcio-style options. ``roots`` holds the CAs as PEM; None uses the system's
     trust store."""
     given = dict(options)
-    tls = ssl.create_default_context(cadata=roots) if secure else None
-    if tls is not None:
-        tls.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Like grpcio, accept CA certificates that fail the strict checks.
+    tls = client_context(ca_pem=roots) if secure else None
     keepalive_s = given.get("grpc.keepalive_time_ms", 0) / 1000
     return ForkedChannel(target, tls, keepalive_s, given.get("grpc.keepalive_timeout_ms", 20_000) / 1000)

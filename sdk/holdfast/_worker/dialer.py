@@ -17,6 +17,7 @@ from holdfast_proto.back_off import BackOff
 from holdfast_proto.grpc_wire import SETTINGS, CallFailed, Code
 from holdfast_proto.http2 import Http2Protocol
 from holdfast_proto.namespaces import method_path
+from holdfast_proto.tls import client_context
 
 SERVICE = "/holdfast.worker.v1.Workers/"
 CONNECT_SECONDS_MAX = 5.0
@@ -129,7 +130,7 @@ class Dialer:
         file = None if self._ca == SYSTEM else text.file_path(self._ca)
         modified = 0 if file is None else os.stat(file).st_mtime_ns
         if self._tls is None or self._tls[0] != modified:
-            self._tls = modified, ssl.create_default_context(cafile=file)
+            self._tls = modified, client_context(file)
         return self._tls[1]
 
 

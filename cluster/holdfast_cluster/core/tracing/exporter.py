@@ -34,6 +34,7 @@ from holdfast_partition_processor.model.trace import Attributes, Span
 from holdfast_proto import otlp_pb2 as pb
 from holdfast_proto.back_off import BackOff
 from holdfast_proto.text import one_line
+from holdfast_proto.tls import client_context
 
 logger = logging.getLogger(__name__)
 
@@ -72,8 +73,8 @@ class Exporter:
         self._resource = pb.ResourceSpans(resource=resource)
         self._resource.scope_spans.add(scope=pb.Scope(name=SCOPE, version=options.resource.get("service.version", "")))
         handlers: list[urllib.request.BaseHandler] = [NoRedirects()]
-        if options.tls is not None:
-            handlers.append(urllib.request.HTTPSHandler(context=options.tls))
+        if options.endpoint.lower().startswith("https:"):
+            handlers.append(urllib.request.HTTPSHandler(context=options.tls or client_context()))
         self._opener = urllib.request.build_opener(*handlers)
         self._thread = threading.Thread(target=self._run, name="traces", daemon=True)
         self._thread.start()

@@ -15,6 +15,7 @@ from urllib.parse import unquote, urlsplit
 import msgspec
 
 from holdfast_proto.text import strip_input
+from holdfast_proto.tls import client_context
 from holdfast_proto.version import VERSION
 
 logger = logging.getLogger(__name__)
@@ -135,7 +136,7 @@ def _tls(given: _Variables) -> ssl.SSLContext | None:
     if not authority and not certificate:
         return None
     try:
-        context = ssl.create_default_context(cafile=authority or None)
+        context = client_context(authority)
         if certificate:
             context.load_cert_chain(certificate, key or None)
     except OSError as error:  # includes ssl.SSLError

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import ssl
 from collections.abc import Callable
 
 import msgspec
@@ -24,6 +23,7 @@ from holdfast_proto.grpc_wire import CallFailed, Code, GrpcCall, attach_session,
 from holdfast_proto.http2.protocol import limit_unacknowledged_time
 from holdfast_proto.session import STREAM_ID_MAX, Limits, Session, SessionViolation
 from holdfast_proto.text import one_line
+from holdfast_proto.tls import client_context
 
 logger = logging.getLogger(__name__)
 
@@ -52,7 +52,7 @@ class SessionOptions(msgspec.Struct, frozen=True):
     resolve_interval_s: float = 15.0  # how often a host name is resolved again while the endpoint is in use
     keepalive_ms: int = KEEPALIVE_MS
     proven_after_s: float = 5.0  # a session that lived this long ends the back-off
-    tls: MakeTls = ssl.create_default_context  # for addresses that want TLS
+    tls: MakeTls = client_context  # for addresses that want TLS
 
 
 class EndpointSession:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import ssl
 from collections.abc import Iterable
 
 import msgspec
@@ -27,6 +26,7 @@ from holdfast_partition_processor.endpoints.http.uri import Uri, is_arn, parse_a
 from holdfast_partition_processor.model.command import Deployment, HttpEndpoint
 from holdfast_proto import http_binding
 from holdfast_proto.http2 import Settings
+from holdfast_proto.tls import client_context
 
 INVOCATION_TYPE = "application/vnd.restate.invocation.v{}"
 LINGER_SECONDS = 5.0
@@ -43,7 +43,7 @@ class HttpEnvironment(msgspec.Struct, frozen=True):
 
     cluster: str = "holdfast"
     identity: RequestIdentity | None = None
-    tls: Tls = ssl.create_default_context
+    tls: Tls = client_context
     options: HttpOptions = HttpOptions()
     attempt_memory_bytes: int = ATTEMPT_MEMORY_BYTES
     frame_memory_bytes: int = FRAME_MEMORY_BYTES

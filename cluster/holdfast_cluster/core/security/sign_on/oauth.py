@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import hmac
-import ssl
 import time
 import urllib.request
 from base64 import b64encode, urlsafe_b64encode
@@ -19,6 +18,7 @@ import msgspec
 from holdfast_cluster.core.config.rules import is_loopback
 from holdfast_cluster.core.http.redirects import NoRedirects
 from holdfast_proto.text import one_line
+from holdfast_proto.tls import client_context
 from holdfast_proto.version import VERSION
 
 T = TypeVar("T")
@@ -138,7 +138,7 @@ class ProviderApi:
     def __init__(self, issuer: str, ca: str | None = None) -> None:
         """Raises OSError if ``ca`` can't be loaded."""
         self.issuer = issuer
-        https = urllib.request.HTTPSHandler(context=ssl.create_default_context(cafile=ca))
+        https = urllib.request.HTTPSHandler(context=client_context(ca))
         proxies = urllib.request.ProxyHandler({} if is_loopback(urlsplit(issuer).hostname or "") else None)
         self._opener = urllib.request.build_opener(NoRedirects(), https, proxies)
 

@@ -653,7 +653,7 @@ async def test_a_plain_entrypoint_does_not_clean_up_when_it_only_waits(clause):
     assert ((await run(order, True)).result, done) == ("shipped", ["ship"])
 
 
-async def test_a_refused_node_whose_code_has_changed_is_not_run(ran):
+async def test_a_refused_node_whose_threshold_has_changed_is_stopped(ran):
     def paying(cents_max):
         def pay(state):
             if cents_max > 500 or interrupt(500):
@@ -662,7 +662,7 @@ async def test_a_refused_node_whose_code_has_changed_is_not_run(ran):
         return durable(chain(pay))
 
     agents = [paying(100)]
-    with pytest.raises(TerminalError, match="its code has changed"):
+    with pytest.raises(TerminalError, match="no longer asks"):
         await complete(lambda: agents[-1].ainvoke({"log": []}), lambda _: agents.append(paying(999)) or False)
     assert not ran
 

@@ -1,5 +1,7 @@
 """A graph's tool does not run against a refusal or an at-most-once option, whatever its code or middleware does."""
 
+from contextlib import suppress
+
 import pytest
 from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware, ToolRetryMiddleware
@@ -56,7 +58,7 @@ def run_across_change(server, before, after, amounts, answer):
     return complete(body, lambda asked: agents.append(after) or answer(asked))
 
 
-async def test_a_tool_whose_code_has_changed_is_not_run_after_a_refusal(server):
+async def test_a_tool_whose_rule_has_changed_does_not_pay_after_a_refusal(server):
     before, same, after = (
         paying(server, "tool", rule) for rule in [lambda c: c > 100, lambda c: c > 100, lambda c: c > 999]
     )
@@ -123,6 +125,76 @@ async def test_a_refusal_holds_although_the_middleware_no_longer_asks(server, mo
     with pytest.raises(TerminalError, match="no longer asks"):
         await run_across_change(server, agent, agent, [500], lambda _: limits.append(999) or False)
     assert not server.paid
+
+
+@pytest.mark.parametrize("mode", ["tool", "per_call", "batched"])
+async def test_a_refusal_reaches_the_model_if_a_changed_rule_still_asks(server, mode):
+    before, after = (paying(server, mode, rule) for rule in [lambda c: c > 100, lambda c: c > 200])
+    done = await run_across_change(server, before, after, [500], lambda _: False)
+    assert ("declined" if mode == "tool" else "reject") in done.result
+    assert (len(done.questions), server.paid) == (1, [])
+
+
+def reviewing(version, effects, host="one"):
+    """Return a graph that handles a refusal. Each version of its node has the same name and other bytecode."""
+
+    def review(cents):
+        effects.append(host)
+        return "paid" if interrupt(cents) else "released"
+
+    versions = [review]
+
+    def review(cents):
+        approved = interrupt(cents)
+        effects.append(approved)
+        return "paid" if approved else "released"
+
+    versions.append(review)
+
+    def review(cents):
+        return "paid"
+
+    graph = StateGraph(object).add_node([*versions, review][version])
+    return durable(graph.add_edge(START, "review").compile())
+
+
+@pytest.mark.parametrize(("version", "host"), [(0, "another"), (1, "one")])
+async def test_a_node_gets_its_refusal_after_a_change_of_its_settings_or_code(version, host, caplog):
+    agents = [reviewing(0, [])]
+    done = await complete(
+        lambda: agents[-1].ainvoke(500), lambda _: agents.append(reviewing(version, [], host)) or False
+    )
+    assert (done.result, "has changed" in caplog.text) == ("released", version == 1)
+
+
+async def test_the_run_fails_if_changed_code_has_not_asked_for_its_refusal():
+    agents = [reviewing(0, [])]
+    with pytest.raises(TerminalError, match="no longer asks"):
+        await complete(lambda: agents[-1].ainvoke(500), lambda _: agents.append(reviewing(2, [])) or False)
+
+
+@pytest.mark.parametrize("kind", ["twice", "loop", "map", "cleanup"])
+async def test_a_node_that_asks_several_times_handles_its_refusal(kind):
+    def ask(cents):
+        approved = interrupt(cents)
+        return str(approved)
+
+    def review(amounts):
+        if kind == "twice":
+            return [ask(amounts[0]), ask(amounts[1])]
+        if kind == "loop":
+            return [ask(each) for each in amounts]
+        if kind == "map":
+            return list(map(ask, amounts))
+        with suppress(KeyError):
+            first = ask(amounts[0])
+        try:
+            return [first, ask(amounts[1])]
+        finally:
+            first.lower()
+
+    agent = durable(StateGraph(object).add_node(review).add_edge(START, "review").compile())
+    assert (await complete(lambda: agent.ainvoke([1, 2]), [True, False])).result == ["True", "False"]
 
 
 async def test_an_approval_is_not_given_to_another_call(server):

@@ -5,7 +5,7 @@ collected in an outcome, which is the step's result. The outcome is a dict with 
 
 * ``result``, or ``command`` for the parent graph, or ``interrupts`` with their ``route``, or an ``invalid`` answer's id
   and problem;
-* with the last two, ``nested``: the checkpoints of nested graphs, and ``code``: the function's fingerprint;
+* with the last two, ``nested``: the checkpoints of nested graphs;
 * ``writes`` through the config, such as those of ``push_message``, and ``custom`` items of the stream writer;
 * ``state``, ``messages`` and ``context``: what was changed in place.
 """
@@ -86,10 +86,6 @@ class Work:
     nested: bytes = b""
     """The checkpoints of nested graphs at the latest interrupt."""
     tool_call: ToolCall | None = None
-    code: str = ""
-    """The fingerprint of the user's function."""
-    asking_code: str = ""
-    """Its fingerprint at the latest interrupt."""
 
     async def execute(self) -> bytes:
         """Call the function, and return the encoded outcome."""
@@ -112,7 +108,7 @@ class Work:
                 outcome |= {"writes": writes, "messages": edits.edited(), "context": context.commit()}
                 outcome["state"] = state.commit()
             else:
-                outcome |= {"nested": nested.dump(), "code": self.code}
+                outcome["nested"] = nested.dump()
             outcome["custom"] = custom
             return encode({key: value for key, value in outcome.items() if key == "result" or value})
         except InvalidValue as error:
@@ -121,9 +117,6 @@ class Work:
             edits.undo()
 
     async def _call(self, state: Any, config: RunnableConfig) -> dict[str, Any]:
-        if self.asking_code not in ("", self.code) and self.answers.has_unread_refusal():
-            # Changed code may no longer ask, and would then do what was refused.
-            return self._refused("its code has changed since it asked")
         _REFUSAL_GUARD.set(RefusalGuard(self.answers.refused_routes) if self.answers.refused_routes() else None)
         _TOOL_GUARD.set(partial(self._check_execution, itertools.count()))
         try:

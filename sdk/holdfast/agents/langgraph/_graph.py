@@ -27,7 +27,6 @@ from holdfast.adapters import current_context
 from holdfast.agents._unanswered import lacks_results, note_result
 from holdfast.agents.langgraph._entrypoint import Entrypoint
 from holdfast.agents.langgraph._execution import Function, breakpoints_refused, guard_runnable, guard_tool
-from holdfast.agents.langgraph._fingerprint import fingerprint
 from holdfast.agents.langgraph._messages import messages_in, name_input, name_updates
 from holdfast.agents.langgraph._options import NodePolicy
 from holdfast.agents.langgraph._run import node_tasks, run_of
@@ -121,13 +120,12 @@ class GraphBuilder:
     def _step(self, name: str, runnable: Runnable[Any, Any], policy: NodePolicy, is_router: bool) -> Function:
         if self.nodes is not None:
             self.nodes.add(name)
-        code = fingerprint(runnable)
 
         def execute(value: Any, config: RunnableConfig) -> Awaitable[Any]:
             return guard_runnable(runnable).ainvoke(value, config)
 
         return lambda value, config: run_of(config).node(
-            name, execute, value, config, policy=policy, is_router=is_router, code=code
+            name, execute, value, config, policy=policy, is_router=is_router
         )
 
 
@@ -164,8 +162,6 @@ def _note_results(value: Any) -> None:
 
 
 def _tool_calls(name: str, node: ToolNode, policy: NodePolicy, notes_results: bool) -> Function:
-    codes = {key: fingerprint(tool) for key, tool in node.tools_by_name.items()}
-
     async def run_call(runner: private.ToolCallRunner, call: Any, runtime: Any) -> Any:
         def execute(state: Any, config: RunnableConfig) -> Awaitable[Any]:
             own = config.get("configurable", {})[private.RUNTIME]
@@ -174,9 +170,8 @@ def _tool_calls(name: str, node: ToolNode, policy: NodePolicy, notes_results: bo
 
         # The model chooses the name, and an invented one may not be valid for a step.
         step = call["name"] if call["name"] in node.tools_by_name or str(call["name"]).isidentifier() else name
-        code = codes.get(call["name"], "")
         result = await run_of(runtime.config).tool(
-            step, call, code=code, function=execute, state=runtime.state, config=runtime.config, policy=policy
+            step, call, function=execute, state=runtime.state, config=runtime.config, policy=policy
         )
         if notes_results:
             _note_results(result)

@@ -78,10 +78,6 @@ class Answers:
         """Return the routes of the `unread_objections`, as far as they are known."""
         return [route for key in self._unread_objection_ids() if (route := self._routes.get(key))]
 
-    def has_unread_refusal(self) -> bool:
-        """Return whether one of the `unread_objections` is meant for the user's code."""
-        return not all(map(_reviewed_calls, self.unread_objections()))
-
     def has_unread_review(self) -> bool:
         """Return whether one of the `unread_objections` is meant for LangChain's middleware."""
         return any(map(_reviewed_calls, self.unread_objections()))

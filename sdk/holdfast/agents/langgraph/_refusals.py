@@ -11,14 +11,17 @@ refusal. Instead, a request records its *route*: the calls that led to ``interru
 traced, and stopped at its first call or assignment from which no path leads back to the route. Nothing else is traced.
 
 In a loop around the ``interrupt`` such a path always exists, so the function is stopped only when the loop has ended.
+A route says nothing about changed code, which therefore runs, with a warning. If it ends without having asked, the
+run fails then.
 """
 
 from __future__ import annotations
 
 import dis
+import logging
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Container, Coroutine, Generator, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
 from functools import lru_cache, wraps
 from hashlib import sha256
 from inspect import iscoroutine
@@ -35,6 +38,8 @@ _FRAMEWORKS = {"asyncio", "concurrent", "holdfast", "langchain", "langchain_core
 _EFFECTS = ("CALL", "PRECALL", "STORE_ATTR", "STORE_DEREF", "STORE_GLOBAL", "STORE_SUBSCR", "DELETE_SUBSCR")
 _RETURNS = ("RETURN_VALUE", "RETURN_CONST")
 _BLOCK_ENDS = (*_RETURNS, "JUMP_FORWARD", "JUMP_BACKWARD", "RAISE_VARARGS", "RERAISE")
+
+_logger = logging.getLogger("holdfast.agents")
 
 
 class InterruptSkipped(BaseException):
@@ -101,34 +106,39 @@ class RefusalGuard:
             return None
         stack = takewhile(lambda each: each.f_globals is not globals(), (each for each, _ in walk_stack(frame)))
         frames = [each for each in stack if not _is_framework(each)][::-1]
-        stops = [(route, _stops(frames, route)) for route in self._routes()]
+        watched = [(route, *found) for route in self._routes() if (found := _site_in(frames, route))]
 
         def on_instruction(frame: FrameType, event: str, _value: object) -> Any:
-            for route, offsets in stops:
-                if event == "opcode" and frame.f_lasti in offsets and route in self._routes():
+            for route, site, asks in watched[:] if event == "opcode" else ():
+                if asks and frame.f_lasti in site.offsets:  # It may get an earlier answer, as under `map`.
+                    watched.remove((route, site, asks))
+                elif frame.f_lasti in site.effects_beyond and route in self._routes():
                     raise InterruptSkipped
             return on_instruction
 
-        frame.f_trace, frame.f_trace_opcodes = on_instruction, bool(stops)
+        frame.f_trace, frame.f_trace_opcodes = on_instruction, bool(watched)
         return on_instruction
 
 
-def _stops(frames: list[FrameType], route: Route) -> Container[int]:
-    """Return the offsets at which to stop the last of ``frames``, a stack that begins with the guarded function.
+def _site_in(frames: list[FrameType], route: Route) -> tuple[_CallSite, bool] | None:
+    """Return the route's call in the last of ``frames``, and whether that is the only ``interrupt`` that it can make.
 
-    There are none unless it was called along the route, and no later call could ask in its place."""
-    calls = dropwhile(lambda call: call[0] != frames[0].f_code.co_qualname, route)  # Middleware may come first.
+    ``frames`` begin with the guarded function. The result is None unless they follow the route, and no later call
+    could ask in their place."""
+    calls = list(dropwhile(lambda call: call[0] != frames[0].f_code.co_qualname, route))  # Middleware may come first.
     for frame, (name, digest, offset) in zip(frames, calls, strict=False):
         if frame.f_code.co_qualname != name:
             break
-        if _digest(frame.f_code) != digest:  # Nothing is known about changed code, so it does not run.
-            return range(len(frame.f_code.co_code))
+        if _digest(frame.f_code) != digest:
+            if frame is frames[-1]:
+                _logger.warning("%s has changed since its refused request, so it can't be stopped if it skips it", name)
+            break
         site = _call_site(frame.f_code, offset)
         if frame is frames[-1]:
-            return site.effects_beyond
+            return site, len(frames) == len(calls) and not site.is_in_loop
         if site.is_in_loop or frame.f_lasti not in site.offsets:
             break
-    return ()
+    return None
 
 
 def _is_framework(frame: FrameType) -> bool:

@@ -65,9 +65,8 @@ class GraphRun:
         config: RunnableConfig,
         policy: NodePolicy,
         is_router: bool,
-        code: str = "",
     ) -> Any:
-        """Run a node, router or task as a step. ``code`` is its fingerprint."""
+        """Run a node, router or task as a step."""
         if self._options.get("nodes", {}).get(name, {}).get("durable") is False:
             return await self._delegate(name, identity="", function=function, value=value, config=config)
         own = policy.step_options(self._options.get("model_retry")) | self._options.get("nodes", {}).get(name, {})
@@ -77,7 +76,6 @@ class GraphRun:
         work = self._work(
             name, identity="", function=function, value=value, config=config, policy=policy, observer=observer
         )
-        work.code = code
         arguments = value if type(value) is tuple else None  # A task's, which the handler computes.
         size = len(str(value)) if steps.counts_tokens else 0
         return await self._complete(
@@ -90,13 +88,12 @@ class GraphRun:
         self,
         name: str,
         call: Any,
-        code: str,
         function: Function,
         state: Any,
         config: RunnableConfig,
         policy: NodePolicy,
     ) -> Any:
-        """Run a tool call as a step. ``code`` is the fingerprint of the tool."""
+        """Run a tool call as a step."""
         own = policy.step_options(self._options.get("tool_retry"))
         steps = self._steps_with({f"tool_{option}": each for option, each in own.items()})
         call_id = call["id"] or ""
@@ -110,7 +107,6 @@ class GraphRun:
         work = self._work(
             name, identity=identity, function=function, value=state, config=config, policy=policy, observer=None
         )
-        work.code = code
         work.tool_call = ToolCall(call_id, tool_options(self._options, name).get("at_most_once", False))
         async with steps.tool_items(name, call_id, call["args"]):
             start = partial(steps.tool_step, name, identity, work.execute, raises=self._raises)
@@ -183,7 +179,7 @@ class GraphRun:
                 outcome: dict[str, Any] = decode(await start_step())
                 for item in outcome.get("custom", ()):
                     configurable[private.RUNTIME].stream_writer(item)
-                work.nested, work.asking_code = outcome.get("nested", b""), outcome.get("code", "")
+                work.nested = outcome.get("nested", b"")
                 if "interrupts" not in outcome and "invalid" not in outcome:
                     break
                 await _ask(work, outcome, noted)

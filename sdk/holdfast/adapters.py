@@ -49,14 +49,14 @@ def is_in_step() -> bool:
     return invocation is not None and not is_handler
 
 
-def began_on_earlier_sdk() -> bool:
+def began_on_earlier_sdk(rules: int = TASK_RULES) -> bool:
     """Return whether the journal of the running invocation was begun by an SDK that lacked this function.
 
     An adapter that has gained steps since then must leave them out for such an invocation. Unlike `Context.patched`,
-    this records nothing.
+    this records nothing. With ``rules=3``, it tells whether the SDK was one from before that parameter.
     """
     invocation, _ = current()
-    return invocation is not None and invocation.rules < TASK_RULES
+    return invocation is not None and invocation.rules < rules
 
 
 def skip_frames(*modules: ModuleType | str) -> None:

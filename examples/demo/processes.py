@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import random
@@ -10,14 +9,12 @@ import signal
 import socket
 import subprocess
 import sys
-import tempfile
 import time
 import urllib.error
 import urllib.request
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import BinaryIO
 
 import grpc
 
@@ -28,9 +25,10 @@ PORTS_PER_NODE = 4
 PORTS_PER_BLOCK = 20
 BLOCKS = range(10_000, 32_000, PORTS_PER_BLOCK)
 CLAIMS_MAX = 64
+EPHEMERAL_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 READY_SECONDS_MAX = 180.0  # a start takes a second or two, but a minute on a busy machine that must compile it
 ROOT = Path(__file__).resolve().parents[2]
-_claims: list[BinaryIO] = []
+_claims: list[socket.socket] = []
 
 
 @dataclass
@@ -86,35 +84,38 @@ class Process:
 
 
 def free_ports(count: int) -> int:
-    """Return the first of ``count`` consecutive free ports, below the kernel's ephemeral range (32,768 and up).
+    """Return the first of ``count`` consecutive free ports.
 
-    Probing is not enough: before the node starts, another test worker or benchmark may find the same ports free. So
-    blocks of ports are claimed with file locks, which all programs of this user share, and which the kernel releases
-    when this process ends.
+    Probing is not enough: before the node starts, or while it restarts, another test or benchmark may find the same
+    ports free. So a block of ports is claimed, and it lies outside the range from which the kernel picks ports.
     """
     assert count <= PORTS_PER_BLOCK, f"{count} ports in a row are more than a block"
-    for first in random.SystemRandom().sample(BLOCKS, len(BLOCKS)):
-        if _claim(first):
-            if all(_is_free(port) for port in range(first, first + count)):
-                return first
-            _claims.pop().close()
+    low, high = map(int, EPHEMERAL_RANGE.read_text().split()) if EPHEMERAL_RANGE.exists() else (49_152, 65_535)
+    blocks = [first for first in BLOCKS if first + PORTS_PER_BLOCK <= low or first > high] or BLOCKS
+    for first in random.SystemRandom().sample(blocks, len(blocks)):
+        if (claim := _claim(first)) is None:
+            continue
+        if all(_is_free(port) for port in range(first, first + count)):
+            _claims.append(claim)
+            if len(_claims) > CLAIMS_MAX:  # Older blocks are bound or unused by now.
+                _claims.pop(0).close()
+            return first
+        claim.close()
     raise RuntimeError("no free ports on 127.0.0.1")
 
 
-def _claim(first: int) -> bool:
-    """Try to claim a block. Only the newest claims are held, since older blocks are bound or unused by now."""
-    directory = Path(tempfile.gettempdir()) / f"holdfast-ports-{os.getuid()}"
-    directory.mkdir(exist_ok=True)
-    file = (directory / str(first)).open("ab")
+def _claim(first: int) -> socket.socket | None:
+    """Try to claim a block by binding its first number as a UDP port, which leaves the TCP port free.
+
+    Unlike a file lock, that holds against the programs of all users. The kernel releases it when this process ends.
+    """
+    claim = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        claim.bind(("127.0.0.1", first))
     except OSError:
-        file.close()
-        return False
-    if len(_claims) == CLAIMS_MAX:
-        _claims.pop(0).close()
-    _claims.append(file)
-    return True
+        claim.close()
+        return None
+    return claim
 
 
 def _is_free(port: int) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import subprocess
 import sys
@@ -39,15 +40,27 @@ def test_concurrent_processes_get_different_ports() -> None:
     assert all(first % PORTS_PER_BLOCK == 0 for first in found), "blocks never overlap"
 
 
-def test_a_block_that_is_claimed_or_in_use_is_skipped(monkeypatch: pytest.MonkeyPatch, tmp_path) -> None:
+def test_a_claim_keeps_away_a_program_that_shares_no_files_with_this_one(tmp_path) -> None:
+    """Such as the tests of another user."""
+    program = f"from examples.demo import processes; processes.BLOCKS = [{free_ports(4)}]; processes.free_ports(4)"
+    environment = {**os.environ, "TMPDIR": str(tmp_path)}
+    done = subprocess.run([sys.executable, "-c", program], cwd=ROOT, env=environment, capture_output=True, text=True)
+    assert "no free ports" in done.stderr
+
+
+def test_a_block_that_is_claimed_or_in_use_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     first, second = free_ports(4), free_ports(4)
     monkeypatch.setattr(processes, "BLOCKS", [first, second])
     with pytest.raises(RuntimeError, match="no free ports"):
         free_ports(4)
-    # In a new directory of claims both blocks are unclaimed, while the real claims still keep other workers away.
-    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    with socket.socket() as used:
-        used.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # an earlier test may have left it in TIME_WAIT
-        used.bind(("127.0.0.1", first + 2))
-        used.listen()
-        assert free_ports(4) == second
+    monkeypatch.setattr(processes, "_claim", lambda first: socket.socket())  # The real claims keep other workers away.
+    with socket.create_server(("127.0.0.1", first + 2)):
+        assert {free_ports(4) for _ in range(10)} == {second}
+
+
+def test_ports_that_the_kernel_hands_to_other_programs_are_avoided(monkeypatch: pytest.MonkeyPatch, tmp_path) -> None:
+    monkeypatch.setattr(processes, "EPHEMERAL_RANGE", tmp_path / "range")
+    (tmp_path / "range").write_text("16010\t65535\n")
+    assert max(free_ports(1) for _ in range(10)) + PORTS_PER_BLOCK <= 16010
+    (tmp_path / "range").write_text("1024\t65535\n")
+    assert free_ports(1) in processes.BLOCKS, "where none can be avoided, any will do"

@@ -13,6 +13,7 @@ from uuid import uuid4
 
 import pytest
 
+from examples.demo.processes import PORTS_PER_NODE, free_ports
 from tests.cluster.real_node import RealNode, start_node
 from tests.ui.conftest import open_dialog, open_page, press, send, wait_for_text, wait_until_closed
 from tests.ui.hostile import HOSTILE
@@ -396,8 +397,8 @@ def test_a_journal_of_ten_thousand_entries_opens_with_its_first_part(shop: RealN
 
 @pytest.mark.slow
 def test_a_page_shows_stale_data_while_its_node_is_down_and_then_recovers(browser: Any, tmp_path: Path) -> None:
-    node = start_node(tmp_path, "--set", "log.public_logs=0")
-    ports = ["--set", f"listen.http_port={node.http}", "--set", f"listen.grpc_port={node.grpc}"]
+    options = ("--set", "log.public_logs=0", "--port-base", str(free_ports(PORTS_PER_NODE)))
+    node = start_node(tmp_path, *options)
     page = browser.new_page()
     try:
         open_page(page, node, "cluster")
@@ -405,7 +406,7 @@ def test_a_page_shows_stale_data_while_its_node_is_down_and_then_recovers(browse
         node.process.kill()
         wait_for_text(page, "The node is not responding. Showing data from")
         wait_for_text(page, "node-1")
-        node = start_node(tmp_path, "--set", "log.public_logs=0", *ports, "--set", f"listen.admin_port={node.admin}")
+        node = start_node(tmp_path, *options)
         page.get_by_text("Showing data from").first.wait_for(state="detached", timeout=20_000)
     finally:
         page.close()

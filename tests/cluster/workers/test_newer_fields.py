@@ -9,7 +9,7 @@ import pydantic
 import pytest
 from pydantic.alias_generators import to_camel
 
-from holdfast import Client, Context, ObjectContext, RetryPolicy, Service, VirtualObject
+from holdfast import Client, Context, ObjectContext, RetryPolicy, Service, VirtualObject, Workflow, WorkflowContext
 from holdfast._handler.newer_fields import DroppedField, check_fields
 from holdfast._worker.named_types import named_types
 from holdfast_proto import endpoint_pb2 as ep
@@ -90,6 +90,32 @@ async def test_what_a_canary_has_written_waits_after_its_rollback_for_a_release_
         await soon(lambda: "`discount`" in node.cli("status").out.partition(begun.id)[2], "it is stranded")
         async with worker(node, "back-3", *shop("back", NEW)):
             assert [await each.result() for each in (unbegun, idle, begun, total)] == [80] * 4
+
+
+async def test_an_update_with_a_new_field_waits_for_a_release_with_the_field(node):
+    def release(kind):
+        till = Workflow("till")
+
+        @till.main
+        async def run(ctx: WorkflowContext) -> list[int]:
+            prices: list[int] = []
+            await ctx.handle_updates(prices, until=lambda: bool(prices))
+            return prices
+
+        @till.update
+        def pay(ctx: WorkflowContext, prices: list[int], order: kind) -> None:
+            prices.append(price(order))
+
+        return till
+
+    async with Client(node.address) as client, asyncio.timeout(120), worker(node, "till-1", release(OLD)):
+        async with worker(node, "till-2", release(NEW)):
+            pass
+        run = await client.send_by_name("till", "run", key="a")
+        await client.send_by_name("till", "pay", REDUCED, key="a")
+        await soon(lambda: "`discount`" in node.done("invocations", "why", run.id), "it waits")
+        async with worker(node, "till-3", release(NEW)):
+            assert await run.result() == [80]
 
 
 async def test_a_sleeper_moves_to_a_version_that_has_added_a_field_with_a_default(node):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import threading
 from collections.abc import AsyncIterator
 
 import pytest
@@ -9,7 +11,8 @@ import pytest
 from holdfast import Context, IngressError, RetryPolicy, Service, TerminalError, Workflow, WorkflowContext, saga
 from holdfast.testing import Engine
 from holdfast_partition_processor.model.command import Purge
-from tests.sdk.testing.step_tools import submit
+from tests.sdk.testing.step_tools import pass_time, submit
+from tests.waiting import until
 
 orders, shop = Workflow("orders", journal_retention="1h"), Service("shop")
 charges: list[str] = []
@@ -136,3 +139,32 @@ async def test_a_run_that_its_retry_policy_has_killed_is_not_replaced() -> None:
             await engine.call(run["o"])
         with pytest.raises(IngressError, match="purge"):
             await engine.send(run["o"], rerun_failed=True)
+
+
+async def test_a_run_whose_step_may_act_after_its_undo_is_not_replaced() -> None:
+    hasty, has_begun, bank_answers, undone = Workflow("hasty"), threading.Event(), threading.Event(), []
+
+    def charge_slowly() -> None:
+        has_begun.set()
+        bank_answers.wait(60)
+
+    @hasty.main
+    async def run(ctx: WorkflowContext) -> None:
+        async with saga(ctx) as steps:
+            steps.undo(lambda: undone.append(True), name="refund")
+            await ctx.run(charge_slowly)
+
+    async with Engine([hasty]) as engine:
+        try:
+            handle = await engine.send(run["o"])
+            await until(has_begun.is_set)
+            while not undone:  # A repeated cancellation limits the wait for the step.
+                await engine.cancel(handle.id)
+                await asyncio.sleep(0.01)
+                await pass_time(engine, 30)
+            with pytest.raises(TerminalError, match="may still act"):
+                await handle.result()
+            with pytest.raises(IngressError, match=f"purge {handle.id}"):
+                await engine.send(run["o"], rerun_failed=True)
+        finally:
+            bank_answers.set()

@@ -1,4 +1,4 @@
-"""Uses the `slow` and `long` marks to decide which tests run in `make test`, and in which order."""
+"""Gives randomized tests two sizes, and uses the `slow` mark to decide in which order tests run."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ SECONDS_DEFAULT = 3.0
 
 
 def short_and_long(name: str, short: object, long: object) -> pytest.MarkDecorator:
-    """Parametrize a randomized test with a small size for `make test` and a large one for `make test-long`."""
+    """Parametrize a randomized test with a small size for `make test-all` and a large one for `make test-long`."""
     sizes = [pytest.param(short, id="short"), pytest.param(long, id="long", marks=pytest.mark.long)]
     return pytest.mark.parametrize(name, sizes)
 

@@ -1,5 +1,6 @@
 #!/bin/sh
-# Installs the programs that tests start and that pip can't provide. This works as root on Debian and Ubuntu.
+# `make tools` runs this. It installs the programs that tests start and that pip can't provide.
+# This works as root on Debian and Ubuntu.
 # Elsewhere it lists what is missing: the tests that need those programs are skipped, or fail with CI=true.
 set -u
 PATH=$PATH:/usr/sbin:/sbin:$(echo /usr/lib/postgresql/*/bin | tr ' ' :)

@@ -29,9 +29,9 @@ jobs:
             3.11
           cache: pip
           cache-dependency-path: constraints.txt
-      - uses: mamba-org/setup-micromamba@v2  # `make test` installs its S3 server with it.
+      - uses: mamba-org/setup-micromamba@v2  # `make tools` installs its S3 server with it.
         with:
           init-shell: none
-      - name: Install the programs that tests start  # They include npm, with which `make test` installs Azurite.
+      - name: Install the programs that tests start  # They include npm, with which `make tools` installs Azurite.
         run: sudo env "PATH=$PATH" tests/install-tools.sh
       - run: .ci/run

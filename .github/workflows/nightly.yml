@@ -30,11 +30,11 @@ jobs:
           python-version: "3.11"  # The oldest dependencies have no wheels for later versions.
           cache: pip
           cache-dependency-path: constraints.txt
-      - uses: mamba-org/setup-micromamba@v2  # `make test-long` installs its S3 server with it.
+      - uses: mamba-org/setup-micromamba@v2  # `make tools` installs its S3 server with it.
         if: matrix.target == 'test-long'
         with:
           init-shell: none
       - name: Install the programs that tests start
-        run: sudo env "PATH=$PATH" tests/install-tools.sh
+        run: sudo env "PATH=$PATH" tests/install-tools.sh && make tools </dev/null
       # With CI=true, which the runner sets, a test that is skipped for a missing tool fails.
       - run: make ${{ matrix.target }} </dev/null

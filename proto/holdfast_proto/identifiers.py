@@ -14,6 +14,8 @@ from functools import lru_cache
 from hashlib import blake2b
 from struct import Struct
 
+PATH_HEADER = "x-restate-ingress-path"
+"""The header with the path of a request over HTTP. It also marks a caller that takes the result as plain JSON."""
 SCHEDULE_HEADER, DUE_HEADER = "holdfast-schedule", "holdfast-due"
 """The headers that identify a scheduled run: the name of its schedule, and its due time."""
 INVOCATION_ID_BYTES = 24

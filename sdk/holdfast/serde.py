@@ -4,7 +4,7 @@ The format is JSON (by msgspec), with these exceptions: ``bytes`` are passed unc
 pydantic models go through pydantic. Dataclasses, TypedDicts, msgspec structs, enums, dates, UUIDs, decimals and
 collections of these need no configuration. For any other type, pass a `Serde` to the handler's decorator.
 
-The same value gives the same bytes in every process (sets and dicts are sorted), because replay compares bytes.
+A value is read back with its declared type and with its dicts in their order, or it is refused when it is written.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import warnings
 from collections import deque
 from collections.abc import Callable, Iterator
 from decimal import Decimal
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from importlib.util import find_spec
 from pathlib import PurePath
 from typing import Any, Generic, Protocol, TypeVar, get_origin, runtime_checkable
@@ -27,9 +27,18 @@ import msgspec.inspect
 
 from holdfast._values.changes import check_for, rebuilds_with_code
 from holdfast._values.json import JSON, OCTETS, check_finite, format_type, hoist_definitions
-from holdfast._values.pydantic_aliases import has_aliases
-from holdfast._values.pydantic_serde import AdapterSerde, PydanticSerde, dump_model, is_pydantic, validate_model
-from holdfast._values.sets import sort_sets
+from holdfast._values.open_types import Kept, check_kept, kept_by
+from holdfast._values.order import Encoder
+from holdfast._values.parts import SCALARS, place_of_error
+from holdfast._values.pydantic_aliases import has_aliases, holds_rows
+from holdfast._values.pydantic_serde import (
+    AdapterSerde,
+    PydanticSerde,
+    add_relationships,
+    dump_model,
+    is_pydantic,
+    validate_model,
+)
 from holdfast.errors import InvalidValue
 
 T = TypeVar("T")
@@ -45,8 +54,13 @@ _UNPAIRED_SURROGATE = re.compile(rb"\\u[dD][89abAB][0-9a-fA-F]{2}(?!\\u[dD][c-fC
 _INT_EXPECTED = re.compile(r"\bint\b[^`]*`( [<>]=? .*)?, got `float`")
 _BINARY = (bytes, bytearray, memoryview)
 _COLLECTIONS = (list, tuple, set, frozenset)
-_SCALARS = frozenset((str, int, float, bool, types.NoneType))
-_PLAIN = _SCALARS | {dict, list}
+_PLAIN = SCALARS | {dict, list}
+_MAY_HOLD_DICTS = (
+    msgspec.inspect.AnyType,
+    msgspec.inspect.CustomType,
+    msgspec.inspect.DictType,
+    msgspec.inspect.TypedDictType,
+)
 
 
 @runtime_checkable
@@ -74,16 +88,19 @@ class JsonSerde(Generic[T]):
 
     def __init__(self, type_hint: Any = Any) -> None:
         self.type_hint = type_hint
-        self._empty_is_none = type_hint is Any
+        self._empty_is_none = type_hint is Any or isinstance(type_hint, TypeVar)
         self._plain = type_hint if type_hint is int or type_hint is str else None
         self._unchecked = tuple(kind for kind in (str, int, bool) if type_hint is kind or type_hint is Any)
         """The classes whose values are always read back unchanged."""
         try:
-            decoder: Any = msgspec.json.Decoder(type_hint, dec_hook=_from_json)
+            read_as = Any if self._empty_is_none else type_hint
+            decoder: Any = msgspec.json.Decoder(read_as, dec_hook=_from_json)
             self._decode: Callable[[bytes], T] = decoder.decode
-            parts = list(_nested_types(msgspec.inspect.type_info(type_hint), set()))
+            parts = list(_nested_types(msgspec.inspect.type_info(read_as), set()))
         except TypeError as error:
             raise InvalidValue(f"{format_type(type_hint)} is not a type that JSON can be read into: {error}") from None
+        encoder = _TYPED_ENCODER if any(isinstance(part, msgspec.inspect.CustomType) for part in parts) else _ENCODER
+        self._encode = encoder.in_order if any(isinstance(part, _MAY_HOLD_DICTS) for part in parts) else encoder.sorted
         self._defaults = _defaults_in(parts)
         self._change_check = check_for(type_hint)
         self._omitted_fields = ", ".join(_omitted_fields_of(parts))
@@ -95,33 +112,39 @@ class JsonSerde(Generic[T]):
                 "struct or a pydantic model, or write a Serde for it"
             )
 
+    @cached_property
+    def _kept(self) -> Kept:
+        """This is found lazily, when the forward references of nested models can be resolved."""
+        return kept_by(self.type_hint)
+
     def serialize(self, value: T) -> bytes:
         if type(value) in self._unchecked:
             try:
-                return _encode(value)
+                return _encode_scalar(value)
             except ValueError:
                 pass  # The code below explains the error.
         elif self._plain is not None:
             value = _coerce(value, self._plain)
         try:
-            try:
-                data = _encode(value)
-            except TypeError:  # msgspec can't sort keys that are not strings, such as ints.
-                data = _encode(_to_builtins(value))
+            data = self._encode(value)
             if data.find(b"null") >= 0 and value is not None:  # `in` takes ten times as long for bytes
                 check_finite(value, _to_json)
-        except InvalidValue:
-            raise
         except UnicodeEncodeError as error:
             raise InvalidValue(_surrogate_message(ascii(error.object[error.start])[1:-1])) from None
-        except (TypeError, ValueError, OverflowError, RecursionError) as error:
+        except InvalidValue:
+            raise
+        except TypeError as error:
+            raise InvalidValue(f"{error} - at `{place_of_error(value, self._encode)}`") from None
+        except (ValueError, OverflowError, RecursionError) as error:
             raise InvalidValue(str(error)) from None
         if self._omitted_fields and _loses_private_field(value, self.deserialize(data)):
             raise InvalidValue(f"it would not arrive unchanged: JSON omits the private field {self._omitted_fields}")
         if self._change_check is not None:
             self._change_check.check(value, data, self.deserialize)
-        elif self._empty_is_none and type(value) not in _SCALARS:
+        elif self._empty_is_none and type(value) not in SCALARS:
             _check_by_own_classes(value)
+        if self._kept:
+            check_kept(self._kept, value, data, self.deserialize)
         return data
 
     def deserialize(self, data: bytes) -> T:
@@ -145,9 +168,17 @@ class JsonSerde(Generic[T]):
     def json_schema(self) -> dict[str, Any] | None:
         """Return the type's JSON schema, or None if it has none."""
         try:
-            return msgspec.json.schema(self.type_hint, schema_hook=_schema_of)
+            return msgspec.json.schema(Any if self._empty_is_none else self.type_hint, schema_hook=_schema_of)
         except TypeError:
             return None
+
+
+class _OwnClassSerde(JsonSerde[Any]):
+    """Serialises a value whose type only its reader names, such as state."""
+
+    def __init__(self) -> None:
+        super().__init__(Any)
+        self._encode = _TYPED_ENCODER.in_order
 
 
 class BytesSerde:
@@ -200,7 +231,7 @@ def as_serde(type_or_serde: Any) -> Serde[Any]:
 
 def serde_of(value: object) -> Serde[Any]:
     """Return the serde for a value without a declared type."""
-    return ANY if type(value) in _PLAIN or not isinstance(value, _BINARY) else _BYTES
+    return _OWN_CLASS if type(value) in _PLAIN or not isinstance(value, _BINARY) else _BYTES
 
 
 def type_name(serde: Serde[Any]) -> str:
@@ -239,7 +270,7 @@ def _choose(type_hint: Any) -> Serde[Any]:
         return _NONE
     if type_hint is bytes or type_hint is bytearray or type_hint is memoryview:
         return _BYTES
-    if type_hint is Any or type_hint is object or isinstance(type_hint, TypeVar):
+    if type_hint is Any or type_hint is object:
         return ANY
     if is_pydantic(type_hint):
         return PydanticSerde(type_hint) if hasattr(type_hint, "model_dump_json") else AdapterSerde(type_hint)
@@ -267,7 +298,7 @@ def _check_by_own_classes(value: Any) -> None:
         members = value.values() if kind is dict else value
         if members and (len(members) <= MIXED_MEMBERS_MAX or rebuilds_with_code(type(next(iter(members))))):
             for member in members:
-                if type(member) not in _SCALARS:
+                if type(member) not in SCALARS:
                     _check_by_own_classes(member)
     elif rebuilds_with_code(kind) and not is_pydantic(kind):  # `dump_model` checks pydantic's classes.
         try:
@@ -394,6 +425,10 @@ def is_scalar(value: Any) -> bool:
 def _to_json(value: Any) -> Any:
     if is_pydantic(type(value)):
         return dump_model(value)
+    if value is None or value.__class__ in (bool, tuple, frozenset):  # msgspec asks about these only for keys.
+        raise TypeError(
+            f"a key of type {format_type(value.__class__)} can't be written as JSON; use strings or numbers"
+        )
     if isinstance(value, str):  # A subclass, such as a template engine's safe string.
         return str.__str__(value)
     if isinstance(value, int):
@@ -408,7 +443,13 @@ def _to_json(value: Any) -> Any:
         return list(value)  # pyright: ignore[reportUnknownArgumentType, reportUnknownVariableType]
     if inspect.isawaitable(value):
         raise InvalidValue("the value is an awaitable; write `await` before it")
-    raise InvalidValue(f"a value of type {format_type(type(value))} can't be written as JSON")
+    raise TypeError(f"a value of type {format_type(type(value))} can't be written as JSON")
+
+
+def _to_typed_json(value: Any) -> Any:
+    """Like `_to_json`, for a reader that will build the value's class, and so can restore a row's relationships."""
+    plain, kind = _to_json(value), value.__class__
+    return add_relationships(value, plain) if is_pydantic(kind) and holds_rows(kind) else plain
 
 
 def _from_json(type_hint: Any, value: Any) -> Any:
@@ -426,17 +467,12 @@ def _schema_of(type_hint: Any) -> dict[str, Any]:
     raise NotImplementedError(format_type(type_hint))
 
 
+_ENCODER, _TYPED_ENCODER = Encoder(_to_json), Encoder(_to_typed_json)
+_encode_scalar = msgspec.json.Encoder().encode
 ANY: JsonSerde[Any] = JsonSerde(Any)
+_OWN_CLASS = _OwnClassSerde()
 _BYTES = BytesSerde()
 _NONE = NoneSerde()
-_encode = msgspec.json.Encoder(enc_hook=_to_json, order="deterministic").encode
-
-
-def _to_builtins(value: object) -> Any:
-    try:
-        return msgspec.to_builtins(value, str_keys=True, order="deterministic", enc_hook=_to_json)
-    except TypeError:  # msgspec can't sort sets of unordered members, such as enums.
-        return sort_sets(value, msgspec.to_builtins(value, str_keys=True, enc_hook=_to_json))
 
 
 def _surrogate_message(character: str) -> str:

@@ -45,7 +45,7 @@ from holdfast._handler.input_output import decode_arguments, issue_output
 from holdfast._handler.interception import Interception
 from holdfast._handler.invocation import Invocation
 from holdfast._handler.journal.journal import CheckpointTaken, ProtocolError, ReplayNeeded
-from holdfast._handler.journal.rules import TASK_RULES
+from holdfast._handler.journal.rules import TASK_RULES, VALUE_RULES
 from holdfast._handler.known_entries import KnownEntries
 from holdfast._handler.open_calls import OpenCalls
 from holdfast._handler.payloads import AttemptPayloads
@@ -63,7 +63,7 @@ from holdfast._handler.steps.reporting import notes_of
 from holdfast._handler.steps.retry_rules import restore_failures
 from holdfast._handler.steps.step import Step
 from holdfast._sdk_logger import SdkLogger
-from holdfast._values.changes import ALLOWS_CHANGES
+from holdfast._values.changes import ALLOWS_CHANGES, HAS_EARLIER_CHECKS
 from holdfast.codec import CodecFailed
 from holdfast.errors import RetryableError
 from holdfast.handler import HandlerDefinition, HandlerType
@@ -498,8 +498,9 @@ class Attempt:
             context.interception = Interception(definition, invocation, args[1:], kwargs)
             function, args, kwargs = context.interception.handler(context), [], {}
         variables = environment.context.copy()
-        if self._journal.rules < TASK_RULES:
-            variables.run(ALLOWS_CHANGES.set, True)
+        if journal.rules < VALUE_RULES:
+            variables.run(HAS_EARLIER_CHECKS.set, True)
+            variables.run(ALLOWS_CHANGES.set, journal.rules < TASK_RULES)
         if invocation.trace is not None:
             variables.run(invocation.trace.enter)
         runner.start(function, args, kwargs, variables)
@@ -658,6 +659,10 @@ class Attempt:
         elif self._suspend_by_ms is not None or self._runner.should_suspend:
             self._suspend_if_idle()
 
+    def encode_ahead(self, frame: bytes) -> None:
+        if self._payloads is not None:
+            self._payloads.encode_ahead(frame)
+
     def propose(self, frame: bytes) -> None:
         """Send the result of a step; it reaches the handler once it is recorded."""
         if self._emitter is not None:
@@ -685,10 +690,6 @@ class Attempt:
     def check_features(self, what: str, level: int = 1) -> None:
         if self._opening is None or self._opening.features < level:
             raise RetryableError(f"cannot {what} {UNTIL_UPGRADED}")
-
-    @property
-    def hides_values(self) -> bool:
-        return self._payloads is not None
 
     def retract_items(self, step: Step) -> None:
         emitter, opening = self._emitter, self._opening

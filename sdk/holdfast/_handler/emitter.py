@@ -18,7 +18,7 @@ from threading import Condition, Lock, get_ident
 from typing import Any, Protocol
 
 from holdfast._values import wire
-from holdfast._values.changes import allowing_changes
+from holdfast._values.changes import ALLOWS_CHANGES, enabling
 from holdfast.errors import TerminalError
 from holdfast.serde import Serde, serde_of
 from holdfast_proto import endpoint_pb2 as ep
@@ -183,11 +183,8 @@ class Emitter:
 def serialize_item(item: Any, serde: Serde[Any] | None) -> bytes:
     """Serialize an item. Raises TerminalError if that fails or the item is too large."""
     chosen = serde if serde is not None else serde_of(item)
-    try:
-        content = chosen.serialize(item)
-    except (ValueError, TypeError):
-        with allowing_changes():  # Readers of a stream mostly take its JSON as it is.
-            content = wire.write_value(chosen, item, "an emitted item")  # This raises the detailed error.
+    with enabling(ALLOWS_CHANGES):  # Readers of a stream mostly take its JSON as it is.
+        content = wire.write_value(chosen, item, "an emitted item")
     if len(content) > ITEM_BYTES_MAX:
         message = f"an emitted item has {len(content):,} bytes, the limit is {ITEM_BYTES_MAX:,}"
         raise TerminalError(f"{message}: store it elsewhere, and emit a reference", code=413)

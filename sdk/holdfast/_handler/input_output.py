@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -14,21 +14,24 @@ from holdfast._handler.diagnostics.failure import final_cause, raised_at
 from holdfast._handler.invocation import Invocation
 from holdfast._handler.journal import commands
 from holdfast._handler.journal.journal import Journal
-from holdfast._handler.journal.rules import TASK_RULES
+from holdfast._handler.journal.rules import TASK_RULES, VALUE_RULES
 from holdfast._handler.newer_fields import DroppedField, ForeignValue, check_fields
 from holdfast._handler.runners.runner import Outcome
 from holdfast._values import wire
-from holdfast._values.changes import allowing_changes
+from holdfast._values.changes import ALLOWS_CHANGES, HAS_EARLIER_CHECKS, enabling
+from holdfast._values.rows import RELATED
 from holdfast.errors import InvalidValue, TerminalError
 from holdfast.handler import HandlerDefinition
+from holdfast.serde import Serde
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.endings import FAILURE_HEADER, FailureReport
 from holdfast_proto.framing import MessageType
 from holdfast_proto.gathering import unpack_items
+from holdfast_proto.identifiers import PATH_HEADER
 from holdfast_proto.schemas import has_shape
 
-PATH_HEADER = "x-restate-ingress-path"
+_RELATED = RELATED.encode()
 _OUTPUT = MessageType.OUTPUT
 
 
@@ -134,17 +137,32 @@ def issue_output(
 
 def _write_result(definition: HandlerDefinition, invocation: Invocation, journal: Journal, value: Any) -> bytes:
     """Serialise the handler's result. Raises TerminalError."""
-    serde = definition.resolved()[1]
+    return write_answer(
+        definition.resolved()[1], value, f"result of {definition.path}", lambda: invocation.headers, journal.rules
+    )
+
+
+def write_answer(
+    serde: Serde[Any], value: Any, what: str, headers: Callable[[], Mapping[str, str]], rules: int
+) -> bytes:
+    """Serialise the result for a caller that has sent these ``headers``. Raises TerminalError.
+
+    An HTTP caller gets the JSON as it is, so nothing is refused that only the declared type would misread. It gets no
+    more than the schema says either, which leaves out the relationships of rows.
+    """
     try:
-        return serde.serialize(value)
-    except (ValueError, TypeError, TerminalError) as error:
-        what = f"result of {definition.path}"
-        # An HTTP caller gets the JSON as it is, and the declared type does not read it.
-        if journal.rules >= TASK_RULES and PATH_HEADER not in invocation.headers:
-            if isinstance(error, TerminalError):
-                raise
-            raise wire.unserialisable(what, error) from error
-    with allowing_changes():
+        content = wire.write_value(serde, value, what) if rules >= VALUE_RULES else _write_as_before(serde, value, what)
+        if content.find(_RELATED) < 0 or PATH_HEADER not in headers():
+            return content
+    except TerminalError:
+        if rules >= TASK_RULES and PATH_HEADER not in headers():
+            raise
+    with enabling(ALLOWS_CHANGES):
+        return wire.write_value(serde, value, what)
+
+
+def _write_as_before(serde: Serde[Any], value: Any, what: str) -> bytes:
+    with enabling(HAS_EARLIER_CHECKS):
         return wire.write_value(serde, value, what)
 
 

@@ -50,11 +50,12 @@ Convert = Callable[[Codec, bytes], bytes]
 class AttemptPayloads:
     """Decodes the incoming frames of one attempt, and encodes its outgoing frames."""
 
-    __slots__ = ("_codec", "_coded_items", "_encodes_output", "_is_batch")
+    __slots__ = ("_ahead", "_codec", "_coded_items", "_encodes_output", "_is_batch")
 
     def __init__(self, codec: Codec, is_batch: bool = False) -> None:
         self._codec = codec
         self._is_batch = is_batch
+        self._ahead: tuple[bytes, bytes] | None = None  # A frame that is about to be sent, and its encoding.
         self._encodes_output = False
         self._coded_items: list[bool] | None = None  # For the run of a batch, which of its results to encode.
 
@@ -105,7 +106,14 @@ class AttemptPayloads:
         """Return the frames with their values encoded. Raises CodecFailed."""
         return [self._encode(frame) for frame in frames]
 
+    def encode_ahead(self, frame: bytes) -> None:
+        """Encode a frame now, so that sending it can't fail. Raises CodecFailed."""
+        self._ahead = frame, self._encode(frame)
+
     def _encode(self, frame: bytes) -> bytes:
+        if self._ahead is not None and self._ahead[0] is frame:
+            encoded, self._ahead = self._ahead[1], None
+            return encoded
         code, flags, _ = HEADER.unpack_from(frame)
         if code == MessageType.ITEMS and self._encodes_output:
             items = ep.Items.FromString(frame[HEADER_BYTES:])

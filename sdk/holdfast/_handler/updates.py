@@ -26,6 +26,7 @@ import msgspec
 from holdfast._handler.clock import HandlerClock
 from holdfast._handler.diagnostics.failure import final_cause
 from holdfast._handler.diagnostics.location import caller
+from holdfast._handler.input_output import write_answer
 from holdfast._handler.interception import Interception
 from holdfast._handler.invocation import Invocation
 from holdfast._handler.journal.journal import Journal
@@ -361,7 +362,8 @@ class Updates:
 
     def _succeed(self, update: HandlerDefinition, request: pb.UpdateRequest, value: Any) -> None:
         try:
-            content = wire.write_value(update.output, value, f"the update was applied, but the result of {update.path}")
+            what = f"the update was applied, but the result of {update.path}"
+            content = write_answer(update.output, value, what, partial(headers_of, request), self._journal.rules)
             self._answer(request, content=content, value=value)
         except TerminalError as error:  # It can't be serialised, or is too large.
             self._answer(request, failure=wire.to_failure(error))

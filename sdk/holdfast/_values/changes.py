@@ -25,6 +25,8 @@ from holdfast.errors import InvalidValue
 T = TypeVar("T")
 ALLOWS_CHANGES: ContextVar[bool] = ContextVar("holdfast_allows_changes", default=False)
 """True in a handler whose journal may already hold such values, and for JSON that no Python type will read."""
+HAS_EARLIER_CHECKS: ContextVar[bool] = ContextVar("holdfast_has_earlier_checks", default=False)
+"""True in an invocation that release 0.4 began, whose journal may hold values of open types, and bare rows."""
 _CONSTRUCTION_HOOKS = ("__post_init__", "__attrs_post_init__")
 _PYDANTIC_VALIDATORS = ("field_validators", "model_validators", "validators", "root_validators")
 _SEQUENCES = (list, tuple, deque)
@@ -36,12 +38,12 @@ def cached_by_class(function: Callable[[Any], T]) -> Callable[[Any], T]:
 
 
 @contextmanager
-def allowing_changes() -> Generator[None]:
-    token = ALLOWS_CHANGES.set(True)
+def enabling(switch: ContextVar[bool]) -> Generator[None]:
+    token = switch.set(True)
     try:
         yield
     finally:
-        ALLOWS_CHANGES.reset(token)
+        switch.reset(token)
 
 
 class ChangeCheck:
@@ -89,11 +91,11 @@ def _parts(hint: Any, seen: set[type]) -> Iterator[Any]:
     elif kind not in seen:  # A type may contain itself.
         seen.add(kind)
         yield kind
-        for member in _member_hints(kind):
+        for member in member_hints(kind):
             yield from _parts(member, seen)
 
 
-def _member_hints(kind: Any) -> list[Any]:
+def member_hints(kind: Any) -> list[Any]:
     if (fields := getattr(kind, "__pydantic_fields__", None)) is not None:
         return [part for field in fields.values() for part in (field.annotation, *field.metadata)]
     if not (field_names(kind) or issubclass(kind, dict | tuple)):  # TypedDict and NamedTuple have fields too.
@@ -119,6 +121,8 @@ def _runs_code(part: Any) -> bool:
 @cached_by_class
 def field_names(kind: Any) -> tuple[str, ...]:
     """Return the fields of a dataclass, a struct, an attrs class or a pydantic model; none for other classes."""
+    if issubclass(kind, type):  # The value is a class. The metaclass of structs has descriptors under these names.
+        return ()
     if is_dataclass(kind):
         return tuple(field.name for field in dataclass_fields(kind))
     attrs = [field.name for field in getattr(kind, "__attrs_attrs__", ())]

@@ -14,6 +14,8 @@ from weakref import WeakKeyDictionary
 
 from holdfast._values.annotations import annotations_of
 from holdfast._values.json import format_type, hints_of
+from holdfast._values.open_types import Kept, check_kept
+from holdfast._values.parts import SCALARS
 from holdfast.errors import DefinitionError, InvalidValue
 from holdfast.serde import ANY, JsonSerde, Serde, is_scalar, serde_for
 
@@ -31,7 +33,10 @@ class _Undeclared(JsonSerde[Any]):
                 f"it is of type {format_type(type(value))}, but the function has no return type hint: add one, or "
                 "pass ctx.step(type=...). In a test, a stub needs the hint too, and a mock a return_value of plain JSON"
             )
-        return super().serialize(value)
+        data = super().serialize(value)
+        if type(value) not in SCALARS:
+            check_kept(Kept.VALUES, value, data, self.deserialize)
+        return data
 
 
 UNDECLARED = _Undeclared(Any)

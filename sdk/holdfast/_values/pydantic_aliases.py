@@ -5,7 +5,7 @@ same model is on both ends, because a handler reads the step results that it wro
 copy of their core schema that also accepts the output names. All types and validators remain the model's own.
 
 Computed fields are written but never read, so a model with ``extra="forbid"`` would refuse its own output. They are
-removed before validation.
+removed before validation. The same copy of the schema makes the `rows` of SQLModel's tables validate their fields.
 """
 
 from __future__ import annotations
@@ -13,9 +13,10 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from copy import deepcopy
 from functools import lru_cache
 from typing import Any, cast
+
+from holdfast._values.rows import is_table, row_schema
 
 _EXTRA = ("extra_forbidden", "unexpected_keyword_argument")
 _FIELDS = frozenset({"model-fields", "typed-dict", "dataclass-args"})
@@ -29,7 +30,7 @@ class Reader:
     names of the computed fields that the model would refuse.
     """
 
-    def __init__(self, schema: Any, has_alias_clash: bool, computed: set[str]) -> None:
+    def __init__(self, schema: Any, has_alias_clash: bool, computed: set[str], has_rows: bool) -> None:
         import pydantic_core
 
         try:  # The prebuilt validators of nested models would accept only their original names.
@@ -37,6 +38,7 @@ class Reader:
         except TypeError:  # Older releases of pydantic lack the option.
             self._validator = pydantic_core.SchemaValidator(schema)
         self.has_alias_clash = has_alias_clash
+        self.has_rows = has_rows
         self._computed = computed
 
     def read_json(self, data: bytes) -> Any:
@@ -48,16 +50,6 @@ class Reader:
             if not paths:
                 raise
         return self._validator.validate_json(json.dumps(_without(json.loads(data), paths)))
-
-    def read(self, value: Any) -> Any:
-        """Validate plain Python data. Raises ValueError."""
-        try:
-            return self._validator.validate_python(value)
-        except ValueError as error:
-            paths = self._computed_paths(error)
-            if not paths:
-                raise
-        return self._validator.validate_python(_without(deepcopy(value), paths))
 
     def _computed_paths(self, error: Any) -> list[Sequence[Any]]:
         """Return the paths of the computed fields that a validation error complains about."""
@@ -92,10 +84,24 @@ def _reader_for(type_hint: Any) -> Reader | None:
     schema = dict(pydantic.TypeAdapter(type_hint).core_schema)  # This also builds a deferred schema.
     names = _AliasAdder()
     found = names.added_to(schema, {})
-    return Reader(found, names.has_alias_clash, names.computed) if found is not schema or names.computed else None
+    if found is schema and not names.computed:
+        return None
+    return Reader(found, names.has_alias_clash, names.computed, names.has_rows)
 
 
 _cached = lru_cache(maxsize=4096)(_reader_for)
+
+
+def _read_row(kind: Any, data: bytes) -> Any:
+    reader = reader_for(kind)
+    assert reader is not None, "every table has a reader"
+    return reader.read_json(data)
+
+
+def holds_rows(type_hint: Any) -> bool:
+    """Return whether a value of this type may contain the row of a table."""
+    reader = reader_for(type_hint)
+    return reader is not None and reader.has_rows
 
 
 def holds_sets(type_hint: Any) -> bool:
@@ -139,6 +145,7 @@ class _AliasAdder:
 
     def __init__(self) -> None:
         self.has_alias_clash = False
+        self.has_rows = False
         self.computed: set[str] = set()
 
     def added_to(self, node: Any, config: dict[str, Any]) -> Any:
@@ -169,6 +176,9 @@ class _AliasAdder:
                 changed["fields"] = with_names
         if changed and config.get("validate_by_alias") is False and "config" in schema:
             changed["config"] = {**config, "validate_by_alias": True, "validate_by_name": True}
+        if schema.get("type") == "model" and is_table(schema["cls"]):
+            self.has_rows = True
+            return row_schema({**schema, **changed}, _read_row)
         return {**schema, **changed} if changed else schema
 
     def _fields(self, fields: Any, config: dict[str, Any]) -> Any:

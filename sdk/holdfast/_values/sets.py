@@ -1,4 +1,4 @@
-"""Sorts serialised sets. Their iteration order can differ between processes, and replay compares bytes.
+"""Sorts serialised sets. Their iteration order can differ between processes, and replay compares values as JSON.
 
 Serialisers turn a set into a list in iteration order, so the value and its serialised form are walked side by side.
 """
@@ -6,7 +6,7 @@ Serialisers turn a set into a list in iteration order, so the value and its seri
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from decimal import Decimal
 from functools import lru_cache
 from typing import Any, cast
@@ -23,40 +23,45 @@ def sort_sets(value: Any, plain: Any) -> Any:
     Parts whose order is already deterministic stay unchanged, because existing journals contain them in that order:
     sets of numbers, and the output of the user's own serialisers.
     """
+    return amended(value, plain, _sorted_if_set)
+
+
+def _sorted_if_set(value: Any, plain: Any) -> Any:
+    is_unordered = isinstance(value, set | frozenset) and not all(map(_is_numbers, cast("set[Any]", value)))
+    return sorted(plain, key=_text) if is_unordered and plain.__class__ is list else plain
+
+
+def amended(value: Any, plain: Any, amend: Callable[[Any, Any], Any]) -> Any:
+    """Return ``plain`` after replacing each of its lists and dicts with ``amend(part of value, part of plain)``."""
     own = _own_serialisers(cast("Any", type(value)))
-    if own is None:
+    if own is None or not isinstance(plain, list | dict):
         return plain
+    if getattr(value, "__pydantic_root_model__", False):
+        return amended(value.root, plain, amend)
     if isinstance(plain, list):
-        return _list_in_order(value, plain)  # pyright: ignore[reportUnknownArgumentType]
-    if not isinstance(plain, dict):
-        return plain
+        return _amended_list(value, cast("Any", plain), amend)
     members = cast("dict[str, Any]", plain)
     if isinstance(value, dict):
         values: list[Any] = [*value.values()]  # pyright: ignore[reportUnknownMemberType]
         if len(values) != len(members):
             return members
-        return {name: sort_sets(one, made) for one, (name, made) in zip(values, members.items(), strict=True)}
-    if getattr(value, "__pydantic_root_model__", False):
-        return sort_sets(value.root, members)
+        return {name: amended(one, made, amend) for one, (name, made) in zip(values, members.items(), strict=True)}
     names = _attributes_of(type(value))
-    return {
-        name: made if (field := names.get(name, name)) in own else sort_sets(getattr(value, field, None), made)
+    fields = {
+        name: made if (field := names.get(name, name)) in own else amended(getattr(value, field, None), made, amend)
         for name, made in members.items()
     }
+    return amend(value, fields)
 
 
-def _list_in_order(value: Any, plain: list[Any]) -> list[Any]:
-    if getattr(value, "__pydantic_root_model__", False):
-        value = value.root
+def _amended_list(value: Any, plain: list[Any], amend: Callable[[Any, Any], Any]) -> Any:
     if isinstance(value, msgspec.Struct):  # An array-like struct, whose tag may come first.
         names = value.__struct_fields__
         value = [None] * (len(plain) - len(names)) + [getattr(value, name) for name in names]
-    is_set = isinstance(value, set | frozenset)
-    if not (is_set or isinstance(value, list | tuple | deque)) or len(cast("list[Any]", value)) != len(plain):
+    if not isinstance(value, set | frozenset | list | tuple | deque) or len(cast("list[Any]", value)) != len(plain):
         return plain
-    values = list(cast("list[Any]", value))
-    made = [sort_sets(one, part) for one, part in zip(values, plain, strict=True)]
-    return sorted(made, key=_text) if is_set and not all(map(_is_numbers, values)) else made
+    pairs = zip(cast("list[Any]", value), plain, strict=True)
+    return amend(value, [amended(one, part, amend) for one, part in pairs])
 
 
 def _is_numbers(member: Any) -> bool:

@@ -170,18 +170,6 @@ def unserialisable(what: str, error: Exception) -> TerminalError:
     )
 
 
-def read_back(serde: Serde[Any], content: bytes) -> tuple[Any, str]:
-    """Decode what ``serde`` has just written. Return the value and "", or None and the reason why it can't be read.
-    Serialisers do not check values against the declared type.
-    """
-    try:
-        return serde.deserialize(content), ""
-    except (ValueError, TypeError) as error:
-        return None, str(error) or format_error(error)
-    except Exception as error:  # noqa: BLE001 - a serde or a validator of the user's may raise anything
-        return None, format_error(error)
-
-
 VOID = pb.Notification(void=pb.Void())
 
 

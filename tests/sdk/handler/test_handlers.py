@@ -6,8 +6,6 @@ import asyncio
 import functools
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass
-from datetime import date, datetime
 from typing import Any
 from uuid import UUID
 
@@ -136,50 +134,6 @@ async def test_a_value_that_cannot_be_serialised_is_named(make_driver: MakeDrive
         await make_driver(box, p.things).call(handler["k"])
 
 
-@dataclass
-class Tariff:
-    name: str
-
-    def __post_init__(self) -> None:
-        self.name = {"Basic": "basic"}[self.name]
-
-
-@pytest.mark.parametrize(
-    ("declared", "given", "text"),
-    [
-        (Tariff, Tariff("Basic"), "but declares Tariff: KeyError: 'basic'"),
-        (int, "five", "step 'count' returned 'five' (str), but declares int: Expected `int`, got `str`"),
-        (int, None, "step 'count' returned None (NoneType), but declares int: Expected `int`, got `null`"),
-        (datetime, date(2026, 1, 2), "returned datetime.date(2026, 1, 2) (date), but declares datetime"),
-        (
-            list[int],
-            [1, "two"],
-            "returned [1, 'two'] (list), but declares list[int]: Expected `int`, got `str` - at `$[1]`",
-        ),
-    ],
-)
-async def test_a_step_result_of_another_type_is_not_recorded(
-    make_driver: MakeDriver, declared: Any, given: Any, text: str
-) -> None:
-    """Otherwise no later attempt could decode it, even after the function is fixed."""
-    results = [given]
-
-    def count() -> Any:
-        return results.pop()
-
-    count.__annotations__["return"] = declared
-
-    async def handler(ctx: Context) -> None:
-        await ctx.run(count)
-
-    made, target = service(handler)
-    driver = make_driver(made)
-    error = await failure(driver, target)
-    assert text in error.message
-    assert error.behavior == pb.PAUSE
-    assert [code for code, _ in next(iter(driver.records.values())).journal] == [M.INPUT, M.RUN]
-
-
 @pytest.mark.parametrize("write", ["set", "clear"])
 async def test_a_shared_handler_that_writes_state_fails_at_the_call(make_driver: MakeDriver, write: str) -> None:
     things = VirtualObject("things")
@@ -262,27 +216,6 @@ async def test_string_that_is_not_utf8_is_a_terminal_error(make_driver: MakeDriv
 
 
 # -------------------------------------------------------------------- steps
-
-
-class _Unwritable:
-    content_type = "text/plain"
-
-    def serialize(self, value: Any) -> bytes:
-        raise KeyError(value)
-
-    def deserialize(self, data: bytes) -> Any:
-        return data
-
-
-async def test_a_result_that_breaks_its_serde_fails_the_attempt(make_driver: MakeDriver) -> None:
-    """The handler must not be left waiting forever."""
-
-    async def handler(ctx: Context) -> None:
-        await ctx.step(type=_Unwritable())(lambda: "field")
-
-    made, target = service(handler)
-    error = await asyncio.wait_for(failure(make_driver(made), target), 5)
-    assert error.message == "KeyError: 'field'"
 
 
 async def test_sys_exit_in_a_step_does_not_end_the_process(make_driver: MakeDriver) -> None:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Annotated, Any, Generic, Literal, TypedDict, TypeVar
 from uuid import UUID
 
+import attrs
 import msgspec
 import pydantic.dataclasses
 import pytest
@@ -121,7 +122,7 @@ class Options(TypedDict, total=False):
         (str | None, None, b"null"),
         (bytes, b"\x00\xff", b"\x00\xff"),
         (list[int], [1, 2], b"[1,2]"),
-        (dict[str, int], {"b": 1, "a": 2}, b'{"a":2,"b":1}'),
+        (dict[str, int], {"b": 1, "a": 2}, b'{"b":1,"a":2}'),
         (set[str], {"c", "a", "b"}, b'["a","b","c"]'),
         (set[Size], {Size.SMALL, Size.LARGE}, b'["large","small"]'),
         (dict[str, set[Seat]], {"a": {Seat(3), Seat(1)}}, b'{"a":[{"row":1},{"row":3}]}'),
@@ -131,7 +132,7 @@ class Options(TypedDict, total=False):
         (Line, Line([Point(1)]), b'{"points":[{"x":1,"y":0}]}'),
         (Options, {"name": "x"}, b'{"name":"x"}'),
         (Order, Order(id="1", cents=5), b'{"id":"1","cents":5}'),
-        (list[Order], [Order(id="1", cents=5)], b'[{"cents":5,"id":"1"}]'),
+        (list[Order], [Order(id="1", cents=5)], b'[{"id":"1","cents":5}]'),
         (Colour, Colour.RED, b'"red"'),
         (UUID, UUID(int=1), b'"00000000-0000-0000-0000-000000000001"'),
         (datetime, datetime(2026, 1, 2, tzinfo=UTC), b'"2026-01-02T00:00:00Z"'),
@@ -311,7 +312,7 @@ def test_stored_none_yields_the_default_if_the_type_excludes_none() -> None:
 
 def test_serde_of_an_undeclared_value_follows_its_type() -> None:
     assert serde_of(b"\x01").serialize(b"\x01") == b"\x01"
-    assert serde_of(Order(id="1", cents=2)).serialize(Order(id="1", cents=2)) == b'{"cents":2,"id":"1"}'
+    assert serde_of(Order(id="1", cents=2)).serialize(Order(id="1", cents=2)) == b'{"id":"1","cents":2}'
 
 
 def test_schemas_are_published() -> None:
@@ -533,7 +534,6 @@ def test_strict_model_can_be_nested() -> None:
 
 
 def test_private_attrs_field_is_not_dropped_silently() -> None:
-    attrs = pytest.importorskip("attrs")
     account = attrs.make_class("Account", {"name": attrs.field(type=str), "_limit": attrs.field(type=int, default=0)})
     serde = serde_for(account)
     assert serde.deserialize(serde.serialize(account("ada"))) == account("ada")
@@ -544,7 +544,6 @@ def test_private_attrs_field_is_not_dropped_silently() -> None:
 
 
 def test_private_attrs_check_ignores_other_differences() -> None:
-    attrs = pytest.importorskip("attrs")
     fields = {"pairs": attrs.field(type=list), "_cache": attrs.field(type=dict | None, default=None)}
     for options in ({}, {"eq": False}):
         kind = attrs.make_class("Kind", fields, **options)
@@ -594,7 +593,7 @@ class Planet(enum.Enum):
     ("type_hint", "value", "written"),
     [
         (str, SafeText("<b>"), b'"<b>"'),
-        (Any, {"a": SafeText("x"), "n": Count(3), "f": type("Metres", (float,), {})(0.5)}, b'{"a":"x","f":0.5,"n":3}'),
+        (Any, {"a": SafeText("x"), "n": Count(3), "f": type("Metres", (float,), {})(0.5)}, b'{"a":"x","n":3,"f":0.5}'),
         (int, True, b"1"),
         (int, 4 / 2, b"2"),
         (int, Scalar(3), b"3"),

@@ -16,6 +16,7 @@ from holdfast_partition_processor.model.command import Attribute, PayloadRule
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.events import CODED_HEADER
+from holdfast_proto.identifiers import PATH_HEADER
 from holdfast_proto.passed_headers import PASSED_HEADER
 from holdfast_proto.schemas import TYPE_CHECKED_BYTES_MAX, misfit_of
 from holdfast_proto.text import Unreadable, check_json, json_bytes, original_encoding, parse_attribute
@@ -212,7 +213,6 @@ SECRETS = (b"authorization", b"cookie", b"proxy-authorization")
 _SECRET_NAMES = frozenset(name.decode() for name in SECRETS)
 SECRETS_METADATA = "holdfast.headers"
 """Metadata key with which a service or handler opts in; its value is a comma-separated list of header names."""
-PATH_HEADER = "x-restate-ingress-path"
 CACHED_HEADERS_MAX = 4_096
 CACHED_HEADER_BYTES_MAX = 256
 

@@ -23,6 +23,7 @@ from holdfast_cluster.programs.mcp.schemas import InvalidInput, Schema
 from holdfast_proto import admin_pb2 as admin
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import ingress_pb2 as ingress
+from holdfast_proto.identifiers import PATH_HEADER
 from holdfast_proto.mcp_tools import HINTS, HINTS_METADATA, OFFERED_METADATA, PARAMETER_METADATA
 
 SEPARATOR = "-"
@@ -144,6 +145,7 @@ class Tool:
         key = members.pop(KEY, None) if self._is_keyed else None
         request = ingress.InvokeRequest(body=self._body(members))
         request.target.CopyFrom(ingress.Target(service=self.service, handler=self._handler.name, key=key))
+        request.headers[PATH_HEADER] = f"/{self.service}/{self._handler.name}"  # A model reads plain JSON.
         if "*" in self._input_type:
             request.headers["content-type"] = {"*/*": OCTETS, "text/*": "text/plain"}.get(self._input_type, OCTETS)
         return request

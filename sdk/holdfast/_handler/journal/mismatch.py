@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from typing import Any
 
 from google.protobuf.message import DecodeError, Message
@@ -15,6 +16,7 @@ from holdfast_proto.endings import DEADLINE_HEADER
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.journal_commands import COMMAND_MESSAGES
 from holdfast_proto.passed_headers import PASSED_HEADER
+from holdfast_proto.workflow_messages import START_HEADER, start_body
 
 _NAMES = {
     M.OUTPUT: "the result",
@@ -111,6 +113,7 @@ def same(recorded_code: int, recorded: bytes, code: int, message: Message | byte
         now.ClearField(field)
     if calls := [each for each in (before, now) if isinstance(each, _WITH_HEADERS)]:
         drop_varying_headers(*calls)
+        _equate_starts(*calls)
         for call in calls:
             if not isinstance(call, pb.SignalWorkflowCommandMessage):
                 call.ClearField("task")  # Earlier releases did not record it, and new code may create other tasks.
@@ -131,10 +134,19 @@ def drop_varying_headers(*commands: Any) -> None:
         command.headers.extend(kept)
 
 
+def _equate_starts(before: Any, now: Any) -> None:
+    """Give ``now`` the recorded input of the run that it may start, if that is the same JSON value."""
+    for old, new in zip(before.headers, now.headers, strict=False):
+        if old.key == new.key == START_HEADER and old.value != new.value:
+            with suppress(ValueError):  # The handler has set the header itself, to something else.
+                if _same_json(start_body(old.value), start_body(new.value)):
+                    new.value = old.value
+
+
 def _same_json_value(before: Message, now: Message, value: Any) -> bool:
     """Return whether the commands differ only in the JSON spelling of their value, or in new fields with defaults.
 
-    Releases differ in how they encode 2.0 or True where an integer is declared.
+    Equal dicts may have different orders, and releases differ in how they encode 2.0 or True for an integer.
     """
     (holder, field), (other, _) = _value_field(before), _value_field(now)
     if holder is None or other is None:
@@ -162,7 +174,9 @@ def _value_field(command: Message) -> tuple[Any, str]:
             return command.completion_value, "content"
         case pb.SendSignalCommandMessage() | pb.CompleteAwakeableCommandMessage() if command.HasField("value"):
             return command.value, "content"
-        case pb.AnswerUpdateCommandMessage() | pb.SignalWorkflowCommandMessage() if command.HasField("value"):
+        case pb.AnswerUpdateCommandMessage() | pb.SignalWorkflowCommandMessage() | pb.OutputCommandMessage() if (
+            command.HasField("value")
+        ):
             return command.value, "content"
         case _:
             return None, ""

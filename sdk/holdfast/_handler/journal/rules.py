@@ -19,6 +19,8 @@ REFERENCE_RULES = 2
 """References that a restore would give to other events or to other items of a batch are refused."""
 GRACE_RULES = 2
 """A repeated cancellation ends a saga's wait for its steps only after `compensation.GRACE_MS`."""
+VALUE_RULES = 3
+"""Rows carry their relationships, and values that an open type would change are refused; see `_values.open_types`."""
 AGENT_RULES = 3
 """Agents record values with their classes, and a graph has steps that validate its state and that run the calls of a
 wrapped ``ToolNode``. Adapters import nothing private, so they have this number as `agents._values.AGENT_RULES`."""

@@ -31,6 +31,7 @@ from msgspec.msgpack import Encoder
 
 from holdfast._handler.diagnostics.location import caller
 from holdfast._values.changes import field_names
+from holdfast._values.order import sorting_dicts
 from holdfast.errors import InvalidValue, UsageError
 from holdfast.serde import ANY
 from holdfast_proto.protocol_pb2 import IssuedAt
@@ -54,7 +55,8 @@ _SCALARS = frozenset((str, bytes, NoneType, *_NUMBERS, UUID, Decimal))
 def identity_field(identity: object) -> bytes:
     """Return the encoded mark for the option ``identity``. Raises UsageError."""
     try:
-        text = ANY.serialize(identity).decode()
+        with sorting_dicts():
+            text = ANY.serialize(identity).decode()
     except InvalidValue as error:
         raise UsageError(f"a step's identity must be plain data, such as a string: {error}, in {caller()}") from None
     if len(text) > IDENTITY_CHARACTERS_MAX:

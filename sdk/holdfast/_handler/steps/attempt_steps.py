@@ -674,23 +674,23 @@ class AttemptSteps:
         return proposals.with_details(proposal, step.notes, stacktrace, self._frame_bytes_max)
 
     def _succeeded(self, step: Step, value: Any) -> None:
-        """Propose the result's bytes. The handler gets the value that a replay would decode from them."""
+        """Propose the result's bytes. The handler gets the value that a replay would decode from them.
+
+        The function has acted, so a result that can't be stored fails the step for good: a retry would act again.
+        """
         try:
-            content = step.kind.serde.serialize(value)
-        except (ValueError, TypeError) as error:
-            self._propose_failure(step, wire.unserialisable(f"result of step {step.name!r}", error))
+            content, decoded = proposals.stored_result(step, value, self._value_bytes_max)
+            flags = 0 if self._results is None else REQUESTED_ACK
+            proposal = commands.proposal_frame(step.completion_id, content, flags)
+            if step.invocation.notes is not None:
+                proposal = self._with_details(step, proposal)
+            self._owner.encode_ahead(proposal)
+        except Exception as error:  # noqa: BLE001 - serdes, validators, lazy fields and codecs may raise anything
+            self._propose_failure(step, proposals.report_unstorable(step, error))
             return
-        if len(content) > self._value_bytes_max:
-            self._propose_failure(step, proposals.oversized_result(step, len(content), self._value_bytes_max))
-            return
-        decoded, problem = wire.read_back(step.kind.serde, content)
-        if problem:
-            raise proposals.misdeclared_result(step, value, problem, self._owner.hides_values)
-        flags = 0
         if self._results is not None:
-            self._results[step.completion_id], flags = decoded, REQUESTED_ACK
-        proposal = commands.proposal_frame(step.completion_id, content, flags)
-        self._propose(step, proposal if step.invocation.notes is None else self._with_details(step, proposal))
+            self._results[step.completion_id] = decoded
+        self._propose(step, proposal)
 
     def _failed(self, step: Step, error: BaseException) -> None:
         if step.policy.at_most_once:

@@ -15,6 +15,10 @@ from holdfast_proto import protocol_pb2 as pb
 class StepOwner(ActiveAttempt, AttachedAttempt, Protocol):
     """The interface that `AttemptSteps` needs from its attempt."""
 
+    def encode_ahead(self, frame: bytes) -> None:
+        """Apply the codec, if there is one, to a frame that is about to be proposed. Raises CodecFailed."""
+        ...
+
     def propose(self, frame: bytes) -> None: ...
 
     def retract_items(self, step: Step) -> None:
@@ -80,9 +84,4 @@ class StepOwner(ActiveAttempt, AttachedAttempt, Protocol):
     @property
     def node_retries_steps(self) -> bool:
         """Whether the node accepts StepReport frames."""
-        ...
-
-    @property
-    def hides_values(self) -> bool:
-        """Whether a codec is in use, so that error messages must not contain values."""
         ...

@@ -1,12 +1,19 @@
-"""Builds the proposals of steps that fail or have details, and the errors for results that can't be proposed."""
+"""Builds what a step proposes: its result or failure, and its details."""
 
 from __future__ import annotations
 
+from typing import Any
+
+from holdfast._handler.journal.rules import VALUE_RULES
 from holdfast._handler.steps.exceptions import exception_metadata
 from holdfast._handler.steps.notes import StepNotes
 from holdfast._handler.steps.step import Step
+from holdfast._sdk_logger import SdkLogger
 from holdfast._values import wire
-from holdfast.errors import TerminalError, UsageError
+from holdfast._values.changes import HAS_EARLIER_CHECKS, enabling
+from holdfast._values.json import format_type
+from holdfast.codec import CodecFailed
+from holdfast.errors import InvalidValue, TerminalError
 from holdfast.serde import type_name
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import (
@@ -16,6 +23,9 @@ from holdfast_proto.framing import (
     MessageType,
     encode_frame,
 )
+
+logger = SdkLogger()
+_REMEDY = " Return a value that fits the declared type, such as a dataclass or an id."
 
 
 def failure_frame(step: Step, failure: TerminalError, raised: BaseException | None) -> bytes:
@@ -40,18 +50,46 @@ def with_details(proposal: bytes, notes: StepNotes | None, stacktrace: str, fram
     return encode_frame(code, proposal[HEADER_BYTES:] + field, flags)
 
 
-def oversized_result(step: Step, size: int, bytes_max: int) -> TerminalError:
-    message = (
-        f"result of step {step.name!r} has {size:,} bytes, the limit is {bytes_max:,} "
-        "(step_result_bytes_max of the endpoint): store it elsewhere, and return a reference"
-    )
-    return TerminalError(message, code=413)
+def stored_result(step: Step, value: Any, bytes_max: int) -> tuple[bytes, Any]:
+    """Return the bytes of a step's result, and what the handler reads from them. Raises any error of the serde."""
+    serde = step.kind.serde
+    if step.invocation.rules < VALUE_RULES:
+        with enabling(HAS_EARLIER_CHECKS):
+            content = serde.serialize(value)
+    else:
+        content = serde.serialize(value)
+    if len(content) > bytes_max:
+        raise _Oversized(
+            f"has {len(content):,} bytes, the limit is {bytes_max:,} (step_result_bytes_max of the endpoint): store it "
+            "elsewhere, and return a reference"
+        )
+    try:
+        return content, serde.deserialize(content)  # Serialisers do not check values against the declared type.
+    except Exception as error:
+        problem = error if isinstance(error, InvalidValue) else wire.format_error(error)
+        raise InvalidValue(
+            f"it is of type {format_type(value.__class__)}, but the step declares {type_name(serde)}: {problem}"
+        ) from error
 
 
-def misdeclared_result(step: Step, value: object, problem: str, hides_values: bool) -> UsageError:
-    kind = type(value).__name__
-    shown = kind if hides_values else f"{repr(value)[: wire.SHOWN_CHARACTERS_MAX]} ({kind})"
-    return UsageError(
-        f"step {step.name!r} returned {shown}, but declares {type_name(step.kind.serde)}: {problem}. "
-        "Nothing is recorded: fix the function or its type hint, and the step runs again"
+class _Oversized(Exception):
+    """A result is larger than the limit."""
+
+
+def report_unstorable(step: Step, error: Exception) -> TerminalError:
+    """Log that the result of a step can't be stored, and return the step's failure."""
+    what = f"result of step {step.name!r}"
+    if isinstance(error, _Oversized):
+        failure, remedy = TerminalError(f"{what} {error}", code=413), ""
+    else:
+        failure = wire.unserialisable(what, error)
+        remedy = " Fix the codec." if isinstance(error, CodecFailed) else _REMEDY
+    logger.error(
+        "%s (%s): %s.%s The function has run and is not retried; the handler gets a TerminalError",
+        step.invocation.path,
+        step.invocation.id,
+        failure.message.rstrip("."),
+        remedy,
+        exc_info=None if isinstance(error, InvalidValue | _Oversized) else error,
     )
+    return failure

@@ -1,0 +1,111 @@
+"""Refuses a value that its type leaves too open to be read back: JSON does not say what a key or a ``T`` was.
+
+Only `Any` declares that the reader takes whatever JSON makes of a value. The value is read back and compared only if it
+has a part that is not plain JSON.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from enum import IntEnum
+from itertools import chain
+from types import UnionType
+from typing import Any, TypeVar, Union, cast, get_args, get_origin
+
+from holdfast._values.changes import ALLOWS_CHANGES, HAS_EARLIER_CHECKS, field_names, member_hints
+from holdfast._values.json import format_type
+from holdfast._values.parts import SCALARS, SEQUENCES, members_of, parts_by_class
+from holdfast.errors import InvalidValue
+
+_PLAIN = SCALARS | {dict, list}
+_TEXT = frozenset({str})
+
+
+class Kept(IntEnum):
+    """What must survive, beyond what the type itself ensures. Each level includes those before it."""
+
+    NOTHING = 0
+    KEYS = 1
+    """The keys of dicts, for a dict whose keys have no type, or one of several."""
+    VALUES = 2
+    """Equality, except that a tuple may become a list; for a function without a return type hint."""
+    TYPES = 3
+    """The class of each part, for a type with a type variable."""
+
+
+def kept_by(type_hint: Any) -> Kept:
+    return max(_demands(type_hint, set(), in_class=False), default=Kept.NOTHING)
+
+
+def _demands(hint: Any, seen: set[int], in_class: bool) -> Iterator[Kept]:
+    """Within a class, a type variable stands for one of the class's arguments, which have been looked at."""
+    kind: Any = get_origin(hint) or hint
+    arguments = get_args(hint)
+    if (isinstance(hint, TypeVar) and not in_class) or (not arguments and _type_parameters(kind)):
+        yield Kept.TYPES
+    if isinstance(kind, type) and issubclass(kind, Mapping) and not hasattr(kind, "__required_keys__"):
+        key = arguments[0] if arguments else Any
+        if key is Any or key is object or get_origin(key) in (Union, UnionType):
+            yield Kept.KEYS
+    for argument in arguments:
+        yield from _demands(argument, seen, in_class)
+    if id(kind) not in seen:  # A type may contain itself.
+        seen.add(id(kind))
+        aliased = getattr(kind, "__value__", None)  # from a `type` statement
+        for member in member_hints(kind) if isinstance(kind, type) else [aliased] if aliased is not None else []:
+            yield from _demands(member, seen, in_class=True)
+
+
+def _type_parameters(kind: Any) -> tuple[Any, ...]:
+    """Return the type variables that a generic class with fields still has."""
+    if not (isinstance(kind, type) and field_names(kind)):
+        return ()
+    of_pydantic = getattr(kind, "__pydantic_generic_metadata__", None)
+    return tuple(of_pydantic["parameters"] if of_pydantic else getattr(kind, "__parameters__", ()))
+
+
+def check_kept(kept: Kept, value: Any, data: bytes, read: Callable[[bytes], Any]) -> None:
+    """Raise InvalidValue if reading ``data`` loses what must be ``kept`` of ``value``."""
+    if _is_plain(kept, value) or ALLOWS_CHANGES.get() or HAS_EARLIER_CHECKS.get():
+        return
+    try:
+        restored = read(data)
+    except InvalidValue as error:
+        raise InvalidValue(f"it would not arrive unchanged, because it could not be read back: {error}") from None
+    for loss in _losses(kept, value, restored, "$"):
+        raise InvalidValue(f"it would not arrive unchanged: {loss}")
+
+
+def _is_plain(kept: Kept, value: Any) -> bool:
+    for kind, parts in parts_by_class(value):
+        if kept > Kept.KEYS and kind not in _PLAIN:
+            return False
+        if issubclass(kind, dict) and not _TEXT.issuperset(map(type, chain.from_iterable(parts))):
+            return False
+    return True
+
+
+def _losses(kept: Kept, sent: Any, read: Any, place: str) -> Iterator[str]:
+    kind, read_kind = sent.__class__, read.__class__
+    are_mappings = issubclass(kind, Mapping) and issubclass(read_kind, Mapping)
+    is_alike = are_mappings or (issubclass(kind, SEQUENCES) and issubclass(read_kind, SEQUENCES))
+    if kind is not read_kind and read_kind in _PLAIN:
+        is_converted = kind not in SCALARS if kept is Kept.TYPES else not is_alike and sent != read
+        if kept > Kept.KEYS and is_converted:
+            yield (
+                f"`{place}` is of type {format_type(kind)}, and would be read as {format_type(read_kind)}, because no "
+                "type is declared for it. Declare its type; for a step, you can pass ctx.step(type=...)"
+            )
+    if are_mappings:
+        for key in cast("Mapping[Any, Any]", sent):
+            if key not in read:
+                name = format_type(key.__class__)
+                yield (
+                    f"`{place}` has a key of type {name}, which would be read as a string. Declare one type for its "
+                    f"keys, as in dict[{name}, ...], or convert them to strings"
+                )
+            else:
+                yield from _losses(kept, sent[key], read[key], f"{place}.{key}")
+    elif is_alike or kind is read_kind:
+        for (step, one), (_, other) in zip(members_of(sent), members_of(read), strict=False):
+            yield from _losses(kept, one, other, place + step)

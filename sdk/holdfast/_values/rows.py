@@ -1,0 +1,184 @@
+"""Writes and reads the rows of SQLModel's tables.
+
+A table's class skips validation, so pydantic would leave JSON's strings in its fields. `row_schema` therefore validates
+the fields first, and then constructs the row. The row is a new object, outside of any session.
+
+Relationships are not fields. They are written in one more member, as a graph, because they usually point back::
+
+    {"id": 1, "$related": {"rows": [{"id": 7}], "links": [{"lines": [1], "customer": false}, {"order": 0}]}}
+
+``links`` has an entry for the row itself, which has the number 0, and for each of ``rows``. An empty relationship is
+left out, and ``false`` marks one that was not loaded, which would otherwise look empty too. A row's class follows from
+the relationship that leads to it. SQLModel is detected by duck typing, so that a program without it never imports it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, cast
+
+import msgspec
+
+from holdfast._values.changes import field_names
+from holdfast._values.parts import parts_by_class
+from holdfast.errors import InvalidValue
+
+RELATED = "$related"
+_Links = dict[str, int | list[int] | bool]
+
+
+class _Related(msgspec.Struct):
+    rows: list[dict[str, Any]]
+    links: list[_Links]
+
+
+class _Fields:
+    """Stands in for a table's class while pydantic validates the fields."""
+
+    __slots__ = ("__dict__", "__pydantic_extra__", "__pydantic_fields_set__", "__pydantic_private__")
+
+
+def is_table(kind: Any) -> bool:
+    return hasattr(kind, "__sqlmodel_relationships__") and bool(kind.model_config.get("table"))
+
+
+def check_loaded(value: Any) -> None:
+    """Raise InvalidValue if a row in ``value`` would have to ask its database for a field."""
+    for kind, rows in parts_by_class(value):
+        for row in rows if is_table(kind) else ():
+            missing = [name for name in field_names(kind) if name not in vars(row)]
+            if missing and _state(row).has_identity:
+                raise InvalidValue(
+                    f"`{kind.__name__}.{missing[0]}` is not loaded, as after a commit. Call session.refresh(row) "
+                    "before you return the row, or create the session with expire_on_commit=False"
+                )
+
+
+def with_relationships(row: Any, fields: Any, write_fields: Callable[[Any], Any]) -> Any:
+    """Return ``fields``, the plain data of ``row``, with its relationships if it is a table's row."""
+    if not (is_table(row.__class__) and isinstance(fields, dict)):
+        return fields
+    rows, numbers, links = [row], {id(row): 0}, list[_Links]()
+
+    def number_of(other: Any, relationship: Any) -> int:
+        if other.__class__ is not relationship.mapper.class_ or not is_table(other.__class__):
+            raise InvalidValue(
+                f"`{relationship}` holds a {other.__class__.__name__}, which would not be read back as one. Return a "
+                "model that has it as a field"
+            )
+        if id(other) not in numbers:
+            numbers[id(other)] = len(rows)
+            rows.append(other)
+        return numbers[id(other)]
+
+    for each in rows:  # The list grows.
+        state, own = _state(each), _Links()
+        for name, relationship in state.mapper.relationships.items():
+            if name not in state.dict:
+                if (state.has_identity or name in state.callables) and relationship.lazy not in _QUERIED:
+                    own[name] = False
+            elif isinstance(held := state.dict[name], list):
+                if held:
+                    own[name] = [number_of(other, relationship) for other in cast("list[Any]", held)]
+            elif held is not None:
+                own[name] = number_of(held, relationship)
+        links.append(own)
+    if not links[0]:
+        return cast("Any", fields)
+    return cast("Any", {**fields, RELATED: {"rows": list(map(write_fields, rows[1:])), "links": links}})
+
+
+_QUERIED = ("dynamic", "write_only")
+"""The kinds of relationships that are queries, and never hold rows."""
+
+
+def row_schema(schema: dict[str, Any], read: Callable[[Any, bytes], Any]) -> dict[str, Any]:
+    """Return the replacement for pydantic's core schema of a table. ``read`` builds a row of a class from JSON."""
+    kind = schema["cls"]
+
+    def build(validated: Any) -> Any:
+        fields = vars(validated)
+        related = fields.pop(RELATED, None)
+        row = kind(**fields, **(validated.__pydantic_extra__ or {}))
+        row.model_fields_set.intersection_update(validated.__pydantic_fields_set__)
+        if related is not None:
+            _link(row, msgspec.convert(related, _Related), read)
+        return row
+
+    kept = {name: part for name, part in schema.items() if name not in ("ref", "post_init", "generic_origin")}
+    model = {**kept, "cls": _Fields, "custom_init": False, "schema": _with_row_fields(schema["schema"], kind)}
+    named = {"ref": schema["ref"]} if "ref" in schema else {}
+    return {"type": "function-after", "function": {"type": "no-info", "function": build}, "schema": model, **named}
+
+
+def _with_row_fields(schema: dict[str, Any], kind: Any) -> dict[str, Any]:
+    """Add `RELATED`, and allow None where a row has it until the database has filled in a value."""
+    if schema["type"] != "model-fields":  # It is a validator of the model.
+        return {**schema, "schema": _with_row_fields(schema["schema"], kind)}
+    columns, fields = kind.__mapper__.columns, {**schema["fields"]}
+    for name, field in schema["fields"].items():
+        column, inner = columns.get(name), field["schema"]
+        is_filled_in = column is not None and (column.primary_key or column.server_default is not None)
+        if is_filled_in or kind.model_fields[name].default is None:
+            default = inner if inner["type"] == "default" else {"type": "default", "default": None, "schema": inner}
+            fields[name] = {**field, "schema": {**default, "schema": {"type": "nullable", "schema": default["schema"]}}}
+    fields[RELATED] = {"type": "model-field", "schema": {"type": "default", "default": None, "schema": {"type": "any"}}}
+    return {**schema, "fields": fields}
+
+
+def _link(root: Any, related: _Related, read: Callable[[Any, bytes], Any]) -> None:
+    """Build the related rows, and set all relationships. Raises ValueError."""
+    from sqlalchemy.orm.attributes import set_attribute
+
+    if len(related.links) != len(related.rows) + 1:
+        raise ValueError(f"{RELATED} needs links for each row")
+    rows, assignments = {0: root}, list[tuple[Any, str, Any]]()
+
+    def row_at(number: int, kind: Any) -> Any:
+        if number not in rows and 0 < number <= len(related.rows) and is_table(kind):
+            rows[number] = read(kind, msgspec.json.encode(related.rows[number - 1]))
+        if rows.get(number).__class__ is not kind:
+            raise ValueError(f"{RELATED} has no {kind.__name__} with the number {number}")
+        return rows[number]
+
+    for number, links in enumerate(related.links):
+        if number not in rows:
+            continue  # Only a relationship that the code no longer has leads to it.
+        state = _state(rows[number])
+        for name, link in links.items():
+            if (relationship := state.mapper.relationships.get(name)) is None:
+                continue
+            kind = relationship.mapper.class_
+            if isinstance(link, bool):
+                state.callables = {**dict(state.callables), name: _NotLoaded(str(relationship))}
+            elif isinstance(link, list) != relationship.uselist:
+                raise ValueError(f"{RELATED} does not fit the relationship {relationship}")
+            else:
+                held = [row_at(each, kind) for each in link] if isinstance(link, list) else row_at(link, kind)
+                assignments.append((rows[number], name, held))
+    # A list comes last, because setting the other side of a relationship appends to it.
+    for row, name, held in sorted(assignments, key=lambda each: isinstance(each[2], list)):
+        set_attribute(row, name, held)
+
+
+class _NotLoaded:
+    """The loader of a relationship that was not loaded, which raises as that of a detached row does."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __call__(self, state: Any, passive: Any) -> Any:
+        from sqlalchemy.orm import LoaderCallableStatus, PassiveFlag
+        from sqlalchemy.orm.exc import DetachedInstanceError
+
+        if not passive & PassiveFlag.SQL_OK:  # SQLAlchemy itself asks, to keep both sides of a relationship in step.
+            return LoaderCallableStatus.PASSIVE_NO_RESULT
+        raise DetachedInstanceError(
+            f"{self._name} was not loaded when the row was stored: load it in the step, for example with selectinload"
+        )
+
+
+def _state(row: Any) -> Any:
+    import sqlalchemy  # It is installed if such a row exists.
+
+    return sqlalchemy.inspect(row)

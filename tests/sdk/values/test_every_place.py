@@ -1,0 +1,184 @@
+"""Generated values of each supported library pass through each place that stores one, and come back the same."""
+
+import dataclasses
+import enum
+import itertools
+import random
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from typing import NamedTuple, get_args, get_origin
+from uuid import UUID
+
+import attrs
+import msgspec
+import pydantic
+import pytest
+
+from holdfast import Context, Event, Service, Workflow, WorkflowContext, last_progress, record_progress
+from holdfast._values.changes import field_names
+from holdfast.testing import Engine
+from tests.durations import short_and_long
+from tests.sdk.values.tables import Customer, Line, Order
+
+DEPTH_MAX = 3
+
+
+class Size(enum.Enum):
+    SMALL = "small"
+    LARGE = "large"
+    HUGE = "huge"
+
+
+KEYS = {
+    str: lambda draw: "".join(draw.choices('azAZ09 é"$', k=draw.randrange(4))),
+    int: lambda draw: draw.randrange(-20, 2_000),
+    UUID: lambda draw: UUID(int=draw.getrandbits(128)),
+    date: lambda draw: date.fromordinal(draw.randrange(700_000, 800_000)),
+    Size: lambda draw: draw.choice(list(Size)),
+    Decimal: lambda draw: Decimal(draw.randrange(10_000)) / 100,
+}
+LEAVES = KEYS | {
+    bool: lambda draw: draw.random() < 0.5,
+    float: lambda draw: draw.uniform(-1e6, 1e6),
+    datetime: lambda draw: datetime.fromtimestamp(draw.randrange(2**31), UTC),
+    timedelta: lambda draw: timedelta(seconds=draw.randrange(10**6)),
+}
+_NUMBERS = itertools.count()
+
+
+def make_class(library, fields):
+    name = f"Made{next(_NUMBERS)}"
+    if library == "pydantic":
+        return pydantic.create_model(name, **{field: (kind, ...) for field, kind in fields.items()})
+    if library == "attrs":
+        return attrs.make_class(name, {field: attrs.field(type=kind) for field, kind in fields.items()})
+    makers = {"dataclass": dataclasses.make_dataclass, "msgspec": msgspec.defstruct, "tuple": NamedTuple}
+    return makers[library](name, list(fields.items()))
+
+
+def draw_type(draw, libraries, depth=0):
+    form = draw.choice(
+        ["leaf", "set", "row"] if depth == DEPTH_MAX else ["class", "class", "dict", "dict", "list", "tuple"]
+    )
+    if form in ("leaf", "set", "row"):
+        choices = {"leaf": list(LEAVES), "set": [set[key] for key in KEYS], "row": [Order, Line | None]}
+        return draw.choice(choices[form])
+
+    def member(libraries=libraries):
+        return draw_type(draw, libraries, draw.randint(depth + 1, DEPTH_MAX))
+
+    if form == "class":
+        library = draw.choice(libraries)
+        inner = ["pydantic", "dataclass"] if library == "pydantic" else libraries  # pydantic knows no others.
+        return make_class(library, {name: member(inner) for name in draw.sample("zyxba", draw.randint(1, 3))})
+    return (
+        dict[draw.choice(list(KEYS)), member()]
+        if form == "dict"
+        else list[member()]
+        if form == "list"
+        else tuple[member(), int]
+    )
+
+
+def draw_value(draw, kind):
+    origin, arguments, count = get_origin(kind), get_args(kind), draw.randint(1, 4)
+    if kind in LEAVES:
+        return LEAVES[kind](draw)
+    if kind is Order:
+        lines = [Line(price=draw_value(draw, Decimal)) for _ in range(count)]
+        fields = {name: draw_value(draw, Order.__annotations__[name]) for name in ("reference", "placed", "discounts")}
+        return Order(**fields, lines=lines, customer=Customer(name=draw_value(draw, str)))
+    if kind == Line | None:
+        return draw.choice([None, Line(id=count, price=draw_value(draw, Decimal))])
+    if origin is dict:
+        return {draw_value(draw, arguments[0]): draw_value(draw, arguments[1]) for _ in range(count)}
+    if origin is tuple:
+        return tuple(draw_value(draw, each) for each in arguments)
+    if origin is not None:
+        return origin(draw_value(draw, arguments[0]) for _ in range(count))
+    hints = {field.name: field.type for field in attrs.fields(kind)} if attrs.has(kind) else kind.__annotations__
+    return kind(**{name: draw_value(draw, hint) for name, hint in hints.items()})
+
+
+def shape(value):
+    """Return a form in which equal values differ if their types or orders do."""
+    if isinstance(value, dict):
+        return type(value), [(shape(key), shape(member)) for key, member in value.items()]
+    if isinstance(value, list | tuple):
+        return type(value), list(map(shape, value))
+    if isinstance(value, set):
+        return set, set(map(shape, value))
+    if names := field_names(type(value)):
+        related = ("lines", "customer") if isinstance(value, Order) else ()
+        return type(value), [shape(getattr(value, name)) for name in (*names, *related)]
+    return type(value), value
+
+
+async def arrivals(kind, value):
+    """Return what arrives at each place."""
+    seen, tries = {}, []
+    echo, flow, event = Service("echo"), Workflow("flow"), Event("sent", kind)
+
+    @echo.handler
+    async def both(ctx: Context, place: str, given: kind) -> kind:
+        seen[place] = given
+        return given
+
+    def produce() -> kind:
+        return value
+
+    async def resume() -> kind:
+        tries.append(None)
+        if len(tries) == 1:
+            await record_progress(value)
+            raise ConnectionError
+        return last_progress(kind)
+
+    @flow.update
+    async def amend(ctx: WorkflowContext, updates: list, given: kind) -> kind:
+        updates.append(given)
+        return given
+
+    @flow.main
+    async def main(ctx: WorkflowContext, given: kind, is_continued: bool = False) -> kind:
+        seen["checkpoint" if is_continued else "input"] = given
+        if not is_continued:
+            await ctx.checkpoint(value, True)
+        seen["step"], seen["progress"] = await ctx.run(produce), await ctx.run(resume)
+        seen["result of a call"] = await ctx.call(both, "call", value)
+        ctx.send(both, "send", value)
+        ctx.set("state", value)
+        ctx.state_list("list", kind).append(value)
+        await ctx.promise("promise", kind).resolve(value)
+        await ctx.publish(event[ctx.key], value)
+        awakeable, updates = ctx.awakeable(kind), []
+        ctx.resolve_awakeable(awakeable.id, value)
+        await ctx.handle_updates(updates, until=lambda: updates)
+        seen["update"], seen["awakeable"] = updates[0], await awakeable
+        seen["state"], [seen["list"]] = await ctx.get("state", kind), await ctx.state_list("list", kind).read()
+        seen["promise"], seen["event"] = await ctx.promise("promise", kind), await ctx.wait_for(event[ctx.key])
+        seen["signal"] = await ctx.signal("signal", kind)
+        return value
+
+    async with Engine([echo, flow]) as engine:
+        run = await engine.send(main["k"], value)
+        await engine.advance(5)
+        seen["result of an update"] = await engine.call(amend["k"], value)
+        await engine.signal(run.id, "signal", value)
+        seen["result"] = await run.result()
+    return seen
+
+
+@pytest.mark.parametrize("library", ["dataclass", "attrs", "msgspec", "pydantic", "tuple"])
+@short_and_long("rounds", 2, 100)
+async def test_type_order_and_value_survive(library, rounds, seed):
+    draw = random.Random(seed)
+    libraries = ["pydantic", "dataclass"] if library == "pydantic" else ["dataclass", "attrs", "msgspec", "pydantic"]
+    for _ in range(rounds):
+        fields = {"z": draw_type(draw, libraries), "order": Order, "a": draw_type(draw, libraries)}
+        kind = draw.choice([made := make_class(library, fields), dict[int, made]])
+        value = draw_value(draw, kind)
+        seen = await arrivals(kind, value)
+        assert len(seen) == 16
+        for place, arrived in seen.items():
+            assert shape(arrived) == shape(value), place

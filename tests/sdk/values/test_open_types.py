@@ -1,0 +1,113 @@
+"""A value that its type leaves open comes back equal, or is refused."""
+
+from collections import Counter, OrderedDict, defaultdict
+from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
+from typing import Any, Generic, TypedDict, TypeVar
+from uuid import UUID
+
+import pydantic
+import pytest
+
+from holdfast import Context, InvalidValue, TerminalError
+from holdfast._handler.journal import journal
+from holdfast._values.hints import UNDECLARED
+from holdfast.serde import as_serde
+from holdfast.testing import Engine
+from holdfast_proto.protocol_pb2 import IssuedAt
+from tests.sdk.inline_handlers import service
+
+T = TypeVar("T")
+
+
+@dataclass
+class Page(Generic[T]):
+    items: list[T]
+
+
+class Envelope(pydantic.BaseModel, Generic[T]):
+    content: T
+
+
+class Stock(pydantic.BaseModel):
+    counts: dict
+
+
+class Report(TypedDict):
+    counts: dict
+    note: Any
+
+
+class Owner(pydantic.BaseModel):
+    id: str | UUID
+    tag: UUID | str
+
+
+@pytest.mark.parametrize(
+    ("declared", "value", "place"),
+    [
+        (T, Page([]), "$"),
+        (T, (1, 2), "$"),
+        (T, defaultdict(list), "$"),
+        (T, {"sum": Decimal(12)}, "$.sum"),
+        (T | None, date(2030, 1, 1), "$"),
+        (list[T], [1, Decimal(12)], "$[1]"),
+        (Page[T], Page([Decimal(12)]), "$.items[0]"),
+        (Page, Page([Decimal(12)]), "$.items[0]"),
+        (Envelope, Envelope(content=Decimal(12)), "$.content"),
+        (dict, {"a": {1: 2}}, "$.a"),
+        (dict[int | str, int], {1: 2}, "$"),
+        (dict[bool, int], {True: 2}, "$"),
+        (list[dict[tuple[int, int], int]], [{(1, 2): 3}], "$[0]"),
+        (Counter, Counter([1]), "$"),
+        (Stock, Stock(counts={1: 2}), "$.counts"),
+        (list[Stock], [Stock(counts={1: 2})], "$[0].counts"),
+        (Report, {"counts": {1: 2}, "note": None}, "$.counts"),
+        (UNDECLARED, {1: 2}, "$"),
+        (UNDECLARED, [{"price": Decimal(12)}], "$[0].price"),
+        (UNDECLARED, [Page([])], "$[0]"),
+        (Any, {"a": [1, object()]}, "$.a[1]"),
+        (Envelope[Any], Envelope[Any](content=[object()]), "$.content[0]"),
+    ],
+)
+def test_a_value_that_would_change_is_refused_with_its_place(declared, value, place):
+    with pytest.raises(InvalidValue) as refused:
+        as_serde(declared).serialize(value)
+    assert f"`{place}`" in str(refused.value)
+
+
+@pytest.mark.parametrize(
+    ("declared", "value", "read"),
+    [
+        (T, {"b": [1, None], "a": 0.5}, ...),
+        (Page[T], Page(["a"]), ...),
+        (Page[Decimal], Page([Decimal(12)]), ...),
+        (list[Envelope[Decimal]], [Envelope[Decimal](content=Decimal(12))], ...),
+        (dict[int | str, int], {"1": 2}, ...),
+        (list[Owner], [Owner(id="a", tag=UUID(int=1))], ...),
+        (Any, {1: Decimal(12)}, {"1": "12"}),
+        (dict, {"day": date(2030, 1, 1)}, {"day": "2030-01-01"}),
+        (dict[str, Any], {"a": {1: 2}}, {"a": {"1": 2}}),
+        (UNDECLARED, {"pair": (1, 2), "more": OrderedDict(a=1)}, {"pair": [1, 2], "more": {"a": 1}}),
+    ],
+)
+def test_similar_values_pass(declared, value, read):
+    serde = as_serde(declared)
+    assert serde.deserialize(serde.serialize(value)) == (value if read is ... else read)
+
+
+async def test_an_invocation_that_the_previous_release_began_keeps_its_conversions(monkeypatch):
+    monkeypatch.setattr(journal, "CURRENT_RULES", 2)
+    monkeypatch.setattr(journal, "RULES_FIELD", IssuedAt(rules=2).SerializeToString())
+
+    async def handler(ctx: Context) -> dict:
+        await ctx.sleep(1)
+        return {1: await ctx.run(lambda: [Decimal(12)])}
+
+    made, target = service(handler)
+    async with Engine([made]) as engine:
+        assert await engine.call(target) == {"1": ["12"]}
+        monkeypatch.undo()
+        with pytest.raises(TerminalError, match="Decimal"):
+            await engine.call(target)

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
-from holdfast import Context, Endpoint, Service
+from holdfast import Context, Endpoint, Service, WorkerRefused
 from tests.cluster.real_node import RealNode
 from tests.waiting import eventually
 
@@ -76,5 +76,8 @@ async def worker(node: RealNode, version: str, *services: Service, **options: An
 async def refusal(node: RealNode, version: str, *services: Service, **options: Any) -> str:
     """Start a worker that must be refused, and return the reason."""
     endpoint = Endpoint(services, version=version, **{"connect": node.address, **options})
-    async with endpoint.running(), asyncio.timeout(60):
-        return str(await endpoint.wait_refused())
+    try:
+        async with endpoint.running(), asyncio.timeout(60):
+            return str(await endpoint.wait_refused())  # A slow node answers after the start.
+    except WorkerRefused as refused:
+        return str(refused)

@@ -137,6 +137,15 @@ async def test_a_web_app_fails_to_start_only_if_its_worker_is_refused(guarded, m
     assert sent[0] == (f"lifespan.startup.{outcome}", situation == "accepted")
 
 
+async def test_any_program_fails_to_start_a_refused_worker(guarded, monkeypatch):
+    monkeypatch.setattr("holdfast.endpoint.ADMISSION_SECONDS_MAX", 60)
+    services = [labelled("shop.embedded", "a")]
+    endpoint = Endpoint(services, version="embedded", connect=guarded.node.address, credentials=guarded.other)
+    with pytest.raises(WorkerRefused, match="may not serve"):
+        await endpoint.start()
+    assert not endpoint.is_ready
+
+
 async def test_a_client_follows_its_token_file(guarded, tmp_path):
     """The file is a link that is replaced, as in a secret that Kubernetes mounts."""
     link = tmp_path / "token"
@@ -206,6 +215,7 @@ async def warnings_while_retrying(monkeypatch, caplog, address, **options):
         return connect(dialer, target, 60)  # A timeout on a stalled machine would be a second kind of problem.
 
     monkeypatch.setattr(Dialer, "connect", connect_patiently)
+    monkeypatch.setattr("holdfast.endpoint.ADMISSION_SECONDS_MAX", 0)
     async with Endpoint([labelled("shop", "a")], connect=address, version="1", **options).running():
         await until(lambda: len(tries) >= 4)
     assert tries[3] - tries[0] >= 0.3

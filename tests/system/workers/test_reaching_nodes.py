@@ -94,6 +94,7 @@ async def test_a_starting_worker_takes_no_work_while_it_is_still_connecting_to_a
 
     monkeypatch.setattr(Dialer, "connect", connect_slowly)
     monkeypatch.setattr("holdfast._serving.connector.START_SECONDS_MAX", 1000)
+    monkeypatch.setattr("holdfast.endpoint.ADMISSION_SECONDS_MAX", 0)
     endpoint = Endpoint([labelled("starting", "a")], version="starting", connect=node.address)
     async with endpoint.running():
         await until(lambda: sum(session.ready for session in endpoint._servicer._sessions) == 2)

@@ -45,6 +45,7 @@ from holdfast._handler.open_calls import SAGA_BLOCK, SagaBlock
 from holdfast._handler.runners.async_runner import AsyncRunner
 from holdfast._handler.runners.runner import DurableFuture
 from holdfast._handler.runners.thread_runner import BlockingFuture, ThreadRunner
+from holdfast._handler.steps.options import take_options
 from holdfast._handler.steps.step import STARTED_STEPS
 from holdfast._handler.threads import describe
 from holdfast._sdk_logger import SdkLogger
@@ -102,6 +103,8 @@ class Saga:
     def undo(self, action: Any, /, *args: Any, **kwargs: Any) -> None:
         """Run ``action`` with these arguments if the block fails: a function as with ``ctx.run``, a handler as with
         ``ctx.call``."""
+        if kwargs and not isinstance(action, Handler):
+            take_options(action, dict(kwargs))  # Its warning must not wait until a saga fails.
         self._registered.append(self._prepare(action, args, kwargs))
         self._block.has_undos = True
         self._block.unclaimed_undos += 1

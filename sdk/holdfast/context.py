@@ -519,10 +519,8 @@ class Context(ABC):
 
             ctx.options(delay=60, idempotency_key="k").send(remind, "Ada")
 
-        ``delay`` is for ``send`` only. If the handler has no parameter of that name, an option can also be passed with
-        the arguments: ``ctx.send(remind, "Ada", delay=60)``.
-
-        ``cancel_abandoned`` is for ``call`` only, and overrides the handler's option of that name.
+        ``delay`` is for ``send`` only. ``cancel_abandoned`` is for ``call`` only, and overrides the handler's option of
+        that name.
         """
 
     @overload

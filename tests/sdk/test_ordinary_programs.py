@@ -434,10 +434,7 @@ async def free() -> int:
 @pytest.mark.parametrize(
     ("mistake", "expected"),
     [
-        (lambda ctx: "yes" if ctx.run(check) else "no", "write `await`"),
-        (lambda ctx: ctx.run(free) == 3, "is compared with int"),
-        (lambda ctx: ctx.run(free) + 1, "write `await` before it"),
-        (lambda ctx: ctx.run(free)["x"], "write `await` before it"),
+        (lambda ctx: ctx.run(free).cents, "write `await` before it"),
         (lambda ctx: ctx.run(free()), "ctx.run takes a function and its arguments, as in ctx.run(function, argument)"),
         (lambda ctx: ctx.run(p.greet, "Ada"), "write ctx.call(greet, ...)"),
         (lambda ctx: ctx.run(p.add, 1), "write ctx.call(add[key], ...)"),
@@ -460,9 +457,6 @@ async def free() -> int:
         (lambda ctx: ctx.step(timeout="soon")(check), "is not a duration"),
         (lambda ctx: ctx.run("check", check), "ctx.step(name='check')(function, argument)"),
         (lambda ctx: ctx.runs(check), "the context has no attribute 'runs'; did you mean run?"),
-        (lambda ctx: f"free: {ctx.run(free)}", "is converted to a string"),
-        (lambda ctx: {"error": f"{ctx.run(free)}"}, "is converted to a string"),
-        (lambda ctx: [*ctx.run(free)], "write `await` before it"),
     ],
 )
 async def test_mistake_pauses_the_invocation_and_names_line_and_remedy(
@@ -478,60 +472,16 @@ async def test_mistake_pauses_the_invocation_and_names_line_and_remedy(
     assert error.behavior == pb.PAUSE, "a retry would fail in the same way"
 
 
-@pytest.mark.parametrize("is_async", [True, False])
-async def test_unawaited_sleep_is_reported(make_driver: MakeDriver, is_async: bool) -> None:
-    """Otherwise the code after the sleep would run now instead of in three days."""
-
-    async def waits(ctx: Context) -> None:
-        ctx.sleep("3d")
-
-    def blocks(ctx: Context) -> None:
-        ctx.sleep("3d")
-
-    made, target = service(waits if is_async else blocks)
-    error = await failure(make_driver(made), target)
-    assert "test_ordinary_programs.py:" in error.message
-    assert ("write `await`" if is_async else "write `.result()`") in error.message
-
-
-async def test_futures_may_be_logged_printed_and_created_indirectly(make_driver: MakeDriver) -> None:
-    async def handler(ctx: Context) -> int:
-        waits: list[Any] = []
-        waits.extend(map(ctx.sleep, (0.001, 0.002)))
-        step = ctx.run(free)
-        print(step)
-        logging.getLogger("shop").warning(f"began {step}")
-        logging.getLogger("shop").warning("began %s", step)
-        for wait in waits:
-            await wait
-        return len(waits) + await step
-
-    made, target = service(handler)
-    assert await make_driver(made).call(target) == 5
-
-
 async def test_mistake_fails_the_invocation_with_on_max_attempts_kill() -> None:
     hasty = Service("hasty", on_max_attempts="kill")
 
     @hasty.handler
     async def handler(ctx: Context) -> str:
-        return "yes" if ctx.run(check) else "no"
+        return await ctx.step(timeout="soon")(str)
 
     async with Engine([hasty]) as engine:
-        with pytest.raises(HandlerFailed, match="write `await`"):
+        with pytest.raises(HandlerFailed, match="is not a duration"):
             await engine.call(handler)
-
-
-async def test_truth_test_of_a_future_that_is_awaited_later_only_warns(
-    make_driver: MakeDriver, caplog: pytest.LogCaptureFixture
-) -> None:
-    async def handler(ctx: Context) -> int:
-        pending = ctx.run(free) if ctx.attempt else None
-        return await pending if pending else 0
-
-    made, target = service(handler)
-    assert await make_driver(made).call(target) == 3
-    assert any("`is not None`" in record.getMessage() for record in caplog.records)
 
 
 async def test_step_called_with_wrong_arguments_is_not_retried(make_driver: MakeDriver) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal
 
-from holdfast._handler.diagnostics.location import await_location, raise_location
+from holdfast._handler.diagnostics.location import await_location
 from holdfast._handler.invocation import Invocation
 from holdfast._handler.steps.resources import OpenResources, needed_by
 from holdfast.context import Context
@@ -17,6 +17,11 @@ from holdfast.interceptor import HandlerCall, Interceptor, Proceed, StepCall
 
 AroundStep = Callable[[Proceed, OpenResources], Awaitable[Any]]
 """Runs a step, passed as a `Proceed`, inside its interceptors."""
+
+NO_LOOP_IN_THREAD = (
+    "a plain `def` runs in a thread without an event loop, as do the interceptors of a `def` handler: they may await "
+    "only proceed() and operations of ctx"
+)
 
 
 def check_interceptors(interceptors: Iterable[InterceptorLike], owner: str) -> tuple[InterceptorLike, ...]:
@@ -101,17 +106,6 @@ def _run_here(proceed: Callable[[], Any]) -> Any:
         coroutine.send(None)
     except StopIteration as ended:
         return ended.value
-    except RuntimeError as error:
-        if "event loop" not in str(error):
-            raise
-        raise _no_loop(raise_location(error)) from error
     where = await_location(coroutine)
     coroutine.close()
-    raise _no_loop(where)
-
-
-def _no_loop(where: str) -> NotDurable:
-    return NotDurable(
-        "the thread of a plain `def` handler has no event loop, and neither do its interceptors: they may await only "
-        f"proceed() and operations of ctx, in {where}"
-    )
+    raise NotDurable(f"{NO_LOOP_IN_THREAD}, in {where}")

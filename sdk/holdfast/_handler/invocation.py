@@ -169,3 +169,8 @@ def current() -> tuple[Invocation | None, bool]:
     if isinstance(invocation, Invocation):
         return invocation, True
     return CURRENT.get()[:2]
+
+
+def outside_replay() -> dict[str, object]:
+    """Return the ``extra`` of a log record that a replay must not drop, because it is logged once in each process."""
+    return {"holdfast": (current()[0], False)}

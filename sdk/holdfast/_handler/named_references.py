@@ -1,12 +1,12 @@
 """References that follow from a name or from an item of a batch, rather than from their position.
 
 After a restore, items form other batches, and signals and events come in another order. A reference that follows from
-its position then stands for other work. It is refused in a batch and in a loop over events, as is a batch's call
-or event that would give such references to its handler.
+its position then stands for other work. It is refused in a batch, as is a batch's call or event that would give such
+references to its handler.
 
-A loop over signals gets only a warning, because released programs have such loops, and many are correct: one that
-charges each month until a signal stops it, for example. Deriving references from the latest signal is no remedy. A
-signal has no identity but its value, and a run that charges after an approval or a timeout would charge twice.
+A loop over signals or events gets only a warning, because many such loops are correct: one that charges each month
+until a signal stops it, for example. Deriving references from the latest signal is no remedy. A signal has no identity
+but its value, and a run that charges after an approval or a timeout would charge twice.
 """
 
 from __future__ import annotations
@@ -16,8 +16,7 @@ from types import FrameType
 from uuid import UUID
 
 from holdfast._handler.diagnostics.location import caller
-from holdfast._handler.diagnostics.loops import CallPath, call_path, follows_in_loop
-from holdfast._handler.invocation import CURRENT, Invocation
+from holdfast._handler.invocation import CURRENT, Invocation, outside_replay
 from holdfast._handler.journal.rules import REFERENCE_RULES
 from holdfast._handler.journal.step_identity import references_in
 from holdfast._sdk_logger import SdkLogger
@@ -50,8 +49,6 @@ class NamedReferences:
         self._item_seeds = [each.seed for each in items] if items else [self._seed]
         self._made: dict[tuple[str, int | None], UUID] = {}  # A reset renews none that its kept part has drawn.
         self._waits_by_line: dict[tuple[str, int], int] = {}
-        self._refuses_loops = invocation.rules >= REFERENCE_RULES
-        self._event_waits: set[CallPath] = set()
 
     def derive(self, name: object, item: int | None, renewal: int) -> UUID:
         """``renewal`` is `Resets.renewal`. Raises UsageError."""
@@ -70,21 +67,12 @@ class NamedReferences:
             raise _item_needed()
         return self._item_seeds[item]
 
-    def note_event_wait(self, frame: FrameType) -> None:
-        """Remember that the code in ``frame`` waits for an event."""
-        if self._refuses_loops:
-            self._event_waits.add(call_path(frame))
-
     def check_unnamed(self, frame: FrameType, waits: int) -> None:
         """Check a plain ``ctx.uuid()`` in ``frame``, after ``waits`` for signals and events. Raises UsageError."""
         if frame.f_globals.get("__name__", "").startswith("holdfast."):
             return  # The agent adapters draw the ids of messages, by which nobody recognizes duplicates.
         if self._takes_batches:
             raise _item_needed()
-        if self._event_waits:
-            draw = call_path(frame)
-            if any(follows_in_loop(wait, draw) for wait in self._event_waits):
-                raise UsageError(_DRAWN_IN_LOOP % caller())
         line = frame.f_code.co_filename, frame.f_lineno
         if self._waits_by_line.setdefault(line, waits) != waits or self._follows_checkpoint:
             _warn_once(_DRAWN_IN_LOOP)
@@ -124,4 +112,4 @@ def _item_needed() -> UsageError:
 def _warn_once(message: str) -> None:
     if (place := caller()) not in _warned_places:
         _warned_places.add(place)
-        logger.warning(message, place)
+        logger.warning(message, place, extra=outside_replay())

@@ -1,12 +1,13 @@
 """A replay notices that a refund would get another reference than its charge had."""
 
 import uuid
+from contextlib import nullcontext
 from dataclasses import dataclass, make_dataclass
 from datetime import UTC, datetime
 
 import pytest
 
-from holdfast import Context, TerminalError, saga
+from holdfast import Context, TerminalError, Workflow, WorkflowContext, saga
 from holdfast._handler.environment import AttemptEnvironment
 from holdfast._handler.journal.step_texts import checksums_of
 from holdfast.replaying import replay
@@ -69,10 +70,15 @@ HARMFUL = {
     "prefix": (paying(plain), paying(prefixed)),
     "field": (paying(lambda drawn: [Payment(drawn)]), paying(lambda drawn: [Payment("pay-" + drawn)])),
     "undo after its step": (paying(plain, undo_first=False), paying(prefixed, undo_first=False)),
-    "text of another step": (paying(lambda _: ["pay-o-1"]), paying(lambda _: ["o-1"])),
+    "beside a rotated key": (paying(lambda drawn: ["spring", drawn]), paying(lambda drawn: ["summer", f"pay-{drawn}"])),
+    "instead of a constant": (paying(lambda _: ["pay-o-1"]), paying(plain)),
 }
 Extended = make_dataclass("Payment", [("reference", str), ("currency", str, "EUR")])
+UUID_KEYS = [str(uuid.UUID(int=number, version=4)) for number in (1, 2)]
 HARMLESS = {
+    "rotated key": (paying(lambda drawn: ["spring", drawn]), paying(lambda drawn: ["summer", drawn])),
+    "rotated key that is a UUID": tuple(paying(lambda drawn, key=key: [key, drawn]) for key in UUID_KEYS),
+    "rotated key and a new argument": (paying(lambda _: ["spring"]), paying(lambda drawn: ["summer", drawn])),
     "new field": (paying(lambda drawn: [Payment(drawn)]), paying(lambda drawn: [Extended(drawn)])),
     "new argument": (paying(plain), paying(lambda drawn: [drawn, "EUR"])),
     "dropped argument": (paying(lambda drawn: [drawn, "EUR"]), paying(plain)),
@@ -98,7 +104,39 @@ async def test_other_changes_are_free(change):
     assert await run_across(*HARMLESS[change]) == "rejected"
 
 
-async def test_a_random_reference_fails_a_test_that_undoes_nothing():
+def ordering(text):
+    orders = Workflow("orders")
+
+    @orders.main
+    async def place(ctx: WorkflowContext, customer: str) -> None:
+        async with saga(ctx) as steps:
+            steps.undo(refund, text(ctx, customer))
+            await ctx.run(charge, text(ctx, customer))
+            await ctx.sleep(60)
+            await ctx.run(len, "parcel")
+
+    return orders
+
+
+@pytest.mark.parametrize(
+    ("text", "is_reference"),
+    [
+        (lambda ctx, customer: ctx.id, True),
+        (lambda ctx, customer: f"order_{ctx.key}", True),
+        (lambda ctx, customer: customer, True),
+        (lambda ctx, customer: f"secret4{ctx.key}1", False),
+    ],
+)
+async def test_only_a_text_with_a_value_of_the_invocation_is_a_reference(text, is_reference):
+    async with Engine([ordering(text)]) as engine:
+        run = await engine.send_by_name("orders", "place", UUID_KEYS[0], key="7")
+        await engine.advance(1)
+        await engine.deploy([ordering(lambda *given: "new-" + text(*given))], take_over=True)
+        with pytest.raises(HandlerFailed, match=CHANGED) if is_reference else nullcontext():
+            await run.result()
+
+
+async def test_a_random_reference_gets_a_warning_in_a_test_that_undoes_nothing(caplog):
     async def code(ctx: Context) -> None:
         async with saga(ctx) as steps:
             reference = str(uuid.uuid4())
@@ -107,17 +145,17 @@ async def test_a_random_reference_fails_a_test_that_undoes_nothing():
             await steps.commit(len, "parcel")
 
     async with Engine([app(code)]) as engine:
-        with pytest.raises(HandlerFailed, match=CHANGED):
-            await engine.call_by_name("app", "code")
+        await engine.call_by_name("app", "code")
+    assert CHANGED in caplog.text
 
 
 @pytest.mark.parametrize("codec", [None, Reversing()])
 def test_an_offline_replay_notices_it_and_a_codec_hides_the_checksums(codec):
-    before, after = HARMFUL["text of another step"]
+    before, after = HARMFUL["beside a rotated key"]
     recorded = recording(before, ends=False, codec=codec)
     assert replay([app(before)], recorded, codec=codec).end == "waits"
     assert CHANGED in replay([app(after)], recorded, codec=codec).message
-    [checksum] = checksums_of(charge, ["pay-o-1"], {})
+    [checksum] = checksums_of(charge, ["spring"], {})
     assert (checksum in recorded.SerializeToString()) == (codec is None)
 
 

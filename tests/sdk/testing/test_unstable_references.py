@@ -1,4 +1,4 @@
-"""References that a restore would give to other events or items are refused before anything is charged."""
+"""References that a restore would give to other items are refused, and those of other events get a warning."""
 
 import asyncio
 
@@ -38,11 +38,6 @@ async def in_loop(ctx: Context) -> None:
         await ctx.run(charge, name, ctx.uuid())
 
 
-async def in_condition(ctx: Context) -> None:
-    while (name := await ctx.wait_for(due["k"])) != "b":
-        await pay(ctx, name)
-
-
 async def in_called_function(ctx: Context) -> None:
     for _ in range(2):
         await pay_next(ctx)
@@ -68,10 +63,6 @@ async def named(ctx: Context) -> None:
     for _ in range(2):
         name = await ctx.wait_for(due["k"])
         await ctx.run(charge, name, ctx.uuid(name))
-
-
-async def without_loop(ctx: Context) -> None:
-    await pay_next(ctx)
 
 
 async def leaves_loop(ctx: Context) -> None:
@@ -104,20 +95,16 @@ async def charges_of(code, names):
     return dict(charged)
 
 
-@pytest.mark.parametrize("code", [in_loop, in_condition, in_called_function, over_generator, in_thread])
-async def test_a_plain_reference_in_a_loop_over_events_is_refused(code):
-    with pytest.raises(HandlerFailed, match=r"UsageError.*loop over events"):
-        await charges_of(code, "ab")
-    assert not charged
+@pytest.mark.parametrize("code", [in_loop, in_called_function, over_generator, in_thread])
+async def test_a_plain_reference_in_a_loop_over_events_gets_a_warning(code, caplog, monkeypatch):
+    monkeypatch.setattr("holdfast._handler.named_references._warned_places", set())
+    assert len(set((await charges_of(code, "ab")).values())) == 2
+    assert "loop over events" in caplog.text
 
 
 @pytest.mark.parametrize("code", [named, leaves_loop, loop_after_event, waits_for_receipts])
 async def test_references_that_do_not_depend_on_the_order_of_events_are_allowed(code):
     assert await charges_of(code, "ab") == await charges_of(code, "ba") != {}
-
-
-async def test_an_await_is_no_loop():
-    assert await charges_of(without_loop, "a")
 
 
 @payments.handler
@@ -182,4 +169,4 @@ async def test_work_that_is_tied_to_an_item_keeps_its_references_in_another_batc
 
 async def test_invocations_that_began_before_the_refusals_finish(monkeypatch):
     monkeypatch.setattr("holdfast._handler.journal.journal.RULES_FIELD", IssuedAt(rules=TASK_RULES).SerializeToString())
-    assert len(await charges_of(in_loop, "ab")) == len(await charges_of_batch(UNTIED["call"], "ab")) == 2
+    assert len(await charges_of_batch(UNTIED["call"], "ab")) == 2

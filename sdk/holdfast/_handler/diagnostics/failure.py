@@ -16,9 +16,11 @@ from types import CodeType, TracebackType
 from typing import Any, cast
 
 from holdfast._handler.diagnostics.location import raise_location, raised_by_sdk
+from holdfast._handler.interception import NO_LOOP_IN_THREAD
 from holdfast._handler.journal.rules import TASK_RULES
 from holdfast._handler.newer_fields import ForeignValue
 from holdfast._handler.runners.loop import BusyLoop
+from holdfast._handler.runners.runner import DurableFuture
 from holdfast._handler.steps.step import Step
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.wire import cause_of_group, format_error, terminal_cause, utf8_safe
@@ -125,42 +127,41 @@ def is_group_failure(error: BaseException | None) -> bool:
 
 
 def with_advice(error: BaseException) -> BaseException:
-    """Replace an error that shows misuse of the SDK with one that names the user's line and the remedy.
-
-    This covers a missing ``await``, a future of another loop, and arguments that the SDK rejected.
-    """
-    text = text_of(error)
-    if isinstance(error, RuntimeError) and "attached to a different loop" in text:
-        improved: Exception = NotDurable("the handler awaited a future of another event loop: wrap this in ctx.run")
-    elif isinstance(error, asyncio.InvalidStateError) and error.args == ("Result is not set.",):
-        improved = UsageError(
-            f"there is no result yet, in {raise_location(error)}: an `async def` handler awaits it; .result() waits "
-            "in a plain `def` handler only"
-        )
-    elif isinstance(error, TypeError | AttributeError) and (found := _NOT_AWAITED.search(text)) is not None:
-        if isinstance(error, UsageError):
-            return error
-        remedy = "wait for it with .result()" if found[1] == "BlockingFuture" else "write `await` before it"
-        improved = UsageError(
-            f"a future was used as if it were its result, in {raise_location(error)}: {remedy} ({text})"
-        )
-    elif "await wasn't used with future" in text:
-        improved = UsageError(
-            f"a future was used as if it were its result, in {raise_location(error)}: write `await` before it"
-        )
-    elif _is_misuse(error, text):
-        improved = UsageError(f"{_with_public_names(error, text)}, in {raise_location(error)}")
-    else:
+    """Replace an error with which the SDK has rejected its use by a UsageError that names the user's line."""
+    is_unknown_operation = type(error) is AttributeError and isinstance(error.obj, Context | DurableFuture)
+    if not is_unknown_operation and not (type(error) in _MISUSE_TYPES and raised_by_sdk(error)):
         return error
+    text = _likely_cause(error) or f"{text_of(error)}, in {raise_location(error)}"
+    improved = UsageError(text)
     improved.__cause__ = error
     return improved.with_traceback(error.__traceback__)
 
 
-def _is_misuse(error: BaseException, text: str) -> bool:
-    """Return whether the error is about an invalid use of the context or of another SDK function."""
-    if type(error) in (TypeError, AttributeError) and "HandlerContext" in text:
-        return True
-    return type(error) in _MISUSE_TYPES and raised_by_sdk(error)
+def _likely_cause(error: BaseException) -> str | None:
+    """Explain one of Python's own errors that suggests a mistake, such as a missing ``await``.
+
+    This goes by the error's wording, so it must never decide whether the error is retried.
+    """
+    text = text_of(error)
+    is_unsupported = type(error) in (TypeError, AttributeError)
+    found = _NOT_AWAITED.search(text) if is_unsupported else None
+    if is_unsupported and "HandlerContext" in text:
+        problem, remedy = _with_public_names(error, text), ""
+    elif found is not None or (type(error) is RuntimeError and "await wasn't used with future" in text):
+        problem = "a future was used as if it were its result"
+        remedy = (
+            ": wait for it with .result()" if found and found[1] == "BlockingFuture" else ": write `await` before it"
+        )
+    elif type(error) is RuntimeError and "attached to a different loop" in text:
+        problem, remedy = "a future of another event loop was awaited", ": in a handler, wrap this in ctx.run"
+    elif type(error) is RuntimeError and text.startswith(("no running event loop", "There is no current event loop")):
+        problem, remedy = NO_LOOP_IN_THREAD, ""
+    elif isinstance(error, asyncio.InvalidStateError) and text == "Result is not set.":
+        problem = "there is no result yet"
+        remedy = ": an `async def` handler awaits it; .result() waits in a plain `def` handler only"
+    else:
+        return None
+    return f"{problem}, in {raise_location(error)}{remedy}"
 
 
 def _with_public_names(error: BaseException, text: str) -> str:
@@ -248,18 +249,18 @@ def format_traceback(error: BaseException) -> str:
 def summarize_error(error: BaseException) -> str:
     """Describe an error without its traceback.
 
-    An exception group is described by its members. An InvalidValue gets the line that requested the value.
+    An exception group is described by its members. An InvalidValue gets the line that requested the value, and a
+    likely mistake its remedy.
     """
     if isinstance(error, BaseExceptionGroup):
         group = cast("BaseExceptionGroup[BaseException]", error)
         return f"{type(group).__name__} of " + "; ".join(
             summarize_error(with_advice(member)) for member in group.exceptions
         )
-    return (
-        f"{format_error(error)} (asked for in {raise_location(error)})"
-        if isinstance(error, InvalidValue)
-        else format_error(error)
-    )
+    if isinstance(error, InvalidValue):
+        return f"{format_error(error)} (asked for in {raise_location(error)})"
+    cause = _likely_cause(error)
+    return format_error(error) if cause is None else f"{format_error(error)} ({cause})"
 
 
 class FailureLog:
@@ -298,7 +299,8 @@ class FailureLog:
                 "%s failed and %s, in %s: %s: %s", what, next_action, raise_location(error), type(error).__name__, shown
             )
             return
-        logger.warning("%s failed and %s", what, next_action, exc_info=error)
+        cause = _likely_cause(error)
+        logger.warning("%s failed and %s%s", what, next_action, f" ({cause})" if cause else "", exc_info=error)
 
 
 def describe_next_action(message: pb.ErrorMessage) -> str:

@@ -24,6 +24,7 @@ _FRAMEWORK_PATHS = (*_PACKAGES, str(Path(asyncio.__file__).parent), "<frozen")
 _INSTALLED = tuple({sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")})
 _RUN_HANDLERS = str(Path(__file__).parents[1] / "attempt.py")
 """The file at which a stack search stops, because frames further out do not belong to a handler."""
+_RUN_STEPS = str(Path(__file__).parents[1] / "steps" / "execution.py")
 _skipped: set[str] = set()
 """The files and folders of adapters, which are skipped like the SDK's own."""
 
@@ -117,11 +118,12 @@ def raise_location(error: BaseException) -> str:
 
 
 def raised_by_sdk(error: BaseException) -> bool:
-    """Return whether the innermost frame of the error's traceback belongs to the SDK."""
+    """Return whether the SDK has raised the error itself. A step's function that is written in C leaves no frame."""
     trace = error.__traceback__
     while trace is not None and trace.tb_next is not None:
         trace = trace.tb_next
-    return trace is not None and trace.tb_frame.f_code.co_filename.startswith(_PACKAGES)
+    file = "" if trace is None else trace.tb_frame.f_code.co_filename
+    return file.startswith(_PACKAGES) and file != _RUN_STEPS
 
 
 def _outwards(frame: FrameType | None) -> Iterator[FrameType]:

@@ -133,6 +133,7 @@ class Journal:
         "known_left",
         "notifications",
         "out",
+        "outer_error",
         "owner",
         "proposed",
         "provisional",
@@ -193,6 +194,8 @@ class Journal:
         """Encoded fields of `IssuedAt` that are added to each new command, for a later reset."""
         self.has_stray_draws = False
         """Whether a random value was drawn outside the handler, as in a step; see `draws`."""
+        self.outer_error: BaseException | None = None
+        """What the code around the event loop is handling, which `sys.exception` shows the handler too."""
         self.owner = 0
         """The thread that may issue commands now; 0 while the handler is blocked, and with `failure` or `closed`."""
 
@@ -340,7 +343,7 @@ class Journal:
             place += draws
         if self.annotation:
             place += self.annotation
-        if sys.exception() is not None:
+        if (handled := sys.exception()) is not None and handled is not self.outer_error:
             place += _IN_EXCEPT
         position = self._position
         if not position:

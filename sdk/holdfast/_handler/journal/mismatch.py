@@ -273,7 +273,7 @@ def explain_changed_undo(invocation_id: str, position: int, recorded: bytes, und
     lines = [
         f"The code does not match the journal of {invocation_id} at command {position + 1}.",
         f"  recorded: {describe(M.RUN, recorded)}{format_place(recorded)}",
-        f"  A string or UUID that it shares with the undo {undo} has changed, so that would not undo what it did.",
+        f"  A reference that it shares with the undo {undo} has changed, so that may not undo what it did.",
         *_ADVICE,
         "Draw references with ctx.uuid(). If the difference is harmless, give the step an identity=.",
     ]

@@ -16,7 +16,7 @@ TASK_RULES = 1
 """A cancellation cancels the handler's task, a saga waits for all that it began, and a signal goes to a future that
 is read."""
 REFERENCE_RULES = 2
-"""References that a restore would give to other events or to other items of a batch are refused."""
+"""References that a restore would give to other items of a batch are refused."""
 GRACE_RULES = 2
 """A repeated cancellation ends a saga's wait for its steps only after `compensation.GRACE_MS`."""
 VALUE_RULES = 3

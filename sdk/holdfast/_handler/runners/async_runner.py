@@ -148,7 +148,7 @@ class AsyncRunner:
         loop.paused = False
         set_running_loop(loop)
         if journal.failure is None:
-            journal.owner = get_ident()
+            journal.owner, journal.outer_error = get_ident(), sys.exception()
         try:
             if loop.ready:
                 loop.run()
@@ -369,7 +369,7 @@ class AsyncFuture(_Future[T]):
     # ---------------------------------------------------------------- detecting a missing await
 
     def __bool__(self) -> bool:
-        return check_bool(self, "await")
+        return check_bool("await")
 
     def __str__(self) -> str:
         return check_str(self, "await")

@@ -460,7 +460,9 @@ def _starts_anyio_thread(frame: FrameType) -> bool:
     """Return whether anyio asks for the time on behalf of a new worker thread. It starts its threads without
     ``run_in_executor``, and this is its only call of the loop before their function runs."""
     asker = frame.f_back
-    return asker is not None and asker.f_code.co_qualname == "WorkerThread.__init__"
+    if asker is None or asker.f_code.co_qualname != "WorkerThread.__init__":
+        return False
+    return str(asker.f_globals.get("__name__")).startswith("anyio.")
 
 
 def _check_order(creator: FrameType) -> None:

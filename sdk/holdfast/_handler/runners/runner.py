@@ -1,6 +1,8 @@
-"""The interface of the two runners (`async_runner`, `thread_runner`), and checks for futures that were not awaited.
+"""The interface of the two runners (`async_runner`, `thread_runner`), and warnings about a missing ``await``.
 
 A *runner* executes one handler function and feeds it its journal's notifications, one at a time.
+
+Correct programs test, compare and print futures too, as in ``if not futures.get(name)``. So the checks only warn.
 """
 
 from __future__ import annotations
@@ -16,11 +18,11 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 
 from holdfast._handler.diagnostics.location import innermost, is_installed
+from holdfast._handler.invocation import outside_replay
 from holdfast._handler.journal.waiter import SignalSource
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.wire import Decode, from_failure
 from holdfast.context import Awakeable, CallFuture, Future
-from holdfast.errors import UsageError
 from holdfast_proto import protocol_pb2 as pb
 
 T = TypeVar("T")
@@ -90,65 +92,45 @@ class SignalFuture(DurableFuture[T]):
 
 _PLAIN = (str, bytes, int, float, list, tuple, dict, set)
 _warned_lines: set[tuple[str, int]] = set()
-_LOADS = ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_ATTR", "LOAD_METHOD")
-_LOGGING_NAMES = ("print", "debug", "info", "warning", "warn", "error", "exception", "critical", "log", "trace")
 
 
-def check_bool(future: object, remedy: str) -> bool:
-    """Implement ``bool(future)``, which is always true.
-
-    Testing a call directly, as in ``if ctx.run(check):``, raises UsageError. Testing a variable only warns, once per
-    line, because the variable may also hold None.
-    """
+def check_bool(remedy: str) -> bool:
+    """Implement ``bool(future)``, which is always true."""
     frame = sys._getframe(2)  # pyright: ignore[reportPrivateUsage]
-    line, is_call = (frame.f_code.co_filename, frame.f_lineno), _tests_call_result(frame)
-    if is_call or line not in _warned_lines:
-        message = f"a condition tests a future that was not awaited, which is always true, in {innermost(frame)}"
-        if is_call:
-            raise UsageError(f"{message}: write `{remedy}`")
-        _warned_lines.add(line)
-        logger.warning("%s: write `%s` to test its result, or `is not None` to test the variable", message, remedy)
+    advice = f"write `{remedy}` to test its result, or `is not None` to test the variable"
+    _warn_once(frame, "a condition tests a future that was not awaited, which is always true", advice)
     return True
 
 
 def check_eq(future: object, other: object, remedy: str) -> bool:
-    """Implement ``future == other``. Raises UsageError for a plain value, which could never be equal."""
+    """Implement ``future == other``, and warn about a plain value, which could never be equal."""
     kind = type(other)
     if issubclass(kind, _PLAIN):
-        where = innermost(sys._getframe(2))  # pyright: ignore[reportPrivateUsage]
-        raise UsageError(f"a future that was not awaited is compared with {kind.__name__}, in {where}: {remedy}")
+        frame = sys._getframe(2)  # pyright: ignore[reportPrivateUsage]
+        _warn_once(frame, f"a future that was not awaited is compared with {kind.__name__}", f"write `{remedy}`")
     return future is other
 
 
 def check_str(future: object, remedy: str) -> str:
-    """Implement ``str(future)``. Raises UsageError, except in a library or a statement that logs or prints.
-
-    Otherwise ``f"Hello {ctx.run(compose)}"`` would silently contain a class name.
-    """
+    """Implement ``str(future)``, and warn that ``f"Hello {ctx.run(compose)}"`` contains a class name."""
     frame = sys._getframe(2)  # pyright: ignore[reportPrivateUsage]
-    if is_installed(frame) or _is_logging(frame):
-        return repr(future)
-    raise UsageError(f"a future that was not awaited is converted to a string, in {innermost(frame)}: write `{remedy}`")
-
-
-def _is_logging(frame: FrameType) -> bool:
-    """Return whether the frame's current statement has loaded the name of a logging function so far."""
-    is_logging = False
-    for instruction in dis.get_instructions(frame.f_code):
-        if instruction.offset >= frame.f_lasti:
-            break
-        if instruction.opname.startswith(("STORE_", "POP_TOP", "RETURN_")):
-            is_logging = False
-        elif instruction.opname in _LOADS and instruction.argval in _LOGGING_NAMES:
-            is_logging = True
-    return is_logging
+    if not is_installed(frame):
+        advice = f"write `{remedy}` for its result, or repr() for the future"
+        _warn_once(frame, "a future that was not awaited is converted to a string", advice)
+    return repr(future)
 
 
 def check_awaited(remedy: str, method: str = "sleep") -> None:
-    """Raise UsageError if the handler discards the future of this method, and so would not wait at all."""
+    """Warn if the handler discards the future of this method, and so would not wait at all."""
     frame = sys._getframe(2)  # pyright: ignore[reportPrivateUsage]
-    if _adjacent_operation(frame, 1) == "POP_TOP" and _is_call_of(frame, method):
-        raise UsageError(f"this {method} is never awaited, in {innermost(frame)}: write `{remedy}`")
+    if _next_operation(frame) == "POP_TOP" and _is_call_of(frame, method):
+        _warn_once(frame, f"this {method} is never awaited", f"write `{remedy}`")
+
+
+def _warn_once(frame: FrameType, problem: str, advice: str) -> None:
+    if (line := (frame.f_code.co_filename, frame.f_lineno)) not in _warned_lines:
+        _warned_lines.add(line)
+        logger.warning("%s, in %s: %s", problem, innermost(frame), advice, extra=outside_replay())
 
 
 def _is_call_of(frame: FrameType, method: str) -> bool:
@@ -163,15 +145,10 @@ def _start_position(instruction: dis.Instruction) -> tuple[int | None, int | Non
     return (None, None) if positions is None else (positions.lineno, positions.col_offset)
 
 
-def _tests_call_result(frame: FrameType) -> bool:
-    """Return whether the condition being evaluated is a call rather than a variable."""
-    return _adjacent_operation(frame, -1).startswith("CALL")
-
-
-def _adjacent_operation(frame: FrameType, direction: int) -> str:
-    """Return the name of the operation after (1) or before (-1) the one that the frame executes."""
-    code, step = frame.f_code.co_code, 2 * direction
-    for offset in range(frame.f_lasti + step, len(code) if direction > 0 else -1, step):
+def _next_operation(frame: FrameType) -> str:
+    """Return the name of the operation after the one that the frame executes."""
+    code = frame.f_code.co_code
+    for offset in range(frame.f_lasti + 2, len(code), 2):
         if (name := dis.opname[code[offset]]) not in _IGNORED_OPERATIONS:
             return name
     return ""

@@ -355,7 +355,7 @@ class BlockingFuture(DurableFuture[T]):
     # ---------------------------------------------------------------- detecting a missing .result()
 
     def __bool__(self) -> bool:
-        return check_bool(self, ".result()")
+        return check_bool(".result()")
 
     def __str__(self) -> str:
         return check_str(self, ".result()")

@@ -40,6 +40,7 @@ from holdfast._handler.steps.stalls import Stalls
 from holdfast._handler.steps.step import CANCELLED, Step, StepDone
 from holdfast._handler.threads import Job, WorkerThreads, exit_forked_child
 from holdfast._sdk_logger import SdkLogger
+from holdfast._values.annotations import signature_of
 from holdfast.errors import UsageError
 
 logger = SdkLogger()
@@ -148,7 +149,7 @@ class _ThreadCall:
             else:
                 self.value = context.run(step.function, *step.args, **kwargs)
         except BaseException as problem:  # noqa: BLE001 - it becomes the step's outcome
-            self.error = _explain_bad_arguments(step, problem)
+            self.error = _explain_bad_arguments(step, kwargs, problem)
         finally:
             _thread_state.step = _thread_state.job = None
         self.has_returned = True
@@ -264,7 +265,7 @@ class Execution:
         try:
             awaitable = step.function(*step.args, **kwargs)
         except TypeError as error:
-            raise _explain_bad_arguments(step, error)  # noqa: B904 - the cause is set
+            raise _explain_bad_arguments(step, kwargs, error)  # noqa: B904 - the cause is set
         try:
             return await awaitable
         except (SystemExit, KeyboardInterrupt) as error:
@@ -524,16 +525,30 @@ async def _raise(error: Exception) -> Any:
     raise error
 
 
-def _explain_bad_arguments(step: Step, error: BaseException) -> BaseException:
+def _explain_bad_arguments(step: Step, kwargs: Mapping[str, Any], error: BaseException) -> BaseException:
     """Convert a TypeError from binding the step's arguments into a UsageError, because a retry can't fix it."""
     trace = error.__traceback__
-    if not isinstance(error, TypeError) or (trace is not None and trace.tb_next is not None):
+    was_entered = trace is not None and trace.tb_next is not None
+    if not isinstance(error, TypeError) or was_entered or _may_take(step.function, step.args, kwargs):
         return error
     code = getattr(step.function, "__code__", None)
     where = "" if code is None else f", which is in {code.co_filename}:{code.co_firstlineno}"
     usage_error = UsageError(f"step {step.name!r} can't be called with these arguments: {error}{where}")
     usage_error.__cause__ = error
     return usage_error
+
+
+def _may_take(function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bool:
+    """Return whether the arguments fit the function's signature, or it has none, like many that are written in C."""
+    try:
+        signature = signature_of(function)
+    except (TypeError, ValueError):
+        return True
+    try:
+        signature.bind(*args, **kwargs)
+    except TypeError:
+        return False
+    return True
 
 
 def _wrap_exit(error: BaseException) -> RuntimeError:

@@ -1,29 +1,90 @@
-"""Validates the options of ``ctx.step`` that most steps don't have."""
+"""Separates a step's options from its function's arguments, and validates the options that most steps don't have."""
 
 from __future__ import annotations
 
 import inspect
 import operator
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Any, cast
 
 import msgspec
 
 from holdfast._handler.diagnostics.location import caller
+from holdfast._handler.invocation import outside_replay
 from holdfast._handler.steps.at_most_once import failure_decoder
 from holdfast._handler.steps.exceptions import DeclaredExceptions, declared_exceptions, rebuild_terminal_error
 from holdfast._handler.steps.retry_after import from_headers
 from holdfast._handler.steps.step import StepPolicy
+from holdfast._handler.threads import describe
+from holdfast._sdk_logger import SdkLogger
+from holdfast._values.annotations import signature_of
 from holdfast.context import StepOptions
 from holdfast.errors import UsageError
 from holdfast.limit import Limit
-from holdfast.retry_policy import When, to_ms
+from holdfast.retry_policy import RetryPolicy, When, to_ms
 from holdfast_proto import protocol_pb2 as pb
 
+logger = SdkLogger()
+
+OPTION_NAMES = frozenset(StepOptions.__annotations__)
 COMMON_OPTIONS = frozenset(("name", "type", "retry", "identity"))
 """A step that has no other options needs neither `failure_options` nor `policy_of`."""
 WEIGHT_MAX = 1_000_000_000
 """The largest count of a rate."""
+_OWN_NAMES = frozenset(("at_most_once", "heartbeat_timeout", "raises", "retry_if"))
+"""The options that are not also everyday keywords, as in ``ctx.run(requests.get, url, timeout=5)``."""
+
+
+def take_options(function: Any, kwargs: dict[str, Any], beside: StepOptions | None = None) -> StepOptions:
+    """Remove the step's options from the keywords that were passed with ``function``, and return them.
+
+    A keyword goes to a parameter of its name. If the function takes ``**kwargs``, only an unmistakable option is
+    removed: one of `_OWN_NAMES`, a `RetryPolicy` or a `Limit`. Wherever the author may have meant the opposite, a
+    warning says where the keyword went. A refusal would stop released programs that are correct.
+
+    ``beside`` are the options of ``ctx.step``, after which all but the unmistakable keywords are plain arguments.
+    """
+    names = [name for name in kwargs if name in OPTION_NAMES]
+    if beside is not None:
+        names = [name for name in names if name not in beside and _is_unmistakable(name, kwargs[name])]
+    if not names:
+        return {}
+    declared, takes_any = _keywords_of(function)
+    options: Any = {}
+    for name in names:
+        is_unmistakable = _is_unmistakable(name, kwargs[name])
+        is_option = name not in declared and (is_unmistakable or not takes_any)
+        if is_unmistakable if name in declared else takes_any:
+            _warn_of_keyword(describe(function), name, is_option)
+        if is_option:
+            options[name] = kwargs.pop(name)
+    return cast("StepOptions", options)
+
+
+def _is_unmistakable(name: str, value: object) -> bool:
+    return name in _OWN_NAMES or isinstance(value, RetryPolicy | Limit)
+
+
+def _keywords_of(function: Any) -> tuple[set[str], bool]:
+    """Return the keywords that the function declares, and whether it may take others."""
+    try:
+        parameters = signature_of(function).parameters.values()
+    except (TypeError, ValueError):
+        return set(), True
+    declared = {each.name for each in parameters if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)}
+    return declared, any(each.kind is each.VAR_KEYWORD for each in parameters)
+
+
+@lru_cache(maxsize=1_000)
+def _warn_of_keyword(function: str, name: str, is_option: bool) -> None:
+    logger.warning(
+        "%(name)s= could be an argument of %(function)s or an option of its step, and is used as %(use)s, in "
+        "%(where)s. For an argument, write partial(%(function)s, %(name)s=...). For an option, write "
+        "ctx.step(%(name)s=...)(%(function)s, ...), or give commit or undo a function without parameters",
+        {"name": name, "function": function, "use": "an option" if is_option else "an argument", "where": caller()},
+        extra=outside_replay(),
+    )
 
 
 class FailureOptions(msgspec.Struct, frozen=True):

@@ -1,0 +1,55 @@
+"""Lists the modules that read bytecode or frames. What they infer may warn, but must not stop work.
+
+The list only shrinks: record a fact instead of adding a module to it.
+"""
+
+from __future__ import annotations
+
+import re
+
+from tests.repository.sources import imports, modules
+
+TOOLS = {
+    "bytecode": re.compile(r"\bco_code\b"),
+    "tracing": re.compile(r"\b(settrace|setprofile|f_trace)\b|\bsys\.monitoring\b"),
+    "frames": re.compile(r"\b(_getframe|_current_frames|currentframe|walk_stack|extract_stack)\b|\binspect\.stack\b"),
+}
+ALLOWED = {
+    # These find the line of a message, a warning or a recorded command.
+    "holdfast_cluster.node.loop_monitor": {"frames"},
+    "holdfast._handler.context": {"frames"},
+    "holdfast._handler.diagnostics.location": {"frames"},
+    "holdfast._handler.journal.places": {"frames"},
+    "holdfast._handler.threads": {"frames"},
+    # These only warn.
+    "holdfast._handler.runners.abandoned_generators": {"bytecode"},
+    "holdfast._handler.runners.runner": {"bytecode", "frames"},
+    # These leave the variables that a step assigns to out of a comparison.
+    "holdfast._handler.journal.step_identity": {"bytecode"},
+    "holdfast._handler.steps.sameness": {"bytecode"},
+    # This resolves type hints that name local classes.
+    "holdfast._handler.registration": {"frames"},
+    # This starts the debugger.
+    "holdfast._handler.replay_command": {"bytecode", "frames", "tracing"},
+    # These recognize functions of libraries that offer no hook. Released behaviour needs them.
+    "holdfast._handler.runners.loop": {"frames"},
+    "holdfast.agents.langgraph._internals": {"frames"},
+    "holdfast.agents.langgraph._refusals": {"bytecode", "frames", "tracing"},
+}
+
+
+def used_tools() -> dict[str, set[str]]:
+    used = {}
+    for module in modules():
+        source = module.path.read_text()
+        tools = {tool for tool, pattern in TOOLS.items() if pattern.search(source)}
+        if imports(module.path) & {"dis", "opcode"}:
+            tools.add("bytecode")
+        if tools:
+            used[module.title] = tools
+    return used
+
+
+def test_only_the_listed_modules_read_bytecode_or_frames() -> None:
+    """It also fails for a module that no longer needs its entry."""
+    assert used_tools() == ALLOWED

@@ -960,18 +960,24 @@ class Drain(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     STAYS_FIELD_NUMBER: _builtins.int
+    IS_LAST_FIELD_NUMBER: _builtins.int
     stays: _builtins.bool
     """Keep the session until the frame is repeated without this. Meanwhile, ask this worker for detached steps, and open the
     attempts that adopt them.
+    """
+    is_last: _builtins.bool
+    """Node to a worker that stays: no other worker of its version takes attempts. The node repeats the frame whenever that
+    changes.
     """
     def __init__(
         self,
         *,
         stays: _builtins.bool = ...,
+        is_last: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["stays", b"stays"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_last", b"is_last", "stays", b"stays"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

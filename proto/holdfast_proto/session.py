@@ -353,6 +353,8 @@ class Session(Flow):
         """Whether the peer has announced a drain, or acknowledged ours; see `send_drain`."""
         self.drain_stays = False
         """Whether the peer's `Drain` keeps the session open, for attempts that adopt the worker's steps."""
+        self.is_last_worker = False
+        """`Drain.is_last`, as the node has last sent it."""
         self.on_drain: Callable[[], None] | None = None
         """Called when `peer_is_draining` becomes true. Without it, a drain is an unexpected frame."""
         self.announced: set[tuple[str, str]] = set()
@@ -483,7 +485,8 @@ class Session(Flow):
 
     def send_drain(self, stays: bool = False) -> None:
         """As a worker, ask the node to open no more attempts. As a node, confirm that none follows."""
-        self.put(0, encode_frame(MessageType.HALF_CLOSE, ep.Drain(stays=stays).SerializeToString()))
+        drain = ep.Drain(stays=stays, is_last=self.is_last_worker)
+        self.put(0, encode_frame(MessageType.HALF_CLOSE, drain.SerializeToString()))
 
     def pump(self, stream: SessionStream | None = None) -> None:
         """Send backlogs round-robin, one piece per stream, while the session has credit."""
@@ -611,10 +614,12 @@ class Session(Flow):
                 if code == MessageType.CREDIT:
                     self.credit = min(self.credit + ep.Credit.FromString(body).bytes, CREDIT_BYTES_MAX)
                 elif code == MessageType.HALF_CLOSE and self.on_drain is not None and not self.peer_is_draining:
-                    self.peer_is_draining, self.drain_stays = True, ep.Drain.FromString(body).stays
+                    drain = ep.Drain.FromString(body)
+                    self.peer_is_draining, self.drain_stays, self.is_last_worker = True, drain.stays, drain.is_last
                     self.on_drain()
                 elif code == MessageType.HALF_CLOSE and self.drain_stays:
-                    self.drain_stays = ep.Drain.FromString(body).stays
+                    drain = ep.Drain.FromString(body)
+                    self.drain_stays, self.is_last_worker = drain.stays, drain.is_last
                     self.on_capacity()
                 elif code == MessageType.INVITE and self.on_invite is not None:
                     self.on_invite(ep.Invite.FromString(body))

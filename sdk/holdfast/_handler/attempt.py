@@ -47,7 +47,7 @@ from holdfast._handler.invocation import Invocation
 from holdfast._handler.journal.journal import CheckpointTaken, ProtocolError, ReplayNeeded
 from holdfast._handler.journal.rules import TASK_RULES, VALUE_RULES
 from holdfast._handler.known_entries import KnownEntries
-from holdfast._handler.open_calls import OpenCalls
+from holdfast._handler.open_calls import OpenCall, OpenCalls
 from holdfast._handler.payloads import AttemptPayloads
 from holdfast._handler.runners.async_runner import AsyncRunner
 from holdfast._handler.runners.ending import is_retried
@@ -128,6 +128,7 @@ class Attempt:
     __slots__ = (
         "_async_runner",
         "_capacity",
+        "_clock",
         "_context",
         "_deferred",
         "_definition",
@@ -187,6 +188,7 @@ class Attempt:
         self._runner: Runner | None = None
         self._async_runner: AsyncRunner | None = None  # `_runner`, if the handler is an `async def`
         self._context: HandlerContext | None = None
+        self._clock: HandlerClock | None = None
         self._failure: pb.ErrorMessage | None = None  # in FAILING
         self.phase = LOADING
         self.is_queued = self._is_speculative = is_queued
@@ -450,6 +452,37 @@ class Attempt:
         """Whether ending it now could interrupt the handler or a step."""
         return not (self.is_blocked or self.awaits_thread) or (self._steps is not None and self._steps.is_executing)
 
+    # ---------------------------------------------------------------- for `Continuation`
+
+    @property
+    def has_begun(self) -> bool:
+        return self._journal.has_commands or not self._is_traceless
+
+    @property
+    def is_half_closed(self) -> bool:
+        return self._suspend_by_ms is not None
+
+    @property
+    def has_withheld_steps(self) -> bool:
+        return self._steps is not None and self._steps.has_withheld
+
+    @property
+    def delivered(self) -> int:
+        """The number of notifications that the handler has received."""
+        return self._journal.delivered
+
+    @property
+    def awaits_work(self) -> bool:
+        """Whether the handler waits for a call, or for a step that has yet to get its permit or its retry."""
+        if self._steps is not None and self._steps.executing:
+            return True
+        return any(type(self._journal.waiter(number)) is OpenCall for number in self._journal.awaited_completions())
+
+    def wakes_within(self, length_ms: int) -> bool:
+        """Return whether the handler waits for a timer that ends within ``length_ms``."""
+        clock, awaited = self._clock, self._journal.awaited_completions()
+        return clock is not None and any(clock.is_due_within(number, length_ms) for number in awaited)
+
     # ---------------------------------------------------------------- starting
 
     def _start_handler(self) -> None:
@@ -463,7 +496,7 @@ class Attempt:
             invocation.newer_fields = [field for field in newer_fields if not field.until_ms]
         if opening.awakeables:
             journal.number_awakeables_from(opening.awakeables)
-        clock = HandlerClock(journal, environment.clock)
+        clock = self._clock = HandlerClock(journal, environment.clock)
         calls = OpenCalls(journal, invocation)
         runner: AsyncRunner | ThreadRunner
         if definition.is_async:

@@ -72,6 +72,7 @@ class HandlerClock(msgspec.Struct, eq=False):
     _origin_ms: int | None = None  # real time at which the handler's clock was at 0
     _now_ms: int = 0
     _read_at: int = -1  # `Journal.delivered` at the last call of `now_ms`
+    _due_ms: dict[int, int] | None = None  # the real time at which each timer is due, by completion id
 
     @property
     def was_read(self) -> bool:
@@ -80,6 +81,11 @@ class HandlerClock(msgspec.Struct, eq=False):
 
     def time_ms(self) -> int:
         return self._time_ms
+
+    def is_due_within(self, completion_id: int, length_ms: int) -> bool:
+        """Return whether this is the id of a timer that ends within ``length_ms``."""
+        due_ms = None if self._due_ms is None else self._due_ms.get(completion_id)
+        return due_ms is not None and due_ms <= self._node.now_ms() + length_ms
 
     def sleep(self, length_ms: int, waiter: Waiter, name: str = "") -> int:
         """Complete ``waiter`` after ``length_ms``. Return the real time at which that is due."""
@@ -116,9 +122,14 @@ class HandlerClock(msgspec.Struct, eq=False):
         if name:
             message.name = name
         recorded = journal.command(_SLEEP, message, depth=3)
+        if recorded is not None:
+            wake_up_ms = pb.SleepCommandMessage.FromString(recorded).wake_up_time
         if waiter is not None:
             journal.wait(number, waiter)
-        return wake_up_ms if recorded is None else pb.SleepCommandMessage.FromString(recorded).wake_up_time
+            if self._due_ms is None:
+                self._due_ms = {}
+            self._due_ms[number] = wake_up_ms
+        return wake_up_ms
 
     def _reached(self, real_ms: int) -> None:
         if self._origin_ms is None:

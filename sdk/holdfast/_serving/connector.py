@@ -30,8 +30,9 @@ from urllib.parse import quote
 
 from holdfast._handler.environment import AttemptEnvironment
 from holdfast._sdk_logger import SdkLogger
+from holdfast._serving.continuation import Continuation
 from holdfast._serving.session import Handlers, Session
-from holdfast._serving.session_host import SessionHost
+from holdfast._serving.session_host import IDLE_POLL_SECONDS, SessionHost
 from holdfast._worker.dialer import CONNECT_SECONDS_MAX, JITTER_MAX, PAUSE_SECONDS_MIN, Dialer, wait_to_redial
 from holdfast._worker.membership import Membership
 from holdfast._worker.version import Release
@@ -104,6 +105,7 @@ class Connector(SessionHost):
         self._holders: dict[str, asyncio.Task[None]] = {}  # The task that holds each node's session.
         self._calls: set[asyncio.Task[CallFailed]] = set()  # The task of each session, also of replaced ones.
         self._stopping = False
+        self._continuing: list[asyncio.Task[None]] = []  # The task of the `Continuation`, if there is one.
         self._untried: set[str] | None = None  # The nodes that a starting worker waits for; None until they are listed.
         self._started: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.following = asyncio.get_running_loop().create_task(self._follow_cluster())
@@ -116,23 +118,34 @@ class Connector(SessionHost):
     async def drain(self, seconds: float) -> None:
         """Ask the nodes to send no more attempts, and then drain. An attempt that is in flight is not refused.
 
-        The worker keeps its sessions, and opens lost ones again, because any node may come to lead its attempts."""
+        The worker keeps its sessions, and opens lost ones again, because any node may come to lead its attempts.
+        Without a deadline the process is retiring, and leaves its invocations to the one that replaces it."""
+        loop = asyncio.get_running_loop()
         if not self._stopping:
             self._stopping = True
             self._start()
             self.following.cancel()
             for session in self._sessions:
                 session.send_drain(stays=True)
+            if 0 < seconds < inf:
+                self._continuing = [loop.create_task(self._continue(Continuation(self._environment.steps, seconds)))]
         self._withhold_steps()
-        loop = asyncio.get_running_loop()
         deadline = loop.time() + ACKNOWLEDGE_SECONDS_MAX
         while loop.time() < deadline and not all(each.peer_is_draining for each in self._sessions):  # noqa: ASYNC110
             await asyncio.sleep(ACKNOWLEDGE_POLL_SECONDS)
         await super().drain(seconds)
-        tasks = [*self._holders.values(), *self._calls]
+        tasks = [*self._holders.values(), *self._calls, *self._continuing]
         for task in tasks:
             task.cancel()
         await asyncio.gather(self.following, *tasks, return_exceptions=True)
+
+    async def _continue(self, continuation: Continuation) -> None:
+        while True:
+            answers = [session.is_last_worker for session in self._sessions if session.peer_is_draining]
+            attempts = [attempt for session in self._sessions for attempt in session.attempts]
+            if not continuation.review(attempts, is_last_worker=any(answers) or not answers):
+                return
+            await asyncio.sleep(IDLE_POLL_SECONDS)
 
     def _end_call(self, call: GrpcCall, code: Code, details: str) -> None:
         if code is not Code.OK:  # After a drain the node ends the call, when it has received the last frames.

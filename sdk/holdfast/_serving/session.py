@@ -138,14 +138,14 @@ class Session(sessions.Session):
         cast(AttemptStream, stream.user).advance()
 
     @property
-    def _attempts(self) -> list[Attempt]:
+    def attempts(self) -> list[Attempt]:
         users = [cast(AttemptStream, stream.user) for stream in self.streams.values()]
         return [user.attempt for user in users if user.attempt is not None]
 
     @property
     def is_blocked(self) -> bool:
         """Whether no handler is running or ready to run."""
-        return not self.pipelines.ready and all(attempt.is_blocked for attempt in self._attempts)
+        return not self.pipelines.ready and all(attempt.is_blocked for attempt in self.attempts)
 
     @property
     def calls(self) -> int:
@@ -154,11 +154,11 @@ class Session(sessions.Session):
 
     def send_heartbeat(self) -> None:
         """Send the node a heartbeat for each attempt that has running steps."""
-        for attempt in self._attempts:
+        for attempt in self.attempts:
             attempt.send_heartbeat()
 
     def withhold_steps(self) -> None:
-        for attempt in self._attempts:
+        for attempt in self.attempts:
             attempt.withhold_steps()
 
     def report_capacity(self) -> None:
@@ -172,14 +172,16 @@ class Session(sessions.Session):
                 self.put(0, encode_frame(MessageType.CAPACITY, message.SerializeToString()))
 
     def drain(self) -> None:
-        """Hand back new attempts, and end the others as soon as their running steps allow."""
+        """Hand back new attempts, and end the others as soon as their running steps allow, unless the process
+        continues them."""
         self.draining = True
         for user in [cast(AttemptStream, stream.user) for stream in self.streams.values()]:
             if user.attempt is not None and user.attempt.is_queued:
                 user.refuse(503, SHUTTING_DOWN)
-        for attempt in self._attempts:
-            attempt.half_close()
-            attempt.advance()
+        if self.environment.steps.finish_by is None:
+            for attempt in self.attempts:
+                attempt.half_close()
+                attempt.advance()
 
     def close(self, code: int = 0, message: str = "") -> None:
         """End all attempts, resetting their streams if there is a ``code``. The node restarts them elsewhere."""
@@ -355,10 +357,12 @@ class AttemptStream:
 
     def _drain(self, attempt: Attempt, opening: ep.Open) -> None:
         """Let a new attempt run only if it can adopt steps of this process."""
-        if self._session.environment.steps.detached.has_steps(opening.invocation_id, opening.created_at_ms):
+        steps = self._session.environment.steps
+        if not steps.detached.has_steps(opening.invocation_id, opening.created_at_ms):
+            if not attempt.hand_back(SHUTTING_DOWN):
+                self.refuse(503, SHUTTING_DOWN)
+        elif steps.finish_by is None:
             attempt.half_close()
-        elif not attempt.hand_back(SHUTTING_DOWN):
-            self.refuse(503, SHUTTING_DOWN)
 
     def refuse(self, code: int, message: str) -> None:
         self._abort(detach=False)

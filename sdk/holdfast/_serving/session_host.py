@@ -60,7 +60,7 @@ class SessionHost(ABC):
         return not self._draining and (bool(self._servers) or any(session.ready for session in self._sessions))
 
     async def drain(self, seconds: float) -> None:
-        """Begin no more steps, give the running ones ``seconds`` to finish and be recorded, then end all sessions."""
+        """Take no more work, give the running steps ``seconds`` to finish and be recorded, then end all sessions."""
         self._draining = True
         steps = self._environment.steps
         self._withhold_steps()

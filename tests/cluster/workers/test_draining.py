@@ -1,4 +1,4 @@
-"""A process that shuts down begins no step, hands back those that wait, and finishes the others."""
+"""A process that shuts down finishes its running steps. It begins more only as the last worker of its version."""
 
 import asyncio
 import threading
@@ -8,8 +8,10 @@ import pytest
 
 from examples.demo.processes import PORTS_PER_NODE, free_ports, register
 from holdfast import Client, Context, Endpoint, Limit, RetryPolicy, Service, TerminalError
+from holdfast._serving import continuation
+from holdfast._serving.continuation import SETTLE_SECONDS
 from tests.cluster.real_node import start_node
-from tests.cluster.workers.helpers import soon, worker
+from tests.cluster.workers.helpers import listed, soon, worker
 from tests.waiting import SECONDS_MAX, until
 
 pytestmark = pytest.mark.slow
@@ -87,6 +89,7 @@ async def test_a_worker_leaves_what_has_not_begun_to_another(site, name, options
             await asyncio.to_thread(site.restart)
         await stack.enter_async_context(worker(site.node, name, site.service(name, "new", **options)))
         assert not stopping.done()
+        await until(lambda: first._steps.finish_by is None)
         site.release.set()
         await site.check(client, sent)
         await asyncio.wait_for(stopping, 60)
@@ -106,6 +109,122 @@ async def test_a_dialled_endpoint_leaves_what_has_not_begun_to_its_successor(sit
         await asyncio.wait_for(stopping, 60)
         async with Endpoint([site.service(name, "new", at_most_once=True)]).running(address):
             await site.check(client, sent)
+
+
+class Payments:
+    """A handler that charges, does something in between, and books."""
+
+    def __init__(self, name: str, between: str = "nothing", **booking) -> None:
+        self.service, self.done, self.release = Service(name), [], asyncio.Event()
+        callee_begun, failures = asyncio.Event(), [ConnectionError("once")]
+
+        async def charge(what: str) -> None:
+            self.done.append(f"charged {what}")
+            await self.release.wait()
+
+        async def book(what: str) -> None:
+            if between == "retry" and failures:
+                raise failures.pop()
+            self.done.append(f"booked {what}")
+
+        @self.service.handler
+        async def screen(ctx: Context) -> None:
+            callee_begun.set()
+            await ctx.run(self.release.wait)
+            await ctx.run(asyncio.sleep, 0.6)
+
+        @self.service.handler
+        async def pay(ctx: Context, what: str) -> None:
+            if between == "call":
+                screening = ctx.call(screen)
+                await ctx.run(callee_begun.wait)
+            await ctx.run(charge, what)
+            if between == "call":
+                await screening
+            elif between == "signal":
+                await ctx.signal("go", str)
+            elif between.endswith(("ms", "h")):
+                await ctx.sleep(between)
+            await ctx.step(**booking)(book, what)
+
+        self.pay = pay
+
+
+async def begin_stop(site: Site, endpoint: Endpoint) -> asyncio.Task:
+    """Return once the node has seen the drain, and the worker has acted on its answer."""
+
+    def draining() -> int:
+        return sum(each["draining"] for each in listed(site.node, endpoint.version))
+
+    before = await asyncio.to_thread(draining)
+    stopping = asyncio.create_task(endpoint.stop())
+    await soon(lambda: draining() > before, "the worker drains")
+    await asyncio.sleep(2 * SETTLE_SECONDS)
+    return stopping
+
+
+@pytest.mark.parametrize(
+    ("name", "between", "booking", "is_booked"),
+    [
+        ("plain", "nothing", {"timeout": "60s"}, True),
+        ("napping", "600ms", {}, True),
+        ("calling", "call", {}, True),
+        ("retrying", "retry", {}, True),
+        ("sleeping", "1h", {}, False),
+        ("signalled", "signal", {}, False),
+        ("unique", "nothing", {"at_most_once": True}, False),
+        ("lengthy", "nothing", {"timeout": "121s"}, False),
+    ],
+)
+async def test_the_last_worker_continues_what_it_has_begun_and_can_finish(
+    site, monkeypatch, name, between, booking, is_booked
+):
+    for limit in ("CONTINUE_SECONDS_MAX", "IDLE_SECONDS_MAX"):
+        monkeypatch.setattr(continuation, limit, 60)
+    app = Payments(name, between, **booking)
+    async with worker(site.node, name, app.service, shutdown_deadline=120) as only, Client(site.node.address) as client:
+        await client.send(app.pay, "early")
+        await until(lambda: app.done)
+        stopping = await begin_stop(site, only)
+        await client.send(app.pay, "late")
+        app.release.set()
+        await asyncio.wait_for(stopping, 30)
+    assert app.done == ["charged early", "booked early"][: 1 + is_booked]
+
+
+async def test_a_worker_continues_after_all_when_the_other_one_is_stopped_too(site):
+    app = Payments("rolling")
+    async with worker(site.node, "rolling", app.service, shutdown_deadline=120) as first:
+        async with Client(site.node.address) as client:
+            await client.send(app.pay, "early")
+        await until(lambda: app.done)
+        async with worker(site.node, "rolling", app.service):
+            stopping = await begin_stop(site, first)
+            assert first._steps.finish_by is None
+        await until(lambda: first._steps.finish_by)
+        app.release.set()
+        await asyncio.wait_for(stopping, 30)
+    assert app.done == ["charged early", "booked early"]
+
+
+async def test_an_endless_handler_is_continued_only_for_the_first_part_of_the_deadline(site, caplog):
+    service, rounds = Service("endless"), []
+
+    async def poll() -> None:
+        rounds.append(None)
+        await asyncio.sleep(0.05)
+
+    @service.handler
+    async def watch(ctx: Context) -> None:
+        while True:
+            await ctx.run(poll)
+
+    async with worker(site.node, "endless", service, shutdown_deadline=5), Client(site.node.address) as client:
+        await client.send(watch)
+        await until(lambda: rounds)
+        before = len(rounds)
+    assert len(rounds) > before + 1
+    assert "is cut off" not in caplog.text
 
 
 async def test_a_worker_names_the_steps_that_its_deadline_cuts_off(site, caplog):

@@ -130,8 +130,9 @@ class WorkerSession:
         self._timer = self._loop.call_later(HEARTBEAT_SECONDS, self._tick)
 
     def _on_drain(self) -> None:
+        self._pool.on_draining(self)
+        self.mux.is_last_worker = self.mux.drain_stays and not self._pool.processes_up
         self.mux.send_drain(self.mux.drain_stays)
-        self._pool.on_draining()
         self._on_capacity()
 
     def _on_capacity(self) -> None:
@@ -296,6 +297,7 @@ class WorkerPool:
             self._accepting.append(session)
             self._cancel_arrival()
             self.health.reached()
+            self._inform_draining()
         for broadcast in self._broadcasts:
             broadcast(session)
         self.admit()
@@ -306,14 +308,24 @@ class WorkerPool:
         has_left = session.is_stalled or (session.mux.peer_is_draining and not session.mux.drain_stays)
         if not (has_left or any(other.name == session.name and other.mux.ready for other in self.sessions)):
             self._expect(session.name, RECONNECT_SECONDS if session.relay else RETURN_SECONDS)
-        self.on_draining()
+        self.on_draining(session)
 
-    def on_draining(self) -> None:
-        """Stop choosing the sessions that are draining or have ended."""
-        self._accepting = [each for each in self._accepting if each.mux.ready and not each.mux.peer_is_draining]
+    def on_draining(self, session: WorkerSession) -> None:
+        """Stop choosing a session that is draining or has ended."""
+        if session in self._accepting:
+            self._accepting.remove(session)
+            self._inform_draining(skip=session)
         if not self._accepting and self.health.up:
             self.health.lost()
             self.probe()
+
+    def _inform_draining(self, skip: WorkerSession | None = None) -> None:
+        """Tell the draining workers if it has changed whether another worker can take over their invocations."""
+        is_last = not self._accepting
+        for mux in [each.mux for each in self.sessions if each is not skip]:
+            if mux.drain_stays and mux.is_last_worker != is_last:
+                mux.is_last_worker = is_last
+                mux.send_drain(stays=True)
 
     def admit(self) -> None:
         """Open streams for the waiting attempts, in order, while a worker can take them."""

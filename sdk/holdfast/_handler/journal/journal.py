@@ -421,6 +421,9 @@ class Journal:
         """Return the waiter for this result, even a cancelled one, or None if the result was delivered."""
         return self._waiting.get(completion_id)
 
+    def awaited_completions(self) -> list[int]:
+        return [number for number, waiter in self._waiting.items() if waiter.awaited]
+
     def open_steps(self) -> list[int]:
         """Return the completion ids of the steps whose results were not delivered."""
         return [number for number, waiter in self._waiting.items() if getattr(waiter, "is_step", False)]
@@ -643,7 +646,7 @@ class Journal:
             return pb.SuspensionMessage(waiting_completions=[self.failure.completion_id])
         awakeables, names = self._create_signals().awaited_ids()
         return pb.SuspensionMessage(
-            waiting_completions=[number for number, waiter in self._waiting.items() if waiter.awaited],
+            waiting_completions=self.awaited_completions(),
             waiting_signals=[SIGNAL_CANCEL, *awakeables],
             waiting_named_signals=names,
         )

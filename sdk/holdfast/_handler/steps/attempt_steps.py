@@ -370,7 +370,9 @@ class AttemptSteps:
 
     def _must_withhold(self, step: Step) -> bool:
         """A step that has asked to start waits for the answer, which says whether the request can be withdrawn."""
-        return self._executor.is_draining and not step.start_token and self._owner.is_returnable
+        if not self._executor.is_draining or step.start_token or not self._owner.is_returnable:
+            return False
+        return not (self._executor.may_finish(step) and self._owner.has_begun)
 
     def _withhold(self, step: Step) -> None:
         self.has_withheld = True

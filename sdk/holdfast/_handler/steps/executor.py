@@ -49,6 +49,8 @@ class StepExecutor:
         self.threads = threads
         self.is_draining = False
         """Whether the process is shutting down, so that steps are left to other processes."""
+        self.finish_by: float | None = None
+        """The loop time of the shutdown deadline, while a draining process continues what it has begun."""
         self.stalls = Stalls(loop)
         self.limits = LocalLimits()
         self.resources = resources or OpenResources(loop)
@@ -90,6 +92,12 @@ class StepExecutor:
 
     def drain(self) -> None:
         self.is_draining = True
+
+    def may_finish(self, step: Step) -> bool:
+        """Return whether a draining process still begins this step, for an invocation that it has begun."""
+        if self.finish_by is None or step.policy.at_most_once:
+            return False
+        return self.loop.time() + (step.policy.timeout_seconds or 0) < self.finish_by
 
     def end_drain(self) -> None:
         self.is_draining = False

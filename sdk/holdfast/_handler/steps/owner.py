@@ -57,6 +57,11 @@ class StepOwner(ActiveAttempt, AttachedAttempt, Protocol):
         """Whether the node would take the attempt back."""
         ...
 
+    @property
+    def has_begun(self) -> bool:
+        """Whether the invocation has done anything that a replay would not repeat."""
+        ...
+
     def report_thread(self, step: Step) -> None:
         """Report that the step has ended but its thread still runs, so that the thread retains its permits."""
         ...

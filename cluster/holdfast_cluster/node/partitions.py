@@ -194,13 +194,13 @@ class PartitionHost:
         return stalled
 
     def _mover(self, processor: PartitionProcessor, host: LeaderHost) -> Mover:
-        mover = Mover(processor, host, self._core.sessions, self._core.deployments.current, self._pace_of_moves)
+        core = self._core
+        mover = Mover(processor, host, core.sessions, core.deployments.current, self._pace_of_moves, _term(processor))
         self._core.movers[processor.partition] = mover
         return mover
 
     def _invoker(self, processor: PartitionProcessor, host: LeaderHost) -> Invoker:
         config, partition = self._base.config.invoker, processor.partition
-        history_start_ms = processor.storage.get(META, b"", HISTORY_START) or 0
         options = InvokerOptions(
             concurrent_attempts_max=config.concurrent_attempts_max,
             eager_state_bytes_max=config.eager_state_max_bytes,
@@ -217,7 +217,7 @@ class PartitionHost:
             spans=self._traces,
             capacity=self._apps.capacity,
             catch_up=self._core.deployments.catch_up,
-            term=LeaderTerm(partition, history_start_ms, processor.term),
+            term=_term(processor),
         )
         self._core.invokers[partition] = invoker
         return invoker
@@ -240,3 +240,7 @@ def build_admission(config: Config, core: NodeCore) -> Admission:
     ingress = config.ingress
     options = AdmissionOptions(backlog_max=ingress.backlog_max, held_max=max(1, ingress.requests_outstanding_max // 4))
     return Admission(backlog_ahead, options, is_at_backlog_quota)
+
+
+def _term(processor: PartitionProcessor) -> LeaderTerm:
+    return LeaderTerm(processor.partition, processor.storage.get(META, b"", HISTORY_START) or 0, processor.term)

@@ -3,7 +3,7 @@
 The choice is a function of the deployments' rows, so `apply` and every node's catalog agree on it. The first line that
 fits decides:
 
-1. The version of workers to which an operator has rolled back, even while it has no workers.
+1. The version of workers to which an operator has rolled back, until `presence` ends that for lack of workers.
 2. The newest deployment that nodes dial, unless a newer version has a full share. Nobody tracks whether such an
    endpoint still exists, so it never takes over from a version that has lost its workers.
 3. The newest version that has workers and a full share. If all that have workers are ramped, the oldest of them.

@@ -5,6 +5,9 @@
     registered ──▶ has workers ── no node has had one for the grace ──▶ vacant ── unused for long ──▶ removed
                         ▲                                                 │ ▲                            │
                         └────────────── a node has one ───────────────────┘ └───── a worker registers ───┘
+
+The grace lets workers restart. A version needs none if its workers have said goodbye and another one has replaced it.
+An operator's rollback ends when its version is vacant and another one has workers, so that it can't stop all work.
 """
 
 from __future__ import annotations
@@ -36,8 +39,10 @@ class Presence:
 
     def __init__(self, *, grace_ms: int, remove_after_ms: int) -> None:
         self._grace_ms = grace_ms
+        self._head_start_ms = min(HEAD_START_MS, grace_ms)
         self._remove_after_ms = remove_after_ms
         self._observed: dict[str, _Observation] = {}  # By deployment id.
+        self._departed: Collection[str] = ()
 
     def observe(
         self,
@@ -45,11 +50,14 @@ class Presence:
         served: Collection[str],
         now_ms: int,
         silent_ms: Mapping[str, int] | None = None,
+        departed: Collection[str] = (),
     ) -> None:
         """Record that exactly the versions in ``served`` have a worker that takes new attempts.
 
         ``silent_ms`` says by version how long it took to notice that its workers are frozen. That is part of the grace.
+        ``departed`` are the versions whose workers have said goodbye.
         """
+        self._departed = departed
         before, self._observed = self._observed, {}
         for deployment in deployments:
             if (version := version_at(deployment.address)) is not None:
@@ -69,7 +77,9 @@ class Presence:
             if row.has_lost_workers:
                 if self._is_back(row, deployments, now_ms):
                     rows[row.id] = _with_vacancy(row, 0)
-            elif self._has_lasted(row, has_workers=False, duration_ms=self._grace_ms, now_ms=now_ms):
+                elif self._holds_up_work(row, deployments, now_ms):
+                    rows[row.id] = replace(row, use=replace(row.use, choice=OperatorChoice.NONE))
+            elif self._is_gone(row, deployments, now_ms):
                 rows[row.id] = _with_vacancy(row, now_ms)
             elif self._has_outlived_ramp(row, deployments, now_ms):
                 rows[row.id] = replace(row, use=replace(row.use, share=FULL_SHARE))
@@ -113,15 +123,41 @@ class Presence:
         seen = self._observed.get(row.id)
         return seen is not None and seen.has_workers == has_workers and now_ms - seen.since_ms >= duration_ms
 
+    def _is_gone(self, row: Deployment, deployments: Mapping[str, Deployment], now_ms: int) -> bool:
+        if self._has_lasted(row, has_workers=False, duration_ms=self._grace_ms, now_ms=now_ms):
+            return True
+        if version_at(row.address) not in self._departed or self._is_served(row):
+            return False
+        uses = uses_of(deployments.values())
+        own = [uses[service.name] for service in row.services]
+        return (
+            is_replaced(_with_vacancy(row, now_ms), uses)
+            and not any(use.ramp is not None and use.ramp.deployment.id == row.id for use in own)
+            and all(self._is_served(use.in_use.deployment) for use in own if use.in_use.deployment.id != row.id)
+        )
+
+    def _is_served(self, row: Deployment) -> bool:
+        """Return whether a version has workers now. Nobody tracks an endpoint that nodes dial, so it counts too."""
+        seen = self._observed.get(row.id)
+        return version_at(row.address) is None if seen is None else seen.has_workers
+
+    def _holds_up_work(self, row: Deployment, deployments: Mapping[str, Deployment], now_ms: int) -> bool:
+        """Return whether a rollback keeps the work for a version without workers, while another one has some."""
+        if row.use.choice is not OperatorChoice.ROLLBACK:
+            return False
+        offers = offers_of(deployments.values())
+        rivals = [each.deployment for service in row.services for each in offers[service.name]]
+        return self._has_lasted(row, has_workers=False, duration_ms=self._grace_ms, now_ms=now_ms) and any(
+            self._has_lasted(each, has_workers=True, duration_ms=self._head_start_ms, now_ms=now_ms) for each in rivals
+        )
+
     def _is_back(self, row: Deployment, deployments: Mapping[str, Deployment], now_ms: int) -> bool:
         if not self._has_lasted(row, has_workers=True, duration_ms=0, now_ms=now_ms):
             return False
         uses = uses_of(deployments.values())
         in_use = [uses[service.name].in_use.deployment for service in row.services]
         waits = any(each.has_lost_workers and each.newest_at_ms > row.newest_at_ms for each in in_use)
-        return not waits or self._has_lasted(
-            row, has_workers=True, duration_ms=min(HEAD_START_MS, self._grace_ms), now_ms=now_ms
-        )
+        return not waits or self._has_lasted(row, has_workers=True, duration_ms=self._head_start_ms, now_ms=now_ms)
 
     def _has_outlived_ramp(self, row: Deployment, deployments: Mapping[str, Deployment], now_ms: int) -> bool:
         """Return whether a ramp has got all work for a while. It ends then, or any old worker could take most of it."""

@@ -122,7 +122,7 @@ def plan_registration(
     known = catalog.by_address(address)
     services = _services(catalog, known, manifest)
     if known is not None and not force and _is_same(known, services, manifest.http):
-        return Registration(RegistrationOutcome.UNCHANGED, known)
+        return unchanged_registration(catalog, known)
     _check_protocol(manifest, address)
     try:
         check_limits(manifest.services)
@@ -147,6 +147,14 @@ def plan_registration(
     outcome = RegistrationOutcome.CREATED if known is None else RegistrationOutcome.OVERWRITTEN
     numbered = number_revisions(planned, catalog.deployments.values())
     return Registration(outcome, numbered, tuple(describe_changes(catalog, known, numbered)))
+
+
+def unchanged_registration(catalog: Catalog, known: Deployment, *notes: str) -> Registration:
+    """Describe a registration that changes nothing. It is no rollback, since an old app may just have restarted."""
+    if superseded := [each.name for each in known.services if not catalog.uses[each.name].share_of(known.id)]:
+        advice = "to roll back to it, register it again with --force"
+        notes += (f"this is no rollback: new invocations of {', '.join(superseded)} still go elsewhere; {advice}",)
+    return Registration(RegistrationOutcome.UNCHANGED, known, notes)
 
 
 def plan_move(

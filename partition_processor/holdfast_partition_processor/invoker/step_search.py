@@ -21,6 +21,7 @@ from functools import partial
 from holdfast_partition_processor.invoker.attempt import Attempt
 from holdfast_partition_processor.invoker.host import Sessions
 from holdfast_partition_processor.invoker.leader_term import LeaderTerm
+from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import MessageType, encode_frame
 from holdfast_proto.identifiers import encode_invocation_id
@@ -150,13 +151,9 @@ class _Question:
     def opened(self, stream: SessionStream) -> None:
         self.stream = stream
         self.search.unanswered.add(self)
-        attempt, term = self.search.attempt, self._owner.term
-        invocation = attempt.invocation
-        request = ep.FindSteps(invocation_id=encode_invocation_id(invocation.id), created_at_ms=invocation.created_ms)
-        if term.number:
-            assert attempt.resolved is not None, "its address is known"
-            request.log, request.term = term.log_at(attempt.resolved.deployment.id), term.number
-        stream.send(encode_frame(MessageType.FIND_STEPS, request.SerializeToString()))
+        attempt = self.search.attempt
+        assert attempt.resolved is not None, "its address is known"
+        stream.send(_find_steps(attempt.invocation, attempt.resolved.deployment.id, self._owner.term))
 
     def received(self, data: bytes) -> None:
         session = self.stream.session
@@ -165,3 +162,49 @@ class _Question:
 
     def lost(self, code: int, message: str) -> None:
         self._owner.answered(self, self.stream.session, has_steps=False)
+
+
+def _find_steps(row: Invocation, deployment_id: str, term: LeaderTerm) -> bytes:
+    request = ep.FindSteps(invocation_id=encode_invocation_id(row.id), created_at_ms=row.created_ms)
+    if term.number:
+        request.log, request.term = term.log_at(deployment_id), term.number
+    return encode_frame(MessageType.FIND_STEPS, request.SerializeToString())
+
+
+async def may_have_steps(session: Session, row: Invocation, deployment_id: str, term: LeaderTerm) -> bool:
+    """Ask one process for the steps of an invocation that has no attempt. Return False only if it denies having any."""
+    if not (session.peer.finds_steps and session.has_capacity) or session.is_stalled or session.is_held_up:
+        return True
+    question = _LoneQuestion()
+    session.open(question)
+    try:
+        question.stream.send(_find_steps(row, deployment_id, term))
+        async with asyncio.timeout(ANSWER_SECONDS_MAX):
+            return await question.may_have_steps
+    except TimeoutError:
+        return True
+    finally:
+        if question.stream.id in session.streams:
+            question.stream.reset(WITHDRAWN, "the answer is no longer needed")
+
+
+class _LoneQuestion:
+    """A FindSteps request outside of a search. Implements `StreamUser`."""
+
+    def __init__(self) -> None:
+        self.may_have_steps: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self.stream: SessionStream
+
+    def opened(self, stream: SessionStream) -> None:
+        self.stream = stream
+
+    def received(self, data: bytes) -> None:
+        self.stream.close()
+        self._answer(data == _FOUND)
+
+    def lost(self, code: int, message: str) -> None:
+        self._answer(True)
+
+    def _answer(self, may_have_steps: bool) -> None:
+        if not self.may_have_steps.done():
+            self.may_have_steps.set_result(may_have_steps)

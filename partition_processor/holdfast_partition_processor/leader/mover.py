@@ -7,7 +7,8 @@
     those that stay, in turns ────┘   journal                 └─ differs ──▶ it stays, and is *stranded*
 
 A move changes the pin, but a sleeper sleeps on, and a pause remains. `apply` refuses it if the invocation has an
-attempt, or has had one since the check, so a worker of the old version may come back at any moment.
+attempt, or has had one since the check, so a worker of the old version may come back at any moment. If an attempt
+was lost, the version's draining workers are asked first whether they still have its steps.
 
 An invocation whose attempt has met a value that was written for another version is treated alike, although its own
 version has workers: it moves to the ramp or the version in use, and is stranded if that is its own.
@@ -34,6 +35,8 @@ from holdfast_partition_processor.catalog.in_use import is_replaced, renaming_ve
 from holdfast_partition_processor.catalog.newer_fields import fields_for_move
 from holdfast_partition_processor.invoker.host import InvokerHost, Sessions
 from holdfast_partition_processor.invoker.journal_check import CheckFailed, check_journal, request_frames
+from holdfast_partition_processor.invoker.leader_term import LeaderTerm
+from holdfast_partition_processor.invoker.step_search import may_have_steps
 from holdfast_partition_processor.invoker.thread_watch import DetachedStops
 from holdfast_partition_processor.leader.pace import Pace
 from holdfast_partition_processor.leader.processor import PartitionProcessor
@@ -103,7 +106,9 @@ class Mover:
         sessions: Sessions,
         catalog: Callable[[], Catalog],
         pace: Pace,
+        term: LeaderTerm,
     ) -> None:
+        self._term = term
         self._processor = processor
         self._host = host
         self._sessions = sessions
@@ -291,11 +296,18 @@ class Mover:
         return None
 
     def _old_worker_may_continue(self, row: Invocation, source: Deployment) -> bool:
-        """Return whether a worker of the invocation's version is back, or may still have its steps."""
+        """Return whether a worker of the invocation's version is back, or may return with its steps."""
         connected, are_more_expected = self._sessions.connected(source.address)
+        is_back = any(not session.peer_is_draining for session in connected)
         if row.may_have_detached_steps:
-            return bool(connected) or are_more_expected
-        return not _met_other_version(row) and any(not session.peer_is_draining for session in connected)
+            return is_back or are_more_expected
+        return is_back and not _met_other_version(row)
+
+    async def _is_held_by_draining_worker(self, row: Invocation, source: Deployment) -> bool:
+        """Return whether one may have its steps. It takes no other attempts, so a denial holds until the move."""
+        asked = self._sessions.connected(source.address)[0]
+        answers = await asyncio.gather(*(may_have_steps(each, row, source.id, self._term) for each in asked))
+        return any(answers) or any(each not in asked for each in self._sessions.connected(source.address)[0])
 
     def _plan_check(self, row: Invocation, source: Deployment, target: Deployment, stay: Stay) -> _Move | None:
         connected = [each for each in self._sessions.connected(target.address)[0] if not each.peer_is_draining]
@@ -319,10 +331,12 @@ class Mover:
         row = move.row
         if move.session is not None and not await self._fits(move, move.session):
             return
-        if not self._may_propose:  # A pause may have begun while the step waited for its turn or for the check.
-            return
         source = self._catalog().deployments.get(self._version_of(row) if self._is_waiting(row) else row.deployment)
-        if source is None or not self._is_left(row) or self._old_worker_may_continue(row, source):
+        if source is None or (row.may_have_detached_steps and await self._is_held_by_draining_worker(row, source)):
+            return
+        if not self._may_propose:  # A pause may have begun while the step waited for its turn or for an answer.
+            return
+        if not self._is_left(row) or self._old_worker_may_continue(row, source):
             return
         command = MoveInvocation(
             row.id,

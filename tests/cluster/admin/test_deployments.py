@@ -39,6 +39,20 @@ async def test_registering_an_endpoint_again_changes_nothing_even_if_it_is_down(
     assert "can't be discovered" in registration.notes[0]
 
 
+@pytest.mark.parametrize("is_down", [False, True])
+async def test_registering_the_previous_address_says_that_only_force_rolls_back(node: MemoryNode, is_down) -> None:
+    manifest = FakeManifest((service("greeter"),))
+    for address in (ENDPOINT, "127.0.0.1:9081"):
+        node.discovery.manifests[address] = manifest
+        await node.deployment_admin.register(address)
+    node.discovery.manifests[ENDPOINT] = DiscoveryError("it is away", UNREACHABLE) if is_down else manifest
+    assert "--force" in (await node.deployment_admin.register(ENDPOINT)).notes[-1]
+    assert node.catalog.services["greeter"].deployment.id == "dp_2"
+    node.discovery.manifests[ENDPOINT] = manifest
+    await node.deployment_admin.register(ENDPOINT, force=True)
+    assert node.catalog.services["greeter"].deployment.id == "dp_1"
+
+
 async def test_an_invalid_manifest_at_a_registered_address_is_refused(node: MemoryNode) -> None:
     node.discovery.manifests[ENDPOINT] = FakeManifest((service("greeter"),))
     await node.deployment_admin.register(ENDPOINT)

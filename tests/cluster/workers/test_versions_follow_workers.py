@@ -75,16 +75,15 @@ async def test_a_version_stays_while_an_invocation_needs_it(node):
         await reaches(node, "need-1", None)
 
 
-async def test_a_rollback_holds_without_workers_until_a_version_is_promoted(node):
+async def test_a_rollback_to_a_version_that_loses_its_workers_does_not_stop_the_work(node):
     async with worker(node, "hold-1", labelled("hold", "old")) as old, worker(node, "hold-2", labelled("hold", "new")):
         await command(node, "workers", "rollback", "hold-1")
-        await old.stop()
-        await soon(lambda: versions(node)["hold-1"]["vacant_since_ms"], "hold-1 has lost its workers")
         assert "in use (rollback)" in await command(node, "workers", "list")
-        waiting = asyncio.create_task(who(node, "hold"))
-        await soon(lambda: "hold-1 has no worker" in node.cli("status").out, "the call waits")
-        await command(node, "workers", "promote", "hold-2")
-        assert await waiting == "new"
+        assert await who(node, "hold") == "old"
+        await old.stop()
+        assert await who(node, "hold") == "new"
+        async with worker(node, "hold-1", labelled("hold", "old")):
+            assert await who(node, "hold") == "old"
 
 
 def keyed(label):

@@ -145,12 +145,12 @@ class Fleet:
         self.rows = {row.id: row for row in rows}
         self._presence, self._now_ms = Presence(grace_ms=8_000, remove_after_ms=300_000), 1_000
 
-    def run(self, seconds, *served, silent_ms=None):
+    def run(self, seconds, *served, silent_ms=None, departed=()):
         """Return the versions that were in use during these seconds, in order."""
         in_use = []
         for _ in range(seconds):
             self._now_ms += 1_000
-            self._presence.observe(self.rows.values(), served, self._now_ms, silent_ms)
+            self._presence.observe(self.rows.values(), served, self._now_ms, silent_ms, departed)
             for id, use in self._presence.changes(self.rows, self._now_ms).items():
                 self.rows[id] = replace(self.rows[id], use=use)
             in_use.append(Catalog.of(self.rows.values()).services["shop"].deployment.id)
@@ -185,6 +185,35 @@ def test_a_rollback_after_an_outage_takes_over():
     fleet = Fleet(version(1), version(2))
     fleet.run(60)
     assert fleet.run(4, "1") == ["2", "1"]
+
+
+@pytest.mark.parametrize(
+    ("rows", "served", "departed", "vacant"),
+    [
+        ([version(1), version(2)], "2", "1", "1"),
+        ([version(1, service(), service("dropped")), version(2)], "2", "1", "1"),
+        ([version(1, choice=ROLLBACK), version(2)], "1", "2", "2"),
+        ([version(1), version(2, address="host:2")], "", "1", "1"),
+        ([version(1), version(2)], "2", "", ""),
+        ([version(1), version(2)], "12", "1", ""),
+        ([version(1), version(2)], "", "1", ""),
+        ([version(1), version(2)], "1", "2", ""),
+        ([version(1), version(2, share=10)], "1", "2", ""),
+        ([version(1), version(2, share=10)], "2", "1", ""),
+    ],
+)
+def test_only_a_version_that_has_said_goodbye_and_is_replaced_needs_no_grace(rows, served, departed, vacant):
+    fleet = Fleet(*rows)
+    fleet.run(1, *served, departed=set(departed))
+    assert "".join(row.id for row in fleet.rows.values() if row.has_lost_workers) == vacant
+
+
+def test_a_rollback_gives_way_after_the_grace_if_another_version_has_workers_and_its_version_stays_the_newest():
+    fleet = Fleet(replace(version(1, choice=ROLLBACK), revisions=(3,)), version(2))
+    assert fleet.run(8, "2") + fleet.run(1, "1", "2") + fleet.run(600) == ["1", "1", "1"]
+    assert fleet.rows["1"].use.choice is ROLLBACK
+    assert fleet.run(5, "2") == ["1", "2"]
+    assert fleet.run(1, "1", "2") == ["1"]
 
 
 def with_result(*fields):

@@ -47,6 +47,7 @@ class Search:
     """One attempt with its search. It also plays the sessions. ``went_to`` lists where it was opened."""
 
     invocation = SimpleNamespace(id=bytes(24), created_ms=1)
+    resolved = SimpleNamespace(deployment=SimpleNamespace(id="dp_1"))
     is_stopping = False
 
     def __init__(self, *processes: Process, are_more_expected=False) -> None:
@@ -66,6 +67,19 @@ class Search:
 
     def opened(self, stream):
         self.went_to.append(stream.session)
+
+
+@pytest.mark.parametrize(("then", "may_have"), [("denies", False), ("has", True), ("is lost", True), ("hangs", True)])
+async def test_only_a_denial_shows_that_a_process_has_no_steps(monkeypatch, then, may_have):
+    monkeypatch.setattr(step_search, "ANSWER_SECONDS_MAX", 0.01 if then == "hangs" else 60)
+    process = Process()
+    asking = asyncio.create_task(step_search.may_have_steps(process.node, Search.invocation, "dp_1", LeaderTerm()))
+    await asyncio.sleep(0)
+    if then == "is lost":
+        process.node.fail(503, "lost")
+    elif then != "hangs":
+        process.answer(has_steps=then == "has")
+    assert (await asking, process.node.streams) == (may_have, {})
 
 
 async def test_the_attempt_goes_to_the_process_with_the_steps_without_waiting_for_the_others():

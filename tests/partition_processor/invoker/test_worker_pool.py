@@ -97,6 +97,31 @@ async def test_a_draining_worker_is_acknowledged_and_its_session_ends_with_its_l
     assert running.failure is None
 
 
+@pytest.mark.parametrize("other_ends_by", ["goodbye", "crash"])
+async def test_a_draining_worker_learns_whether_it_is_the_last_and_a_crash_is_no_goodbye(pool, other_ends_by):
+    def say_goodbye(session, app):
+        app.on_drain = lambda: None
+        app.send_drain(stays=True)
+        session.receive(app.take())
+
+    def is_last():
+        app.receive(session.take())
+        return app.is_last_worker
+
+    (session, app), other = connect(pool, "a"), connect(pool, "b")
+    pool._expected.clear()
+    say_goodbye(session, app)
+    assert (is_last(), pool.has_said_goodbye) == (False, False)
+    if other_ends_by == "goodbye":
+        say_goodbye(*other)
+    else:
+        other[0].end("its connection was lost")
+        pool._expected.clear()
+    assert (is_last(), pool.has_said_goodbye) == (True, other_ends_by == "goodbye")
+    connect(pool, "c")
+    assert (is_last(), pool.has_said_goodbye) == (False, False)
+
+
 async def test_a_broadcast_reaches_later_sessions_but_not_the_skipped_worker(pool):
     skipped, _ = connect(pool, "a")
     other, _ = connect(pool, "b")

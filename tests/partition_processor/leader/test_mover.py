@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.invoker.journal_check import CheckFailed
+from holdfast_partition_processor.invoker.leader_term import LeaderTerm
 from holdfast_partition_processor.leader import mover
 from holdfast_partition_processor.leader.leadership import LeaderDuties
 from holdfast_partition_processor.leader.pace import Pace
@@ -50,7 +51,7 @@ class Moving(Fixture):
     def duties(self, processor):
         def create(host):
             host.behind = lambda format_needed: self.outdated_nodes if format_needed > 3 else []
-            self.mover = mover.Mover(processor, host, self, lambda: self.catalog, Pace())
+            self.mover = mover.Mover(processor, host, self, lambda: self.catalog, Pace(), LeaderTerm())
             return self.mover
 
         return LeaderDuties(processor, invoker=FakeInvoker, courier=lambda *_: None, mover=create)
@@ -134,15 +135,34 @@ async def test_a_pause_that_begins_during_the_check_holds_the_move_back(f):
     await until(lambda: f.pin(1) == "dp_new")
 
 
-async def test_detached_steps_are_left_to_a_draining_worker_and_stopped_in_one_that_returns_later(f):
+async def test_a_draining_worker_keeps_only_the_invocations_whose_steps_it_has(f, monkeypatch):
+    async def may_have_steps(session, row, deployment_id, term):
+        return row.id == invocation_id(1)
+
+    monkeypatch.setattr(mover, "may_have_steps", may_have_steps)
     f.processes[OLD] = [process(is_draining=True)]
     await f.lose_attempt(1, steps_may_run=True)
     await f.lose_attempt(2)
-    await until(lambda: f.pin(2) == "dp_new")
+    await f.lose_attempt(3, steps_may_run=True)
+    await until(lambda: f.pin(2) == f.pin(3) == "dp_new")
     await f.reviews()
-    assert (f.pin(1), f.told_to_stop) == ("dp_old", [])
+    assert (f.pin(1), f.told_to_stop) == ("dp_old", [OLD])
     f.processes[OLD] = []
-    await until(lambda: f.pin(1) == "dp_new" and f.told_to_stop == [OLD])
+    await until(lambda: f.pin(1) == "dp_new" and f.told_to_stop == [OLD, OLD])
+
+
+async def test_a_draining_worker_that_connects_while_the_others_are_asked_is_asked_too(f, monkeypatch):
+    first, late = process(is_draining=True), process(is_draining=True)
+
+    async def may_have_steps(session, row, deployment_id, term):
+        f.processes[OLD] = [first, late]
+        return session is late
+
+    monkeypatch.setattr(mover, "may_have_steps", may_have_steps)
+    f.processes[OLD] = [first]
+    await f.lose_attempt(1, steps_may_run=True)
+    await until(lambda: f.checks > 1 or f.pin(1) == "dp_new")
+    assert f.pin(1) == "dp_old"
 
 
 async def test_a_worker_that_returns_during_the_check_keeps_its_invocation(f):

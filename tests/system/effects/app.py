@@ -106,7 +106,8 @@ async def run_program(ctx: Context, stages: Stages) -> None:
 class NotesDraining(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
         if str(record.msg).startswith("stopping"):
-            note("draining")
+            continues = ledger.CONTINUE_SECONDS_MAX if "HOLDFAST_CONNECT" in os.environ else 0.0
+            ledger.write(os.environ["LEDGER"], ledger.Event("draining", until=time.monotonic() + continues))
         return True
 
 

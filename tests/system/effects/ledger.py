@@ -14,6 +14,8 @@ from pathlib import Path
 
 import msgspec
 
+CONTINUE_SECONDS_MAX = 15.0
+"""A worker that a node takes for the last one begins steps for this long, unless they run at most once."""
 DRAIN_SECONDS_MAX = 1.0
 """A step that got its thread just before its process began to drain may call its function this much later."""
 EVERY_PROCESS = 0
@@ -23,8 +25,9 @@ class Event(msgspec.Struct, omit_defaults=True):
     """One line of the ledger.
 
     A step's function notes ``began``, and then ``returned`` or ``raised``. Its handler notes ``reached`` before it, and
-    ``result``, ``failure`` or ``unknown`` after it, in every attempt. A process notes ``draining``. The storm notes
-    ``died``, and ``cut off`` with the time ``until`` which the process was out of reach.
+    ``result``, ``failure`` or ``unknown`` after it, in every attempt. A process notes ``draining``, and ``until``
+    when it may continue. The storm notes ``died``, and ``cut off`` with the time ``until`` which the process was out of
+    reach.
     """
 
     what: str
@@ -94,7 +97,7 @@ def _broken_rules(own: list[Event], faults: list[Event]) -> Iterator[str]:
         if any(
             each.what == "draining" and each.pid == began.pid
             for each in faults
-            if each.at < began.at - DRAIN_SECONDS_MAX
+            if (each.at if began.at_most_once else max(each.at, each.until)) < began.at - DRAIN_SECONDS_MAX
         ):
             yield "a step began in a draining process"
     if all_of("result") and not all_of("returned"):

@@ -44,6 +44,7 @@ from holdfast_partition_processor.catalog.registration import (
     RegistrationOutcome,
     plan_move,
     plan_registration,
+    unchanged_registration,
 )
 from holdfast_partition_processor.catalog.worker_versions import WorkerOffer, plan_choice, plan_version
 from holdfast_partition_processor.endpoints.address import MalformedAddress, check_length, normal_address
@@ -148,7 +149,7 @@ class DeploymentAdmin:
             if known is None or force or not is_unreachable:
                 raise
             note = f"it is registered, but its services can't be discovered at present: {error}"
-            return Registration(RegistrationOutcome.UNCHANGED, known, (note,))
+            return unchanged_registration(self._host.catalog, known, note)
         manifest = in_namespace(namespace, manifest)
         async with self._lock:
             known = self._deployment_at(target, namespace)

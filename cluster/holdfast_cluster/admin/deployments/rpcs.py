@@ -126,7 +126,10 @@ class DeploymentRpcs:
             notes=planned.notes,
         )
         if not self._node.sessions.processes_at(planned.deployment.address):
-            response.notes.append("no worker of this version is connected; new invocations wait until one is")
+            response.notes.append(
+                "no worker of this version is connected; until one is, new invocations go to the newest version that "
+                "has workers"
+            )
         return response
 
     @operation(OPERATE, namespace_rule=namespace_rules.by_name, leader_of=catalog_partition, rest="POST /workers/ramp")

@@ -19,6 +19,7 @@ from holdfast_cluster.core.routing.admin_error import AdminError
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.presence import Presence
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
+from holdfast_partition_processor.model.command import OperatorChoice
 from holdfast_partition_processor.model.release import VERSION_USE_FORMAT
 from holdfast_proto.workers import version_at
 
@@ -84,7 +85,8 @@ class VersionKeeper:
             reports.append(self._served_here())
         silent_ms = {version: ms for report in reports for version, ms in report.items()}
         now_ms = self._clock_ms()
-        self._presence.observe(before.deployments.values(), _responsive(reports), now_ms, silent_ms)
+        departed = {pool.version for pool in self._node.sessions.worker_pools.values() if pool.has_said_goodbye}
+        self._presence.observe(before.deployments.values(), _responsive(reports), now_ms, silent_ms, departed)
         if await self._deployments.update_uses(lambda catalog: self._presence.changes(catalog.deployments, now_ms)):
             _log_changes(before, self._node.catalog)
 
@@ -105,6 +107,8 @@ def _log_changes(before: Catalog, after: Catalog) -> None:
         old, version = before.deployments.get(row.id, row), version_at(row.address)
         if row.has_lost_workers != old.has_lost_workers:
             logger.info("version %s %s", version, "has lost its workers" if row.has_lost_workers else "has workers")
+        if old.use.choice is OperatorChoice.ROLLBACK and row.use.choice is OperatorChoice.NONE and row.has_lost_workers:
+            logger.warning("the rollback to version %s has ended, because only other versions have workers", version)
         if row.use.share != old.use.share:
             logger.info("version %s has a share of %d%%", version, row.use.share)
     for name, now in after.services.items():

@@ -93,9 +93,9 @@ def list_workers(address: str, as_json: bool) -> None:
 def rollback(version: str, dry_run: bool, address: str, as_json: bool) -> None:
     """Send all new invocations to VERSION, and apply its schedules and limits, although newer versions have workers.
 
-    This holds until a new version connects, or until `holdfast workers promote` or `ramp`, even while VERSION has no
-    workers: new invocations then wait for them. For a version that was removed, it begins when its next worker
-    connects.
+    This holds until a new version connects, or until `holdfast workers promote` or `ramp`. While VERSION has no
+    workers, the newest version that has some gets the work. For a version that was removed, it begins when its next
+    worker connects.
 
     \b
     Example:

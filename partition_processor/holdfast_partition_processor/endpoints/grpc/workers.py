@@ -167,6 +167,7 @@ class WorkerPool:
         self._expected: dict[str, float] = {}  # By name, the seconds for which an absent worker may still return.
         self._absence_timer: asyncio.TimerHandle | None = None
         self._is_stopping = False
+        self._last_said_goodbye = False  # Whether the latest session to leave `_accepting` has announced a drain.
         self.expect_earlier_workers()
 
     @property
@@ -182,6 +183,11 @@ class WorkerPool:
     def silent_ms(self) -> int:
         """How long the workers have been silent at least, if all of them have stalled; otherwise 0."""
         return int(STALLED_TICKS * HEARTBEAT_SECONDS * 1000) if self._accepting and not self.is_served else 0
+
+    @property
+    def has_said_goodbye(self) -> bool:
+        """Whether the last worker has announced its stop, and none that was lost is expected back."""
+        return self._last_said_goodbye and not (self._accepting or self._expected)
 
     @property
     def accepting(self) -> list[Session]:
@@ -314,6 +320,7 @@ class WorkerPool:
         """Stop choosing a session that is draining or has ended."""
         if session in self._accepting:
             self._accepting.remove(session)
+            self._last_said_goodbye = session.mux.drain_stays
             self._inform_draining(skip=session)
         if not self._accepting and self.health.up:
             self.health.lost()

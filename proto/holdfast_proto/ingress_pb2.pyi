@@ -82,10 +82,15 @@ class InvokeRequest(_message.Message):
     HEADERS_FIELD_NUMBER: _builtins.int
     IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     CORRELATION_ID_FIELD_NUMBER: _builtins.int
+    SORTED_DIGEST_FIELD_NUMBER: _builtins.int
     body: _builtins.bytes
     idempotency_key: _builtins.str
     correlation_id: _builtins.int
     """InvokeStream only: unique among the caller's outstanding requests"""
+    sorted_digest: _builtins.bytes
+    """With an idempotency key: the first 16 bytes of the SHA-256 of the body as it would be with sorted dicts. Two requests
+    that agree in it have the same body, even if a codec has encoded them.
+    """
     @_builtins.property
     def target(self) -> Global___Target: ...
     @_builtins.property
@@ -98,10 +103,11 @@ class InvokeRequest(_message.Message):
         headers: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         idempotency_key: _builtins.str | None = ...,
         correlation_id: _builtins.int = ...,
+        sorted_digest: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "idempotency_key", b"idempotency_key", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "body", b"body", "correlation_id", b"correlation_id", "headers", b"headers", "idempotency_key", b"idempotency_key", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "body", b"body", "correlation_id", b"correlation_id", "headers", b"headers", "idempotency_key", b"idempotency_key", "sorted_digest", b"sorted_digest", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
     _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015
@@ -721,6 +727,7 @@ class PublishRequest(_message.Message):
     IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     RETENTION_MS_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
+    SORTED_DIGEST_FIELD_NUMBER: _builtins.int
     event: _builtins.str
     key: _builtins.str
     value: _builtins.bytes
@@ -730,6 +737,8 @@ class PublishRequest(_message.Message):
     """how long later waits can receive it; 0: a week"""
     token: _builtins.bytes
     """random, and the same in each retry: a retry is not reported as a repetition"""
+    sorted_digest: _builtins.bytes
+    """of the value; see InvokeRequest"""
     @_builtins.property
     def headers(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """for the subscribers"""
@@ -744,10 +753,11 @@ class PublishRequest(_message.Message):
         idempotency_key: _builtins.str | None = ...,
         retention_ms: _builtins.int = ...,
         token: _builtins.bytes = ...,
+        sorted_digest: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "idempotency_key", b"idempotency_key"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "event", b"event", "headers", b"headers", "idempotency_key", b"idempotency_key", "key", b"key", "retention_ms", b"retention_ms", "token", b"token", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "event", b"event", "headers", b"headers", "idempotency_key", b"idempotency_key", "key", b"key", "retention_ms", b"retention_ms", "sorted_digest", b"sorted_digest", "token", b"token", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
     _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015

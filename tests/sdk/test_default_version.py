@@ -123,3 +123,16 @@ def test_handlers_without_source_need_an_explicit_version(monkeypatch):
         Endpoint([namespace["service"]], connect="127.0.0.1:1")
     monkeypatch.setenv("HOLDFAST_VERSION", "1.4")
     assert Endpoint([namespace["service"]], connect="127.0.0.1:1", version="1.3").version == "1.4"
+
+
+def test_the_order_of_a_schedules_input_does_not_change_the_version():
+    def version(shares):
+        service = Service("reports")
+
+        @service.handler
+        async def daily(ctx, shares: dict[str, int]) -> None: ...
+
+        service.schedule(daily, every="1d", input=shares)
+        return Endpoint([service], connect="127.0.0.1:1").version
+
+    assert version({"us": 1, "eu": 2}) == version({"eu": 2, "us": 1}) != version({"us": 2, "eu": 1})

@@ -125,6 +125,10 @@ class CodedConnection(Connection):
         self._connection = connection
         self._codec = codec
 
+    def encoded(self, body: bytes) -> bytes:
+        """Return a body as this connection would send it."""
+        return encode(self._codec, body)
+
     async def invoke(self, request: pb.InvokeRequest) -> pb.InvokeResponse:
         return self._decode(await self._start(request, lambda: self._connection.invoke(request)))
 

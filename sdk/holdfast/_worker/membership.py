@@ -21,6 +21,7 @@ from holdfast.errors import WorkerRefused
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import worker_pb2 as pb
 from holdfast_proto.back_off import BackOff
+from holdfast_proto.bodies import sorted_json
 from holdfast_proto.grpc_wire import CallFailed, Code, unary_call
 from holdfast_proto.http2 import Http2Protocol
 from holdfast_proto.text import one_line
@@ -161,7 +162,7 @@ class Membership:
         for service in self._manifest.services:
             for schedule in service.schedules:
                 name = f"{service.name}/{schedule.name}"
-                own, registered = self._decoded(schedule.input), self._decoded(stored.get(name))
+                own, registered = self._comparable(schedule.input), self._comparable(stored.get(name))
                 if own is not None and own == registered:
                     continue
                 if own is not None and registered is not None and comparable_input(own) == comparable_input(registered):
@@ -172,11 +173,11 @@ class Membership:
                         "one that this worker's codec can't decode; set a new HOLDFAST_VERSION"
                     )
 
-    def _decoded(self, content: bytes | None) -> bytes | None:
-        if content is None or self._codec is None:
-            return content
+    def _comparable(self, content: bytes | None) -> bytes | None:
+        if content is None:
+            return None
         try:
-            return decode(self._codec, content)
+            return sorted_json(content if self._codec is None else decode(self._codec, content))
         except CodecFailed:
             return None  # The caller refuses this worker.
 

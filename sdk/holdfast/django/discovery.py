@@ -15,6 +15,7 @@ from django.conf import settings
 from django.utils.module_loading import module_has_submodule
 
 from holdfast._handler.registration import ServiceBase
+from holdfast._values.order import sorting_dicts
 from holdfast._worker.version import LIBRARY_FOLDERS, VERSION_DIGITS, default_version
 from holdfast.discovery import manifest
 
@@ -44,7 +45,8 @@ def project_version(services: Sequence[ServiceBase]) -> str:
     functions = [handler.function for service in services for handler in service.handlers.values()]
     own_functions = [function for function in functions if not function.__module__.startswith(f"{__package__}.")]
     digests = sorted({hashlib.sha256(path.read_bytes().replace(b"\r\n", b"\n")).digest() for path in _app_sources()})
-    imported = default_version(manifest(services), own_functions)
+    with sorting_dicts():  # The order of a schedule's input may differ between processes.
+        imported = default_version(manifest(services), own_functions)
     return hashlib.sha256(b"".join([imported.encode(), *digests])).hexdigest()[:VERSION_DIGITS]
 
 

@@ -151,19 +151,19 @@ async def test_a_schedule_in_code_runs_and_its_encoded_input_is_compared(node):
         service = Service("ticking")
 
         @service.handler
-        async def tick(ctx: Context, region: str) -> None:
-            inputs.append(region)
+        async def tick(ctx: Context, shares: dict[str, int]) -> None:
+            inputs.append(list(shares))
 
         service.schedule(tick, every="1s", input=input)
         return service
 
     async with (
-        worker(node, "ticking", ticking("eu"), codec=Salted()),
-        worker(node, "ticking", ticking("eu"), codec=Salted()),
+        worker(node, "ticking", ticking({"us": 1, "eu": 2}), codec=Salted()),
+        worker(node, "ticking", ticking({"eu": 2, "us": 1}), codec=Salted()),
     ):
         await until(lambda: inputs)
-        assert inputs[0] == "eu"
-        assert "another input" in await refusal(node, "ticking", ticking("us"), codec=Salted())
+        assert inputs[0] == ["us", "eu"]
+        assert "another input" in await refusal(node, "ticking", ticking({"us": 2}), codec=Salted())
         await command(node, "schedules", "pause", "ticking/tick")
 
 

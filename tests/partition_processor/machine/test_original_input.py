@@ -35,7 +35,8 @@ def run(steps, journal_retention_ms, version=c.FORMAT_VERSION):
         partition.apply(commands[step])
         row = partition.storage.get_invocation(t.sortable_id(ID))
         bodies = (b"first", b"next", b"")
-        answers.append([original_input.differs(partition.storage, row, input_of(body, step)) for body in bodies])
+        calls = [c.Invoke(ID, CART, input_of(body, step)) for body in bodies]
+        answers.append([original_input.differs(partition.storage, row, call) for call in calls])
     assert row.journal_purged
     return answers
 

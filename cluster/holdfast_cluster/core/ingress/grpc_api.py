@@ -108,7 +108,7 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
             delay_ms = request.delay_ms
             if request.execute_at_ms:
                 delay_ms = max(0, request.execute_at_ms - self._ingress.clock_ms())
-            self._ingress.send(sent, callee, headers, content_type, wanted.body, key, delay_ms)
+            self._ingress.send(sent, callee, headers, content_type, wanted.body, key, delay_ms, wanted.sorted_digest)
             return sent
 
         _take_trace(request.request, context)
@@ -196,6 +196,7 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
                 idempotency_key=key,
                 retention_ms=retention_ms,
                 token=request.token,
+                sorted_digest=request.sorted_digest,
             )
             publishing = FuturePublish(self._ingress, event, future)
             self._ingress.publish(publishing, event, grpc_caller())
@@ -502,7 +503,7 @@ def _start_call(ingress: Ingress, call: CallRequest, request: pb.InvokeRequest, 
     """Start the call that ``request`` describes. Raises IngressError."""
     callee = _callee(ingress, request, caller)
     headers, content_type, key = _details(request, callee)
-    ingress.call(call, callee, headers, content_type, request.body, key)
+    ingress.call(call, callee, headers, content_type, request.body, key, request.sorted_digest)
 
 
 def _callee(ingress: Ingress, request: pb.InvokeRequest, caller: Caller) -> Callee:

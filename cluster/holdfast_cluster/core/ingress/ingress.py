@@ -5,8 +5,8 @@ derived from its workflow key, and an idempotent call's id from its idempotency 
 that shows whether they came first; all other calls just wait for the result.
 
 A repeated idempotency key gets the result of the first call. Repeating it with a different body is a client bug that
-the result of other input would hide, so it is refused with 422. (Restate returns the first result.) The check reads the
-stored input, so it applies only while the journal is retained.
+the result of other input would hide, so it is refused with 422. (Restate returns the first result.)
+`original_input` says which bodies are the same.
 
 A *call* waits for the handler's result, and a *send* only until the invocation is durable.
 """
@@ -28,6 +28,7 @@ from holdfast_cluster.core.ingress.payloads import (
     ATTRIBUTES_HEADER,
     ResponseType,
     call_attributes,
+    check_digest,
     check_input,
     response_type,
     secrets_allowed_by,
@@ -346,7 +347,7 @@ class Ingress:
 
     def call(
         self, request: CallRequest, callee: Callee, headers: bytes, content_type: str | None, body: bytes,
-        idempotency_key: str | None,
+        idempotency_key: str | None, sorted_digest: bytes = b"",
     ) -> None:  # fmt: skip
         """Start an invocation and pass its result to ``request``. ``headers`` come from `InputHeaders`. Raises
         IngressError.
@@ -356,7 +357,7 @@ class Ingress:
         request.response_type = callee.response_type
         request.latency = callee.latency
         fresh = self._fresh_id(callee, body, idempotency_key, self._call_partitions)
-        command = self._command(callee, headers, content_type, body, idempotency_key, 0, fresh)
+        command = self._command(callee, headers, content_type, body, idempotency_key, 0, fresh, sorted_digest)
         self.requests.prepare(request, command.id)
         keyed = idempotency_key is not None or callee.may_exist
         if len(body) > BODY_HELD_BYTES_MAX and not keyed and not self.router.alone:
@@ -370,7 +371,7 @@ class Ingress:
 
     def send(
         self, request: SendRequest, callee: Callee, headers: bytes, content_type: str | None, body: bytes,
-        idempotency_key: str | None, delay_ms: int | None,
+        idempotency_key: str | None, delay_ms: int | None, sorted_digest: bytes = b"",
     ) -> None:  # fmt: skip
         """Start an invocation, optionally delayed, and notify ``request`` once it is durable. Raises IngressError."""
         if delay_ms and delay_ms > DURATION_MS_MAX:
@@ -380,7 +381,7 @@ class Ingress:
             request.span, headers = self._tracing.start(headers, callee.call.target)
         at = self.clock_ms() + delay_ms if delay_ms else 0
         fresh = self._fresh_id(callee, body, idempotency_key, self._send_partitions)
-        command = self._command(callee, headers, content_type, body, idempotency_key, at, fresh)
+        command = self._command(callee, headers, content_type, body, idempotency_key, at, fresh, sorted_digest)
         self.requests.prepare(request, command.id)
         self.requests.ask(request, StartSend(replace(command, delay_ms=delay_ms) if delay_ms else command))
 
@@ -557,7 +558,7 @@ class Ingress:
 
     def _command(
         self, callee: Callee, headers: bytes, content_type: str | None, body: bytes, idempotency_key: str | None,
-        execute_at_ms: int, fresh: bytes,
+        execute_at_ms: int, fresh: bytes, sorted_digest: bytes = b"",
     ) -> Invoke:  # fmt: skip
         """Validate a call and build its command. ``fresh`` is a newly generated id. Raises IngressError."""
         resolved, call = callee.resolved, callee.call
@@ -571,7 +572,10 @@ class Ingress:
             self.router.announce(size)
             entry = b"".join((headers, value_prefix(size), body))
         self._check_size(size, len(entry), "the headers")
+        by_id = fresh[UNIQUE] if callee.may_exist else b""
         if idempotency_key is not None:
+            check_digest(sorted_digest)
+            by_id = fresh[UNIQUE] + sorted_digest
             call = _with_key(self._catalog(), call, idempotency_key, callee.as_restate)
         # Use the handler's precomputed flow, unless the flow depends on this call or its headers set options.
         flow = resolved.flow if resolved.flow is None else resolved.flow.fixed
@@ -590,7 +594,7 @@ class Ingress:
             ),
             target=call.target,
             input=entry,
-            by_id=fresh[UNIQUE] if callee.may_exist or idempotency_key is not None else b"",
+            by_id=by_id,
             idempotency_key=idempotency_key,
             execute_at_ms=execute_at_ms,
             completion_retention_ms=completion_ms,

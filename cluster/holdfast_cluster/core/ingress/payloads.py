@@ -15,6 +15,7 @@ from holdfast_partition_processor.machine.invocation.attributes import ATTRIBUTE
 from holdfast_partition_processor.model.command import Attribute, PayloadRule
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.bodies import DIGEST_BYTES
 from holdfast_proto.events import CODED_HEADER
 from holdfast_proto.identifiers import PATH_HEADER
 from holdfast_proto.passed_headers import PASSED_HEADER
@@ -74,6 +75,12 @@ def check_no_input(rule: PayloadRule, where: str, content_type: str | None) -> N
         raise bad_request(f"{where} takes no body, but the request has content-type {content_type[:80]!r}")
     if content_type is not None and rule.json_schema and is_json(content_type):
         raise bad_request(f"{where} takes JSON of its schema, but the body is empty; to send none, omit content-type")
+
+
+def check_digest(sorted_digest: bytes) -> None:
+    """Raise IngressError 400 if a client's digest of a body is present and malformed."""
+    if len(sorted_digest) not in (0, DIGEST_BYTES):
+        raise bad_request(f"sorted_digest must have {DIGEST_BYTES} bytes, not {len(sorted_digest)}")
 
 
 def _media_type(content_type: str) -> str:

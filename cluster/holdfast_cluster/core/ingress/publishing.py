@@ -6,11 +6,9 @@ since it would otherwise be acknowledged without reaching all. Waits come and go
 
 from __future__ import annotations
 
-from hashlib import sha256
-
 import msgspec
 
-from holdfast_cluster.core.ingress.payloads import check_input
+from holdfast_cluster.core.ingress.payloads import check_digest, check_input
 from holdfast_cluster.core.ingress.requests import IngressRequest, OutstandingRequests
 from holdfast_cluster.core.routing import ingress_error
 from holdfast_cluster.core.routing.ingress_error import IngressError, bad_request
@@ -25,14 +23,14 @@ from holdfast_partition_processor.model.event import Audience
 from holdfast_partition_processor.model.ids import event_id, topic_id
 from holdfast_proto import events
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.bodies import digest_of
 from holdfast_proto.namespaces import qualify
 
-DIGEST_BYTES = 16
 TOKEN_BYTES_MAX = 64
 
 
 class Event(msgspec.Struct, frozen=True):
-    """An event as a client has sent it. ``headers`` come from `InputHeaders`; ``token`` is as in ingress.proto."""
+    """An event as a client has sent it. ``headers`` come from `InputHeaders`; ingress.proto explains the last two."""
 
     name: str
     key: str
@@ -41,6 +39,7 @@ class Event(msgspec.Struct, frozen=True):
     idempotency_key: str | None
     retention_ms: int | None
     token: bytes = b""
+    sorted_digest: bytes = b""
 
     @property
     def is_encoded(self) -> bool:
@@ -63,6 +62,7 @@ class Event(msgspec.Struct, frozen=True):
             raise bad_request(f"an idempotency key has 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes")
         if len(self.token) > TOKEN_BYTES_MAX:
             raise bad_request(f"a token has at most {TOKEN_BYTES_MAX} bytes")
+        check_digest(self.sorted_digest)
 
 
 def command_for(event: Event, catalog: Catalog, caller: Caller, fresh: bytes) -> PublishEvent:
@@ -91,7 +91,7 @@ def command_for(event: Event, catalog: Catalog, caller: Caller, fresh: bytes) ->
         may_repeat=True,
         token=token,
         caller="" if caller.name == ANONYMOUS else caller.name,
-        digest=b"" if event.is_encoded else sha256(event.value).digest()[:DIGEST_BYTES],  # Ciphertexts always differ.
+        digest=b"" if event.is_encoded else event.sorted_digest or digest_of(event.value),  # Ciphertexts always differ.
     )
 
 

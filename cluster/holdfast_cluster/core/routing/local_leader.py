@@ -340,7 +340,7 @@ class LocalLeader(RequestHolder):
         if command.idempotency_key is None:
             return False
         row = self.processor.invocation(command.id)
-        return row is not None and original_input.differs(self.processor.storage, row, command.input)
+        return row is not None and original_input.differs(self.processor.storage, row, command)
 
     # ------------------------------------------------------------ reads
 

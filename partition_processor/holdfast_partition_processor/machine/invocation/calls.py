@@ -92,7 +92,7 @@ def _call_existing(context: ApplyContext, update: InvocationUpdate, command: c.I
     # A handler that calls a workflow gets 409, and a client that reuses an idempotency key gets 422.
     gets_error = command.sink is not None if retention.is_workflow(update.row) else bool(command.request)
     is_silent = not (gets_error or _has_unique_id(update))
-    if is_silent and original_input.plainly_differs(context.storage, update.row, command.input):
+    if is_silent and original_input.plainly_differs(context.storage, update.row, command):
         context.actions.append(InputIgnored(update.row))
     if not retention.is_workflow(update.row):
         _attach_to_existing(context, update, command, Outcome.PREVIOUSLY_ACCEPTED)

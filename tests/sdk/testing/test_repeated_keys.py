@@ -1,0 +1,143 @@
+"""A request that repeats an idempotency key matches the first one whatever the order of its dicts."""
+
+import zlib
+from contextlib import nullcontext
+from dataclasses import dataclass
+
+import pytest
+
+from holdfast import Context, Event, IngressError, Service
+from holdfast._values.order import sorting_dicts
+from holdfast.testing import Engine
+from holdfast_cluster.core.ingress.grpc_api import GrpcIngress
+from holdfast_partition_processor.machine.invocation import original_input
+
+
+@dataclass
+class Auction:
+    lot: str
+    bids: dict[str, int]
+
+
+auctions = Service("auctions")
+closed = Event("auction.closed", Auction)
+FIRST, REORDERED = Auction("a", {"zoe": 9, "al": 1, "mo": 5}), Auction("a", {"mo": 5, "zoe": 9, "al": 1})
+OTHER = Auction("a", {"zoe": 1, "al": 9, "mo": 5})
+
+
+@auctions.handler
+async def bidders(ctx: Context, auction: Auction) -> list[str]:
+    return list(auction.bids)
+
+
+@auctions.handler(journal_retention=0)
+async def bidders_without_journal(ctx: Context, auction: Auction) -> list[str]:
+    return list(auction.bids)
+
+
+@auctions.handler
+async def relay(ctx: Context, auction: Auction) -> list[str]:
+    return await ctx.options(idempotency_key="k").call(bidders, auction)
+
+
+class Compressed:
+    encode, decode = staticmethod(zlib.compress), staticmethod(zlib.decompress)
+
+
+CLIENTS = {"old": sorting_dicts, "new": nullcontext}
+"""A client of the previous release writes sorted dicts, and sends no digest."""
+codecs = pytest.mark.parametrize("codec", [None, Compressed()], ids=["plain", "coded"])
+handlers = pytest.mark.parametrize("handler", [bidders, bidders_without_journal], ids=["journal", "digest"])
+pairs = pytest.mark.parametrize(("first", "second"), [("old", "new"), ("new", "old"), ("new", "new")])
+
+
+def as_previous_release(patch):
+    """Make the node ignore the clients' digests, and compare only bytes."""
+    for name in ("Invoke", "Publish"):
+        method = getattr(GrpcIngress, name)
+
+        def without_digest(self, request, context, method=method):
+            request.ClearField("sorted_digest")
+            return method(self, request, context)
+
+        patch.setattr(GrpcIngress, name, without_digest)
+    patch.setattr(original_input, "sorted_json", lambda body: body)
+
+
+async def code_of(request):
+    with pytest.raises(IngressError) as error:
+        await request
+    return error.value.code
+
+
+@codecs
+@handlers
+@pairs
+async def test_only_a_call_with_an_equal_argument_matches(first, second, handler, codec):
+    async with Engine([auctions], codec=codec) as engine:
+        keyed = engine.options(idempotency_key="k")
+        with CLIENTS[first]():
+            result = await keyed.call(handler, FIRST)
+        assert result == (["zoe", "al", "mo"] if first == "new" else ["al", "mo", "zoe"])
+        with CLIENTS[second]():
+            assert await keyed.call(handler, REORDERED) == result
+            assert (await keyed.send(handler, REORDERED)).previously_accepted
+            assert await keyed.call_by_name("auctions", handler.name, REORDERED) == result
+            assert await code_of(keyed.call(handler, OTHER)) == await code_of(keyed.send(handler, OTHER)) == 422
+
+
+@pairs
+async def test_only_an_equal_event_matches(first, second):
+    async with Engine([auctions]) as engine:
+        with CLIENTS[first]():
+            assert not (await engine.publish(closed["a"], FIRST, idempotency_key="k")).previously_accepted
+        with CLIENTS[second]():
+            assert (await engine.publish(closed["a"], REORDERED, idempotency_key="k")).previously_accepted
+            assert await code_of(engine.publish(closed["a"], OTHER, idempotency_key="k")) == 422
+
+
+@codecs
+@handlers
+@pytest.mark.parametrize("first", CLIENTS)
+async def test_a_retry_matches_before_and_after_the_upgrade_of_its_node(first, handler, codec, monkeypatch):
+    async with Engine([auctions], codec=codec) as engine:
+        keyed = engine.options(idempotency_key="k")
+        with monkeypatch.context() as patch:
+            as_previous_release(patch)
+            with CLIENTS[first]():
+                result = await keyed.call(handler, FIRST)
+                await engine.publish(closed["a"], FIRST, idempotency_key="k")
+            assert await keyed.call(handler, FIRST) == result
+            assert (await engine.publish(closed["a"], FIRST, idempotency_key="k")).previously_accepted
+            assert await code_of(keyed.call(handler, OTHER)) == 422
+        assert await keyed.call(handler, FIRST) == result
+        assert (await engine.publish(closed["a"], FIRST, idempotency_key="k")).previously_accepted
+
+
+async def test_handlers_and_clients_match_each_other_without_a_warning(caplog):
+    async with Engine([auctions]) as engine:
+        assert await engine.call(relay, FIRST) == await engine.call(relay, REORDERED) == ["zoe", "al", "mo"]
+        assert await engine.call(bidders, REORDERED, idempotency_key="k") == ["zoe", "al", "mo"]
+        assert not caplog.records
+        await engine.call(relay, OTHER)
+        assert [record.levelname for record in caplog.records] == ["WARNING"]
+
+
+@pytest.mark.parametrize(
+    ("body", "matches"),
+    [
+        (b'{"bids": {"a": 1, "b": 2}, "lot": "x"}', True),
+        (b'{"lot":"x","bids":{"b":2.0,"a":1}}', False),
+        (b'{"lot":"x","bids":{"b":2,"a":true}}', False),
+        (b'{"lot":"x","bids":{"b":2,"a":1}', False),
+        (b'{"lot":"\xff"}', False),
+        (b'{"a":' * 100_000, False),
+    ],
+    ids=["reordered", "float", "boolean", "truncated", "not-utf-8", "deep"],
+)
+async def test_json_from_any_caller_may_differ_only_in_order_and_blanks(body, matches):
+    async with Engine([auctions]) as engine:
+        keyed = engine.options(idempotency_key="k", headers={"content-type": "application/json"})
+        await keyed.call_by_name("auctions", "bidders", b'{"lot":"x","bids":{"b":2,"a":1}}')
+        again = keyed.call_by_name("auctions", "bidders", body)
+        assert await again == ["b", "a"] if matches else await code_of(again) == 422

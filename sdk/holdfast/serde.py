@@ -30,11 +30,10 @@ from holdfast._values.json import JSON, OCTETS, check_finite, format_type, hoist
 from holdfast._values.open_types import Kept, check_kept, kept_by
 from holdfast._values.order import Encoder
 from holdfast._values.parts import SCALARS, place_of_error
-from holdfast._values.pydantic_aliases import has_aliases, holds_rows
+from holdfast._values.pydantic_aliases import has_aliases
 from holdfast._values.pydantic_serde import (
     AdapterSerde,
     PydanticSerde,
-    add_relationships,
     dump_model,
     is_pydantic,
     validate_model,
@@ -448,8 +447,9 @@ def _to_json(value: Any) -> Any:
 
 def _to_typed_json(value: Any) -> Any:
     """Like `_to_json`, for a reader that will build the value's class, and so can restore a row's relationships."""
-    plain, kind = _to_json(value), value.__class__
-    return add_relationships(value, plain) if is_pydantic(kind) and holds_rows(kind) else plain
+    if is_pydantic(value.__class__):
+        return dump_model(value, with_related=True)
+    return _to_json(value)
 
 
 def _from_json(type_hint: Any, value: Any) -> Any:

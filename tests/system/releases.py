@@ -18,6 +18,8 @@ SECOND = "f877f6e"
 """The release that writes format 2. It has no workers, jobs or backups."""
 PREVIOUS = "26d8b732"
 """The release that writes format 3."""
+FOURTH = "61bdaa01"
+"""The release that writes format 4. Its SDK sorts dicts."""
 RELEASES = (FIRST, SECOND, PREVIOUS)
 PACKAGES = ("proto", "log", "partition_processor", "cluster", "sdk")
 EXTRACTED = ROOT / ".venv" / "releases"

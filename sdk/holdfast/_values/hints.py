@@ -34,7 +34,7 @@ class _Undeclared(JsonSerde[Any]):
                 "pass ctx.step(type=...). In a test, a stub needs the hint too, and a mock a return_value of plain JSON"
             )
         data = super().serialize(value)
-        if type(value) not in SCALARS:
+        if value.__class__ not in SCALARS:
             check_kept(Kept.VALUES, value, data, self.deserialize)
         return data
 

@@ -8,13 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from enum import IntEnum
-from itertools import chain
 from types import UnionType
 from typing import Any, TypeVar, Union, cast, get_args, get_origin
 
 from holdfast._values.changes import ALLOWS_CHANGES, HAS_EARLIER_CHECKS, field_names, member_hints
 from holdfast._values.json import format_type
-from holdfast._values.parts import SCALARS, SEQUENCES, members_of, parts_by_class
+from holdfast._values.parts import SCALARS, SEQUENCES, members_of, parts_of
 from holdfast.errors import InvalidValue
 
 _PLAIN = SCALARS | {dict, list}
@@ -43,7 +42,7 @@ def _demands(hint: Any, seen: set[int], in_class: bool) -> Iterator[Kept]:
     arguments = get_args(hint)
     if (isinstance(hint, TypeVar) and not in_class) or (not arguments and _type_parameters(kind)):
         yield Kept.TYPES
-    if isinstance(kind, type) and issubclass(kind, Mapping) and not hasattr(kind, "__required_keys__"):
+    if _is_mapping(kind):
         key = arguments[0] if arguments else Any
         if key is Any or key is object or get_origin(key) in (Union, UnionType):
             yield Kept.KEYS
@@ -54,6 +53,11 @@ def _demands(hint: Any, seen: set[int], in_class: bool) -> Iterator[Kept]:
         aliased = getattr(kind, "__value__", None)  # from a `type` statement
         for member in member_hints(kind) if isinstance(kind, type) else [aliased] if aliased is not None else []:
             yield from _demands(member, seen, in_class=True)
+
+
+def _is_mapping(kind: Any) -> bool:
+    """A TypedDict has fields instead of a type for its keys."""
+    return not hasattr(kind, "__required_keys__") and isinstance(kind, type) and issubclass(kind, Mapping)
 
 
 def _type_parameters(kind: Any) -> tuple[Any, ...]:
@@ -77,10 +81,11 @@ def check_kept(kept: Kept, value: Any, data: bytes, read: Callable[[bytes], Any]
 
 
 def _is_plain(kept: Kept, value: Any) -> bool:
-    for kind, parts in parts_by_class(value):
-        if kept > Kept.KEYS and kind not in _PLAIN:
+    for part in parts_of(value):
+        kind = part.__class__
+        if kind not in _PLAIN and kept > Kept.KEYS:
             return False
-        if issubclass(kind, dict) and not _TEXT.issuperset(map(type, chain.from_iterable(parts))):
+        if issubclass(kind, dict) and not _TEXT.issuperset(map(type, part)):
             return False
     return True
 

@@ -16,10 +16,11 @@ from typing import Any, cast
 import msgspec
 
 from holdfast._values.changes import HAS_EARLIER_CHECKS, enabling
-from holdfast._values.parts import SCALARS, parts_by_class
+from holdfast._values.parts import parts_of
 from holdfast._values.sets import sort_sets
 
 SORTS_DICTS: ContextVar[bool] = ContextVar("holdfast_sorts_dicts", default=False)
+_SETS = (set, frozenset)
 
 
 @contextmanager
@@ -41,14 +42,14 @@ class Encoder:
         if SORTS_DICTS.get():
             return self.sorted(value)
         data = self._unsorted(value)
-        if type(value) is dict and SCALARS.issuperset(map(type, cast("dict[Any, Any]", value).values())):
-            return data
         has_sets = is_rearranged = False
-        for kind, parts in parts_by_class(value):
-            if issubclass(kind, (set, frozenset)):
+        for part in parts_of(value):
+            if (kind := part.__class__) is dict or kind is list:
+                continue
+            if issubclass(kind, _SETS):
                 has_sets = True
             elif issubclass(kind, OrderedDict):  # msgspec does not see the effect of `move_to_end`, but a copy does.
-                is_rearranged |= any(list(part) != list(cast("Any", dict).keys(part)) for part in parts)
+                is_rearranged |= list(part) != list(cast("Any", dict).keys(part))
         if not (has_sets or is_rearranged):
             return data
         value = deepcopy(value) if is_rearranged else value

@@ -1,10 +1,10 @@
-"""Looks into a value: at the classes of its parts, and at the place of the part that causes an error."""
+"""Looks into a value: at its parts, and at the place of the part that causes an error."""
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from itertools import chain, repeat
+from itertools import repeat
 from types import NoneType
 from typing import Any, cast
 
@@ -14,29 +14,27 @@ SCALARS = frozenset((str, int, float, bool, NoneType))
 SEQUENCES = (list, tuple, deque)
 
 
-def parts_by_class(value: Any) -> Iterator[tuple[type[Any], list[Any]]]:
-    """Yield the parts of a value other than scalars, grouped by class and level, outermost first.
+def parts_of(value: Any) -> Iterator[Any]:
+    """Yield a value and its parts other than scalars, each before it is looked into.
 
-    Each group is processed in loops that run in C, so a large table costs about as much as encoding it. Lists and dicts
-    must not contain themselves, which encoding the value has shown.
+    Lists and dicts must not contain themselves, which encoding the value shows.
     """
-    level: list[Any] = [value]
-    seen: set[int] = set()
-    while kinds := set(map(type, level)) - SCALARS:
-        deeper: list[Any] = []
-        for kind in kinds:
-            parts: list[Any] = [part for part in level if type(part) is kind]
-            yield kind, parts
-            if issubclass(kind, dict):
-                deeper += chain.from_iterable(map(cast("Any", dict).values, parts))
-            elif issubclass(kind, SEQUENCES):
-                deeper += chain.from_iterable(parts)
-            elif names := field_names(kind):
-                parts = [part for part in parts if id(part) not in seen]  # A field that is not written may point back.
-                seen.update(map(id, parts))
-                for name in names:
-                    deeper += map(getattr, parts, repeat(name), repeat(None))
-        level = deeper
+    parts, seen = [value], set[int]()
+    for part in parts:  # The list grows.
+        yield part
+        kind = part.__class__
+        if kind is dict or (kind is not list and issubclass(kind, dict)):
+            members = part.values()
+        elif kind is list or issubclass(kind, SEQUENCES):
+            members = part
+        elif (names := field_names(kind)) and id(part) not in seen:  # A field that is not written may point back.
+            seen.add(id(part))
+            members = map(getattr, repeat(part), names, repeat(None))
+        else:
+            continue
+        for member in members:
+            if member.__class__ not in SCALARS:
+                parts.append(member)
 
 
 def members_of(value: Any) -> Iterator[tuple[str, Any]]:

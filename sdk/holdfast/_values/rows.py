@@ -20,7 +20,7 @@ from typing import Any, cast
 import msgspec
 
 from holdfast._values.changes import field_names
-from holdfast._values.parts import parts_by_class
+from holdfast._values.parts import parts_of
 from holdfast.errors import InvalidValue
 
 RELATED = "$related"
@@ -44,8 +44,8 @@ def is_table(kind: Any) -> bool:
 
 def check_loaded(value: Any) -> None:
     """Raise InvalidValue if a row in ``value`` would have to ask its database for a field."""
-    for kind, rows in parts_by_class(value):
-        for row in rows if is_table(kind) else ():
+    for row in parts_of(value):
+        if is_table(kind := row.__class__):
             missing = [name for name in field_names(kind) if name not in vars(row)]
             if missing and _state(row).has_identity:
                 raise InvalidValue(
@@ -79,7 +79,7 @@ def with_relationships(row: Any, fields: Any, write_fields: Callable[[Any], Any]
                     own[name] = False
             elif isinstance(held := state.dict[name], list):
                 if held:
-                    own[name] = [number_of(other, relationship) for other in cast("list[Any]", held)]
+                    own[name] = [number_of(other, relationship) for other in cast("Any", held)]
             elif held is not None:
                 own[name] = number_of(held, relationship)
         links.append(own)
@@ -97,7 +97,7 @@ def row_schema(schema: dict[str, Any], read: Callable[[Any, bytes], Any]) -> dic
     kind = schema["cls"]
 
     def build(validated: Any) -> Any:
-        fields = vars(validated)
+        fields: dict[str, Any] = validated.__dict__
         related = fields.pop(RELATED, None)
         row = kind(**fields, **(validated.__pydantic_extra__ or {}))
         row.model_fields_set.intersection_update(validated.__pydantic_fields_set__)

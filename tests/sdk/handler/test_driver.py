@@ -305,7 +305,7 @@ async def test_acknowledged_result_is_decoded_once_and_equals_the_replayed_value
 
     made, target = service(coroutine if is_async else thread)
     async with Engine([made], replay="never") as engine:
-        assert await engine.call(target) == "{'a': None, 'z': [1, 2]}"
+        assert await engine.call(target) == "{'z': [1, 2], 'a': None}"
     assert serde.reads == 1
 
 

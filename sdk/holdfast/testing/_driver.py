@@ -6,6 +6,9 @@
                    │
                    ├─ a step or handler thread is running ─▶ it wakes the driver when it finishes
                    └─ all is idle ─▶ complete `settle`; or advance time, if the test waits for a result
+
+A real app is another process than its clients. So whatever may run the app's code gets an empty `Context` here, instead
+of the context variables of the test that has caused it.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
+from contextvars import Context
 from typing import Any, TypeVar
 
 from google.protobuf.message import Message
@@ -115,7 +119,7 @@ class EngineDriver:
 
     def deploy(self, services: Iterable[ServiceBase], take_over: bool = False) -> None:
         """Serve ``services`` and register them with the node. Raises DefinitionError, IncompatibleDeployment."""
-        manifest, address = self.app.serve(services)
+        manifest, address = Context().run(self.app.serve, services)
         self.node.register(manifest, address)
         if take_over:
             self.app.take_over(address)
@@ -132,7 +136,7 @@ class EngineDriver:
     def _schedule_pump(self) -> None:
         if not self._woken and self._open:
             self._woken = True
-            self._loop.call_soon(self._pump)
+            self._loop.call_soon(self._pump, context=Context())
 
     def _pump(self) -> None:
         self._woken = False
@@ -195,9 +199,9 @@ class EngineDriver:
         end_ms = self.clock.now_ms() + duration_ms
         await self.settle()
         while (due_ms := self._next_ms()) is not None and due_ms <= end_ms:
-            self._advance_to(due_ms)
+            Context().run(self._advance_to, due_ms)
             await self.settle()
-        self._advance_to(end_ms)
+        Context().run(self._advance_to, end_ms)
         await self.settle()
 
     async def settle(self) -> None:

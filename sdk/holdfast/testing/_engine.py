@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Mapping
+from contextvars import Context
 from datetime import UTC, datetime
 from typing import Literal, TypedDict, Unpack
 
@@ -45,14 +46,19 @@ class Engine(Client):
     """A `Client` that is connected to its own node and app, which run in this process on a virtual clock."""
 
     def __init__(self, services: Iterable[ServiceBase], **options: Unpack[EngineOptions]) -> None:
-        """Start the engine, inside a running event loop. Raises DefinitionError for services that can't be served."""
+        """Start the engine, inside a running event loop. Raises DefinitionError for services that can't be served, and
+        TypeError for an unknown option."""
+        known = EngineOptions.__optional_keys__
+        if unknown := ", ".join(repr(name) for name in options if name not in known):
+            raise TypeError(f"Engine has no option {unknown}; its options are {', '.join(sorted(known))}")
         replay, crash_rate = options.get("replay", "always"), options.get("crash_rate", 0.0)
         if replay not in ("always", "never"):
             raise ValueError(f'replay must be "always" or "never", not {replay!r}')
         if not 0.0 <= crash_rate <= 1.0:
             raise ValueError(f"crash_rate must be from 0 to 1, not {crash_rate!r}")
         start = options.get("start")
-        self._driver = EngineDriver(
+        self._driver = Context().run(  # An app keeps the context variables with which it starts.
+            EngineDriver,
             services,
             started_ms=wall_clock_ms() if start is None else int(start.timestamp() * 1000),
             replays=replay == "always",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from holdfast.testing import Engine
 from holdfast.testing.pytest_plugin import EngineFactory, holdfast_engine
 from tests.sdk.testing import app
 
@@ -20,6 +21,13 @@ async def test_fixture_creates_independent_engines_with_options(holdfast_engine:
     first, second = holdfast_engine(app.SERVICES), holdfast_engine(app.SERVICES, replay="never")
     assert await first.call(app.add["k"], 1) == 1
     assert await second.call(app.add["k"], 5) == 5
+
+
+async def test_an_unknown_option_is_refused_by_name(holdfast_engine: EngineFactory) -> None:
+    for create in (Engine, holdfast_engine):
+        for name in ("crash_rates", "timeuot", "codecs", "namespace"):
+            with pytest.raises(TypeError, match=f"no option '{name}'"):
+                create(app.SERVICES, replay="never", **{name: None})
 
 
 def test_engines_end_with_their_test(pytester: pytest.Pytester) -> None:

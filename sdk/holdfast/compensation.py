@@ -39,7 +39,7 @@ from holdfast._handler.diagnostics.failure import causes_of, final_cause
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.invocation import current
 from holdfast._handler.journal.commits import extend_message
-from holdfast._handler.journal.rules import CURRENT_RULES, GRACE_RULES, TASK_RULES
+from holdfast._handler.journal.rules import CURRENT_RULES, GRACE_RULES, TASK_RULES, VARIABLE_RULES
 from holdfast._handler.journal.waiter import WatchedWaiter
 from holdfast._handler.open_calls import SAGA_BLOCK, SagaBlock
 from holdfast._handler.runners.async_runner import AsyncRunner
@@ -128,6 +128,10 @@ class Saga:
         """
         name, start = self._prepare(action, args, kwargs)
         sagas = _OPEN_SAGAS.get()
+        if self not in sagas and self._handler is not None:
+            journal, runner, _ = self._handler.saga_parts()
+            if journal.rules < VARIABLE_RULES and runner.task_serial == self._block.task:  # It has lost the variable.
+                sagas = (*sagas, self, *self._enclosing)
         if self not in sagas or not self._block.is_open:
             raise UsageError(f"commit was called outside the block of its saga, in {caller()}")
         on_committed = partial(self._discard_undos, sagas)

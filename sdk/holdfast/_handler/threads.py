@@ -14,6 +14,7 @@ import traceback
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import copy_context
 from queue import SimpleQueue
 from threading import Event, Lock, Thread, get_ident
 from typing import Any, NoReturn
@@ -66,6 +67,7 @@ class WorkerThreads:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, name: str, threads_max: int) -> None:
         self._loop = loop
+        self._context = copy_context()  # `_drain` serves all jobs, so it must not get the variables of one of them.
         self._name = name
         self._threads_max = threads_max
         self._queue: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
@@ -191,7 +193,7 @@ class WorkerThreads:
 
     def _wake(self) -> None:
         try:
-            self._loop.call_soon_threadsafe(self._drain)
+            self._loop.call_soon_threadsafe(self._drain, context=self._context)
         except RuntimeError:
             pass  # The event loop is closed, so the results are not needed.
 

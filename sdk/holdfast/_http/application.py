@@ -233,8 +233,8 @@ class Application:
             if self._log_level is not None:
                 set_up_logging(self._log_level)
             self._stop_threads()
-            handler_threads = WorkerThreads(loop, "holdfast-handler", self._handler_threads_max)
-            step_threads = WorkerThreads(loop, "holdfast-step", self._step_threads_max)
+            handler_threads = self._context.run(WorkerThreads, loop, "holdfast-handler", self._handler_threads_max)
+            step_threads = self._context.run(WorkerThreads, loop, "holdfast-step", self._step_threads_max)
             self._threads = [handler_threads, step_threads]
             steps = StepExecutor(
                 loop,

@@ -24,6 +24,8 @@ VALUE_RULES = 3
 AGENT_RULES = 3
 """Agents record values with their classes, and a graph has steps that validate its state and that run the calls of a
 wrapped ``ToolNode``. Adapters import nothing private, so they have this number as `agents._values.AGENT_RULES`."""
+VARIABLE_RULES = 3
+"""A task without context variables keeps those that it sets after a signal or an event."""
 CURRENT_RULES = AGENT_RULES
 RULES_FIELD = IssuedAt(rules=CURRENT_RULES).SerializeToString()
 """What the first command of a new journal ends with."""

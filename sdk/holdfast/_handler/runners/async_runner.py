@@ -20,7 +20,7 @@ from holdfast._handler.clock import HandlerClock
 from holdfast._handler.diagnostics.location import await_location
 from holdfast._handler.invocation import Invocation
 from holdfast._handler.journal.journal import Journal
-from holdfast._handler.journal.rules import TASK_RULES
+from holdfast._handler.journal.rules import TASK_RULES, VARIABLE_RULES
 from holdfast._handler.newer_fields import checking_fields
 from holdfast._handler.open_calls import OpenCalls
 from holdfast._handler.runners.ending import as_cancelled, is_retried
@@ -36,6 +36,7 @@ from holdfast._handler.runners.runner import (
 )
 from holdfast._handler.runners.task_cancellation import TaskCancellation
 from holdfast._handler.runners.tasks import DurableTask
+from holdfast._values.changes import ALLOWS_CHANGES, HAS_EARLIER_CHECKS
 from holdfast._values.wire import VOID, Decode, decode_none, from_failure
 from holdfast.errors import AttemptStopped, Cancelled, NotDurable
 from holdfast_proto import protocol_pb2 as pb
@@ -44,6 +45,7 @@ from holdfast_proto.asyncio_internals import awaited_future, has_callbacks, has_
 T = TypeVar("T")
 
 _PLAIN_FUTURE: type[asyncio.Future[Any]] = asyncio.Future
+_VARIABLES_MARKER = "(context variables)"
 _TASK_GROUP_ADVICE = (
     "; before Python 3.13 asyncio.timeout raises that instead of TimeoutError when a TaskGroup in its block has "
     "failed: run the group in a task of its own"
@@ -123,6 +125,8 @@ class AsyncRunner:
     def signal_future(self, decode: Decode[T]) -> AsyncSignalFuture[T]:
         loop = self._loop
         future: AsyncSignalFuture[T] = AsyncSignalFuture(loop=loop)  # type: ignore[abstract]
+        if TASK_RULES <= self._journal.rules < VARIABLE_RULES:
+            future.earlier_journal = self._journal
         future.decode = checking_fields(self._newer_fields, decode) if self._newer_fields else decode
         future.decode_failure = from_failure
         future.number = loop.last_number = loop.last_number + 1
@@ -135,7 +139,8 @@ class AsyncRunner:
         return future
 
     def start(self, function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any], variables: Context) -> None:
-        self._main = self._loop.start(function(*args, **kwargs), variables)
+        # A decorator that is only marked as a coroutine function runs its code in this call.
+        self._main = self._loop.start(variables.run(function, *args, **kwargs), variables)
 
     def run(self) -> bool:
         """Deliver the queued notifications, and return whether the handler is blocked or has ended.
@@ -290,6 +295,19 @@ def _raised_cancellation(main: asyncio.Task[Any]) -> Cancelled | None:
     return None
 
 
+def _has_lost_variables(journal: Journal, context: Context) -> bool:
+    """Return whether an SDK before `VARIABLE_RULES` has gone past this wait for a signal, and lost variables.
+
+    It woke a task without variables in a copy of its context, so the task lost what it set until its next await. The
+    recorded commands depend on that. A marker ends it at the first wait after them.
+    """
+    if not {*context} <= {ALLOWS_CHANGES, HAS_EARLIER_CHECKS}:  # That SDK did not set these.
+        return False
+    if journal.has_marker(_VARIABLES_MARKER) or journal.failure is not None:
+        return False
+    return journal.commands_left > 0 or not journal.patched(_VARIABLES_MARKER)
+
+
 def _deadlock_error(main: asyncio.Task[Any]) -> NotDurable:
     coroutine: Any = main.get_coro()
     return NotDurable(
@@ -395,6 +413,9 @@ class GuardedFuture(AsyncFuture[T]):
 class AsyncSignalFuture(AsyncFuture[T], SignalFuture[T]):
     """Takes its signal when the handler awaits or inspects it, and records that the handler has noticed it."""
 
+    earlier_journal: Journal | None = None
+    """The journal, if the SDK that began it could lose context variables here."""
+
     @property
     def is_pending(self) -> bool:
         return not _PLAIN_FUTURE.done(self)
@@ -424,8 +445,10 @@ class AsyncSignalFuture(AsyncFuture[T], SignalFuture[T]):
 
     def add_done_callback(self, fn: Callable[[Any], object], /, *, context: Context | None = None) -> None:
         self.noticed |= not self.is_pending
-        # A task passes its own context, which is falsy while it has no variables.
-        super().add_done_callback(fn, context=copy_context() if context is None else context)
+        journal = self.earlier_journal
+        if context is None or (journal is not None and _has_lost_variables(journal, context)):
+            context = copy_context()
+        super().add_done_callback(fn, context=context)
         # `asyncio.wait` adds its callbacks in the order of a set, so the signals are handed out afterwards.
         if self.source is not None and self.source.expect(self):
             self.get_loop().call_soon(self.source.match)

@@ -24,7 +24,7 @@ from holdfast_partition_processor.model.command import (
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES
 from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
 from tests.programs.interpreter import INCARNATIONS, SERVICES, double, later_services, layers, live
-from tests.programs.model import ProgramGenerator, World, expected_incarnation_results
+from tests.programs.model import GeneratorWithVariables, ProgramGenerator, World, expected_incarnation_results
 from tests.programs.operators import operator, read_all
 
 PROGRAMS = 100
@@ -67,7 +67,8 @@ def note(second: int) -> None:
 async def run_seed(seed: int) -> None:
     """Run the programs of one seed. Raises AssertionError if anything differs from the model."""
     rng = Random(seed)
-    generator, world = ProgramGenerator(rng, rng.choice(KEYS)), World()
+    kind = GeneratorWithVariables if seed % 4 == 2 else ProgramGenerator
+    generator, world = kind(rng, rng.choice(KEYS)), World()
     programs = [(rng.random() < 0.3, generator.key(), generator.program()) for _ in range(PROGRAMS)]
     expected = [world.outcome(0, key, program) for _, key, program in programs]
     doomed_generator = ProgramGenerator(rng, 5, DOOM)

@@ -28,6 +28,7 @@ from holdfast import (
     WorkflowSharedContext,
     emit,
     needs,
+    saga,
     serve,
 )
 from holdfast.handler import HandlerOptions
@@ -37,8 +38,9 @@ from tests.programs.trees import INACTIVITY, RETRY, SECOND
 from tests.sdk.programs import double, triple
 
 LAYERS = 3
-VERSION: ContextVar[int] = ContextVar("version")
-"""The version of the running code; see `change`."""
+VERSION: ContextVar[int] = ContextVar("version", default=0)
+"""The version of the running code; see `change`. The first sets nothing, so its handlers start without variables."""
+TENANT: ContextVar[str] = ContextVar("tenant", default="nobody")
 COUNT = "count"
 INCARNATIONS = 3
 NEVER_SECONDS = 1e9
@@ -61,12 +63,12 @@ class Layer(VirtualObject):
         self.number = number
 
         async def interpret(ctx: ObjectContext, program: Any) -> Any:
-            VERSION.set(version)
+            if version:
+                VERSION.set(version)
             return await run(ctx, number, program)
 
         async def interpret_lazily(ctx: ObjectContext, program: Any) -> Any:
-            VERSION.set(version)
-            return await run(ctx, number, program)
+            return await interpret(ctx, program)
 
         async def hold(ctx: ObjectContext, held: str, n: int) -> None:
             """Hold this object and one in each layer below until the invocation is cancelled or killed."""
@@ -386,6 +388,53 @@ async def state_ttl(ctx: ObjectContext, layer: int, n: int) -> dict[str, int | N
     return await ctx.call(left[key])
 
 
+# -------------------------------------------------------------------- context variables
+
+
+def tenant_in_thread() -> str:
+    return TENANT.get()
+
+
+async def tenant_in_task() -> str:
+    """Return the tenant, and set one that the caller must not see."""
+    found = TENANT.get()
+    TENANT.set("intruder")
+    return found
+
+
+async def tenants(ctx: ObjectContext, layer: int) -> list[str]:
+    """Return the tenant as two steps, a task, a callback and the handler see it, and then what `visit` saw."""
+    seen = [await ctx.run(tenant_in_thread), await ctx.run(tenant_in_task), await asyncio.create_task(tenant_in_task())]
+    asyncio.get_running_loop().call_soon(lambda: seen.append(TENANT.get()))
+    visited = await ctx.call(visit)
+    return [*seen, TENANT.get(), *visited]
+
+
+@friends.handler
+def visit(ctx: Context) -> list[str]:
+    """Return the tenant with which a ``def`` handler starts, and the one that it sets, as its steps and it see that."""
+    first = TENANT.get()
+    ctx.send(send_signals, ctx.id, "go", [1])
+    ctx.signal("go", int).result()
+    TENANT.set("visitor")
+    return [first, ctx.run(tenant_in_thread).result(), ctx.run(tenant_in_task).result(), TENANT.get()]
+
+
+async def as_tenant(ctx: ObjectContext, layer: int, name: str, part: Command) -> list[Any]:
+    token = TENANT.set(name)
+    try:
+        return [await COMMANDS[part[0]](ctx, layer, *part[1:]), await tenants(ctx, layer)]
+    finally:
+        TENANT.reset(token)
+
+
+async def in_saga(ctx: ObjectContext, layer: int, part: Command) -> list[Any]:
+    """A saga keeps its block in context variables, and can't commit without them."""
+    async with saga(ctx) as steps:
+        steps.undo(double, 0)
+        return [await COMMANDS[part[0]](ctx, layer, *part[1:]), await steps.commit(tenant_in_thread)]
+
+
 # -------------------------------------------------------------------- concurrency
 
 
@@ -439,8 +488,9 @@ REPEATABLE = (step, flaky_step, step_in_thread, change, fail_in_step, sleep, too
 LEAVES = (*REPEATABLE, awakeable, signals, client_signals, live_thrice, state_ttl, workflow, tree)
 CALLS = (call, call_unguarded, send, call_twice, attach, restart, cancel, kill)
 COMBINATORS = (together, in_any_order, first, in_time)
+OF_VARIABLES = (tenants, as_tenant, in_saga)
 COMMANDS: dict[str, Callable[..., Awaitable[Any]]] = {
-    each.__name__: each for each in (*OF_STATE, *LEAVES, events, fail, *CALLS, *COMBINATORS)
+    each.__name__: each for each in (*OF_STATE, *LEAVES, events, fail, *CALLS, *COMBINATORS, *OF_VARIABLES)
 }
 layers = [Layer(number) for number in range(LAYERS)]
 OTHERS = [friends, decision, loans, trees.machine]

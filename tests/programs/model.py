@@ -24,6 +24,7 @@ class World:
 
     def __init__(self) -> None:
         self.counts: Counter[tuple[int, str]] = Counter()
+        self._tenants = ["nobody"] * LAYERS  # Of the running invocation in each layer; a callee inherits none.
 
     def outcome(self, layer: int, key: str, program: Program) -> Any:
         """Return the program's result, or the message of its terminal error."""
@@ -94,6 +95,16 @@ class World:
                 return [self.attempt(layer, key, part)]
             case ["in_time", part]:
                 return self.attempt(layer, key, part)
+            case ["tenants"]:
+                return [*[self._tenants[layer]] * 5, "nobody", *["visitor"] * 3]
+            case ["as_tenant", name, part]:
+                outer, self._tenants[layer] = self._tenants[layer], name
+                try:
+                    return [self.command(layer, key, part), self.command(layer, key, ["tenants"])]
+                finally:
+                    self._tenants[layer] = outer
+            case ["in_saga", part]:
+                return [self.command(layer, key, part), self._tenants[layer]]
         raise AssertionError(f"the model does not know {command[0]}")
 
     def attempt(self, layer: int, key: str, command: Command) -> Any:
@@ -193,3 +204,21 @@ class ProgramGenerator:
 
     def _number(self) -> int:
         return self._rng.randrange(1, NUMBER_MAX)
+
+
+class GeneratorWithVariables(ProgramGenerator):
+    """Adds commands that set and read context variables, each of which may follow any kind of wait."""
+
+    def program(self, layer: int = 0) -> Program:
+        program = super().program(layer)
+        wait = self._leaf(self._rng.choice(("signals", "client_signals", "awakeable", "sleep", "step_in_thread")))
+        at = self._rng.randint(0, len(program))
+        return [*program[:at], wait, self._with_variables(self._leaf("step")), *program[at:]]
+
+    def _part(self, layer: int) -> Command:
+        part = super()._part(layer)
+        return self._with_variables(part) if self._rng.random() < 0.3 else part
+
+    def _with_variables(self, part: Command) -> Command:
+        as_tenant = ["as_tenant", f"tenant {self._number()}"]
+        return self._rng.choice((["tenants"], [*as_tenant, part], ["in_saga", part], [*as_tenant, ["in_saga", part]]))

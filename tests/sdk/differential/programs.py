@@ -2,12 +2,15 @@
 
 A program is a tree of lists, ``[kind, name, seconds, *parts]``. Only its leaves differ between the two, through a
 `World`. Each duration is drawn from a wide range, so two events hardly ever fall on the same second.
+
+A real node's clock can't be moved, so `draw_untimed_case` draws programs whose events don't depend on durations.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from random import Random
 from typing import Any, Protocol
@@ -18,6 +21,9 @@ Program = list[Any]
 CANCELLATIONS = (asyncio.CancelledError, Cancelled)
 DEPTH_MAX = 3
 DURATION_SECONDS_MAX = 100_000
+NEVER_SECONDS = 10**9
+TENANT: ContextVar[str] = ContextVar("tenant")
+"""Each event includes its value. Nothing sets it at first, as in an app whose handlers start without variables."""
 
 
 @dataclass
@@ -34,6 +40,8 @@ class Trace:
     now_s: Callable[[], int]
     events: dict[str, int] = field(default_factory=dict)
     end_s: int | None = None
+    starts: int = 0
+    """How often the main handler has started."""
     has_tie: bool = False
     """Two timers were due at once, so that either order is right."""
     has_failed_group_after_cancel: bool = False
@@ -44,7 +52,8 @@ class Trace:
         return not (self.has_tie or self.has_failed_group_after_cancel)
 
     def note(self, event: str) -> None:
-        self.events.setdefault(event, self.now_s())
+        tenant = TENANT.get(None)
+        self.events.setdefault(event if tenant is None else f"{event} for {tenant}", self.now_s())
 
     def until_end(self) -> list[tuple[int, str]]:
         assert self.end_s is not None, "the program has ended"
@@ -54,7 +63,16 @@ class Trace:
 class World(Protocol):
     """The operations that are durable on Holdfast."""
 
+    second: float
+    """The duration of a program's second."""
+
     def sleep(self, seconds: int) -> asyncio.Future[Any]: ...
+
+    def signal(self, name: str, seconds: int) -> asyncio.Future[Any]:
+        """Have a signal sent after that time, and return its future."""
+
+    def cancel(self) -> None:
+        """Have the program cancelled from outside, once it waits. Only its main task calls this."""
 
     def step(self, name: str, fails: bool) -> Awaitable[Any]: ...
 
@@ -126,7 +144,7 @@ class Interpreter:
         await self._world.sleep(seconds)
 
     async def step(self, name: str, seconds: int) -> Any:
-        await asyncio.sleep(seconds)
+        await asyncio.sleep(seconds * self._world.second)
         return await self._world.step(name, fails=False)
 
     async def failure(self, name: str, seconds: int) -> None:
@@ -139,14 +157,30 @@ class Interpreter:
     async def receive(self, name: str, seconds: int) -> list[str | None]:
         return [await self._world.receive(seconds) for _ in range(2)]
 
+    async def switch(self, name: str, seconds: int) -> None:
+        """Change the tenant of this task and its later children, on a signal."""
+        await self._world.signal(name, seconds)
+        TENANT.set(name)
+
     # ---------------------------------------------------------------- around one part
 
+    async def tenant(self, name: str, seconds: int, part: Program) -> Any:
+        token = TENANT.set(name)
+        try:
+            return await self.run(part)
+        finally:
+            TENANT.reset(token)
+
+    async def cancel(self, name: str, seconds: int, part: Program) -> Any:
+        self._world.cancel()
+        return await self.run(part)
+
     async def timeout(self, name: str, seconds: int, part: Program) -> Any:
-        async with asyncio.timeout(seconds):
+        async with asyncio.timeout(seconds * self._world.second):
             return await self.run(part)
 
     async def wait_for(self, name: str, seconds: int, part: Program) -> Any:
-        return await asyncio.wait_for(self._start(part), seconds)
+        return await asyncio.wait_for(self._start(part), seconds * self._world.second)
 
     async def shield(self, name: str, seconds: int, part: Program) -> Any:
         return await asyncio.shield(self._start(part))
@@ -190,7 +224,8 @@ class Interpreter:
     async def wait(self, name: str, seconds: int, *parts: Program) -> list[bool]:
         futures = list(map(self._start, parts))
         when = (asyncio.FIRST_COMPLETED, asyncio.FIRST_EXCEPTION, asyncio.ALL_COMPLETED)[seconds % 3]
-        done, _ = await asyncio.wait(futures, timeout=seconds if seconds % 2 else None, return_when=when)
+        timeout = seconds * self._world.second if seconds % 2 else None
+        done, _ = await asyncio.wait(futures, timeout=timeout, return_when=when)
         return [future in done for future in futures]
 
     async def race(self, name: str, seconds: int, *parts: Program) -> list[Any]:
@@ -248,6 +283,12 @@ LEAVES = ("pause", "step", "step", "step", "failure", "call", "receive")
 AROUND_ONE = ("timeout", "wait_for", "shield", "clean_up", "clean_up", "tolerate", "survive")
 AROUND_SEVERAL = ("sequence", "gather", "gather_all", "wait", "race", "as_completed", "group", "group", "queue", "lock")
 KINDS = (*LEAVES, *AROUND_ONE, *AROUND_SEVERAL)
+"""The kinds that also run on earlier releases, which lost context variables."""
+KINDS_WITH_VARIABLES = (*KINDS, "switch", "switch", "tenant", "tenant")
+UNTIMED = (
+    "sequence", "sequence", "gather", "gather_all", "race", "group", "queue", "lock", "timeout", "wait_for", "shield",
+    "tolerate", "tenant",
+)  # fmt: skip
 
 
 def draw_case(seed: int, kinds: Sequence[str] = KINDS) -> Case:
@@ -255,8 +296,8 @@ def draw_case(seed: int, kinds: Sequence[str] = KINDS) -> Case:
 
     def draw(name: str, depth: int) -> Program:
         is_leaf = depth == DEPTH_MAX or (depth > 0 and random.random() < 0.2)
-        kind = random.choice([each for each in kinds if (each in LEAVES) == is_leaf])
-        count = 0 if is_leaf else 1 if kind in AROUND_ONE else random.randint(2, 3)
+        kind = random.choice([each for each in kinds if (each in (*LEAVES, "switch")) == is_leaf])
+        count = 0 if is_leaf else 1 if kind in (*AROUND_ONE, "tenant") else random.randint(2, 3)
         seconds = random.randint(10, DURATION_SECONDS_MAX)
         return [kind, name, seconds, *(draw(f"{name}.{n}", depth + 1) for n in range(count))]
 
@@ -265,3 +306,44 @@ def draw_case(seed: int, kinds: Sequence[str] = KINDS) -> Case:
 
     program = ["sequence", "main", 0, ["tolerate", "t", 0, draw("a", 0)], draw("b", 2)]
     return Case(program, times(random.choice((0, 1, 1, 1)), DURATION_SECONDS_MAX), times(4, 2 * DURATION_SECONDS_MAX))
+
+
+def draw_untimed_case(seed: int) -> Case:
+    """Draw a program that has the same events, in some order, however long its operations take.
+
+    Each race is against a part that never ends, so a part is interrupted only at the wait with which it begins.
+    """
+    random = Random(seed)
+
+    def node(kind: str, name: str, *parts: Program) -> Program:
+        return [kind, name, random.randint(1, 9), *parts]
+
+    def endless(name: str, depth: int) -> Program:
+        if depth >= DEPTH_MAX:
+            return ["pause", name, NEVER_SECONDS]
+        kind = random.choice(("clean_up", "clean_up", "survive", "tenant", "gather_all"))
+        return node(kind, name, *(endless(f"{name}.{n}", depth + 1) for n in range(1 + (kind == "gather_all"))))
+
+    def ending(name: str, depth: int) -> Program:
+        if depth >= DEPTH_MAX:
+            return node(random.choice(("pause", "step", "step", "failure", "call", "switch", "switch")), name)
+        first, second = ending(f"{name}.0", depth + 1), ending(f"{name}.1", depth + 1)
+        match kind := random.choice(UNTIMED):
+            case "sequence" | "gather_all" | "lock":
+                return node(kind, name, first, second)
+            case "gather" | "queue":
+                return node(kind, name, node("tolerate", f"{name}t0", first), node("tolerate", f"{name}t1", second))
+            case "race":
+                return node(kind, name, first, endless(f"{name}.1", depth + 1))
+            case "group":  # It has a task of its own, because of timeouts before Python 3.13.
+                failing = node("sequence", f"{name}f", first, node("failure", f"{name}.2"))
+                return node("shield", f"{name}g", node(kind, name, failing, endless(f"{name}.1", depth + 1)))
+            case "timeout" | "wait_for" if random.random() < 0.5:
+                return [kind, name, NEVER_SECONDS, first]
+            case "timeout" | "wait_for":
+                return node(kind, name, endless(f"{name}.0", depth + 1))
+            case _:
+                return node(kind, name, first)
+
+    parts = [node("tolerate", f"t{depth}", ending(f"a{depth}", depth)) for depth in (DEPTH_MAX, 0, 1)]
+    return Case(["sequence", "main", 0, *parts, node("cancel", "c", endless("b", 1))], [], [])

@@ -15,6 +15,7 @@ from holdfast.replaying import replay
 from holdfast_proto import admin_pb2
 from tests.durations import short_and_long
 from tests.repository.sources import ROOT
+from tests.sdk.differential.programs import KINDS_WITH_VARIABLES
 from tests.sdk.differential.recording import SERVICE
 from tests.sdk.differential.worlds import differences
 from tests.system.releases import PREVIOUS, environment_of
@@ -25,7 +26,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.filterwarn
 @pytest.mark.parametrize(("first", "replay"), [(0, "always"), (10_000, "never")])
 @short_and_long("count", 100, 2_000)
 def test_the_same_steps_begin_and_the_same_errors_are_raised(first: int, replay: str, count: int) -> None:
-    found, compared = differences(range(first, first + count), replay=replay)
+    found, compared = differences(range(first, first + count), KINDS_WITH_VARIABLES, replay)
     assert not found, "python -m tests.sdk.differential.worlds SEED 1"
     assert compared > 0.8 * count
 

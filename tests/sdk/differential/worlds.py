@@ -8,11 +8,12 @@ It uses only the SDK's public interface, so it also runs on an earlier release::
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import itertools
 import logging
 import selectors
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -22,6 +23,7 @@ from holdfast.testing import Engine
 from tests.sdk.differential.programs import (
     DURATION_SECONDS_MAX,
     KINDS,
+    KINDS_WITH_VARIABLES,
     Case,
     Interpreter,
     Program,
@@ -32,6 +34,7 @@ from tests.sdk.differential.programs import (
 
 HORIZON_SECONDS = 60 * DURATION_SECONDS_MAX
 """Longer than any program runs."""
+CANCELLED = "`except Cancelled` runs"
 
 # ---------------------------------------------------------------- plain asyncio
 
@@ -72,8 +75,11 @@ class JumpingLoop(asyncio.SelectorEventLoop):
 
 
 class PlainWorld:
+    second = 1.0
+
     def __init__(self, trace: Trace) -> None:
         self._trace = trace
+        self.has_cancelled = False
         self.signals: asyncio.Queue[str] = asyncio.Queue()
 
     def sleep(self, seconds: int) -> asyncio.Future[Any]:
@@ -82,11 +88,18 @@ class PlainWorld:
         loop.call_later(seconds, lambda: future.done() or future.set_result(None))
         return future
 
+    def signal(self, name: str, seconds: int) -> asyncio.Future[Any]:
+        return self.sleep(seconds)
+
+    def cancel(self) -> None:
+        self.has_cancelled = True
+        asyncio.get_running_loop().call_later(1, asyncio.current_task().cancel)
+
     async def step(self, name: str, fails: bool) -> str:
         return begin_step(self._trace, name, fails)
 
     def call(self, program: Program) -> asyncio.Future[Any]:
-        callee = asyncio.create_task(Interpreter(self, self._trace).callee(program))
+        callee = asyncio.create_task(Interpreter(self, self._trace).callee(program), context=contextvars.Context())
         result = asyncio.shield(callee)
         result.add_done_callback(lambda _: callee.cancel())
         return result
@@ -115,8 +128,8 @@ def run_on_asyncio(case: Case) -> Trace:
         await asyncio.wait([main])
         trace.end_s = loop.now_s
         trace.has_tie = len(set(loop.due_times)) < len(loop.due_times)
-        if main.cancelled() and any(at_s <= loop.now_s for at_s in case.cancel_s):
-            trace.note("`except Cancelled` runs")
+        if main.cancelled() and (world.has_cancelled or any(at_s <= loop.now_s for at_s in case.cancel_s)):
+            trace.events[CANCELLED] = loop.now_s
         events.update(trace.events)
         while others := asyncio.all_tasks() - {asyncio.current_task()}:  # Some survive a cancellation.
             for task in others:
@@ -133,13 +146,22 @@ def run_on_asyncio(case: Case) -> Trace:
 
 
 class DurableWorld:
-    def __init__(self, ctx: Context, trace: Trace, call: Any) -> None:
+    def __init__(self, ctx: Context, trace: Trace, call: Any, signaller: Any, second: float) -> None:
         self.ctx = ctx
+        self.second = second
+        self._signaller = signaller
         self._trace = trace
         self.call = call
 
     def sleep(self, seconds: int) -> asyncio.Future[Any]:
-        return self.ctx.sleep(seconds)
+        return self.ctx.sleep(seconds * self.second)
+
+    def signal(self, name: str, seconds: int) -> asyncio.Future[Any]:
+        self.ctx.options(delay=seconds * self.second).send(self._signaller, self.ctx.id, name)
+        return self.ctx.signal(name, str)
+
+    def cancel(self) -> None:
+        self.ctx.cancel(self.ctx.id)
 
     def step(self, name: str, fails: bool) -> asyncio.Future[Any]:
         async def begin() -> str:
@@ -149,20 +171,28 @@ class DurableWorld:
 
     async def receive(self, timeout_s: int) -> str | None:
         signal = self.ctx.signal("inbox", str)
-        done, _ = await asyncio.wait([signal], timeout=timeout_s)
+        done, _ = await asyncio.wait([signal], timeout=timeout_s * self.second)
         return signal.result() if done else None
 
 
 def service_for(
-    traces: Sequence[Trace], call_options: dict[str, Any], kind: type[Interpreter] = Interpreter
+    traces: Sequence[Trace] | Mapping[int, Trace],
+    call_options: dict[str, Any],
+    kind: type[Interpreter] = Interpreter,
+    second: float = 1.0,
+    **options: Any,
 ) -> Service:
-    service = Service("programs", journal_retention=2 * HORIZON_SECONDS)
+    service = Service("programs", journal_retention=2 * HORIZON_SECONDS, **options)
 
     def interpreter(ctx: Context, index: int) -> Interpreter:
         def call(program: Program) -> Any:
             return ctx.options(**call_options).call(callee, index, program)
 
-        return kind(DurableWorld(ctx, traces[index], call), traces[index])
+        return kind(DurableWorld(ctx, traces[index], call, signaller, second), traces[index])
+
+    @service.handler
+    async def signaller(ctx: Context, id: str, name: str) -> None:
+        ctx.send_signal(id, name, "now")
 
     @service.handler
     async def callee(ctx: Context, index: int, program: Program) -> None:
@@ -171,11 +201,12 @@ def service_for(
     @service.handler
     async def main(ctx: Context, index: int, program: Program) -> str:
         trace = traces[index]
+        trace.starts += 1
         with suppress(Exception, asyncio.CancelledError):
             try:
                 await interpreter(ctx, index).main(program)
             except Cancelled:
-                trace.note("`except Cancelled` runs")
+                trace.events.setdefault(CANCELLED, trace.now_s())
         if trace.end_s is None:
             trace.end_s = trace.now_s()
         return "ended"
@@ -234,7 +265,7 @@ def differences(seeds: range, kinds: Sequence[str] = KINDS, replay: str = "alway
 if __name__ == "__main__":
     logging.disable(logging.ERROR)
     first, count = map(int, sys.argv[1:3])
-    different, total = differences(range(first, first + count), sys.argv[3:] or KINDS)
+    different, total = differences(range(first, first + count), sys.argv[3:] or KINDS_WITH_VARIABLES)
     for seed, text in different.items():
         print(f"seed {seed}: {text}")
     print(f"{len(different)} of {total} differ")

@@ -17,6 +17,7 @@ if grep -qsx ID=debian /etc/os-release; then  # Ubuntu lacks this package, which
 else
     need chromium chromium chromium-browser google-chrome
 fi
+need bubblewrap bwrap
 need postgresql initdb
 need pgbouncer pgbouncer
 need nginx nginx

@@ -20,9 +20,22 @@ from tests.tiers import tier_of
 
 ROOT = Path(__file__).resolve().parents[1]
 FIRST_RELEASE = "bf1521d"
-_PROGRAMS = ("curl", "git", "nginx", "node", "openssl", "pgbouncer", "promtool", "systemd-analyze")
+_PROGRAMS = (
+    "bwrap",
+    "curl",
+    "git",
+    "nginx",
+    "node",
+    "openssl",
+    "pgbouncer",
+    "prometheus",
+    "promtool",
+    "systemd-analyze",
+)
+_KUBERNETES = ("actionlint", "etcd", "grpcurl", "helm", "kube-apiserver", "kubectl")
 PLACES: dict[str, tuple[str | Path, ...]] = {
     **{name: (name,) for name in _PROGRAMS},
+    **{name: (ROOT / ".venv/kubernetes/bin" / name, name) for name in _KUBERNETES},
     "azurite": (ROOT / ".venv/azurite/node_modules/.bin/azurite-blob", "azurite-blob"),
     # The headless shell has the same engine, and opens a page with a third of the CPU.
     "chromium": ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome"),

@@ -34,4 +34,6 @@ jobs:
           init-shell: none
       - name: Install the programs that tests start  # They include npm, with which `make tools` installs Azurite.
         run: sudo env "PATH=$PATH" tests/install-tools.sh
+      - name: Allow user namespaces, in which the tests of deploy/ run their pods
+        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run

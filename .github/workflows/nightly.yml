@@ -36,5 +36,7 @@ jobs:
           init-shell: none
       - name: Install the programs that tests start
         run: sudo env "PATH=$PATH" tests/install-tools.sh && make tools </dev/null
+      - name: Allow user namespaces, in which the tests of deploy/ run their pods
+        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       # With CI=true, which the runner sets, a test that is skipped for a missing tool fails.
       - run: make ${{ matrix.target }} </dev/null

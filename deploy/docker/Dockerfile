@@ -2,11 +2,12 @@
 FROM python:3.13-slim AS build
 WORKDIR /source
 COPY . .
-# constraints.txt pins the build backend and every dependency to the versions that the tests ran with.
+# constraints.txt pins the build backend and every dependency to the versions that the tests ran with. The extras are
+# all that a node, a reader of Kafka or an outbox, or the MCP gateway can be configured to need.
 RUN pip install --no-cache-dir --constraint constraints.txt hatchling \
     && hatchling build --target wheel \
     && python -m venv /opt/holdfast \
-    && /opt/holdfast/bin/pip install --no-cache-dir --constraint constraints.txt "$(echo dist/*.whl)[sign-on]"
+    && /opt/holdfast/bin/pip install --no-cache-dir --constraint constraints.txt "$(echo dist/*.whl)[aws,backup,kafka,mcp,postgres,sign-on]"
 
 FROM python:3.13-slim
 RUN useradd --uid 10001 --no-create-home --shell /usr/sbin/nologin holdfast && install -d -o holdfast /data

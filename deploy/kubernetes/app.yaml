@@ -60,7 +60,9 @@ spec:
           volumeMounts:
             - {name: tls, mountPath: /tls, readOnly: true}
             - {name: nodes, mountPath: /nodes, readOnly: true}
+            - {name: tmp, mountPath: /tmp}
       volumes:
+        - {name: tmp, emptyDir: {}}
         - name: tls # a certificate for the name orders-v1, signed by the CA in holdfast-tls
           secret: {secretName: orders-tls, defaultMode: 288} # 0440
         - name: nodes # only the CA certificate: with the key beside it, the app could act as a node
@@ -100,7 +102,9 @@ spec:
           volumeMounts:
             - {name: holdfast, mountPath: /holdfast, readOnly: true}
             - {name: token, mountPath: /token, readOnly: true}
+            - {name: tmp, mountPath: /tmp}
       volumes:
+        - {name: tmp, emptyDir: {}}
         - name: holdfast
           secret: {secretName: holdfast-tls, items: [{key: ca.crt, path: ca.crt}]}
         - name: token

@@ -9,6 +9,7 @@ spec: # for clients: any node serves any request
   ports:
     - {name: http, port: 8080, targetPort: http}
     - {name: grpc, port: 8081, targetPort: grpc}
+    - {name: admin, port: 9070, targetPort: admin}
 ---
 apiVersion: v1
 kind: Service
@@ -117,10 +118,12 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /data}
+            - {name: tmp, mountPath: /tmp}
             - {name: tls, mountPath: /tls, readOnly: true}
             - {name: peer-tls, mountPath: /peer-tls, readOnly: true}
             - {name: tokens, mountPath: /tokens, readOnly: true}
       volumes:
+        - {name: tmp, emptyDir: {}}
         - name: tls
           secret: {secretName: holdfast-tls, defaultMode: 288} # 0440
         - name: peer-tls

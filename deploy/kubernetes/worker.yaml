@@ -61,7 +61,9 @@ spec: # without `replicas`, which the autoscaler sets
             - {name: holdfast, mountPath: /holdfast, readOnly: true}
             - {name: token, mountPath: /token, readOnly: true}
             - {name: health, mountPath: /health}
+            - {name: tmp, mountPath: /tmp}
       volumes:
+        - {name: tmp, emptyDir: {}}
         - name: holdfast
           secret: {secretName: holdfast-tls, items: [{key: ca.crt, path: ca.crt}]}
         - name: token

@@ -20,6 +20,7 @@ from holdfast_cluster.core.config.rules import parse_members
 from holdfast_cluster.core.metrics.catalog import METRICS, Kind
 from tests.repository.sources import ROOT
 from tests.repository.test_metrics import process_metrics
+from tests.system.production.image import EXTRAS, copy_context
 
 DEPLOY = ROOT / "deploy"
 DASHBOARD = DEPLOY / "grafana" / "holdfast.json"
@@ -61,18 +62,16 @@ def test_hadolint_accepts_the_dockerfile() -> None:
 @pytest.mark.slow
 def test_the_docker_build_context_is_complete(tmp_path: Path) -> None:
     context = tmp_path / "context"
-    for line in (ROOT / ".dockerignore").read_text().splitlines():
-        if line.startswith("!"):
-            source, target = ROOT / line[1:], context / line[1:]
-            target.parent.mkdir(parents=True, exist_ok=True)
-            if source.is_dir():
-                shutil.copytree(source, target, ignore=shutil.ignore_patterns("__pycache__"))
-            else:
-                shutil.copy(source, target)
+    copy_context(context)
     assert_accepted("hatchling", "build", "--target", "wheel", "--directory", tmp_path, cwd=context)
     copied = re.findall(r"^COPY .*?(deploy/\S+)", (DEPLOY / "docker" / "Dockerfile").read_text(), re.MULTILINE)
     assert copied
     assert all((context / name).exists() for name in copied)
+
+
+def test_the_image_has_every_extra_that_only_the_server_has() -> None:
+    of_server = re.findall(r"^\| `(\S+)` \| server \|", (ROOT / "docs" / "installation.md").read_text(), re.MULTILINE)
+    assert set(EXTRAS) == set(of_server) - {"watch"}  # That one is for `holdfast dev`, which polls without it.
 
 
 def test_the_ci_workflow_matches_its_schema() -> None:
@@ -94,6 +93,14 @@ def test_kubernetes_service_links_are_disabled() -> None:
         for document in yaml.safe_load_all((DEPLOY / "kubernetes" / f"{name}.yaml").read_text()):
             if "template" in document["spec"]:
                 assert document["spec"]["template"]["spec"]["enableServiceLinks"] is False
+
+
+def test_every_container_has_a_temporary_folder() -> None:
+    for file in (DEPLOY / "kubernetes").glob("*.yaml"):
+        for document in filter(None, yaml.safe_load_all(file.read_text())):
+            if pod := document["spec"].get("template", {}).get("spec"):
+                assert {"name": "tmp", "emptyDir": {}} in pod["volumes"], file.name
+                assert all({"name": "tmp", "mountPath": "/tmp"} in each["volumeMounts"] for each in pod["containers"])
 
 
 def configured(environment: dict[str, str]) -> Config:

@@ -1,0 +1,32 @@
+"""The app that the production shape's workers run by default. It notes each charge in /shared/ledger."""
+
+import os
+import tempfile
+import time
+
+from holdfast import Context, Service, serve
+
+orders = Service("orders")
+
+
+def charge(order: str, seconds: float) -> str:
+    time.sleep(seconds)
+    with tempfile.TemporaryFile() as receipt, open("/shared/ledger", "a") as ledger:
+        receipt.write(order.encode())
+        ledger.write(f"{order}\n")
+    return os.environ["HOLDFAST_VERSION"]
+
+
+@orders.handler
+async def place(ctx: Context, order: str) -> str:
+    """Return the version that has charged the order."""
+    return await ctx.run(charge, order, 0.05)
+
+
+@orders.handler
+async def place_slowly(ctx: Context, order: str) -> str:
+    return await ctx.run(charge, order, 20.0)
+
+
+if __name__ == "__main__":
+    serve([orders])

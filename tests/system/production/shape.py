@@ -1,0 +1,289 @@
+"""The production shape: the nodes and workers of deploy/kubernetes, run from those files on one Linux machine.
+
+Commands, settings, volumes, probes and grace periods come from the manifests, certificates and tokens from the manual's
+commands, and Python and the packages from the Dockerfile. The nodes back up to a shared folder. ::
+
+    with ProductionShape(directory) as shape:
+        shape.start(release=PREVIOUS_RELEASE)
+        shape.start_workers("v1", program=Path("orders.py"), count=3)
+        with SyncClient(shape.grpc_address, credentials=shape.credentials()) as client:
+            ...
+        shape.restart_nodes()                             # one by one, onto the working tree's code
+        shape.roll_workers("v2", program=Path("orders.py"))  # as `kubectl set image` does
+
+``python -m tests.system.production`` does the same by hand. Resource limits, the autoscaler, and the delay with which a
+Service learns of a pod's readiness are not imitated.
+"""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import json
+import os
+import subprocess
+import sys
+from base64 import b64decode
+from collections.abc import Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from holdfast import Credentials
+from tests.skips import needs_privileges
+from tests.system.production import image
+from tests.system.production.image import Image
+from tests.system.production.manual import create_secrets
+from tests.system.production.network import Network
+from tests.system.production.pod import SANDBOX, Manifest, Phase, Pod
+from tests.tools import ROOT, tool
+from tests.waiting import eventually
+
+PREVIOUS_RELEASE = "61bdaa01"
+"""Release 0.4.0. It answers the manifest's readiness probe only with a token, so its pods are probed with one."""
+EXAMPLE_APP = Path(__file__).with_name("orders.py")
+READY_SECONDS_MAX = 180.0
+
+
+def plain_manifests() -> list[Manifest]:
+    files = (ROOT / "deploy/kubernetes" / name for name in ("holdfast.yaml", "worker.yaml"))
+    return [document for file in files for document in yaml.safe_load_all(file.read_text()) if document]
+
+
+class ProductionShape:
+    """A context manager that kills all pods on exit. A ``release`` is a commit, or None for the working tree."""
+
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        node_environment: Mapping[str, str] | None = None,
+        manifests: Sequence[Manifest] | None = None,
+    ) -> None:
+        """``node_environment`` adds settings. ``manifests``, with their Secrets, replace the plain ones."""
+        _check_sandbox()
+        self.directory = directory.absolute()
+        for name in ("etc", "secrets", "volumes/shared", "logs", "images"):
+            (self.directory / name).mkdir(parents=True)
+        self.shared = self.directory / "volumes/shared"
+        """A folder that every pod has as /shared, for the backup and for a test's ledger."""
+        self.nodes: list[Pod] = []
+        """The current pod of each node."""
+        self.workers: dict[str, list[Pod]] = {}
+        """The pods of each version that were started and not stopped."""
+        self.pods: list[Pod] = []
+        """Every pod that was ever started."""
+        self._manifests = manifests or plain_manifests()
+        self._node_environment = {"HOLDFAST_BACKUP_URL": "file:///shared/backup", **(node_environment or {})}
+        self._images: dict[str | None, Image] = {}
+        self._numbers = itertools.count()
+        self._ports: dict[str, int] = {}
+        if manifests is None:
+            create_secrets(self.directory / "secrets", self.directory / "administrator")
+        for secret in self._all("Secret"):
+            _write_secret(secret, self.directory / "secrets")
+        image.write_etc(self.directory / "etc")
+        self._network = Network(self.directory / "etc")
+
+    def __enter__(self) -> ProductionShape:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        for pod in self.pods:
+            pod.kill()
+        self._network.close()
+        if kind is not None:
+            for log in sorted({pod.log for pod in self.pods if pod.log.exists()}):
+                print(f"--- {log.name}\n{log.read_text(errors='replace')[-3000:]}")
+
+    # ---------------------------------------------------------------- nodes
+
+    def start(self, release: str | None = None) -> None:
+        """Create the Services and the nodes, and wait until all are ready."""
+        for service in self._all("Service"):
+            if service["spec"].get("clusterIP") != "None":
+                self._serve(service)
+        [nodes] = self._all("StatefulSet")
+        numbers = range(nodes["spec"]["replicas"])
+        for number in numbers:  # A resolver may remember that a name was missing.
+            self._node_address(number)
+        self.nodes = [self._node(number, release) for number in numbers]
+        _wait_until_ready(self.nodes)
+
+    def restart_nodes(self, release: str | None = None) -> None:
+        """Replace the nodes as a StatefulSet does: the last one first, and the next when that one is ready."""
+        self._image(release)
+        for number in reversed(range(len(self.nodes))):
+            self.restart_node(number, release)
+
+    def restart_node(self, number: int, release: str | None = None) -> None:
+        """Delete a node's pod gracefully, unless `Pod.kill` has ended it, and wait until its successor is ready."""
+        self.nodes[number].terminate()
+        self.nodes[number].wait_until_ended()
+        self.nodes[number] = self._node(number, release)
+        _wait_until_ready([self.nodes[number]])
+
+    # ---------------------------------------------------------------- workers
+
+    def start_workers(
+        self,
+        version: str,
+        *,
+        program: Path = EXAMPLE_APP,
+        count: int = 2,
+        release: str | None = None,
+        environment: Mapping[str, str] | None = None,
+        wait: bool = True,
+    ) -> list[Pod]:
+        """Add pods that run a file which calls `serve`, on the SDK of ``release``. They see the file's folder too."""
+        [deployment] = self._all("Deployment")
+        app, started = self._image(release).with_program(program), []
+        for _ in range(count):
+            name = f"{deployment['metadata']['name']}-{next(self._numbers)}"
+            given = {"HOLDFAST_VERSION": version, **(environment or {})}
+            started.append(self.start_pod(name, deployment["spec"]["template"], app, environment=given))
+        self.workers.setdefault(version, []).extend(started)
+        if wait:
+            _wait_until_ready(started)
+        return started
+
+    def stop_workers(self, version: str, *, count: int | None = None, wait: bool = True) -> list[Pod]:
+        """Delete all pods of a version gracefully, or the oldest ``count``."""
+        stopped = self.workers[version][:count]
+        del self.workers[version][:count]
+        for pod in stopped:
+            pod.terminate()
+        for pod in stopped if wait else ():
+            pod.wait_until_ended()
+        return stopped
+
+    def roll_workers(self, version: str, **options: Any) -> None:
+        """Replace the pods of all other versions as the Deployment does. ``options`` are those of `start_workers`."""
+        [deployment] = self._all("Deployment")
+        assert deployment["spec"]["strategy"]["rollingUpdate"] == {"maxSurge": 1, "maxUnavailable": 0}
+        stopped = []
+        for old in [name for name, pods in self.workers.items() if name != version for _ in pods]:
+            self.start_workers(version, count=1, **options)
+            stopped += self.stop_workers(old, count=1, wait=False)
+        for pod in stopped:
+            pod.wait_until_ended()
+
+    # ---------------------------------------------------------------- clients outside the cluster
+
+    @property
+    def grpc_address(self) -> str:
+        """The address of a load balancer in front of the nodes' Service."""
+        return f"127.0.0.1:{self._ports['grpc']}"
+
+    def url(self, port: str = "http") -> str:
+        """Return the URL of the ingress, or of the port ``admin``, behind that load balancer."""
+        return f"https://127.0.0.1:{self._ports[port]}"
+
+    def credentials(self, token: str = "client") -> Credentials:
+        """Return the authority, and the token ``client``, ``operator``, ``admin`` or ``prometheus``."""
+        variables = self.client_environment(token)
+        return Credentials(variables["HOLDFAST_CA"], Path(variables["HOLDFAST_TOKEN_FILE"]).read_text().strip())
+
+    def client_environment(self, token: str = "admin") -> dict[str, str]:
+        """Return the variables with which commands and Python clients reach the cluster."""
+        return {
+            "HOLDFAST_ADDRESS": self.grpc_address,
+            "HOLDFAST_CA": f"{self.directory}/secrets/holdfast-tls/ca.crt",
+            "HOLDFAST_TOKEN_FILE": f"{self.directory}/secrets/holdfast-{token}/{token}.token",
+        }
+
+    def cli(self, *arguments: str) -> Any:
+        """Run a command of `holdfast` as the administrator, and return its JSON output. It must succeed."""
+        command = [Path(sys.executable).with_name("holdfast"), *arguments, "--json"]
+        environment = os.environ | self.client_environment()
+        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120, check=False)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return json.loads(done.stdout)
+
+    # ---------------------------------------------------------------- pods
+
+    def start_pod(
+        self,
+        name: str,
+        template: Manifest,
+        of: Image,
+        *,
+        environment: Mapping[str, str] | None = None,
+        address: str | None = None,
+        probe_headers: Mapping[str, str] | None = None,
+    ) -> Pod:
+        """Start any pod in the cluster's network, with /shared added to its volumes."""
+        pod = Pod(
+            name, _with_claim(template, "shared", "shared", "/shared"), image=of, root=self.directory,
+            address=address or self._network.address_of(name), environment=environment or {},
+            probe_headers=probe_headers or {},
+        )  # fmt: skip
+        self.pods.append(pod)
+        return pod
+
+    def _node(self, number: int, release: str | None) -> Pod:
+        [nodes] = self._all("StatefulSet")
+        name, template = f"{nodes['metadata']['name']}-{number}", nodes["spec"]["template"]
+        for claim in (each["metadata"]["name"] for each in nodes["spec"]["volumeClaimTemplates"]):
+            template = _with_claim(template, claim, f"{claim}-{name}")
+        headers = {"authorization": f"Bearer {self.credentials('prometheus').token}"}
+        return self.start_pod(
+            name, template, self._image(release), environment=self._node_environment,
+            address=self._node_address(number), probe_headers=headers if release == PREVIOUS_RELEASE else {},
+        )  # fmt: skip
+
+    def _node_address(self, number: int) -> str:
+        [nodes] = self._all("StatefulSet")
+        return self._network.address_of(f"{nodes['metadata']['name']}-{number}.{nodes['spec']['serviceName']}")
+
+    def _serve(self, service: Manifest) -> None:
+        def targets(port: str) -> list[tuple[str, int]]:
+            selected = (pod for pod in self.pods if service["spec"]["selector"].items() <= pod.labels.items())
+            return [(pod.address, pod.port(port)) for pod in selected if pod.is_ready]
+
+        for port in service["spec"]["ports"]:
+            behind = partial(targets, port["targetPort"])
+            self._network.forward(self._network.address_of(service["metadata"]["name"]), port["port"], behind)
+            self._ports[port["name"]] = self._network.forward("127.0.0.1", 0, behind)
+
+    def _image(self, release: str | None) -> Image:
+        if release not in self._images:
+            self._images[release] = image.build(self.directory / "images" / str(len(self._images)), release)
+        return self._images[release]
+
+    def _all(self, kind: str) -> list[Manifest]:
+        return [each for each in self._manifests if each["kind"] == kind]
+
+
+def _with_claim(template: Manifest, volume: str, claim: str, path: str | None = None) -> Manifest:
+    template = copy.deepcopy(template)
+    template["spec"]["volumes"].append({"name": volume, "persistentVolumeClaim": {"claimName": claim}})
+    if path is not None:
+        template["spec"]["containers"][0]["volumeMounts"].append({"name": volume, "mountPath": path})
+    return template
+
+
+def _write_secret(secret: Manifest, secrets: Path) -> None:
+    folder = secrets / secret["metadata"]["name"]
+    folder.mkdir()
+    for key, value in secret["data"].items():
+        (folder / key).write_bytes(b64decode(value))
+
+
+def _wait_until_ready(pods: Sequence[Pod]) -> None:
+    def is_ready() -> bool:
+        for pod in pods:
+            assert not pod.exit_codes, f"{pod.name} ended with {pod.exit_codes} before it was ready; see {pod.log}"
+            assert pod.phase is not Phase.ENDED, f"{pod.name} could not be started"
+        return all(pod.is_ready for pod in pods)
+
+    eventually(is_ready, f"{', '.join(pod.name for pod in pods)} ready", READY_SECONDS_MAX)
+
+
+def _check_sandbox() -> None:
+    command = [tool("bwrap"), *SANDBOX, "--ro-bind", "/", "/", "--proc", "/proc", "true"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    if done.returncode != 0:
+        needs_privileges(f"the pods need user namespaces: {done.stderr.strip()}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import resource
 from collections.abc import Generator
 
 import pytest
@@ -17,6 +18,12 @@ pytest_plugins = ["tests.disk_space", "tests.seeds", "tests.skips", "tests.tiers
 
 SLOW_TIMEOUT_SECONDS = 600
 """Timeout of a slow test that sets none itself. On a busy machine, starting three nodes can take a minute."""
+OPEN_FILES = 10_240
+"""A user's shell allows 1,024 or fewer, which is too few for a worker that runs nodes and many clients."""
+
+_soft, _hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+if 0 <= _soft < OPEN_FILES:  # On Linux, -1 means unlimited.
+    resource.setrlimit(resource.RLIMIT_NOFILE, (_hard if 0 <= _hard < OPEN_FILES else OPEN_FILES, _hard))
 
 os.environ.update(OFFLINE)  # The examples, the manual and the child processes of tests run agents too.
 os.environ.pop("AGENT_MODEL", None)  # It would make the agent example call a real provider.

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import pytest
 
 SECONDS_DEFAULT = 3.0
@@ -12,6 +14,11 @@ def short_and_long(name: str, short: object, long: object) -> pytest.MarkDecorat
     """Parametrize a randomized test with a small size for `make test-all` and a large one for `make test-long`."""
     sizes = [pytest.param(short, id="short"), pytest.param(long, id="long", marks=pytest.mark.long)]
     return pytest.mark.parametrize(name, sizes)
+
+
+def quick_and_slow(seeds: Sequence[int], quick_count: int) -> list[object]:
+    """Return parameters of which `make test` runs the first few, and `make test-slow` the others."""
+    return [*seeds[:quick_count], *(pytest.param(seed, marks=pytest.mark.slow) for seed in seeds[quick_count:])]
 
 
 def longest_first(items: list[pytest.Item], workers: int) -> list[pytest.Item]:

@@ -2,7 +2,7 @@
 
 ``@pytest.mark.needs("nginx")`` keeps a test out of `make test`, and skips it if nginx is missing. ``tool("nginx")``
 returns the path. It skips in the same way, so a test that is slow anyway can leave the matter to its fixture.
-Add a new tool to `PLACES`, and to install-tools.sh or to the Makefile's target ``tools``.
+Add a new tool to `PLACES`, and to install-tools.sh or to a part of the Makefile's target ``tools``.
 """
 
 from __future__ import annotations

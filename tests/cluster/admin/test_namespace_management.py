@@ -273,6 +273,7 @@ async def test_quotas_queue_and_then_refuse_one_namespace_until_they_are_lifted(
 
 
 @pytest.mark.parametrize(("service", "path"), [("shop", "/shop/mourn/send"), ("cart", "/cart/a/fill/send")])
+@pytest.mark.slow
 async def test_calls_of_a_paused_service_count_as_backlog_until_they_start_or_end(tmp_path, monkeypatch, service, path):
     monkeypatch.setattr(waiting_calls, "ROWS_PER_PAGE", 1)
     async with serving(tmp_path, "staging", settings={"node.partitions": 1}) as (live, _):

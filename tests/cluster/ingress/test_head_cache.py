@@ -69,6 +69,7 @@ async def test_a_long_target_is_refused_although_its_headers_are_cached():
 
 
 @pytest.mark.parametrize("seed", range(10))
+@pytest.mark.slow
 async def test_random_requests_are_read_alike_with_and_without_the_cache(seed, monkeypatch):
     monkeypatch.setattr(head_cache, "HEADS_MAX", 20)
     rng, listener = random.Random(seed), Listener()

@@ -201,6 +201,7 @@ async def test_sends_to_an_absent_app_are_no_backlog(tmp_path: Path) -> None:
         assert {answer.status for answer in answers} == {202}
 
 
+@pytest.mark.slow
 async def test_a_burst_beyond_the_budget_is_held_and_every_call_runs_once(tmp_path: Path) -> None:
     count = 2 * BUDGET_MAX
     async with running(tmp_path, backlog=count) as site, Client(site.address) as client:

@@ -34,7 +34,8 @@ async def knock(ctx: ObjectContext, name: str) -> str:
     return f"{ctx.key} is open, {name}"
 
 
-@pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.slow
 async def test_requests_to_an_object_run_in_the_order_in_which_they_arrive(tmp_path: Path, nodes: int) -> None:
     queue, ran, dice = VirtualObject("queue"), defaultdict(list), Random(1)
 

@@ -44,6 +44,7 @@ async def waiting_call(node: RealNode, key: str) -> asyncio.Task[Answer]:
 
 
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.slow
 async def test_a_waiting_client_receives_the_id_to_attach_to(start: Start, key: str, how: signal.Signals) -> None:
     node = start()
     call = await waiting_call(node, key)

@@ -55,6 +55,7 @@ def test_a_process_that_recovers_between_its_deaths_is_restarted_however_often(s
 
 
 @pytest.mark.parametrize("death", ["sys.exit(1)", "sys.exit(0)", "sys.exit(99)", KILLED])
+@pytest.mark.slow
 def test_the_server_fails_when_a_process_keeps_dying(supervise, death):
     assert supervise(*[death] * 9, STOP_SERVER) == (1, supervisor.FAILURES_MAX)
 

@@ -66,6 +66,7 @@ def random_event(view: ClusterView, rng: random.Random) -> ClusterView:
 
 
 @pytest.mark.parametrize("seed", range(100))
+@pytest.mark.slow
 def test_no_history_puts_two_replicas_or_two_votes_on_one_machine(seed: int) -> None:
     rng = random.Random(seed)
     view = founded(rng.randint(1, 12), rng.randint(1, 5), rng.randint(1, 4))

@@ -73,6 +73,7 @@ def test_a_drained_node_hands_over_all_partitions(found: Found) -> None:
     world.check()
 
 
+@pytest.mark.slow
 def test_a_node_that_is_lost_for_good_is_replaced_after_the_delay(found: Found) -> None:
     world = found("abcd")
     world.settle()
@@ -122,6 +123,7 @@ def test_a_cluster_grows_from_one_node(found: Found) -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.slow
 def test_partitions_move_while_nodes_fail(found: Found, seed: int) -> None:
     """One node at a time is down, briefly or for longer than the delay; other nodes are drained or added."""
     world = found("abcd", partitions=4, seed=seed)

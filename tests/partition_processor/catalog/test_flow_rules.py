@@ -64,6 +64,7 @@ TEMPLATES = st.sampled_from(
 
 
 @given(TEMPLATES, st.sampled_from([None, "{input.b}", "{input.x}"]), VALUES | MEMBERS, st.booleans())
+@pytest.mark.slow
 def test_templates_are_filled_in_like_a_reference_implementation(
     template: str, fair: str | None, value: object, spaced: bool
 ) -> None:

@@ -17,6 +17,7 @@ from tests.waiting import until
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.slow
 async def test_partitions_killed_at_random_points_recover_and_finish_all_invocations(seed: int, tmp_path: Path) -> None:
     world = World(tmp_path, seed)
     world.start()

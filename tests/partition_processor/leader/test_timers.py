@@ -153,6 +153,7 @@ async def test_a_timer_whose_row_is_gone_is_not_fired() -> None:
     assert [fired.timer for fired in f.fired] == [b"kept"]
 
 
+@pytest.mark.slow
 async def test_more_timers_than_are_held_in_memory_all_fire_once_and_in_order() -> None:
     f = Fixture()
     rng = random.Random(1)

@@ -28,6 +28,7 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER_BYTES, MessageType
 from holdfast_proto.identifiers import encode_awakeable_id, encode_invocation_id
+from tests.durations import quick_and_slow
 from tests.partition_processor.machine.frames import frame_of, target_of
 
 PARTITIONS = 3
@@ -442,7 +443,7 @@ class World:
             assert digest(partition.storage) == digest(partition.follower_storage)
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", quick_and_slow(range(60), 8))
 def test_random_histories_preserve_the_invariants(seed: int) -> None:
     print(f"seed {seed}")
     world = World(seed)
@@ -452,7 +453,7 @@ def test_random_histories_preserve_the_invariants(seed: int) -> None:
     world.check_drained()
 
 
-@pytest.mark.parametrize("seed", range(100, 120))
+@pytest.mark.parametrize("seed", quick_and_slow(range(100, 120), 3))
 def test_duplicate_messages_change_nothing(seed: int) -> None:
     """Earlier messages from other partitions are delivered again, in any order and at any later time."""
     print(f"seed {seed}")

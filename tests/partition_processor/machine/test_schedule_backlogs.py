@@ -81,6 +81,7 @@ class Partition:
 
 @pytest.mark.parametrize("overlap", SEQUENTIAL)
 @pytest.mark.parametrize(("runs", "duration_ms", "periods"), [(20, 3_000, 12), (20, 8_500, 130), (1_000, 6_000, 1_510)])
+@pytest.mark.slow
 def test_regular_runs_wait_for_a_backfill(overlap, runs: int, duration_ms: int, periods: int) -> None:
     partition = Partition(duration_ms, overlap=overlap)
     partition.run_until(0.9)
@@ -99,6 +100,7 @@ def test_regular_runs_also_wait_for_backfill_runs_that_outlast_the_interval() ->
 
 @pytest.mark.parametrize("overlap", SEQUENTIAL)
 @pytest.mark.parametrize("missed", [20, 2_300])
+@pytest.mark.slow
 def test_a_catch_up_of_any_length_loses_no_run(overlap, missed: int) -> None:
     partition = Partition(1_000, overlap=overlap, missed=c.Missed.ALL)
     partition.stop(0.5, missed + 0.95)
@@ -116,6 +118,7 @@ def test_a_fail_over_drops_no_run(missed, since: float, until: float) -> None:
 
 
 @pytest.mark.parametrize("duration_ms", [11_000, 15_000, 19_000, 21_000, 35_000])
+@pytest.mark.slow
 def test_a_slow_handler_has_the_same_runs_after_a_backfill_or_a_fail_over(duration_ms: int) -> None:
     punctual, backfilled, stopped = (Partition(duration_ms) for _ in range(3))
     backfilled.backfill(range(-3, 0))
@@ -168,6 +171,7 @@ def test_a_run_whose_workflow_key_is_taken_names_the_other_schedule() -> None:
 
 @pytest.mark.parametrize("overlap", SEQUENTIAL)
 @pytest.mark.parametrize("missed", list(c.Missed))
+@pytest.mark.slow
 def test_exactly_the_due_times_with_a_started_or_queued_run_are_covered(overlap: c.Overlap, missed: c.Missed) -> None:
     for seed in range(10):
         rng, now = Random(seed), 0.5

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -346,6 +347,7 @@ logs = st.lists(st.tuples(numbers, batches), min_size=1, max_size=8)
 
 @settings(max_examples=150, suppress_health_check=[HealthCheck.too_slow])
 @given(first_batches, logs)
+@pytest.mark.slow
 def test_any_log_applies_without_error_and_identically_on_two_replicas(
     first_batch: list[c.Command], rest: list[tuple[int, list[c.Command]]]
 ) -> None:

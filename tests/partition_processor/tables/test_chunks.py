@@ -42,6 +42,7 @@ def stored_rows(store):
 
 
 @pytest.mark.parametrize("seed", range(6))
+@pytest.mark.slow
 async def test_replicas_that_write_back_at_different_entries_have_the_same_digest(tmp_path, seed):
     world, rng = World(seed), random.Random(seed)
     for _ in range(200):
@@ -64,6 +65,7 @@ async def test_replicas_that_write_back_at_different_entries_have_the_same_diges
 
 
 @pytest.mark.parametrize("seed", range(6))
+@pytest.mark.slow
 async def test_random_rows_read_back_while_ids_are_reused_and_the_file_is_migrated(tmp_path, seed):
     rng, memory, store = random.Random(seed), MemoryStorage(), LmdbStore.open(tmp_path, partition=0)
     ids = [rng.choice((b"\0", b"\xff", b"a")) * 23 + bytes((number,)) for number in range(8)]

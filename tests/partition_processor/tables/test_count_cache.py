@@ -6,6 +6,8 @@ import asyncio
 import random
 from collections import Counter
 
+import pytest
+
 from holdfast_partition_processor.model.tables import META
 from holdfast_partition_processor.tables import stored_table
 from holdfast_partition_processor.tables.store import LmdbStore
@@ -46,6 +48,7 @@ def sub(number):
     return number.to_bytes(4, "big")
 
 
+@pytest.mark.slow
 async def test_counts_agree_with_a_scan(tmp_path, monkeypatch):
     """Rows are appended, inserted and deleted, while views of different ages count from random positions."""
     monkeypatch.setattr(stored_table, "BULK_ROWS", 16)

@@ -243,6 +243,7 @@ async def test_time_advances_while_failed_steps_back_off() -> None:
         assert await run.result() == [2, 2]
 
 
+@pytest.mark.slow
 async def test_steps_retried_for_hours_are_not_treated_as_stuck() -> None:
     attempts: list[int] = []
     shop = Service("shop")

@@ -110,6 +110,7 @@ async def references(engine: Engine, identity: str, *, reverse: bool = False) ->
 
 
 @pytest.mark.parametrize("identity", ["workflow key", "idempotency key"])
+@pytest.mark.slow
 async def test_each_run_of_a_key_has_its_own_references_and_gets_them_again_after_a_restore(identity: str) -> None:
     async with Engine(SERVICES, replay="never") as engine:
         runs = [await references(engine, identity) for _ in range(2)]

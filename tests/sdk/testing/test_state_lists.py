@@ -88,6 +88,7 @@ def rows(engine, table):
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.slow
 async def test_random_operations_agree_with_a_python_list_and_leave_no_rows(seed):
     rng, model = random.Random(seed), []
     async with Engine([room]) as engine:

@@ -7,6 +7,7 @@ import os
 import shutil
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -100,5 +101,5 @@ def command_line() -> Path:
 
 
 if __name__ == "__main__":
-    for package in (NODE_SDK, PYTHON_SDK, COMMAND_LINE):
-        package.install()
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(Package.install, (NODE_SDK, PYTHON_SDK, COMMAND_LINE)))

@@ -195,12 +195,17 @@ def _name_of(kind: type[Any]) -> str:
 
 
 def _find(name: str) -> Any:
-    """Return the data class with this name, or None. It reads ``__dict__``, since ``getattr`` may trigger an import."""
+    """Return the data class with this name, or None."""
+    return found if _is_data_class(found := find_global(name)) else None
+
+
+def find_global(name: str) -> Any:
+    """Return what an imported module has under this name, or None. Unlike ``getattr``, this triggers no import."""
     module, _, path = name.partition(":")
     found: Any = sys.modules.get(module)
     for part in path.split("."):
         found = getattr(found, "__dict__", {}).get(part)
-    return found if _is_data_class(found) else None
+    return found
 
 
 def _class_named(name: str) -> Any:
@@ -229,11 +234,11 @@ def _state_of(value: Any) -> Any:
     if (base := _built_in_base(kind)) is not None:
         factory = _factory_name(value) if base is defaultdict else None
         is_own_dict = getattr(kind, "__dictoffset__", 0) and vars(value) is value
-        return [_content_of(value, base), None if is_own_dict else _attributes_of(value), factory]
+        return [_content_of(value, base), None if is_own_dict else attributes_of(value), factory]
     if isinstance(value, msgspec.Struct):
         return {name: getattr(value, name) for name in value.__struct_fields__}
     state = {name: getattr(value, name) for name in _defaults_of(kind) if hasattr(value, name)}
-    for name, each in _attributes_of(value).items():
+    for name, each in attributes_of(value).items():
         if name == _ATTRS_HASH:  # A hash differs between processes.
             state[name] = None
         elif name not in state:  # An undeclared attribute may hold a client, a lock or the object's owner, which stay.
@@ -254,7 +259,7 @@ def _content_of(value: Any, base: Any) -> Any:
     return base.__getnewargs__(value)[0] if base in (str, bytes, int, float) else list(base.__iter__(value))
 
 
-def _attributes_of(value: Any) -> dict[str, Any]:
+def attributes_of(value: Any) -> dict[str, Any]:
     """Return the attributes in an object's ``__dict__`` and slots, except cached properties."""
     state: Any = object.__getstate__(value)
     parts: Any = state if state.__class__ is tuple else [state]
@@ -318,7 +323,7 @@ def _build(recorded: list[Any]) -> Any:
         vars(object)["__class__"].__set__(value, kind)  # The class may be frozen.
         return value
     added = {field: make() for field, make in _defaults_of(kind).items() if field not in state and make is not None}
-    return _with_attributes(object.__new__(kind), state | added)
+    return with_attributes(object.__new__(kind), state | added)
 
 
 @lru_cache(maxsize=CLASSES_MAX)
@@ -342,10 +347,10 @@ def _build_subclass(kind: Any, content: Any, attributes: dict[str, Any] | None, 
         base.__init__(value, content)
     if attributes is None:
         object.__setattr__(value, "__dict__", value)
-    return _with_attributes(value, attributes or {})
+    return with_attributes(value, attributes or {})
 
 
-def _with_attributes(value: Any, attributes: dict[str, Any]) -> Any:
+def with_attributes(value: Any, attributes: dict[str, Any]) -> Any:
     """Set attributes without calling a setter. The class may be frozen, or have lost a slot since it was recorded."""
     kind = value.__class__
     for name, each in attributes.items():

@@ -26,6 +26,8 @@ from holdfast.agents.langgraph._internals import STATUS_CHANNELS
 
 STEP_NAMESPACE = "step:0"
 """The ``checkpoint_ns`` in every step. It is constant, so the ids of interrupts are the same in each execution."""
+_TOOL_RESULTS = "tool results"
+"""Takes the place of a checkpoint's id among the writes."""
 
 _logger = logging.getLogger("holdfast.agents")
 
@@ -59,8 +61,25 @@ class NestedCheckpoints(BaseCheckpointSaver[int]):
             record_progress(self.dump())
         except TerminalError as error:
             if not self._is_too_large:
-                _logger.warning("after a crash, a graph that this step calls will repeat finished nodes: %s", error)
+                _logger.warning("after a failure, this step will repeat its inner nodes and tools: %s", error)
             self._is_too_large = True
+
+    def _read(self) -> None:
+        if self._unread is not None and (content := last_progress(bytes, self._unread)):
+            self._checkpoints, self._writes = decode(content)
+        self._unread = None
+
+    def tool_result(self, namespace: str, call_id: str) -> bytes | None:
+        """Return what `put_tool_result` has stored, in this execution or an earlier one."""
+        with self._lock:
+            self._read()
+            text = self._writes.get(namespace, {}).get(_TOOL_RESULTS, {}).get(call_id)
+        return None if text is None else text.encode(errors="surrogatepass")
+
+    def put_tool_result(self, namespace: str, call_id: str, content: bytes) -> None:
+        with self._lock:
+            self._writes[namespace] = {_TOOL_RESULTS: {call_id: content.decode(errors="surrogatepass")}}
+        self._loop.call_soon_threadsafe(self._record, context=self._step_context)
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         namespace, wanted = _address(config)
@@ -71,9 +90,7 @@ class NestedCheckpoints(BaseCheckpointSaver[int]):
                 code=FRAMEWORK_ERROR_CODE,
             )
         with self._lock:
-            if self._unread is not None and (content := last_progress(bytes, self._unread)):
-                self._checkpoints, self._writes = decode(content)
-            self._unread = None
+            self._read()
             stored = self._checkpoints.get(namespace, {})
             if (found := wanted or max(stored, default="")) not in stored:
                 return None
@@ -118,6 +135,8 @@ class NestedCheckpoints(BaseCheckpointSaver[int]):
         text = _to_text([write for write in writes if write[0] not in STATUS_CHANNELS])
         with self._lock:
             self._writes.setdefault(namespace, {}).setdefault(checkpoint, {})[task_id] = text
+            for inner in [each for each in self._writes if f":{task_id}|" in each]:
+                self._writes[inner].pop(_TOOL_RESULTS, None)  # The task's writes replace them.
         self._loop.call_soon_threadsafe(self._record, context=self._step_context)
 
     def get_transcript(self, *, config: RunnableConfig, ref: Any) -> Any:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
 from contextlib import aclosing, contextmanager
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Unpack, cast
 
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage, messages_from_dict
@@ -15,7 +16,7 @@ from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import ensure_config, merge_configs
 from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.pregel import Pregel
-from langgraph.types import Command
+from langgraph.types import Command, GraphOutput
 from pydantic_core import to_jsonable_python
 
 import holdfast.agents.langgraph._internals as private
@@ -34,10 +35,13 @@ from holdfast.agents.langgraph._graph import Graph, GraphBuilder
 from holdfast.agents.langgraph._messages import name_input, with_stable_ids
 from holdfast.agents.langgraph._options import GraphOptions, check_graph_options, check_node_names
 from holdfast.agents.langgraph._run import RUN, GraphRun, node_tasks
+from holdfast.agents.langgraph._states import deferred, validated
 from holdfast.agents.langgraph._turn_state import TurnState, kept_channels
 
 STREAM_MODES = ("values", "updates", "messages", "custom")
 """The modes whose items can be produced again on replay."""
+_OUTPUT = "(output)"
+"""Takes the place of a node's name when the state is validated for the caller."""
 
 skip_frames("langgraph", "langchain_core")
 
@@ -63,6 +67,7 @@ class DurableGraph:
         self._options = options
         builder = GraphBuilder()
         self._twin: Any = builder.build(graph)
+        private.defer_output(self._twin, deferred)
         if builder.nodes is not None:
             check_node_names(options, builder.nodes)
         if builder.tools is not None:
@@ -106,6 +111,8 @@ class DurableGraph:
                 while True:
                     with _in_handler():  # The caller's code between two items is not part of the graph.
                         item = await anext(items, call)
+                        if item is not call and kwargs.get("version") == "v2":
+                            item["data"] = await validated(call.run, _OUTPUT, item["data"])
                     if item is call:
                         break
                     yield item
@@ -173,6 +180,11 @@ class DurableGraph:
     async def _invoke(self, call: _Call) -> Any:
         with node_tasks(self._twin, call.config) as config, _in_handler():
             result = await self._twin.ainvoke(call.input, config, **call.kwargs)
+            if isinstance(result, GraphOutput):
+                result = replace(result, value=await validated(call.run, _OUTPUT, result.value))
+            elif call.kwargs.get("version") == "v2":  # It is a list of the stream's items.
+                for item in result:
+                    item["data"] = await validated(call.run, _OUTPUT, item["data"])
         await call.finish()
         return result
 
@@ -190,7 +202,7 @@ class _Call:
         uses_thread: bool = True,
     ) -> None:
         modes = _check_arguments(input, kwargs)
-        self._run = GraphRun(steps, records_custom="custom" in modes)
+        self.run = GraphRun(steps, records_custom="custom" in modes)
         self._thread: ThreadCheckpoints | None = None
         config = config or {}
         configurable = config.get("configurable", {})
@@ -203,14 +215,14 @@ class _Call:
                 )
             self._thread = ThreadCheckpoints(graph.checkpointer, steps)
             self.kwargs = kwargs | {"durability": "exit"}
-        own = {RUN: self._run, private.CHECKPOINTER: self._thread}
+        own = {RUN: self.run, private.CHECKPOINTER: self._thread}
         self.config: RunnableConfig = {**config, "configurable": configurable | own}
         with _in_handler():
             self.input = name_input(steps.ctx, graph.channels, with_stable_ids(steps.ctx, input))
 
     async def finish(self) -> None:
         """Complete a run that the graph has ended without an error."""
-        self._run.failures.check()
+        self.run.failures.check()
         if self._thread is not None:
             await self._thread.save()
 

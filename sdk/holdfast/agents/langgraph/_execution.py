@@ -3,8 +3,8 @@
 The function gets a config of its own, through which nothing reaches the handler. What it writes, streams or changes is
 collected in an outcome, which is the step's result. The outcome is a dict with these keys, each omitted if empty:
 
-* ``result``, or ``command`` for the parent graph, or ``interrupts`` with their ``route``, or an ``invalid`` answer's id
-  and problem;
+* ``result``, or ``command`` for the parent graph, or an ``error`` for a fallback, or ``interrupts`` with their
+  ``route``, or an ``invalid`` answer's id and problem;
 * with the last two, ``nested``: the checkpoints of nested graphs;
 * ``writes`` through the config, such as those of ``push_message``, and ``custom`` items of the stream writer;
 * ``state``, ``messages`` and ``context``: what was changed in place.
@@ -19,7 +19,9 @@ from __future__ import annotations
 import asyncio
 import copy
 import itertools
-from collections.abc import Awaitable, Callable, Iterator
+import logging
+from collections.abc import Awaitable, Callable, Generator, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, is_dataclass
 from functools import partial
@@ -36,13 +38,17 @@ from langgraph.runtime import Runtime
 from pydantic import BaseModel
 
 import holdfast.agents.langgraph._internals as private
-from holdfast import InvalidValue, RetryableError, TerminalError, UsageError
+from holdfast import InvalidValue, NotDurable, RetryableError, TerminalError, UsageError
+from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE, as_terminal, status_of
+from holdfast.agents._options import AgentOptions
 from holdfast.agents._shared import Draft, Loan
 from holdfast.agents._steps import repetition_refused
-from holdfast.agents._values import encode
+from holdfast.agents._values import AGENT_RULES, encode
 from holdfast.agents.langgraph._callbacks import UsageReporter, step_callbacks
+from holdfast.agents.langgraph._caught import Catches, describe
 from holdfast.agents.langgraph._checkpoints import STEP_NAMESPACE, NestedCheckpoints
+from holdfast.agents.langgraph._inner_tools import InnerToolCalls
 from holdfast.agents.langgraph._interrupts import REFUSED_CODE, Answers
 from holdfast.agents.langgraph._messages import MessageEdits, name_result
 from holdfast.agents.langgraph._options import NodePolicy
@@ -54,6 +60,8 @@ Function = Callable[[Any, RunnableConfig], Awaitable[Any]]
 _START_TASK = "__holdfast_start_task"
 _TOOL_GUARD: ContextVar[Callable[[], None] | None] = ContextVar("holdfast_tool_guard", default=None)
 _REFUSAL_GUARD: ContextVar[RefusalGuard | None] = ContextVar("holdfast_refusal_guard", default=None)
+
+_logger = logging.getLogger("holdfast.agents")
 
 
 class _Stopped(BaseException):
@@ -83,9 +91,11 @@ class Work:
     observer: type[UsageReporter] | None
     """The handler for the function's model calls. A tool has none, which spares LangChain's work for callbacks."""
     records_custom: bool
+    options: AgentOptions
     nested: bytes = b""
     """The checkpoints of nested graphs at the latest interrupt."""
     tool_call: ToolCall | None = None
+    catches: Catches = ()
 
     async def execute(self) -> bytes:
         """Call the function, and return the encoded outcome."""
@@ -97,30 +107,41 @@ class Work:
         writes: list[tuple[str, Any]] = []
         custom: list[Any] = []
         config = self._config(context.value, nested, writes, custom)
+        call = self.tool_call
+        options = AgentOptions() if call and call.is_at_most_once else self.options  # Such a step never runs again.
+        tools = InnerToolCalls(nested, self.answers, options, call.id if call else None)
+        if not began_on_earlier_sdk(AGENT_RULES):  # Its tools' interrupts have been recorded under other ids.
+            config.get("configurable", {})[private.TOOL_CALL_HOOK] = tools
         var_child_runnable_config.set(config)
         try:
             # LangGraph ignores assignments to the fields of a state, unless the node returns them.
             has_fields = isinstance(state.value, dict | BaseModel) or is_dataclass(state.value)
             given = copy.copy(state.value) if has_fields else state.value
-            outcome = await state.watch(context.watch(self._call(given, config)))
-            if "result" in outcome or "command" in outcome:  # Otherwise the next execution makes the changes again.
-                writes = [write for write in writes if write[0] not in private.STATUS_CHANNELS]
-                outcome |= {"writes": writes, "messages": edits.edited(), "context": context.commit()}
-                outcome["state"] = state.commit()
-            else:
-                outcome["nested"] = nested.dump()
-            outcome["custom"] = custom
-            return encode({key: value for key, value in outcome.items() if key == "result" or value})
-        except InvalidValue as error:
-            raise TerminalError(f"{self.name}: {error}", code=FRAMEWORK_ERROR_CODE) from error
+            outcome = await state.watch(context.watch(self._call(given, config, tools)))
+            with recording(self.name):
+                if "interrupts" in outcome or "invalid" in outcome:  # The next execution makes the changes again.
+                    outcome["nested"] = nested.dump()
+                else:
+                    writes = [write for write in writes if write[0] not in private.STATUS_CHANNELS]
+                    outcome |= {"writes": writes, "messages": edits.edited(), "context": context.commit()}
+                    outcome["state"] = state.commit()
+                    name_result(outcome.get("result"))
+                outcome["custom"] = custom
+                return encode({key: value for key, value in outcome.items() if key == "result" or value})
+        except InvalidValue as error:  # The result of an inner node or tool can't be recorded.
+            raise _unrecordable(self.name, error) from error
         finally:
             edits.undo()
 
-    async def _call(self, state: Any, config: RunnableConfig) -> dict[str, Any]:
+    async def _call(self, state: Any, config: RunnableConfig, tools: InnerToolCalls) -> dict[str, Any]:
         _REFUSAL_GUARD.set(RefusalGuard(self.answers.refused_routes) if self.answers.refused_routes() else None)
         _TOOL_GUARD.set(partial(self._check_execution, itertools.count()))
         try:
-            result = await self.function(state, config)
+            try:
+                result = await self.function(state, config)
+            except Exception:
+                await tools.wait()
+                raise
         except _Stopped as stopped:
             raise stopped.args[0] from None
         except InterruptSkipped:
@@ -134,12 +155,13 @@ class Work:
         except Exception as error:
             if is_invalid_resume(error):
                 return {"invalid": [self.answers.invalid_answer(), str(error)]}
+            if isinstance(error, self.catches) and not isinstance(error, UsageError | NotDurable):
+                return {"error": describe(error, self.catches)}
             if self._is_terminal(error):
                 raise as_terminal(error, status_of(error) or FRAMEWORK_ERROR_CODE) from error
             raise
         if self.answers.unread_objections():
-            raise self._objection_ignored()
-        name_result(result)
+            raise self.answers.objection_ignored()
         return {"result": result}
 
     def _refused(self, reason: str) -> dict[str, Any]:
@@ -153,11 +175,7 @@ class Work:
         if next(executions) and self.tool_call is not None and self.tool_call.is_at_most_once:
             raise _Stopped(repetition_refused(self.name))
         if self.answers.has_unread_review():
-            raise _Stopped(self._objection_ignored())
-
-    def _objection_ignored(self) -> TerminalError:
-        message = f"a request of {self.name} was refused or edited, but its code no longer asks, and would ignore that"
-        return TerminalError(message, code=REFUSED_CODE)
+            raise _Stopped(self.answers.objection_ignored())
 
     def _is_terminal(self, error: Exception) -> bool:
         if isinstance(error, TerminalError | RetryableError | UsageError | InvalidValue):
@@ -225,6 +243,20 @@ async def _run_task(_: bool, config: RunnableConfig) -> Any:
 
 
 _task_graph = cast("Any", entrypoint()(_run_task))
+
+
+@contextmanager
+def recording(name: str) -> Generator[None]:
+    """Record the outcome of a function that has returned. No error in this block may run the function again."""
+    try:
+        yield
+    except Exception as error:
+        raise _unrecordable(name, error) from error
+
+
+def _unrecordable(name: str, error: Exception) -> TerminalError:
+    _logger.error("%s fails without a retry, because a value can't be recorded: %s", name, error)
+    return TerminalError(f"{name}: {error}", code=FRAMEWORK_ERROR_CODE)
 
 
 def guard_tool(tool: Any) -> Any:

@@ -11,48 +11,28 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Awaitable
-from dataclasses import replace
+from functools import partial
 from typing import Any, cast
 
-from langchain_core.messages import ToolMessage
 from langchain_core.runnables import Runnable, RunnableConfig
 from langgraph.constants import START
-from langgraph.errors import ParentCommand
 from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 
 import holdfast.agents.langgraph._internals as private
-from holdfast import Context, DefinitionError, UsageError
-from holdfast.adapters import current_context
-from holdfast.agents._unanswered import lacks_results, note_result
+from holdfast import Context, DefinitionError
+from holdfast.adapters import began_on_earlier_sdk, current_context
+from holdfast.agents._values import AGENT_RULES
+from holdfast.agents.langgraph._caught import Catches
 from holdfast.agents.langgraph._entrypoint import Entrypoint
-from holdfast.agents.langgraph._execution import Function, breakpoints_refused, guard_runnable, guard_tool
-from holdfast.agents.langgraph._messages import messages_in, name_input, name_updates
+from holdfast.agents.langgraph._execution import Function, breakpoints_refused, guard_runnable
+from holdfast.agents.langgraph._messages import name_input, name_updates
 from holdfast.agents.langgraph._options import NodePolicy
-from holdfast.agents.langgraph._run import node_tasks, run_of
+from holdfast.agents.langgraph._run import InHandler, node_tasks, run_of
+from holdfast.agents.langgraph._states import deferred, validated
+from holdfast.agents.langgraph._tool_nodes import HandlerToolCalls, ToolSteps, note_results, tool_nodes_in
 
 Graph = Pregel[Any, Any, Any, Any]
-
-
-class _InHandler(Runnable[Any, Any]):
-    """Takes the place of a node's or router's runnable."""
-
-    def __init__(self, name: str, function: Function) -> None:
-        self.name = name
-        self._function = function
-
-    def invoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:
-        raise UsageError(f"LangGraph called {self.name} synchronously, so it can't run as a step")
-
-    async def ainvoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:
-        assert config is not None
-        try:
-            return await self._function(input, config)
-        except ParentCommand as bubble:  # LangGraph would apply a command for this node by calling routers directly.
-            namespace = config.get("configurable", {})["checkpoint_ns"]
-            if bubble.args[0].graph not in (namespace, private.recast_checkpoint_ns(namespace), self.name):
-                raise
-            return replace(bubble.args[0], graph=None)
 
 
 class GraphBuilder:
@@ -83,7 +63,7 @@ class GraphBuilder:
         def name_messages(writes: list[tuple[str, Any]]) -> None:
             name_updates(cast("Context", current_context()), graph.channels, writes)
 
-        writers = [private.with_router(writer, self._router) for writer in node.writers]
+        writers = [private.with_router(writer, self._router, deferred) for writer in node.writers]
         writers[:1] = [private.with_updates(writer, name_messages) for writer in writers[:1]]
         if name == START:
             return node.copy({"writers": writers})
@@ -100,33 +80,65 @@ class GraphBuilder:
             self.nodes = None
             function = _entrypoint(name, node.bound, policy)
             del kept["timeout"]
-        elif type(node.bound) is ToolNode:
-            is_known = self.tools is not None and not private.has_tool_middleware(node.bound)
-            self.tools = {*(self.tools or ()), *node.bound.tools_by_name} if is_known else None
-            function = _tool_calls(name, node.bound, policy, notes_results=not _filters_results(graph))
         else:
-            function = self._step(name, node.bound, policy, is_router=False)
+            function = self._function(name, node.bound, policy, notes_results=not _filters_results(graph))
             if name == "model" and _filters_results(graph):
                 function = _noting_input(function)
-        return node.copy({"writers": writers, "bound": _InHandler(name, function), **kept})
+        if (schema := private.schema_of(node.mapper)) is not None:
+            kept["mapper"] = deferred(schema)
+        return node.copy({"writers": writers, "bound": _in_handler(name, function), **kept})
 
-    def _router(self, router: Runnable[Any, Any]) -> Runnable[Any, Any]:
-        """Make a router a step, because it may call a model. LangGraph's own routers only read the state."""
-        if private.is_prebuilt(router):
-            return router
-        name = router.name or "condition"
-        return _InHandler(name, self._step(name, router, NodePolicy(), is_router=True))
-
-    def _step(self, name: str, runnable: Runnable[Any, Any], policy: NodePolicy, is_router: bool) -> Function:
+    def _function(self, name: str, runnable: Runnable[Any, Any], policy: NodePolicy, notes_results: bool) -> Function:
+        """Return the function of a node that is one step, or a step for each call of its tool nodes."""
+        steps = ToolSteps(name, policy, notes_results, as_step=partial(_step, name, policy))
+        tool_nodes = tool_nodes_in(runnable)
+        for each in tool_nodes:
+            is_known = self.tools is not None and not private.has_tool_middleware(each)
+            self.tools = {*(self.tools or ()), *each.tools_by_name} if is_known else None
+        if type(runnable) is ToolNode:
+            return steps.build(runnable).ainvoke
         if self.nodes is not None:
             self.nodes.add(name)
+        whole = _step(name, policy, runnable)
+        split = steps.build(runnable).ainvoke if tool_nodes else whole
 
-        def execute(value: Any, config: RunnableConfig) -> Awaitable[Any]:
-            return guard_runnable(runnable).ainvoke(value, config)
+        def run(value: Any, config: RunnableConfig) -> Awaitable[Any]:
+            if began_on_earlier_sdk(AGENT_RULES):
+                return whole(value, config)
+            if not run_of(config).is_handler_code(name):
+                return split(value, config)
+            outer = config.get("configurable", {})
+            hook = HandlerToolCalls(steps, outer["checkpoint_ns"])
+            return whole(value, {**config, "configurable": outer | {private.TOOL_CALL_HOOK: hook}})
 
-        return lambda value, config: run_of(config).node(
-            name, execute, value, config, policy=policy, is_router=is_router
-        )
+        return run
+
+    def _router(self, router: Runnable[Any, Any], schema: Any) -> Runnable[Any, Any]:
+        """Make a router a step, because it may call a model. LangGraph's own routers only read the state."""
+        name = router.name or "condition"
+        if private.is_prebuilt(router):
+            return router if schema is None else _in_handler(name, router.ainvoke)
+        if self.nodes is not None:
+            self.nodes.add(name)
+        return _in_handler(name, _step(name, NodePolicy(), router, is_router=True))
+
+
+def _in_handler(name: str, function: Function) -> InHandler:
+    async def run(value: Any, config: RunnableConfig) -> Any:
+        return await function(await validated(run_of(config), name, value), config)
+
+    return InHandler(name, run)
+
+
+def _step(
+    name: str, policy: NodePolicy, runnable: Runnable[Any, Any], catches: Catches = (), *, is_router: bool = False
+) -> Function:
+    def execute(value: Any, config: RunnableConfig) -> Awaitable[Any]:
+        return guard_runnable(runnable).ainvoke(value, config)
+
+    return lambda value, config: run_of(config).node(
+        name, execute, value, config, policy=policy, is_router=is_router, catches=catches
+    )
 
 
 def _subgraph(graph: Graph) -> Function:
@@ -148,33 +160,7 @@ def _filters_results(graph: Graph) -> bool:
 
 def _noting_input(function: Function) -> Function:
     def run(state: Any, config: RunnableConfig) -> Awaitable[Any]:
-        _note_results(state)
+        note_results(state)
         return function(state, config)
 
     return run
-
-
-def _note_results(value: Any) -> None:
-    if lacks_results():
-        for message in reversed(messages_in(value)):
-            if isinstance(message, ToolMessage):
-                note_result(message.tool_call_id, message.content)
-
-
-def _tool_calls(name: str, node: ToolNode, policy: NodePolicy, notes_results: bool) -> Function:
-    async def run_call(runner: private.ToolCallRunner, call: Any, runtime: Any) -> Any:
-        def execute(state: Any, config: RunnableConfig) -> Awaitable[Any]:
-            own = config.get("configurable", {})[private.RUNTIME]
-            shared = {"context": own.context, "stream_writer": own.stream_writer, "execution_info": own.execution_info}
-            return runner(copy.deepcopy(call), replace(runtime, state=state, config=config, **shared))
-
-        # The model chooses the name, and an invented one may not be valid for a step.
-        step = call["name"] if call["name"] in node.tools_by_name or str(call["name"]).isidentifier() else name
-        result = await run_of(runtime.config).tool(
-            step, call, function=execute, state=runtime.state, config=runtime.config, policy=policy
-        )
-        if notes_results:
-            _note_results(result)
-        return result
-
-    return private.with_tool_calls(private.with_tool_guard(node, guard_tool), run_call).ainvoke

@@ -3,6 +3,7 @@
 LangGraph has no extension point for running a node elsewhere. Its middleware exists only for ``create_agent``, and a
 checkpointer can neither name a step nor retry it. So the adapter replaces the runnables in a copy of the compiled
 graph, and passes its own functions under the private keys of a node's config. `check_names` lists them.
+A function may call any ``ToolNode``, so two methods of that class are wrapped; see `install_tool_call_hook`.
 """
 
 # pyright: reportPrivateUsage=false
@@ -16,10 +17,10 @@ import copy
 import itertools
 import sys
 from collections.abc import Awaitable, Callable
-from functools import partial
+from functools import partial, wraps
 from inspect import isasyncgenfunction, isgeneratorfunction
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any, Protocol, cast
 
 from langchain_core.runnables import Runnable, RunnableLambda
 from langchain_core.runnables.config import run_in_executor
@@ -29,6 +30,7 @@ from langgraph._internal._config import recast_checkpoint_ns
 from langgraph._internal._runnable import RunnableCallable
 from langgraph._internal._scratchpad import PregelScratchpad
 from langgraph.graph._branch import BranchSpec
+from langgraph.graph.state import _coerce_state
 from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 from langgraph.pregel._messages import StreamMessagesHandler, ensure_message_ids
@@ -60,6 +62,16 @@ STATUS_CHANNELS = (_constants.RESUME, _constants.INTERRUPT, _constants.ERROR, _c
 
 ToolCallRunner = Callable[[Any, Any], Awaitable[Any]]
 """A function that takes a tool call and its ``ToolRuntime``, and returns the tool's message or command."""
+TOOL_CALL_HOOK = "__holdfast_tool_call_hook"
+"""The key of a config under which a `ToolCallHook` applies to all tool nodes that get that config."""
+
+
+class ToolCallHook(Protocol):
+    """Runs in place of each call of a ``ToolNode``. ``execute`` makes the call with a ``ToolRuntime``."""
+
+    def run(self, node: Any, call: Any, runtime: Any, execute: Callable[[Any], Any]) -> Any: ...
+
+    async def arun(self, node: Any, call: Any, runtime: Any, execute: Callable[[Any], Awaitable[Any]]) -> Any: ...
 
 
 def check_names() -> None:
@@ -67,6 +79,9 @@ def check_names() -> None:
     require_use(Pregel.astream, "CONFIG_KEY_RUNNER_SUBMIT")
     require_use(PregelNode.__init__, "bound", "writers", "retry_policy", "timeout", "error_handler_node")
     require_use(ToolNode._afunc, "_arun_one")
+    require_use(ToolNode._func, "_run_one")
+    require_use(PregelNode.__init__, "mapper")
+    require_attributes(Pregel, "_output_mapper")
     require_call(interrupt, value=None)
     require_call(ToolNode._arun_one, ToolNode, "call", "input type", "runtime")
     require_use(ToolNode._arun_one, "_execute_tool_async", "_execute_tool_sync")
@@ -108,10 +123,27 @@ def is_prebuilt(runnable: object) -> bool:
     return str(getattr(function, "__module__", "")).startswith(("langgraph.prebuilt.", "langchain.agents."))
 
 
-def with_router(writer: Any, wrap: Callable[[Runnable[Any, Any]], Runnable[Any, Any]]) -> Any:
-    """Return a node's writer with its router replaced by ``wrap(router)``, if it is a conditional edge."""
+def schema_of(mapper: Any) -> Any:
+    """Return the class of the states that a node's or graph's mapper builds, or None."""
+    return mapper.args[0] if isinstance(mapper, partial) and mapper.func is _coerce_state else None
+
+
+def defer_output(graph: Any, defer: Callable[[Any], Any]) -> None:
+    """Replace the mapper of the values that a graph returns with ``version="v2"`` by ``defer(schema)``."""
+    if (schema := schema_of(graph._output_mapper)) is not None:
+        graph._output_mapper = defer(schema)
+
+
+def with_router(writer: Any, wrap: Callable[[Runnable[Any, Any], Any], Any], defer: Callable[[Any], Any]) -> Any:
+    """Return a node's writer with ``wrap(router, schema)`` and the mapper ``defer(schema)``, if it has a router."""
     branch = getattr(getattr(writer, "afunc", None), "__self__", None)
-    return branch._replace(path=wrap(branch.path)).run(**writer.kwargs) if isinstance(branch, BranchSpec) else writer
+    if not isinstance(branch, BranchSpec):
+        return writer
+    reader = writer.kwargs["reader"]
+    if (schema := schema_of(getattr(reader, "keywords", {}).get("mapper"))) is not None:
+        # Without an input schema, LangGraph would merge the mapper's dict into another one.
+        branch, reader = branch._replace(input_schema=schema), partial(reader, mapper=defer(schema))
+    return branch._replace(path=wrap(branch.path, schema)).run(writer.kwargs["writer"], reader)
 
 
 def with_updates(writer: Any, edit: Callable[[list[tuple[str, Any]]], None]) -> Any:
@@ -178,6 +210,31 @@ def with_tool_calls(node: ToolNode, run: Callable[[ToolCallRunner, Any, Any], Aw
     twin._arun_one = run_one
     twin.afunc = twin._afunc
     return cast("ToolNode", twin)
+
+
+def is_plain_tool_node(runnable: Any) -> bool:
+    """Return whether a runnable is a ``ToolNode`` that runs no code of a subclass around its calls as a whole."""
+    return type(runnable) is ToolNode or (
+        isinstance(runnable, ToolNode)
+        and type(runnable).ainvoke is ToolNode.ainvoke
+        and getattr(runnable.afunc, "__func__", None) is ToolNode._afunc
+    )
+
+
+def install_tool_call_hook() -> None:
+    """Make every ``ToolNode`` honour `TOOL_CALL_HOOK`. With any other config, it behaves as before."""
+
+    def hooked(original: Callable[..., Any], method: str) -> Callable[..., Any]:
+        @wraps(original)
+        def run_one(node: ToolNode, call: Any, input_type: Any, tool_runtime: Any) -> Any:
+            if (hook := tool_runtime.config.get("configurable", {}).get(TOOL_CALL_HOOK)) is None:
+                return original(node, call, input_type, tool_runtime)
+            return getattr(hook, method)(node, call, tool_runtime, partial(original, node, call, input_type))
+
+        return run_one
+
+    kind = cast("Any", ToolNode)
+    kind._run_one, kind._arun_one = hooked(ToolNode._run_one, "run"), hooked(ToolNode._arun_one, "arun")
 
 
 def has_tool_middleware(node: ToolNode) -> bool:

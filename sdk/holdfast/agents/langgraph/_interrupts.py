@@ -15,6 +15,7 @@ from pydantic_core import to_jsonable_python
 
 from holdfast import TerminalError
 from holdfast.adapters import began_on_earlier_sdk, is_in_step
+from holdfast.agents._data import copy_data
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
 from holdfast.agents._steps import AgentSteps
 from holdfast.agents._turn import ApprovalRequest, Decision
@@ -54,7 +55,7 @@ class Answers:
         if not self._is_answered(interrupt, _json(asked_question())):
             return None
         self._given[interrupt] = accepted, len(accepted)
-        return self._values[interrupt]
+        return copy_data(self._values[interrupt])  # The next execution needs it unchanged.
 
     def _is_answered(self, interrupt: str, question: Any) -> bool:
         """Return whether the answer applies to the question as it is now. The code may have computed another one."""
@@ -65,12 +66,16 @@ class Answers:
             return True
         return _gist(asked) == _gist(question)
 
-    def unread_objections(self) -> list[Any]:
-        """Return the questions of the step itself whose refusal or edit it has not asked for again."""
-        return [self._questions[key] for key in self._unread_objection_ids()]
+    def unread_objections(self, namespace: str = STEP_NAMESPACE) -> list[Any]:
+        """Return the questions of the step, or of an inner tool, whose refusal or edit is not asked for again."""
+        return [self._questions[key] for key in self._unread_objection_ids(namespace)]
 
-    def _unread_objection_ids(self) -> list[str]:
-        own = [interrupt_id(STEP_NAMESPACE, number) for number in range(len(self._values))]
+    def objection_ignored(self) -> TerminalError:
+        message = f"a request of {self._name} was refused or edited, but its code no longer asks, and would ignore that"
+        return TerminalError(message, code=REFUSED_CODE)
+
+    def _unread_objection_ids(self, namespace: str = STEP_NAMESPACE) -> list[str]:
+        own = [interrupt_id(namespace, number) for number in range(len(self._values))]
         unread = [key for key in own if key in self._values and key not in self._given]
         return [key for key in unread if _is_objection(self._values[key])]
 
@@ -137,7 +142,15 @@ class Answers:
 
 
 def _json(question: Any) -> Any:
-    return to_jsonable_python(question, serialize_unknown=True)
+    return to_jsonable_python(question, fallback=_fields_or_text)
+
+
+def _fields_or_text(value: Any) -> Any:
+    """Describe a value that Pydantic can't serialise."""
+    names = [*getattr(value, "__struct_fields__", ()), *(each.name for each in getattr(value, "__attrs_attrs__", ()))]
+    if names:
+        return {name: getattr(value, name) for name in names}
+    return to_jsonable_python(value, serialize_unknown=True)
 
 
 def _gist(question: Any) -> str:

@@ -23,7 +23,7 @@ from langgraph.errors import GraphInterrupt, ParentCommand
 from langgraph.store.base import BaseStore
 
 import holdfast.agents.langgraph._internals as private
-from holdfast import ExceptionType
+from holdfast import ExceptionType, UsageError
 from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._failures import FailureLatch
 from holdfast.agents._options import AgentOptions, is_handler_code, tool_options
@@ -32,6 +32,7 @@ from holdfast.agents._steps import AgentSteps, call_identity
 from holdfast.agents._unanswered import NotedCall, note_call
 from holdfast.agents._values import decode
 from holdfast.agents.langgraph._callbacks import TextEmitter, UsageReporter
+from holdfast.agents.langgraph._caught import Catches, rebuild
 from holdfast.agents.langgraph._checkpoints import STEP_NAMESPACE
 from holdfast.agents.langgraph._execution import Function, ToolCall, Work
 from holdfast.agents.langgraph._interrupts import Answers
@@ -42,6 +43,27 @@ RUN = "__holdfast_run"
 """The key under which the config of each node holds its `GraphRun`."""
 OPAQUE = (BaseMessage, Runnable, BaseStore)
 """The classes whose instances are not copied for a step."""
+
+
+class InHandler(Runnable[Any, Any]):
+    """Takes the place of a node's or router's runnable."""
+
+    def __init__(self, name: str, function: Function) -> None:
+        self.name = name
+        self._function = function
+
+    def invoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:
+        raise UsageError(f"LangGraph called {self.name} synchronously, so it can't run as a step")
+
+    async def ainvoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:
+        assert config is not None
+        try:
+            return await self._function(input, config)
+        except ParentCommand as bubble:  # LangGraph would apply a command for this node by calling routers directly.
+            namespace = config.get("configurable", {})["checkpoint_ns"]
+            if bubble.args[0].graph not in (namespace, private.recast_checkpoint_ns(namespace), self.name):
+                raise
+            return replace(bubble.args[0], graph=None)
 
 
 class GraphRun:
@@ -57,6 +79,9 @@ class GraphRun:
         self._id = None if began_on_earlier_sdk() else steps.ctx.uuid().bytes
         self._places: Counter[str] = Counter()  # how many steps have had each place
 
+    def is_handler_code(self, node: str) -> bool:
+        return self._options.get("nodes", {}).get(node, {}).get("durable") is False
+
     async def node(
         self,
         name: str,
@@ -65,9 +90,10 @@ class GraphRun:
         config: RunnableConfig,
         policy: NodePolicy,
         is_router: bool,
+        catches: Catches = (),
     ) -> Any:
         """Run a node, router or task as a step."""
-        if self._options.get("nodes", {}).get(name, {}).get("durable") is False:
+        if self.is_handler_code(name):
             return await self._delegate(name, identity="", function=function, value=value, config=config)
         own = policy.step_options(self._options.get("model_retry")) | self._options.get("nodes", {}).get(name, {})
         unlimited = {"model_limit": None, "token_limit": None} if is_router or "limit" in own else {}
@@ -76,6 +102,7 @@ class GraphRun:
         work = self._work(
             name, identity="", function=function, value=value, config=config, policy=policy, observer=observer
         )
+        work.catches = catches
         arguments = value if type(value) is tuple else None  # A task's, which the handler computes.
         size = len(str(value)) if steps.counts_tokens else 0
         return await self._complete(
@@ -92,14 +119,21 @@ class GraphRun:
         state: Any,
         config: RunnableConfig,
         policy: NodePolicy,
+        node: str,
+        catches: Catches,
     ) -> Any:
-        """Run a tool call as a step."""
-        own = policy.step_options(self._options.get("tool_retry"))
-        steps = self._steps_with({f"tool_{option}": each for option, each in own.items()})
+        """Run a tool call as a step. The options of its ``node`` apply unless the tool has its own."""
+        own = policy.step_options(self._options.get("tool_retry")) | self._options.get("nodes", {}).get(node, {})
+        options: dict[str, Any] = {f"tool_{key}": each for key, each in own.items() if key in ("retry", "timeout")}
+        if "limit" in own:
+            tools = self._options.get("tools", {})
+            options["tools"] = {**tools, name: {"limit": own["limit"], **tools.get(name, {})}}
+        steps = self._steps_with(options)
         call_id = call["id"] or ""
         identity = call_identity(call_id, name, call["args"])
         noted = note_call(name, call_id, call["args"])
         if is_handler_code(self._options, name):
+            config = {**config, "configurable": config.get("configurable", {}) | {private.TOOL_CALL_HOOK: None}}
             async with steps.tool_items(name, call_id, call["args"]):
                 result = await self._delegate(name, identity=identity, function=function, value=state, config=config)
                 noted.finish()
@@ -107,6 +141,7 @@ class GraphRun:
         work = self._work(
             name, identity=identity, function=function, value=state, config=config, policy=policy, observer=None
         )
+        work.catches = catches
         work.tool_call = ToolCall(call_id, tool_options(self._options, name).get("at_most_once", False))
         async with steps.tool_items(name, call_id, call["args"]):
             start = partial(steps.tool_step, name, identity, work.execute, raises=self._raises)
@@ -152,6 +187,7 @@ class GraphRun:
             raises=tuple(each.kind if isinstance(each, ExceptionType) else each for each in self._raises),
             observer=observer,
             records_custom=self._records_custom,
+            options=self._options,
         )
 
     def _task_id(self, name: str, identity: str, config: RunnableConfig) -> str:
@@ -183,7 +219,7 @@ class GraphRun:
                 if "interrupts" not in outcome and "invalid" not in outcome:
                     break
                 await _ask(work, outcome, noted)
-            if noted is not None:
+            if noted is not None and "error" not in outcome:
                 noted.finish()
             work.context.apply(outcome.get("context", []))
             work.input.apply(outcome.get("state", []))
@@ -192,6 +228,8 @@ class GraphRun:
         if (command := outcome.get("command")) is not None:
             is_for_node = command.graph == STEP_NAMESPACE
             raise ParentCommand(replace(command, graph=configurable["checkpoint_ns"]) if is_for_node else command)
+        if "error" in outcome:
+            raise rebuild(outcome["error"], work.catches)
         return outcome["result"]
 
 

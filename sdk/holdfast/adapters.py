@@ -7,6 +7,7 @@ import sys
 from collections.abc import Generator, Hashable
 from contextlib import contextmanager
 from types import ModuleType
+from typing import Any
 
 from holdfast._handler.diagnostics.location import skip_paths
 from holdfast._handler.invocation import CURRENT, current
@@ -15,7 +16,15 @@ from holdfast._handler.runners.loop import INLINE_EXECUTOR
 from holdfast.context import Context
 from holdfast.errors import Suspended
 
-__all__ = ["began_on_earlier_sdk", "current_context", "current_step", "inline_executor", "is_in_step", "skip_frames"]
+__all__ = [
+    "began_on_earlier_sdk",
+    "current_context",
+    "current_step",
+    "handler_module",
+    "inline_executor",
+    "is_in_step",
+    "skip_frames",
+]
 
 
 def current_context() -> Context | None:
@@ -41,6 +50,12 @@ def current_step() -> Hashable | None:
     """
     invocation, is_handler, step = CURRENT.get()
     return None if invocation is None or is_handler else step
+
+
+def handler_module() -> str:
+    """Return the name of the module that defines the running handler, or "" in a step and outside of handlers."""
+    context: Any = current_context()
+    return "" if context is None else str(context._definition.function.__module__)
 
 
 def is_in_step() -> bool:

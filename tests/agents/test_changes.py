@@ -3,17 +3,28 @@
 import asyncio
 import copy
 import gc
+import logging
+import queue
 import random
+import sqlite3
 import sys
+import threading
 import weakref
+from collections import deque
+from contextlib import closing
 from dataclasses import dataclass, field
 from functools import cached_property
+from typing import NamedTuple, Optional
 
+import attrs
+import httpx
+import msgspec
 import pytest
 from pydantic import BaseModel, PrivateAttr, SecretStr
+from sqlmodel import Field, Relationship, Session, SQLModel, create_engine, select
 
 from holdfast import InvalidValue, TerminalError
-from holdfast.agents import _shared
+from holdfast.agents import _objects, _shared
 from holdfast.agents._shared import Shared
 from holdfast.agents._values import decode, encode
 
@@ -350,6 +361,164 @@ async def test_a_change_that_a_replay_would_lose_is_reported():
     await step(Shared({"a": []}, ()), lambda deps: deps["a"].append(1), journal)
     with pytest.raises(TerminalError, match=r"tool changed deps\.a, which the handler has removed"):
         replayed({}, journal)
+
+
+class Cart:
+    def __init__(self, items):
+        self.items, self.lock = items, threading.Lock()
+
+
+class SlottedCart:
+    __slots__ = ("items",)
+
+    def __init__(self, items):
+        self.items = items
+
+
+@attrs.frozen
+class AttrsCart:
+    items: list
+
+
+class StructCart(msgspec.Struct):
+    items: list
+
+
+class TupleCart(NamedTuple):
+    items: list
+
+
+@pytest.mark.parametrize("outer", [Cart, SlottedCart, AttrsCart, StructCart, TupleCart])
+@pytest.mark.parametrize(("inner", "items"), [(Cart, list), (SlottedCart, deque), (StructCart, bytearray)])
+async def test_a_change_is_recorded_or_undone_in_any_object_at_any_depth(outer, inner, items):
+    def new():
+        return outer([{"cart": inner(items([1]))}, inner(None)])
+
+    def add(deps):
+        deps.items[0]["cart"].items.insert(0, 2)
+        deps.items[1].items = 3
+
+    def fail(deps):
+        deps.items[0]["cart"].items.clear()
+        raise ConnectionError
+
+    shared, journal = Shared(new(), ()), []
+    with pytest.raises(ConnectionError):
+        await step(shared, fail)
+    await step(shared, add, journal)
+    for deps in (shared.value, replayed(new(), journal)):
+        assert (deps.items[0]["cart"].items, deps.items[1].items) == (items([2, 1]), 3)
+
+
+@pytest.mark.parametrize(
+    "change", [lambda cart: cart.items.append(Cart([])), lambda cart: setattr(cart, "x", range(1))]
+)
+async def test_a_value_that_cannot_be_recorded_is_refused_in_an_inner_object(change):
+    with pytest.raises(InvalidValue, match=r"`cart\.(items|x)` in a dict"):
+        await step(Shared({"cart": Cart([])}, ()), lambda deps: change(deps["cart"]))
+
+
+async def test_an_object_is_still_found_in_a_set_and_among_keys():
+    cart = Cart([])
+    shared = Shared({"cart": cart, "open": {cart}, "totals": {cart: 3}}, ())
+    assert await step(shared, lambda deps: deps["cart"] in deps["open"] and deps["totals"][deps["cart"]]) == 3
+
+
+async def test_clients_pools_and_loggers_in_an_object_are_not_copied():
+    with httpx.Client() as client, closing(sqlite3.connect(":memory:")) as connection:
+        pool, library = Cart([connection]), httpx.DigestAuth("ada", "hunter2")
+        library.lock = threading.Lock()
+        handles = [client, connection, pool, library, create_engine("sqlite://"), logging.getLogger("a"), queue.Queue()]
+        handles += [asyncio.Event(), threading.local(), random.Random(), SecretStr("a"), sys, Cart]
+        shared, journal = Shared({"repository": Cart(handles)}, ()), []
+
+        def use(deps):
+            deps["repository"].log, deps["repository"].idle = logging.getLogger("b"), {"first": connection}
+            return list(map(id, deps["repository"].items))
+
+        assert await step(shared, use, journal) == list(map(id, handles))
+        assert (journal, shared.value["repository"].idle) == ([b"[]"], {"first": connection})
+
+
+@pytest.mark.parametrize(("is_own", "has_lock"), [(False, False), (True, True)])
+async def test_an_installed_class_is_data_if_it_holds_only_data_or_is_of_the_app(is_own, has_lock, monkeypatch):
+    def new():
+        cart = type("Cart", (), {"__module__": "httpx"})()
+        cart.items, cart.lock = [], threading.Lock() if has_lock else None
+        return {"cart": cart}
+
+    monkeypatch.setattr(_objects, "OWN_PACKAGES", {"httpx"} if is_own else set())
+    await step(Shared(new(), ()), lambda deps: deps["cart"].items.append(1), journal := [])
+    assert replayed(new(), journal)["cart"].items == [1]
+
+
+class Shelf(SQLModel, table=True):
+    id: int | None = Field(default=None, primary_key=True)
+    name: str
+    books: list["Book"] = Relationship(back_populates="shelf")
+
+
+class Book(SQLModel, table=True):
+    id: int | None = Field(default=None, primary_key=True)
+    shelf_id: int | None = Field(default=None, foreign_key="shelf.id")
+    shelf: Optional[Shelf] = Relationship(back_populates="books")  # noqa: UP045
+
+
+@pytest.fixture
+def library():
+    """Return a function that opens a session, and one that loads the only shelf with its books."""
+    engine = create_engine("sqlite://")
+    SQLModel.metadata.create_all(engine, [Shelf.__table__, Book.__table__])
+
+    def load():
+        with Session(engine) as session:
+            shelf = session.exec(select(Shelf)).one()
+            assert all(book.shelf is shelf for book in shelf.books)
+            return shelf
+
+    with Session(engine) as session:
+        session.add(Shelf(name="old", books=[Book()]))
+        session.commit()
+    yield lambda **options: Session(engine, **options), load
+    engine.dispose()
+
+
+@pytest.mark.parametrize("is_loaded_by_tool", [False, True])
+async def test_the_changes_to_a_row_are_replayed_and_a_later_tool_can_save_them(library, is_loaded_by_tool):
+    session_of, load = library
+
+    def new():
+        return {"shelf": None if is_loaded_by_tool else load()}
+
+    def change(deps):
+        deps["shelf"].name = "new"
+        deps["shelf"].books.append(Book())
+
+    def save(deps):
+        with session_of(expire_on_commit=False) as session:
+            session.add(deps["shelf"])
+            session.commit()
+
+    shared, journal, fresh = Shared(new(), ()), [], new()
+    await step(shared, lambda deps: deps.update(shelf=deps["shelf"] or load()), journal)
+    await step(shared, change, journal)
+    await step(Shared(replayed(fresh, journal), ()), save)
+    for shelf in (fresh["shelf"], load()):
+        assert (shelf.name, [(book.id, book.shelf is shelf) for book in shelf.books]) == ("new", [(1, True), (2, True)])
+    await step(Shared(fresh, ()), save)
+    assert len(load().books) == 2
+
+
+async def test_a_row_that_a_tool_leaves_expired_is_refused(library):
+    session_of, load = library
+
+    def save(deps):
+        with session_of() as session:
+            session.add(deps["shelf"])
+            session.commit()
+
+    with pytest.raises(InvalidValue, match="expired"):
+        await step(Shared({"shelf": load()}, ()), save)
 
 
 async def test_a_large_table_is_copied_once_and_compared_without_a_call_for_each_row():

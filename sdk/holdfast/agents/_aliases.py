@@ -14,7 +14,17 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import reduce
 from typing import Any
 
-from holdfast.agents._data import content_of, fill, is_data, member, parts_among, shallow_copy, values_in
+from holdfast.agents._data import (
+    content_of,
+    fill,
+    is_data,
+    is_tuple,
+    map_tuple,
+    member,
+    parts_among,
+    shallow_copy,
+    values_in,
+)
 from holdfast.agents._values import register
 
 
@@ -51,10 +61,10 @@ class AliasWriter:
     def write(self, value: Any) -> Any:
         if not self._aliased or not is_data(type(value), self._opaque):
             return value
-        if type(value) is tuple:
-            return tuple(map(self.write, value))
+        if is_tuple(value):
+            return map_tuple(self.write, value)
         if (key := id(value)) not in self._aliased:
-            return _filled(shallow_copy(value), self.write)
+            return _filled(shallow_copy(value), self.write) if parts_among([value], self._opaque) else value
         if key not in self._aliases:
             self._aliases[key] = Alias(len(self.targets))
             self.targets.append(target := {})
@@ -70,8 +80,8 @@ def resolved(root: Any, targets: list[dict[str, Any]], values: list[Any]) -> lis
     found: dict[int, Any] = {}
 
     def read(value: Any) -> Any:
-        if type(value) is tuple:
-            return tuple(map(read, value))
+        if is_tuple(value):
+            return map_tuple(read, value)
         if type(value) is not Alias:
             return _filled(value, read) if is_data(type(value), ()) else value
         if value.target not in found:

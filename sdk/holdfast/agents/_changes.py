@@ -20,7 +20,7 @@ from pydantic import BaseModel
 
 from holdfast import TerminalError
 from holdfast.agents._aliases import resolved
-from holdfast.agents._data import member, remove, store
+from holdfast.agents._data import fill, member, remove, store
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
 
 Change: TypeAlias = list[Any]
@@ -60,7 +60,7 @@ def perform(part: Any, change: Change) -> None:
     if operation == "extend":
         part.extend(value)
     elif operation == "replace":
-        part[:] = value
+        fill(part, value)
     elif operation == "members":
         part.update(value[0])
         part.difference_update(value[1])

@@ -1,33 +1,41 @@
 """Finds, copies and watches the plain data in an object, such as an agent's ``deps``.
 
-A *part* is a list, dict, set, dataclass or Pydantic model, at any depth and also within tuples. Its *content* is a
-shallow copy of its items or attributes. Any other object is not looked into. Parts of one class are processed together,
-in loops that run in C, because an application may pass a large table.
+A *part* is a list, dict, set, deque, dataclass, model, database row or ordinary object, at any depth and also within
+tuples. Its *content* is a shallow copy of its items or attributes. Handles, such as clients, are not looked into. Parts
+of one class are processed together, in loops that run in C, because an application may pass a large table.
 """
 
 # These values have any type, so the members of a container are unknown.
 # pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false, reportUnknownMemberType=false
+# pyright: reportUnknownLambdaType=false
 
 from __future__ import annotations
 
 import copy
 import dataclasses
+from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator
+from enum import Enum
 from functools import lru_cache
 from itertools import chain
 from operator import is_
 from types import SimpleNamespace
 from typing import Any, NamedTuple, TypeVar, cast
 
+import msgspec
 from pydantic import BaseModel
+
+from holdfast import InvalidValue
+from holdfast.agents import _rows
+from holdfast.agents._objects import attribute_reader, is_from_library, is_ordinary, is_resource
+from holdfast.agents._values import CLASSES_MAX, encode
 
 T = TypeVar("T")
 
-CLASSES_MAX = 1_000
 BATCH_PARTS_MAX = 1_000
 """Most parts that are compared at once. If one of them has changed, they are compared one by one."""
-_CONTAINERS: tuple[type, ...] = (list, dict, set, tuple, BaseModel, SimpleNamespace)
-_RESOURCE_METHODS = ("close", "aclose", "__enter__", "__aenter__", "__del__")
+_SEQUENCES = (list, deque, bytearray)
+_CONTAINERS: tuple[type, ...] = (*_SEQUENCES, dict, set, BaseModel, SimpleNamespace, msgspec.Struct)
 
 
 class Batch(NamedTuple):
@@ -39,31 +47,93 @@ class Batch(NamedTuple):
     """Whether the contents held further parts when they were read."""
 
 
-def is_resource(value: object) -> bool:
-    """Return whether an object can be closed, like a client or a connection."""
-    return any(hasattr(type(value), name) for name in _RESOURCE_METHODS)
+class _Nature(Enum):
+    """What the instances of a class are."""
 
-
-def is_data(kind: Any, opaque: tuple[type, ...]) -> bool:
-    """Return whether the instances of a class are parts or tuples. Those of the classes in ``opaque`` never are."""
-    return _is_data(kind, opaque)
+    TUPLE = "tuple"
+    PART = "part"
+    OBJECT = "an ordinary object, which is a part unless its attributes show that it is a handle"
+    ROW = "a database row, which is a part unless a session holds it"
 
 
 @lru_cache(maxsize=CLASSES_MAX)
-def _is_data(kind: Any, opaque: tuple[type, ...]) -> bool:
-    if issubclass(kind, opaque) or (issubclass(kind, tuple) and kind is not tuple):
-        return False
-    return dataclasses.is_dataclass(kind) or issubclass(kind, _CONTAINERS)
+def _nature(kind: Any, opaque: tuple[type, ...]) -> _Nature | None:
+    if issubclass(kind, (*opaque, Enum)):
+        return None
+    if issubclass(kind, tuple):
+        return _Nature.TUPLE if kind is tuple or hasattr(kind, "_make") else None
+    if _rows.is_row_class(kind):
+        return _Nature.ROW
+    if dataclasses.is_dataclass(kind) or issubclass(kind, _CONTAINERS):
+        return _Nature.PART
+    return _Nature.OBJECT if is_ordinary(kind) else None
+
+
+def is_data(kind: Any, opaque: tuple[type, ...]) -> bool:
+    """Return whether the instances of a class may be parts or tuples. Those of the classes in ``opaque`` never are."""
+    return _nature(kind, opaque) is not None
+
+
+def is_object(value: Any) -> bool:
+    """Return whether a value is an ordinary object, as opposed to a container or a class with declared fields."""
+    return _nature(cast("Any", type(value)), ()) is _Nature.OBJECT
+
+
+def is_tuple(value: Any) -> bool:
+    return _nature(cast("Any", type(value)), ()) is _Nature.TUPLE
+
+
+def map_tuple(function: Callable[[Any], Any], value: Any) -> Any:
+    return tuple.__new__(value.__class__, map(function, value))
 
 
 def parts_among(values: Iterable[Any], opaque: tuple[type, ...]) -> list[Any]:
     """Return the values that are parts, and the parts in those that are tuples."""
     found: list[Any] = []
     level = list(values)
-    while kinds := {kind for kind in set(map(type, level)) if _is_data(kind, opaque)}:
-        found += [each for each in level if type(each) in kinds and type(each) is not tuple]
-        level = list(chain.from_iterable(each for each in level if type(each) is tuple)) if tuple in kinds else []
+    while natures := {kind: nature for kind in set(map(type, level)) if (nature := _nature(kind, opaque))}:
+        inner: list[Any] = []
+        for kind, nature in natures.items():
+            members: list[Any] = [each for each in level if type(each) is kind]
+            if nature is _Nature.TUPLE:
+                inner += chain.from_iterable(members)
+            elif nature is _Nature.OBJECT:
+                found += [each for each in members if not _is_handle(each, opaque)]
+            else:
+                found += members if nature is _Nature.PART else filter(_rows.is_free, members)
+        level = inner
     return found
+
+
+def _is_handle(value: Any, opaque: tuple[type, ...]) -> bool:
+    """Return whether an ordinary object is a library's that holds more than data, or is a pool."""
+    if is_from_library(value.__class__):
+        return not all(map(_is_recordable, leaves(value, opaque)))
+    return any(type(each) in (list, deque) and are_resources(each) for each in content_of(value).values())
+
+
+def are_resources(values: Any) -> bool:
+    """Return whether a collection is not empty, and has only the likes of connections."""
+    return bool(values) and all(is_resource(each) and not is_data(type(each), ()) for each in values)
+
+
+def leaves(value: Any, opaque: tuple[type, ...]) -> Iterator[Any]:
+    """Yield the values that can't be looked into, at any depth."""
+    waiting, seen = [value], {}
+    while waiting:
+        if not is_data(type(each := waiting.pop()), opaque):
+            yield each
+        elif id(each) not in seen:
+            seen[id(each)] = each
+            waiting += each if is_tuple(each) else values_in(content_of(each))
+
+
+def _is_recordable(value: Any) -> bool:
+    try:
+        encode(value)
+    except InvalidValue:
+        return False
+    return True
 
 
 def batches(roots: list[Any], opaque: tuple[type, ...], known: Container[int] = ()) -> Iterator[Batch]:
@@ -117,6 +187,7 @@ class Copier:
         self.twins: dict[int, Any] = {}
         """The copy of each part, by the id of the original, which the caller must keep alive."""
         self._opaque = opaque
+        self._has_objects = False  # whether a twin may be a key that is compared by identity
 
     def copy_parts(self, roots: list[Any]) -> list[tuple[Batch, Batch]]:
         """Copy the parts that have no twin yet. Return the batches of the originals and of their twins."""
@@ -124,9 +195,10 @@ class Copier:
         made = [_shallow_copies(batch.parts) for batch in originals]
         for batch, twins in zip(originals, made, strict=True):
             self.twins.update(zip(map(id, batch.parts), twins, strict=True))
+            self._has_objects |= _has_identity(twins[0])
         pairs: list[tuple[Batch, Batch]] = []
         for batch, twins in zip(originals, made, strict=True):
-            if batch.has_children:
+            if batch.has_children or self._has_objects:
                 contents = list(map(self.content_of_twin, batch.contents))
                 for twin, content in zip(twins, contents, strict=True):
                     fill(twin, content)
@@ -136,12 +208,16 @@ class Copier:
         return pairs
 
     def twin_of(self, value: Any) -> Any:
-        return tuple(map(self.twin_of, value)) if type(value) is tuple else self.twins.get(id(value), value)
+        return map_tuple(self.twin_of, value) if is_tuple(value) else self.twins.get(id(value), value)
 
     def content_of_twin(self, content: Any) -> Any:
+        members = map(self._key_of_twin, content) if self._has_objects else content
         if type(content) is dict:
-            return dict(zip(content, map(self.twin_of, content.values()), strict=True))
-        return list(map(self.twin_of, content)) if type(content) is list else set(content)
+            return dict(zip(members, map(self.twin_of, content.values()), strict=True))
+        return list(map(self.twin_of, content)) if type(content) is list else set(members)
+
+    def _key_of_twin(self, key: Any) -> Any:
+        return self.twin_of(key) if _has_identity(key) else key
 
 
 def copy_data(value: T, opaque: tuple[type, ...] = ()) -> T:
@@ -171,10 +247,16 @@ def member(owner: Any, key: Any) -> Any:
 
 def store(owner: Any, key: Any, value: Any) -> None:
     """Set an item or attribute, without validation."""
-    if isinstance(owner, dict | list):
+    if isinstance(owner, (dict, *_SEQUENCES)):
         owner[key] = value
+    elif _rows.is_row_class(owner.__class__):
+        _rows.store_in_row(owner, key, value)
+    elif isinstance(owner, msgspec.Struct):
+        msgspec.structs.force_setattr(owner, key, value)
     elif isinstance(owner, BaseModel) and key not in type(owner).model_fields and key not in vars(owner):
         setattr(owner, key, value)  # An extra or private attribute.
+    elif _reader(owner.__class__) is vars:
+        vars(owner)[key] = value  # A property may have the same name.
     else:
         object.__setattr__(owner, key, value)  # The class may be frozen.
 
@@ -183,6 +265,8 @@ def remove(owner: Any, key: Any) -> None:
     """Delete an item or attribute, if it exists."""
     if issubclass(owner.__class__, dict):
         owner.pop(key, None)
+    elif _rows.is_row_class(owner.__class__):
+        vars(owner).pop(key, None)
     elif key in _views([owner])[0]:
         (delattr if isinstance(owner, BaseModel) and key not in vars(owner) else object.__delattr__)(owner, key)
 
@@ -192,6 +276,9 @@ def fill(part: Any, content: Any) -> None:
     kind: Any = part.__class__
     if issubclass(kind, list):
         part[:] = content
+    elif issubclass(kind, _SEQUENCES):
+        part.clear()
+        part.extend(content)
     elif issubclass(kind, set):
         part.intersection_update(content)
         part.update(content)
@@ -205,6 +292,12 @@ def fill(part: Any, content: Any) -> None:
                 remove(part, key)
         for key, value in content.items():
             store(part, key, value)
+
+
+def _has_identity(value: Any) -> bool:
+    """Return whether a value, as a key, equals only itself."""
+    kind: Any = type(value)
+    return kind.__hash__ is object.__hash__
 
 
 def _are_same(views: list[Any], contents: list[Any]) -> bool:
@@ -230,33 +323,36 @@ def _views(parts: list[Any]) -> list[Any]:
 
 
 def _shape(kind: Any) -> Any:
-    return list if issubclass(kind, list) else set if issubclass(kind, set) else dict
+    return list if issubclass(kind, _SEQUENCES) else set if issubclass(kind, set) else dict
 
 
 @lru_cache(maxsize=CLASSES_MAX)
-def _reader(kind: Any) -> Callable[[Any], dict[str, Any]] | None:
+def _reader(kind: Any) -> Callable[[Any], Any] | None:
     if issubclass(kind, list | dict | set | tuple):
         return None
-    if issubclass(kind, BaseModel):
-        if kind.__private_attributes__ or kind.model_config.get("extra") == "allow":
-            return lambda model: {**vars(model), **(model.model_extra or {}), **(model.__pydantic_private__ or {})}
-    elif dataclasses.is_dataclass(kind) and _has_slots(kind):
-        names = [field.name for field in dataclasses.fields(kind)]
-        return lambda value: {name: getattr(value, name) for name in names if hasattr(value, name)}
+    if issubclass(kind, _SEQUENCES):
+        return list
+    if _rows.is_row_class(kind):
+        return _rows.content_of_row
+    if not issubclass(kind, BaseModel):
+        return attribute_reader(kind)
+    if kind.__private_attributes__ or kind.model_config.get("extra") == "allow":
+        return lambda model: {**vars(model), **(model.model_extra or {}), **(model.__pydantic_private__ or {})}
     return vars
-
-
-def _has_slots(kind: Any) -> bool:
-    return not kind.__dictoffset__ or any(getattr(base, "__slots__", ()) for base in kind.__mro__)
 
 
 def _shallow_copies(parts: list[Any]) -> list[Any]:
     kind: Any = parts[0].__class__
     if kind in (dict, list, set):
         return list(map(kind, parts))
-    if issubclass(kind, _CONTAINERS) or _has_slots(kind):
+    if _rows.is_row_class(kind):
+        return list(map(_rows.copy_row, parts))
+    if issubclass(kind, _CONTAINERS):
         return list(map(copy.copy, parts))
     twins: list[Any] = [object.__new__(kind) for _ in parts]
-    for twin, part in zip(twins, parts, strict=True):
-        vars(twin).update(vars(part))
+    for twin, content in zip(twins, _views(parts), strict=True):
+        if _reader(kind) is vars:
+            vars(twin).update(content)
+        else:
+            fill(twin, content)
     return twins

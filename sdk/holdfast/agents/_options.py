@@ -82,9 +82,11 @@ def check_tool_options(owner: str, options: ToolOptions) -> None:
         raise DefinitionError(f"{owner} has durable=False, so it is no step: remove its other options")
 
 
-def check_tool_names(options: AgentOptions, known: Collection[str]) -> None:
-    """Raise DefinitionError if ``tools`` names a tool that the agent lacks. ``known`` must hold all of its tools."""
-    if unknown := sorted(set(options.get("tools", {})).difference(known)):
+def check_tool_names(options: AgentOptions, known: Collection[str], also: Collection[str] = ()) -> None:
+    """Raise DefinitionError if ``tools`` names a tool that the agent lacks. ``known`` must hold all of its tools,
+    and ``also`` the other steps that take options.
+    """
+    if unknown := sorted(set(options.get("tools", {})).difference(known, also)):
         raise DefinitionError(
             f"tools has options for {', '.join(map(repr, unknown))}, but the agent's tools are {sorted(known)}"
         )

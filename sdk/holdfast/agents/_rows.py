@@ -7,11 +7,15 @@ saves the changes that the original had not saved yet. SQLAlchemy is not importe
 from __future__ import annotations
 
 import sys
+from operator import is_
 from typing import Any
 
 from pydantic import BaseModel
 
 from holdfast import InvalidValue
+
+_IS_STORED = "<stored>"
+"""The key in a row's content that says that its table has it. Journals contain it."""
 
 
 def is_row_class(kind: Any) -> bool:
@@ -81,6 +85,73 @@ def fill_row(row: Any, fields: dict[str, Any], is_stored: bool, changed: dict[st
                 state.committed_state[name] = before[0]
     if isinstance(row, BaseModel):
         object.__setattr__(row, "__pydantic_fields_set__", set(given))
+
+
+def is_free(row: Any) -> bool:
+    """Return whether a row can be copied: no session holds it, and none of its columns has expired."""
+    state = _orm().attributes.instance_state(row)
+    return state.session is None and state.expired_attributes.intersection(state.mapper.columns.keys()) <= set(
+        vars(row)
+    )
+
+
+def copy_row(row: Any) -> Any:
+    """Return a shallow copy with an instance state of its own."""
+    twin = new_row(row.__class__)
+    vars(twin).update(vars(row) | vars(twin))
+    fill_row(twin, **state_of_row(row))
+    _orm().attributes.instance_state(twin).info["holdfast_origin"] = _origin(row)
+    return twin
+
+
+def content_of_row(row: Any) -> dict[str, Any]:
+    """Return a row's attributes. A collection is a tuple, which stays the same object until its members change."""
+    state = _orm().attributes.instance_state(row)
+    content = {name: value for name, value in vars(row).items() if name != "_sa_instance_state"}
+    for name, relationship in state.mapper.relationships.items():
+        if relationship.uselist and name in content:
+            members = tuple(content[name].values() if hasattr(content[name], "values") else content[name])
+            known = state.info.get(key := f"holdfast {name}", ())
+            is_known = len(known) == len(members) and all(map(is_, known, members))
+            content[name] = state.info[key] = known if is_known else members
+    return content if state.key is None else content | {_IS_STORED: True}
+
+
+def store_in_row(row: Any, name: str, value: Any) -> None:
+    """Set a member of a row's content without validators or events. A session will save it if it differs."""
+    orm = _orm()
+    state, old = orm.attributes.instance_state(row), content_of_row(row).get(name, orm.base.NO_VALUE)
+    if name == _IS_STORED:
+        if state.key is None:
+            orm.make_transient_to_detached(row)
+    elif (relationship := state.mapper.relationships.get(name)) is None:
+        vars(row)[name] = value
+        if name in state.manager and old != value:
+            orm.attributes.flag_modified(row, name)
+    elif old is not value:
+        members, olds = [each if type(each) is tuple else (each,) for each in (value, old)]
+        is_same = len(members) == len(olds) and all(map(_is_same_row, members, olds))
+        is_unsaved, stored = name in state.committed_state or not is_same, state.committed_state.get(name, old)
+        orm.attributes.set_committed_value(row, name, value)
+        state.info[f"holdfast {name}"] = members
+        if is_unsaved:  # A session would take an original that its copy has replaced for a removed row.
+            copies = dict(zip(map(_origin, olds if is_same else members), members, strict=True))
+            orm.attributes.flag_modified(row, name)
+            if relationship.uselist and not isinstance(stored, orm.base.LoaderCallableStatus):
+                state.committed_state[name] = [copies.get(_origin(each), each) for each in stored]
+
+
+def _is_same_row(one: Any, other: Any) -> bool:
+    """While a record is written or read, an alias, whose origin is a number, stands in the place of a row."""
+    origins = _origin(one), _origin(other)
+    return origins[0] == origins[1] or int in map(type, origins)
+
+
+def _origin(value: Any) -> object:
+    """Return what only a row and its copies have in common."""
+    if not is_row_class(value.__class__):
+        return getattr(value, "target", value)
+    return _orm().attributes.instance_state(value).info.setdefault("holdfast_origin", object())
 
 
 def _orm() -> Any:

@@ -21,7 +21,8 @@ from typing import Any, Self, TypeVar, cast
 from weakref import WeakValueDictionary
 
 from holdfast.agents._changes import Changes, apply_changes
-from holdfast.agents._data import is_data, is_resource, parts_among
+from holdfast.agents._data import is_data, is_object, parts_among
+from holdfast.agents._objects import is_python_class
 from holdfast.agents._working_copy import WorkingCopy
 
 T = TypeVar("T")
@@ -223,17 +224,9 @@ class Draft:
 
 
 def _roots(value: Any, opaque: tuple[type, ...]) -> list[Any]:
-    """Return the outermost parts. The object itself is one whatever its class, unless it is a client or the like."""
-    if is_data(type(value), opaque):
+    """Return the outermost parts. The object itself is one whoever has defined it, unless it declares a resource."""
+    kind: Any = value.__class__
+    if is_data(kind, opaque) and not is_object(value):
         return parts_among([value], opaque)
-    is_plain = hasattr(value, "__dict__") and not (callable(value) or isinstance(value, opaque) or is_resource(value))
-    return [value] if is_plain and _is_python_class(value.__class__) else []
-
-
-def _is_python_class(kind: type[Any]) -> bool:
-    """Return whether the state of an instance is all in its attributes, unlike that of an enum or a C type."""
-    try:
-        object.__new__(kind)
-    except TypeError:
-        return False
-    return not issubclass(kind, Enum)
+    is_plain = is_object(value) or (hasattr(value, "__dict__") and is_python_class(kind))
+    return [value] if is_plain and not isinstance(value, (*opaque, Enum)) else []

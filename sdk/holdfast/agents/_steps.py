@@ -1,6 +1,6 @@
 """Runs an agent's model calls and tool calls as steps. An adapter supplies the calls, and serialises their results.
 
-Results are bytes, because the SDK's JSON sorts the keys of objects, and a model reads a tool's result in order.
+Results are bytes, which a step writes with `record`, because they hold values whose types no annotation declares.
 
 The steps and the approval of a tool call carry its identity, so that a replay with changed code can't give one call the
 result or the approval of another.
@@ -18,17 +18,19 @@ from hashlib import sha256
 from typing import Any, TypeAlias, cast
 
 from holdfast import Context, ExceptionType, Limit, RetryPolicy, TerminalError, emit, set_step_details, settle_weight
-from holdfast.adapters import began_on_earlier_sdk, current_step, skip_frames
+from holdfast.adapters import began_on_earlier_sdk, current_step, handler_module, skip_frames
 from holdfast.agents._approvals import ASKING_AGENT, request_approval
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
 from holdfast.agents._items import Text, ToolEnded, ToolStarted, shown_arguments
 from holdfast.agents._model_errors import UnknownFailures, classify_provider_error
 from holdfast.agents._nesting import ENCLOSING_STEP, EnclosingStep, HandlerNeeded, needs_handler
+from holdfast.agents._objects import OWN_PACKAGES
 from holdfast.agents._options import AgentOptions, is_handler_code, tool_options
 from holdfast.agents._turn import ApprovalRequest, Approver, Decision
 from holdfast.context import StepOptions
+from holdfast.serde import BytesSerde
 
-Call: TypeAlias = Callable[[], Awaitable[bytes]]
+Call: TypeAlias = Callable[[], Awaitable[bytes | Exception]]
 Raises: TypeAlias = Sequence[type[Exception] | ExceptionType]
 
 FALLBACK_RETRY = RetryPolicy(max_attempts=3, max_duration="1m")
@@ -59,6 +61,29 @@ _UNKNOWN_FAILURES = UnknownFailures()
 skip_frames("holdfast.agents")
 
 
+def record(write: Callable[..., bytes], *values: Any) -> bytes | Exception:
+    """Return a step's result, or the exception of writing it. Raising that would run a finished function again."""
+    try:
+        return write(*values)
+    except Exception as error:  # noqa: BLE001 - the step's serde raises it
+        return error
+
+
+class _RecordSerde(BytesSerde):
+    def serialize(self, value: bytes | Exception) -> bytes:
+        if isinstance(value, Exception):
+            raise value
+        return value
+
+
+_RECORD: Any = _RecordSerde()
+
+
+def _as_bytes(run: Callable[..., Awaitable[bytes | Exception]]) -> Callable[..., Awaitable[bytes]]:
+    """The handler gets only bytes, because the serde raises an exception instead of recording it."""
+    return cast("Callable[..., Awaitable[bytes]]", run)
+
+
 class AgentSteps:
     """The durable operations of an agent in one handler. All methods are handler code, and may run concurrently.
 
@@ -67,6 +92,7 @@ class AgentSteps:
 
     def __init__(self, ctx: Context, options: AgentOptions, approver: Approver | None = None) -> None:
         """``approver`` replaces `request_approval`, unless the options have one. A conversation passes it."""
+        OWN_PACKAGES.add(handler_module().partition(".")[0])
         self.ctx = ctx
         self.options = options
         self.streams = options.get("stream", True)
@@ -96,7 +122,7 @@ class AgentSteps:
         invocation_id = self.ctx.id
         retry = self.options.get("model_retry") or (FALLBACK_RETRY if has_fallback else None)
 
-        async def run(_arguments: Any) -> bytes:
+        async def run(_arguments: Any) -> bytes | Exception:
             state = _ModelCall(secrets.token_hex(6) if self.streams else None)
             _MODEL_CALL.set(state)
             ENCLOSING_STEP.set(EnclosingStep(name))
@@ -122,7 +148,7 @@ class AgentSteps:
         estimate = prompt_characters // CHARACTERS_PER_TOKEN + ESTIMATED_OUTPUT_TOKENS
         return await self.ctx.step(
             name=name,
-            type=bytes,
+            type=_RECORD,
             identity=_DELEGATING_CALL.get() if arguments is None else None,
             retry=retry,
             timeout=self.options.get("model_timeout"),
@@ -132,7 +158,7 @@ class AgentSteps:
             retry_if=_always if raises else None,
             retry_after=True,
             pause_limit=is_named and not has_fallback,  # The fallback is under the same limit.
-        )(run, arguments)
+        )(_as_bytes(run), arguments)
 
     async def tool(self, tool: str, call_id: str, arguments: Any, call: Call, *, raises: Raises = ()) -> bytes:
         """Run a tool call as a step that is named after the tool. ``arguments`` is a JSON value."""
@@ -142,7 +168,7 @@ class AgentSteps:
     async def tool_step(self, tool: str, identity: str, call: Call, *, raises: Raises = ()) -> bytes:
         """Run one step of a tool call that may have several, without emitting items."""
 
-        async def run() -> bytes:
+        async def run() -> bytes | Exception:
             ENCLOSING_STEP.set(EnclosingStep(tool))
             set_step_details(tool=tool)
             return await call()
@@ -158,7 +184,7 @@ class AgentSteps:
         if is_handler_code(self.options, option) or began_on_earlier_sdk():
             return None
 
-        async def run() -> bytes:
+        async def run() -> bytes | Exception:
             ENCLOSING_STEP.set(EnclosingStep(name, can_move=True))
             try:
                 return await call()
@@ -176,15 +202,15 @@ class AgentSteps:
         return None
 
     async def _as_tool(self, name: str, tool: str, identity: str, run: Call, raises: Raises) -> bytes:
-        own = {"name": name, "type": bytes, "identity": identity, "raises": raises}
+        own = {"name": name, "type": _RECORD, "identity": identity, "raises": raises}
         options = cast("StepOptions", own | tool_options(self.options, tool))
         if not options.get("at_most_once"):
             options |= StepOptions(retry_if=_always if raises else None, retry_after=True)
-            return await self.ctx.step(**options)(run)
+            return await self.ctx.step(**options)(_as_bytes(run))
         if identity in self._spent and not began_on_earlier_sdk():
             raise repetition_refused(name)
         try:
-            return await self.ctx.step(**options)(run)
+            return await self.ctx.step(**options)(_as_bytes(run))
         except TerminalError:
             self._spent.add(identity)
             raise
@@ -216,19 +242,19 @@ class AgentSteps:
     async def other(self, name: str, call: Call, *, raises: Raises = (), identity: str = "") -> bytes:
         """Run other IO of the framework as a step, such as listing an MCP server's tools, with the tools' defaults."""
 
-        async def run() -> bytes:
+        async def run() -> bytes | Exception:
             ENCLOSING_STEP.set(EnclosingStep(name))
             return await call()
 
         return await self.ctx.step(
             name=name,
-            type=bytes,
+            type=_RECORD,
             identity=identity or _DELEGATING_CALL.get(),
             retry=self.options.get("tool_retry"),
             timeout=self.options.get("tool_timeout"),
             raises=raises,
             retry_if=_always if raises else None,
-        )(run)
+        )(_as_bytes(run))
 
     async def approve(self, request: ApprovalRequest, call_id: str = "") -> Decision:
         """Wait for a person's decision. An awakeable has no command in the journal, so a step records what is asked."""

@@ -15,14 +15,16 @@ import json
 import sys
 from base64 import b64decode, b64encode
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Generator, Iterable, Mapping
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import cached_property, lru_cache, partial
-from pathlib import Path
-from types import MemberDescriptorType
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
+from pathlib import Path, PurePosixPath
+from types import MappingProxyType, MemberDescriptorType
 from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -42,6 +44,7 @@ _TEXT = frozenset({str})
 _SCALARS = frozenset({str, int, float, bool, type(None)})
 _WRITERS: dict[type, tuple[str, Callable[[Any], Any]]] = {}
 _READERS: dict[str, Callable[[Any], Any]] = {}
+_DECLARED: ContextVar[Mapping[str, type]] = ContextVar("holdfast_declared_classes", default=MappingProxyType({}))
 _BUILT_IN = (OrderedDict, defaultdict, dict, list, set, frozenset, tuple, str, bytes, int, float)
 """The types whose subclasses are recorded. Each comes before its own bases."""
 _FACTORIES: dict[str, Any] = {
@@ -50,6 +53,7 @@ _FACTORIES: dict[str, Any] = {
 """The factories that a recorded ``defaultdict`` may have. It calls its factory, so data must not name any other."""
 _NUMPY_SCALARS = ("numpy:float64", "numpy:str_")
 """Subclasses of built-in types that only their own constructor can create."""
+_ADDRESSES = (IPv4Address, IPv6Address, IPv4Network, IPv6Network)
 _ATTRS_HASH = "_attrs_cached_hash"
 
 _Rows = dict[int, Any]
@@ -65,6 +69,16 @@ def register(kind: type, tag: str, write: Callable[[Any], Any], read: Callable[[
     """Record instances of exactly this class as ``write(value)``. Journals contain ``tag``, so it must not change."""
     _WRITERS[kind] = tag, write
     _READERS[tag] = read
+
+
+@contextmanager
+def declaring(classes: Iterable[type]) -> Generator[None]:
+    """Within this block, also record the classes that a schema names, such as local ones and ``Page[Order]``."""
+    token = _DECLARED.set({_full_name(kind): kind for kind in classes})
+    try:
+        yield
+    finally:
+        _DECLARED.reset(token)
 
 
 def encode(value: Any) -> bytes:
@@ -126,7 +140,7 @@ def _write_object(value: Any, rows: _Rows | None) -> Any:
             f"a value of type {kind.__module__}.{kind.__qualname__} can't be recorded: use JSON values, dataclasses, "
             "Pydantic models, enums, or common types of the standard library such as datetime and Decimal"
         )
-    name = _name_of(kind)
+    name = _full_name(kind) if _DECLARED.get().get(_full_name(kind)) is kind else _name_of(kind)
     if rows is None or not is_row_class(kind):
         return {_TAG: "object", "value": [name, _write(_state_of(value), rows)]}
     if id(value) in rows:
@@ -185,13 +199,17 @@ def _built_in_base(kind: Any) -> Any:
 @lru_cache(maxsize=CLASSES_MAX)
 def _name_of(kind: type[Any]) -> str:
     kind = getattr(kind, "__pydantic_generic_metadata__", {}).get("origin") or kind
-    name = f"{kind.__module__}:{kind.__qualname__}"
+    name = _full_name(kind)
     if _find(name) is not kind:
         raise _RefusedError(
             f"a value of type {kind.__qualname__} can't be recorded, because a replay could not find its class: "
             "define the class at the top level of a module"
         )
     return name
+
+
+def _full_name(kind: Any) -> str:
+    return f"{kind.__module__}:{kind.__qualname__}"
 
 
 def _find(name: str) -> Any:
@@ -209,7 +227,8 @@ def find_global(name: str) -> Any:
 
 
 def _class_named(name: str) -> Any:
-    if (kind := _find(name)) is None:
+    kind: Any = _DECLARED.get().get(name) or _find(name)
+    if not _is_data_class(kind):
         raise InvalidValue(
             f"a recorded value has the class {name}, which no imported module defines as a data class: import its "
             "module when the app starts"
@@ -397,7 +416,7 @@ def _items(value: dict[Any, Any]) -> list[list[Any]]:
 _READERS.update({"object": _build, "dict": dict})
 for _collection in (tuple, set, frozenset):
     register(_collection, _collection.__name__, list, _collection)
-for _text in (UUID, Decimal, AnyUrl, AnyHttpUrl, HttpUrl):
+for _text in (UUID, Decimal, complex, PurePosixPath, AnyUrl, AnyHttpUrl, HttpUrl, *_ADDRESSES):
     register(_text, _text.__name__, str, _text)
 register(type(Path()), "Path", str, Path)
 register(bytes, "bytes", lambda value: b64encode(value).decode(), b64decode)

@@ -26,26 +26,34 @@ from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal
 from functools import cached_property
+from itertools import accumulate
 from operator import is_
 from typing import Any
 
+from msgspec import Struct
 from pydantic import Secret, SecretBytes, SecretStr
 
 from holdfast import InvalidValue
+from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._aliases import AliasWriter, occurrences
 from holdfast.agents._changes import Change, Changes, differences, perform, target_of
 from holdfast.agents._data import (
     Copier,
     Snapshot,
+    are_resources,
     batches,
     content_of,
     fill,
     is_data,
-    is_resource,
+    is_object,
+    is_tuple,
+    leaves,
     parts_among,
     values_in,
 )
-from holdfast.agents._values import encode
+from holdfast.agents._objects import is_from_library, is_resource
+from holdfast.agents._rows import is_row_class, state_of_row
+from holdfast.agents._values import AGENT_RULES, encode
 
 _NUMBERS = (int, float, Decimal)
 
@@ -136,7 +144,7 @@ class WorkingCopy:
         # Inner parts come first, because a change of an outer one may move them.
         placed = sorted((edit for edit in own if id(edit.part) in paths), key=lambda edit: -len(paths[id(edit.part)]))
         written = {edit: aliases.write(edit.change[2]) for edit in placed}
-        recorded = {edit for edit in placed if self._is_recorded(edit, written[edit])}
+        recorded = {edit for edit in placed if self._is_recorded(edit, written[edit], paths[id(edit.part)])}
         for edit in own:
             edit.is_committed = True
             content = self._committed[id(edit.part)][1]
@@ -216,31 +224,57 @@ class WorkingCopy:
         paths: dict[int, list[Any]] = {id(self.value): []}
         waiting, missing = deque([self.value]), wanted - {id(self.value)}
         while waiting and missing:
-            owner = content = waiting.popleft()
-            if id(owner) in self._committed:
-                content = self._committed[id(owner)][1]
-            elif type(owner) is not tuple:
-                content = self._snapshot_of(owner).contents[id(owner)]
+            content = self._committed_content(owner := waiting.popleft())
             for key, each in content.items() if type(content) is dict else enumerate(content):
-                if type(content) is not set and is_data(type(each), self._opaque) and id(each) not in paths:
+                is_known = id(each) in self._twins.contents or id(each) in self._added.contents or is_tuple(each)
+                if type(content) is not set and is_known and id(each) not in paths:
                     paths[id(each)] = [*paths[id(owner)], key]
                     missing.discard(id(each))
                     waiting.append(each)
         return paths
 
-    def _is_recorded(self, edit: _Edit, written: Any) -> bool:
-        """Return False for a secret, a client or a cached value, which stay in the process. Raises InvalidValue."""
-        operation, key, value = edit.change
+    def _committed_content(self, owner: Any) -> Any:
+        if id(owner) in self._committed:
+            return self._committed[id(owner)][1]
+        return owner if is_tuple(owner) else self._snapshot_of(owner).contents[id(owner)]
+
+    def _is_recorded(self, edit: _Edit, written: Any, path: list[Any]) -> bool:
+        """Return False for a change that stays in the process. Raises InvalidValue."""
         try:
-            encode(written)
-        except InvalidValue:
-            owner: Any = edit.part.__class__
-            is_cache = operation == "set" and isinstance(getattr(owner, str(key[0]), None), cached_property)
-            is_private = isinstance(value, Secret | SecretStr | SecretBytes) or is_resource(value)
-            if operation == "set" and (is_cache or is_private or not is_data(owner, self._opaque)):
+            if is_row_class(edit.part.__class__):
+                state_of_row(edit.part)  # It refuses a row that has expired.
+            encode([path, edit.change[1], written])
+        except InvalidValue as error:
+            if self._stays_in_process(edit, path):
                 return False
-            raise
+            place = ".".join(map(str, [*path, *edit.change[1]])) or "the items"
+            raise InvalidValue(
+                f"{error}. The change is to `{place}` in a {type(self.value).__qualname__}; if that is the state of a "
+                "client, give the client's class a close method"
+            ) from None
         return True
+
+    def _stays_in_process(self, edit: _Edit, path: list[Any]) -> bool:
+        """Return whether a value that can't be recorded is a secret, a handle, a cached value or a library's state."""
+        operation, key, value = edit.change
+        if operation == "set" and (
+            isinstance(getattr(edit.part.__class__, str(key[0]), None), cached_property)
+            or isinstance(value, Secret | SecretStr | SecretBytes)
+            or is_resource(value)
+        ):
+            return True
+        owners = [*accumulate(path, lambda owner, step: self._committed_content(owner)[step], initial=self.value)]
+        if began_on_earlier_sdk(AGENT_RULES) and any(isinstance(each, deque | tuple | Struct) for each in owners):
+            return True  # Earlier rules did not look into these, nor into ordinary objects.
+        objects = [each for each in owners if is_object(each) or not is_data(type(each), ())]
+        if not objects:
+            return False
+        if began_on_earlier_sdk(AGENT_RULES) or any(is_from_library(each.__class__) for each in objects):
+            return True
+        if operation != "set":
+            return are_resources(value)
+        is_handle = hasattr(value, "__dict__") and not parts_among([value], self._opaque)
+        return is_handle or (edit.part is objects[-1] and any(map(is_resource, leaves(value, self._opaque))))
 
 
 def _previous(before: Any, change: Change) -> Any:

@@ -7,7 +7,17 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any, cast
 
-from agents import Agent, FunctionTool, Handoff, Model, ModelBehaviorError, RunConfig, RunContextWrapper, Tool
+from agents import (
+    Agent,
+    AgentOutputSchemaBase,
+    FunctionTool,
+    Handoff,
+    Model,
+    ModelBehaviorError,
+    RunConfig,
+    RunContextWrapper,
+    Tool,
+)
 from agents.sandbox import SandboxAgent
 
 import holdfast.agents.openai_agents._internals as private
@@ -61,6 +71,8 @@ class AgentCopies:
         vars(twin)["holdfast_original"] = agent
         if isinstance(agent.model, Model):
             twin.model = StepModel(agent.model, run)
+        if isinstance(agent.output_type, AgentOutputSchemaBase):  # `validate_answer` changes it.
+            twin.output_type = copy.copy(agent.output_type)
         twin.tools = [step_tool(tool, run) for tool in agent.tools]
         twin.tool_use_behavior = step_behavior(agent.tool_use_behavior, run)
         twin.input_guardrails = [step_guardrail(each, run) for each in agent.input_guardrails]

@@ -28,6 +28,7 @@ from holdfast.agents._steps import AgentSteps
 from holdfast.agents._turn import Approver, TurnResult, TurnRunner
 from holdfast.agents._turn_arguments import TurnsWithArguments
 from holdfast.agents._unanswered import UnansweredTurn
+from holdfast.agents._validation import VALIDATION
 from holdfast.agents.openai_agents._agents import agent_problem, reachable_agents
 from holdfast.agents.openai_agents._run import AgentRun
 from holdfast.agents.openai_agents._runner import DurableRunner, DurableStream
@@ -68,7 +69,7 @@ class DurableAgent(Generic[TContext]):
             behaviors = {
                 function_name(each.tool_use_behavior) for each in reachable if callable(each.tool_use_behavior)
             }
-            check_tool_names(options, tools | behaviors)
+            check_tool_names(options, tools | behaviors, also=[VALIDATION])
 
     async def run(self, input: str | list[TResponseInputItem], **options: Unpack[RunOptions[TContext]]) -> RunResult:
         """Run the agent to its end, through all its approvals. The options are those of ``Runner.run``."""

@@ -8,17 +8,21 @@ guardrails it replaces. That needs a few facts which the SDK keeps to itself. `c
 
 from __future__ import annotations
 
+import inspect
 import weakref
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import lru_cache
 from typing import Any, cast
 
-from agents import Agent, FunctionTool, Handoff, Model, Runner
+from agents import Agent, AgentOutputSchema, FunctionTool, Handoff, Model, Runner
 from agents import tool as sdk_tool
 from agents.models.fake_id import FAKE_RESPONSES_ID
 from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_runner
 from agents.tool import invoke_function_tool, maybe_invoke_function_tool_failure_error_function
 from agents.tool_context import ToolContext
 
+from holdfast.agents._values import CLASSES_MAX
 from holdfast_proto.frameworks import require_attributes, require_call, require_use
 
 __all__ = ["FAKE_RESPONSES_ID", "AgentRunner", "get_default_agent_runner", "set_default_agent_runner"]
@@ -41,7 +45,9 @@ def check_names() -> None:
     require_attributes(invoker, "_get_wrapped_callable")
     require_attributes(FunctionTool, "_agent_instance")
     require_attributes(Handoff, "_agent_ref")
-    require_use(cast("Any", ToolContext).__init__, "_custom_data")
+    require_use(cast("Any", ToolContext).__init__, "_custom_data", "_function_tool_arguments")
+    require_use(cast("Any", AgentOutputSchema).validate_json, "_type_adapter")
+    require_use(sdk_tool.function_tool, "params_pydantic_model", "__agents_prepare_arguments__")
     require_call(sdk_tool.set_function_tool_failure_error_function, "tool", None)
     require_call(invoke_function_tool, function_tool=None, context=None, arguments="")
     require_call(maybe_invoke_function_tool_failure_error_function, function_tool=None, context=None, error=None)
@@ -96,13 +102,18 @@ def _copy(tool: FunctionTool) -> FunctionTool:
 
 
 async def invoke_tool(
-    tool: FunctionTool, context: ToolContext[Any], arguments: str, is_raised: Callable[[Exception], bool]
+    tool: FunctionTool,
+    context: ToolContext[Any],
+    arguments: str,
+    supply_arguments: Callable[[ToolContext[Any]], None],
+    is_raised: Callable[[Exception], bool],
 ) -> Any:
     """Call a tool with its own timeout. Its ``failure_error_function`` gets only the errors that are not raised."""
     bare = sdk_tool.set_function_tool_failure_error_function(_copy(tool), None)
     if (bind := getattr(tool.on_invoke_tool, "__agents_bind_function_tool__", None)) is not None:
         bare.on_invoke_tool = bind(bare)
     try:
+        supply_arguments(context)
         if bind is not None and tool.timeout_seconds is None:  # The SDK would first inspect the function's annotations.
             return await bare.on_invoke_tool(context, arguments)
         return await invoke_function_tool(function_tool=bare, context=context, arguments=arguments)
@@ -113,6 +124,39 @@ async def invoke_tool(
         if text is None:
             raise
         return text
+
+
+def output_validator(schema: Any) -> Any:
+    """Return the validator of an output schema, or None if the schema validates with a method of its own."""
+    kind: Any = schema.__class__
+    return schema._type_adapter.validator if kind.validate_json is AgentOutputSchema.validate_json else None
+
+
+class Parser:
+    """Turns the JSON of a call into the arguments of a function that ``function_tool`` has wrapped."""
+
+    def __init__(self, prepare: Any) -> None:
+        self._empty = prepare("{", "")  # For invalid JSON it runs no validator, and returns its parser as ``owner``.
+        schema = inspect.getclosurevars(self._empty.owner).nonlocals["schema"]
+        self.validator: Any = schema.params_pydantic_model.__pydantic_validator__
+
+    def parse(self, tool: str, text: str) -> list[Any]:
+        parsed = self._empty.owner(text, tool)
+        return [parsed.args, parsed.kwargs]
+
+    def supply(self, context: ToolContext[Any], text: str, parsed: list[Any]) -> None:
+        """Make the next call with this context use a result of `parse`."""
+        context._function_tool_arguments = replace(self._empty, arguments=text, args=parsed[0], kwargs=parsed[1])
+
+
+_parser = lru_cache(maxsize=CLASSES_MAX)(Parser)
+
+
+def parser_of(tool: FunctionTool) -> Parser | None:
+    """Return None for a tool that parses its arguments itself."""
+    invoker = getattr(tool.on_invoke_tool, "_original", tool.on_invoke_tool)
+    prepare = getattr(getattr(invoker, "_invoke_tool_impl", None), "__agents_prepare_arguments__", None)
+    return None if prepare is None else _parser(prepare)
 
 
 def tool_notes(context: ToolContext[Any]) -> dict[str, Any]:

@@ -21,6 +21,7 @@ from holdfast.agents._steps import emit_text, note_request, report_usage
 from holdfast.agents._values import decode, encode
 from holdfast.agents.openai_agents._internals import FAKE_RESPONSES_ID, ModelProxy
 from holdfast.agents.openai_agents._run import IS_IN_TOOL, AgentRun
+from holdfast.agents.openai_agents._validation import ANSWER, needing_steps, validate_answer
 
 _PARAMETERS = ("system_instructions", "input", "model_settings", "tools", "output_schema", "handoffs", "tracing")
 _COMMON_ITEMS: dict[str, type[BaseModel]] = {
@@ -91,13 +92,19 @@ class StepModel(ModelProxy):
                 raise as_terminal(error) from error
             usage: dict[str, Any] = recorded["usage"] or {}
             report_usage(recorded["model"], usage.get("input_tokens"), usage.get("output_tokens"))
+            if validated := needing_steps(request, recorded["output"]):
+                recorded["validated"] = validated
             return encode(recorded)
 
         with self._run.failures.watching():
             if problem := settings_problem(request["model_settings"]):
                 raise UsageError(f"this run {problem}")
             size = len(f"{request['system_instructions']}{request['input']}") if steps.counts_tokens else 0
-            return cast("dict[str, Any]", decode(await steps.model("model", execute, prompt_characters=size)))
+            answer: dict[str, Any] = decode(await steps.model("model", execute, prompt_characters=size))
+            self._run.validated_calls.update(answer.get("validated", ()))
+            if ANSWER in answer.get("validated", ()):
+                await validate_answer(self._run, request["output_schema"], _output_and_usage(answer)[0])
+            return answer
 
     async def _get(self, request: dict[str, Any]) -> dict[str, Any]:
         answer = await self._model.get_response(**request)

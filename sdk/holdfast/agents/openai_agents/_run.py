@@ -11,11 +11,10 @@ from typing import Any, TypeVar
 
 from agents import AgentBase, AgentsException, ModelProvider, RunContextWrapper
 
-from holdfast import InvalidValue, TerminalError
-from holdfast.agents._errors import FRAMEWORK_ERROR_CODE, as_terminal
+from holdfast.agents._errors import as_terminal
 from holdfast.agents._failures import FailureLatch
 from holdfast.agents._shared import Shared
-from holdfast.agents._steps import AgentSteps, Call
+from holdfast.agents._steps import AgentSteps, Call, record
 from holdfast.agents._values import decode, encode
 
 Wrapper = TypeVar("Wrapper", bound=RunContextWrapper[Any])
@@ -34,6 +33,8 @@ class AgentRun:
         self.default_provider = default_provider
         """The provider of models that are given by name, if there is no ``run_config``."""
         self.failures = FailureLatch()
+        self.validated_calls: set[str] = set()
+        """The ids of the tool calls whose arguments are validated in a step of their own."""
         self._contexts: dict[int, Shared] = {}
 
     async def call(
@@ -48,7 +49,7 @@ class AgentRun:
         If ``start_step`` returns None, the function is called as handler code."""
         shared = self._contexts[id(wrapper.context)] = Shared.of(wrapper.context, (AgentBase,))
 
-        async def execute() -> bytes:
+        async def execute() -> bytes | Exception:
             async with loan.draft() as draft:
                 own = copy.copy(wrapper)
                 own.context = draft.value
@@ -56,10 +57,7 @@ class AgentRun:
                     result = await draft.watch(function(own))
                 except AgentsException as error:
                     raise as_terminal(error) from error
-                try:
-                    return encode([result, draft.commit()])
-                except InvalidValue as error:
-                    raise TerminalError(f"{name}: {error}", code=FRAMEWORK_ERROR_CODE) from error
+                return record(lambda: encode([result, draft.commit()]))
 
         with shared.lend("context", name) as loan, self.failures.watching():
             if (content := await start_step(execute)) is None:

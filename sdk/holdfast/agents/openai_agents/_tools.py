@@ -21,6 +21,7 @@ from holdfast.agents._options import is_handler_code, tool_options
 from holdfast.agents._steps import call_identity
 from holdfast.agents._unanswered import NO_RESULT, note_call
 from holdfast.agents.openai_agents._run import INPUT_CHECKS, IS_IN_TOOL, AgentRun, call_function
+from holdfast.agents.openai_agents._validation import validate_arguments
 
 Guardrail = TypeVar("Guardrail")
 Invoker = Callable[[ToolContext[Any], str], Awaitable[Any]]
@@ -147,9 +148,11 @@ async def _invoke_function(tool: FunctionTool, run: AgentRun, context: ToolConte
         is_transient = has_policy and not isinstance(error, agents.ModelBehaviorError)
         return is_transient or _ends_run(error)
 
+    supply_arguments = await validate_arguments(run, tool, context.tool_call_id, arguments)
+
     async def execute(own: ToolContext[Any]) -> Any:
         own.agent, own.run_config = original_of(own.agent), original_of(own.run_config)
-        return [await private.invoke_tool(tool, own, arguments, is_raised), private.tool_notes(own)]
+        return [await private.invoke_tool(tool, own, arguments, supply_arguments, is_raised), private.tool_notes(own)]
 
     start = partial(run.steps.tool, tool.name, context.tool_call_id, json_arguments(arguments))
     with run.failures.watching(TerminalError):  # The runner would replace it with an error of its own.
@@ -165,8 +168,9 @@ async def _invoke_agent(tool: FunctionTool, run: AgentRun, context: ToolContext[
         async with run.steps.tool_items(tool.name, context.tool_call_id, shown):
             with run.steps.delegating(call_identity(context.tool_call_id, tool.name, shown)):
                 if private.agent_of_tool(tool) is None:
+                    supply = await validate_arguments(run, tool, context.tool_call_id, arguments)
                     with run.failures.watching(TerminalError):
-                        result = await private.invoke_tool(tool, context, arguments, _ends_run)
+                        result = await private.invoke_tool(tool, context, arguments, supply, _ends_run)
                 else:
                     result = await tool.on_invoke_tool(context, arguments)
             run.failures.check()

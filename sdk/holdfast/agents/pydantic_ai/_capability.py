@@ -28,18 +28,15 @@ from pydantic_core import from_json, to_json
 
 from holdfast import Cancelled, Context, DefinitionError, TerminalError
 from holdfast.adapters import began_on_earlier_sdk, current_context
-from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
 from holdfast.agents._options import check_tool_names, is_handler_code
 from holdfast.agents._steps import AgentSteps, call_identity, emit_text
 from holdfast.agents._turn import ApprovalRequest, Decision
 from holdfast.agents._unanswered import note_call
+from holdfast.agents._validation import VALIDATION
 from holdfast.agents.pydantic_ai._internals import CapabilityWithoutOperations, with_outputs
 from holdfast.agents.pydantic_ai._operations import TOOL_CALL, StepBackend
 from holdfast.agents.pydantic_ai._outputs import StepOutput, output_tool_names
-
-
-def _unrecordable(error: Exception) -> TerminalError:
-    return TerminalError(f"the result of a step can't be recorded: {error}", code=FRAMEWORK_ERROR_CODE)
+from holdfast.agents.pydantic_ai._validation import ValidatedToolset, Validator
 
 
 class Durability(CapabilityWithoutOperations):
@@ -50,7 +47,6 @@ class Durability(CapabilityWithoutOperations):
         durable_unit_noun="step",
         durable_container_noun="handler",
         codec=JSON_CODEC,
-        serialization_failure=_unrecordable,
         # A connection must be closed on the event loop that opened it, so each step opens its own.
         toolset_lifecycles={"function": "enter-always", "mcp": "enter-outside-durable", "dynamic": "enter-never"},
         cancellation_error_types=(Cancelled,),
@@ -65,7 +61,7 @@ class Durability(CapabilityWithoutOperations):
         self._run_toolsets = toolsets
         self._run_model = model
         self._known_models: list[Model] = []
-        self._unseen_tools = set(steps.options.get("tools", {}))
+        self._unseen_tools = set(steps.options.get("tools", {})) - {VALIDATION}
         self._output_names: set[str] = set()  # of the output functions and validators
 
     def with_output_steps(self, agent: AbstractAgent[Any, Any], output_type: Any) -> AbstractAgent[Any, Any]:
@@ -76,8 +72,11 @@ class Durability(CapabilityWithoutOperations):
             self._output_names.add(step.name)
             return step
 
+        def watch(definition: Any, validate: Any, validators: list[Any]) -> Validator:
+            return self._backend.add_output(definition, Validator("", validate, validators))
+
         self._output_names.update(output_tool_names(agent.output_type if output_type is None else output_type))
-        return with_outputs(agent, output_type, wrap)
+        return with_outputs(agent, output_type, wrap, watch)
 
     @property
     def in_durable_context(self) -> bool:
@@ -198,7 +197,17 @@ class Durability(CapabilityWithoutOperations):
         wrapped = super().get_wrapper_toolset(toolset) or toolset
         wrapped.visit_and_replace(_refuse_unless_durable)  # It does not visit the toolsets whose calls are steps.
         self._refuse_unknown_tools()
-        return wrapped
+        return ValidatedToolset(wrapped)
+
+    async def before_tool_validate(self, ctx: RunContext[Any], *, call: ToolCallPart, args: Any, **_: Any) -> Any:
+        tools = ctx.tool_manager and ctx.tool_manager.tools
+        if tools and call.tool_name in tools:
+            await self._backend.validate(ctx, tools[call.tool_name].args_validator, args)
+        return args
+
+    async def before_output_validate(self, ctx: RunContext[Any], *, output_context: Any, output: Any) -> Any:
+        await self._backend.validate(ctx, self._backend.outputs.get(id(output_context.object_def)), output)
+        return output
 
     async def wrap_tool_execute(self, ctx: RunContext[Any], *, call: ToolCallPart, **arguments: Any) -> Any:
         token = TOOL_CALL.set(call)
@@ -230,7 +239,7 @@ class Durability(CapabilityWithoutOperations):
                 return
             names += toolset.tools
         try:
-            check_tool_names(self._steps.options, names)
+            check_tool_names(self._steps.options, names, also=[VALIDATION])
         except DefinitionError as error:
             raise UserError(str(error)) from None
         self._unseen_tools.clear()

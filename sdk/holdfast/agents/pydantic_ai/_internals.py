@@ -2,11 +2,12 @@
 
 # The copied objects are generic, and their type arguments are unknown.
 # pyright: reportUnknownArgumentType=false, reportUnknownLambdaType=false, reportUnknownMemberType=false
-# pyright: reportUnknownVariableType=false
+# pyright: reportUnknownVariableType=false, reportPrivateUsage=false
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import wraps
 from typing import Any, cast
 
@@ -14,6 +15,7 @@ from pydantic_ai import _output
 from pydantic_ai._function_schema import FunctionSchema
 from pydantic_ai.agent import AbstractAgent, Agent, WrapperAgent
 from pydantic_ai.durable_exec import BaseDurabilityCapability
+from pydantic_ai.durable_exec._toolset import _ToolReturn, is_tool_return, unwrap_tool_call_result
 from pydantic_ai.models import Model
 from pydantic_ai.models.fallback import FallbackModel
 
@@ -21,6 +23,7 @@ from holdfast.adapters import current_context
 from holdfast_proto.frameworks import require_attributes, require_call, require_use
 
 Wrap = Callable[[Any], Any]
+Watch = Callable[[Any, Callable[..., Any], list[Any]], Callable[..., Any]]
 
 
 def check_names() -> None:
@@ -33,6 +36,8 @@ def check_names() -> None:
     require_attributes(output.OutputSchema, "toolset")
     require_attributes(output.ObjectOutputProcessor, "_choice_values")
     require_call(output.ObjectOutputProcessor.call, None, "output", run_context=None, wrap_validation_errors=False)
+    require_call(output.BaseObjectOutputProcessor.hook_validate, None, "data", run_context=None, allow_partial=False)
+    require_attributes(output.UnionOutputProcessor, "processors")
     require_attributes(output.OutputValidator, "function", "validate")
     require_attributes(FunctionSchema, "function", "call")
 
@@ -72,16 +77,30 @@ def _guard(kind: Any) -> None:
     kind.__aenter__, kind.__aexit__ = guarded_enter, guarded_exit
 
 
-def with_outputs(agent: AbstractAgent[Any, Any], output_type: Any, wrap: Wrap) -> AbstractAgent[Any, Any]:
+def split_tool_result(result: Any) -> tuple[Any, list[Any]]:
+    """Return the result of a tool's operation without the tool's value, and a list that has the value if it has one."""
+    if not is_tool_return(result):
+        return result, []
+    return _ToolReturn(None, side_effects=result.side_effects), [unwrap_tool_call_result(result)]
+
+
+def with_tool_value(result: Any, value: Any) -> Any:
+    return replace(result, result=value)
+
+
+def with_outputs(agent: AbstractAgent[Any, Any], output_type: Any, wrap: Wrap, watch: Watch) -> AbstractAgent[Any, Any]:
     """Return the agent, or a copy for one run whose output functions and validators are passed through ``wrap``.
 
     Both have the user's ``function``. The first is used as ``call(arguments, ctx)``, the second as ``validate(output,
     ctx)``. The public hooks around them can't change their run context. ``output_type`` is the run's own.
+
+    ``watch`` gets the definition of each structured output, the function that validates it and the validators of
+    Pydantic behind that, and returns the function to use instead.
     """
     original: Any = agent
     changed: dict[str, Any] = {}
     if isinstance(agent, WrapperAgent):
-        if (inner := with_outputs(agent.wrapped, output_type, wrap)) is not agent.wrapped:
+        if (inner := with_outputs(agent.wrapped, output_type, wrap, watch)) is not agent.wrapped:
             changed["wrapped"] = inner
     elif hasattr(agent, "_output_validators"):
         found: list[Any] = []
@@ -91,7 +110,15 @@ def with_outputs(agent: AbstractAgent[Any, Any], output_type: Any, wrap: Wrap) -
             return wrap(function)
 
         schema = original._prepare_output_schema(output_type)
-        schema = _rebuilt(schema, noting, {})
+        copies: dict[int, Any] = {}
+        schema = _rebuilt(schema, noting, copies)
+        for each in copies.values():
+            if isinstance(each, _output.BaseObjectOutputProcessor):
+                processor: Any = each
+                members = processor.processors.values() if hasattr(each, "processors") else [processor]
+                validators = [member.validator for member in members]
+                processor.hook_validate = watch(processor.object_def, processor.hook_validate, validators)
+                found.append(processor)
         if found or original._output_validators or output_type is not None:
             changed["_output_validators"] = [wrap(each) for each in original._output_validators]
             changed["_output_toolset"] = schema.toolset

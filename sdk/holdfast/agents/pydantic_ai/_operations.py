@@ -2,6 +2,8 @@
 
 A step's result is a JSON object. Journals contain it, so its keys must not change: ``result`` is the operation's value,
 ``deps`` the changes to the run's dependencies, and ``usage`` what the agents that a tool has run have consumed.
+``value`` is what a tool has returned, with its types; ``result`` then lacks it. In a model's step, ``validated`` has
+the keys of the validators that get steps of their own.
 """
 
 from __future__ import annotations
@@ -11,9 +13,12 @@ import json
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
 from dataclasses import replace
-from typing import Any, cast
+from functools import lru_cache, partial
+from types import FunctionType, MethodType, NoneType
+from typing import Any, cast, get_args, get_origin, get_type_hints
 
-from pydantic_ai import RunContext, RunUsage
+from pydantic import PydanticUserError, TypeAdapter
+from pydantic_ai import RunContext, RunUsage, ToolReturn
 from pydantic_ai.agent import AbstractAgent
 from pydantic_ai.durable_exec import (
     JSON_CODEC,
@@ -34,18 +39,23 @@ from pydantic_ai.messages import ModelMessage, ModelMessagesTypeAdapter, ModelRe
 from pydantic_ai.models import Model
 from pydantic_ai.toolsets import AbstractToolset
 
-from holdfast import InvalidValue, TerminalError
-from holdfast.agents import _values
-from holdfast.agents._errors import FRAMEWORK_ERROR_CODE, as_terminal
+from holdfast import InvalidValue
+from holdfast.adapters import began_on_earlier_sdk, current_context
+from holdfast.agents._errors import as_terminal
 from holdfast.agents._options import is_handler_code
-from holdfast.agents._shared import Loan, Shared
-from holdfast.agents._steps import CHARACTERS_PER_TOKEN, AgentSteps, Call, note_request, report_usage
+from holdfast.agents._shared import Draft, Loan, Shared
+from holdfast.agents._steps import CHARACTERS_PER_TOKEN, AgentSteps, Call, note_request, record, report_usage
+from holdfast.agents._validation import schema_of, validate_once
+from holdfast.agents._values import AGENT_RULES, CLASSES_MAX, declaring, decode, encode
 from holdfast.agents.pydantic_ai._failures import MODEL_ERRORS, TOOL_ERRORS, prepared_failure
+from holdfast.agents.pydantic_ai._internals import split_tool_result, with_tool_value
+from holdfast.agents.pydantic_ai._validation import Validator
 
 TOOL_CALL: ContextVar[ToolCallPart] = ContextVar("holdfast_tool_call")
 """The call that is being executed, as the model made it. A toolset only knows the tool's name without its prefix."""
 
 _NAMER = JournalOperationNamer("agent")
+_OPAQUE = (AbstractAgent, AbstractToolset, Model)
 
 
 class _Unshared(ParameterTransport[Any, Any]):
@@ -77,12 +87,41 @@ class StepBackend(DurableOperationBackend[dict[str, Any]]):
         """Whether a capability handles failed model requests."""
         self.request_stream: Callable[[Any], Awaitable[Any]] | None = None
         """The function that requests an answer as a stream, if text is emitted."""
+        self.outputs: dict[int, Validator] = {}
+        """The validator of each structured output, by the id of its definition."""
+        self.output_classes: tuple[type, ...] = ()
+        self.validated: list[str] | None = None
+        """The keys of the validators that get steps, as the last model's step has recorded them."""
         self._deps: Shared | None = None
+
+    def add_output(self, definition: Any, validator: Validator) -> Validator:
+        self.outputs[id(definition)] = validator
+        self.output_classes += validator.classes
+        return validator
+
+    def needing_steps(self, ctx: RunContext[Any]) -> list[str]:
+        """Return the keys of the validators that run code."""
+        tools = (ctx.tool_manager and ctx.tool_manager.tools) or {}
+        validators = [*self.outputs.values(), *(tool.args_validator for tool in tools.values())]
+        return sorted({each.key for each in validators if isinstance(each, Validator) and each.runs_code})
+
+    async def validate(self, ctx: RunContext[Any], validator: object, data: Any) -> None:
+        """Run the step of a validator that is about to be called, if it needs one."""
+        if not isinstance(validator, Validator) or current_context() is None:
+            return
+        if self.validated is None:  # The run continues from a response in its history.
+            has_step = validator.runs_code and not began_on_earlier_sdk(AGENT_RULES)
+        else:
+            has_step = validator.key in self.validated
+        if has_step:
+            validate, context = partial(validator.outcome_of, data, ctx), Shared.of(ctx.validation_context, _OPAQUE)
+            read = await validate_once(self.steps, ctx.tool_call_id or "", validate, validator.classes, context)
+            validator.expect(data, read())
 
     def deps(self, ctx: RunContext[Any]) -> Shared:
         """Return the run's dependencies, which tools may change."""
         if self._deps is None or self._deps.value is not ctx.deps:
-            self._deps = Shared.of(ctx.deps, opaque=(AbstractAgent, AbstractToolset, Model))
+            self._deps = Shared.of(ctx.deps, _OPAQUE)
         return self._deps
 
     def bind(self, operation: DurableOperation[Any, Any, Any]) -> BoundDurableOperation[Any, Any, Any]:
@@ -120,12 +159,12 @@ class _BoundOperation(BoundDurableOperation[Any, Any, Any]):
         """``loan`` is None for an operation of the model."""
         is_executed = False
 
-        async def call() -> bytes:
+        async def call() -> bytes | Exception:
             nonlocal is_executed
             is_executed = True
             try:
                 with durable_unit_scope():
-                    return json.dumps(await self._execute(params, loan), separators=(",", ":")).encode()
+                    return await self._execute(params, loan)
             except Exception as error:
                 failure = prepared_failure(error, is_model=self._operation.config_role == "model")
                 if failure is error:
@@ -137,10 +176,16 @@ class _BoundOperation(BoundDurableOperation[Any, Any, Any]):
         finally:
             record_durable_unit(executed=is_executed)
         if loan is not None and "deps" in outcome:
-            loan.apply(_values.decode(outcome["deps"].encode(errors="surrogatepass")))
+            loan.apply(_from_text(outcome["deps"]))
         if "usage" in outcome:
             _run_context(params).usage.incr(JSON_CODEC.load(RunUsage, outcome["usage"]))
-        return self._operation.result_codec.load(outcome["result"])
+        if isinstance(self._operation.operation_id, ModelRequestId):
+            self._backend.validated = outcome.get("validated", [])
+        result = self._operation.result_codec.load(outcome["result"])
+        if "value" not in outcome:
+            return result
+        with declaring(_result_classes(params)):
+            return with_tool_value(result, _from_text(outcome["value"]))
 
     def _name(self) -> str:
         """Return the name of the step. Journals contain it, so it must not change."""
@@ -170,26 +215,43 @@ class _BoundOperation(BoundDurableOperation[Any, Any, Any]):
         except TimeoutError as error:  # The option `model_timeout` has expired, which a fallback should handle too.
             raise as_terminal(ModelTimeoutError(getattr(identity, "model_name", ""), str(error)), 504) from None
 
-    async def _execute(self, params: Any, loan: Loan | None) -> dict[str, Any]:
+    async def _execute(self, params: Any, loan: Loan | None) -> bytes | Exception:
         """Run the operation in its step. The user's code gets copies of what it may change in the run's context."""
         operation = self._operation
         if loan is None:
-            return {"result": operation.result_codec.dump(await self._ask_model(params))}
+            answer = await self._ask_model(params)
+            keys = isinstance(operation.operation_id, ModelRequestId) and self._backend.needing_steps(
+                params.run_context
+            )
+            return record(self._write, params, answer, {"validated": keys} if keys else {}, None)
         is_tool = operation.config_role == "tool"
         ctx = _run_context(params)
         usage_before, usage = copy.copy(ctx.usage), copy.copy(ctx.usage)
         async with loan.draft() as deps:
             own = {"ctx" if is_tool else "run_context": replace(ctx, deps=deps.value, usage=usage)}
             result = await deps.watch(operation.handler(replace(params, **own)))
-            outcome = {"result": operation.result_codec.dump(result)}
+            outcome: dict[str, Any] = {}
+            if is_tool and usage != usage_before:  # Pydantic AI itself records the usage of a capability's operation.
+                outcome["usage"] = JSON_CODEC.dump(RunUsage, usage - usage_before)
+            return record(self._write, params, result, outcome, deps)
+
+    def _write(self, params: Any, result: Any, outcome: dict[str, Any], deps: Draft | None) -> bytes:
+        """Complete the outcome of an operation that has returned. Raises InvalidValue and Pydantic's errors."""
+        rest, values = split_tool_result(result)
+        if values and values[0].__class__ not in (str, NoneType):
             try:
-                if changes := deps.commit():
-                    outcome["deps"] = _values.encode(changes).decode(errors="surrogatepass")
-            except InvalidValue as error:
-                raise TerminalError(f"{self._name()} changed deps, but {error}", code=FRAMEWORK_ERROR_CODE) from error
-        if is_tool and usage != usage_before:  # Pydantic AI itself records the usage of a capability's operation.
-            outcome["usage"] = JSON_CODEC.dump(RunUsage, usage - usage_before)
-        return outcome
+                with declaring(_result_classes(params)):
+                    result, outcome["value"] = rest, _to_text(values[0])
+            except InvalidValue:
+                if not began_on_earlier_sdk(AGENT_RULES):  # Such an invocation continues with the value's JSON.
+                    raise
+        outcome["result"] = self._operation.result_codec.dump(result)
+        try:
+            if deps is not None and (changes := deps.commit()):
+                outcome["deps"] = _to_text(changes)
+        except InvalidValue as error:
+            raise InvalidValue(f"{self._name()} changed deps, but {error}") from None
+        return json.dumps(outcome, separators=(",", ":")).encode()
 
     async def _ask_model(self, params: Any) -> Any:
         """Run an operation of the model. An answer is streamed within the step, even if the run wants it whole."""
@@ -202,6 +264,32 @@ class _BoundOperation(BoundDurableOperation[Any, Any, Any]):
         if isinstance(response := _response_of(result), ModelResponse):
             report_usage(response.model_name, response.usage.input_tokens, response.usage.output_tokens)
         return result
+
+
+def _to_text(value: Any) -> str:
+    return encode(value).decode(errors="surrogatepass")
+
+
+def _from_text(text: str) -> Any:
+    return decode(text.encode(errors="surrogatepass"))
+
+
+def _result_classes(params: Any) -> tuple[type, ...]:
+    """Return the classes in the return annotation of the tool that is called, if it is a known function."""
+    tool: Any = getattr(params, "tool", None)
+    function = getattr(getattr(getattr(tool, "call_func", None), "__self__", None), "function", None)
+    return _classes_in_annotation(function) if isinstance(function, FunctionType | MethodType) else ()
+
+
+@lru_cache(maxsize=CLASSES_MAX)
+def _classes_in_annotation(function: Any) -> tuple[type, ...]:
+    try:
+        hint: Any = get_type_hints(function).get("return")
+        return schema_of(
+            TypeAdapter[Any](get_args(hint)[0] if get_origin(hint) is ToolReturn else hint).validator
+        ).classes
+    except (NameError, PydanticUserError):  # The classes must then be found by their names.
+        return ()
 
 
 def _response_of(result: Any) -> Any:

@@ -1,7 +1,7 @@
 """Runs output functions and output validators as steps. Pydantic AI has no durable operation for them.
 
 A step's outcome is a dict. Journals contain it, so its keys must not change: ``result``, or ``same`` if that is the
-function's input, or ``retry`` or ``invalid`` for an error that the model gets; and ``deps`` and ``usage``.
+function's input, or ``retry``, ``failed`` or ``invalid`` for an error that the model gets; and ``deps`` and ``usage``.
 """
 
 from __future__ import annotations
@@ -12,18 +12,17 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, cast
 
-from pydantic import ValidationError
-from pydantic_ai import ModelRetry, RunContext, RunUsage
+from pydantic_ai import RunContext, RunUsage
 from pydantic_ai.durable_exec import JSON_CODEC
 from pydantic_ai.output import ToolOutput
-from pydantic_core import PydanticCustomError, from_json
 
-from holdfast import InvalidValue, TerminalError
-from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
+from holdfast import InvalidValue
+from holdfast.agents._steps import record
 from holdfast.agents._unanswered import note_call
-from holdfast.agents._values import decode, encode
+from holdfast.agents._values import declaring, decode, encode
 from holdfast.agents.pydantic_ai._failures import TOOL_ERRORS, prepared_failure
 from holdfast.agents.pydantic_ai._operations import StepBackend
+from holdfast.agents.pydantic_ai._validation import REJECTIONS, outcome_of_rejection, raise_rejection
 
 
 class StepOutput:
@@ -78,42 +77,43 @@ async def _run(
     call: Callable[[RunContext[Any]], Awaitable[Any]],
 ) -> Any:
     """``option`` is the key of the step's options in ``tools``."""
+
+    def write(outcome: dict[str, Any], draft: Any) -> bytes:
+        try:
+            with declaring(backend.output_classes):
+                return _encoded(outcome | {"deps": draft.commit()}, output)
+        except InvalidValue as error:
+            advice = f'if {name} has no effects, pass tools={{"{option}": {{"durable": False}}}} to durable'
+            raise InvalidValue(f"{error}; {advice}") from None
+
     with backend.deps(ctx).lend("deps", name) as loan:
 
-        async def execute() -> bytes:
+        async def execute() -> bytes | Exception:
             before = copy.copy(ctx.usage)
             async with loan.draft() as draft:
                 own = replace(ctx, deps=draft.value, usage=copy.copy(before))
                 outcome = await draft.watch(_outcome_of(call(own)))
                 if own.usage != before:
                     outcome["usage"] = JSON_CODEC.dump(RunUsage, own.usage - before)
-                try:
-                    return _encoded(outcome | {"deps": draft.commit()}, output)
-                except InvalidValue as error:
-                    advice = f'if {name} has no effects, pass tools={{"{option}": {{"durable": False}}}} to durable'
-                    raise TerminalError(f"{name}: {error}; {advice}", code=FRAMEWORK_ERROR_CODE) from error
+                return record(write, outcome, draft)
 
         content = await backend.steps.callback(name, ctx.tool_call_id or "", execute, option, raises=TOOL_ERRORS)
         if content is None:
             return await call(ctx)
-        recorded: dict[str, Any] = decode(content)
+        with declaring(backend.output_classes):
+            recorded: dict[str, Any] = decode(content)
         loan.apply(recorded["deps"])
     if "usage" in recorded:
         ctx.usage.incr(JSON_CODEC.load(RunUsage, recorded["usage"]))
-    if "retry" in recorded:
-        raise ModelRetry(recorded["retry"])
-    if "invalid" in recorded:
-        raise _validation_error(*recorded["invalid"])
+    raise_rejection(recorded)
     return recorded.get("result", output)
 
 
 async def _outcome_of(work: Awaitable[Any]) -> dict[str, Any]:
     try:
         return {"result": await work}
-    except ModelRetry as error:
-        return {"retry": error.message}
-    except ValidationError as error:
-        return {"invalid": [error.title, from_json(error.json(include_url=False, include_context=False))]}
+    except REJECTIONS as error:
+        return outcome_of_rejection(error)
     except Exception as error:
         if (failure := prepared_failure(error, is_model=False)) is error:
             raise
@@ -128,11 +128,3 @@ def _encoded(outcome: dict[str, Any], output: Any) -> bytes:
         if outcome.pop("result", outcome) is not output:
             raise
         return encode(outcome | {"same": True})
-
-
-def _validation_error(title: str, errors: list[Any]) -> ValidationError:
-    details: list[Any] = [
-        {"type": PydanticCustomError(each["type"], each["msg"]), "loc": tuple(each["loc"]), "input": each["input"]}
-        for each in errors
-    ]
-    return ValidationError.from_exception_data(title, details)

@@ -1,28 +1,5 @@
-# Three nodes on different machines, each with its own disk. deploy/README.md lists the secrets that they need.
-apiVersion: v1
-kind: Service
-metadata:
-  name: holdfast
-  labels: {app.kubernetes.io/name: holdfast}
-spec: # for clients: any node serves any request
-  selector: {app.kubernetes.io/name: holdfast}
-  ports:
-    - {name: http, port: 8080, targetPort: http}
-    - {name: grpc, port: 8081, targetPort: grpc}
-    - {name: admin, port: 9070, targetPort: admin}
----
-apiVersion: v1
-kind: Service
-metadata:
-  name: holdfast-nodes
-  labels: {app.kubernetes.io/name: holdfast}
-spec: # gives each node a DNS name for its peers
-  clusterIP: None
-  publishNotReadyAddresses: true # nodes must reach each other before they can be ready
-  selector: {app.kubernetes.io/name: holdfast}
-  ports:
-    - {name: fabric, port: 5122, targetPort: fabric}
----
+# Three nodes, each with its own machine and disk. deploy/README.md creates their secrets.
+# Generated from deploy/helm by tests/system/production/test_chart.py.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -31,6 +8,32 @@ spec:
   maxUnavailable: 1 # two of three are a quorum
   selector:
     matchLabels: {app.kubernetes.io/name: holdfast}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: holdfast
+  labels: {app.kubernetes.io/name: holdfast}
+spec: # for clients, workers and operators: any node serves any request
+  selector: {app.kubernetes.io/name: holdfast}
+  ports:
+    - {name: http, port: 8080, targetPort: http}
+    - {name: grpc, port: 8081, targetPort: grpc}
+    - {name: admin, port: 9070, targetPort: admin} # the web UI, the admin API and the metrics
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: holdfast-nodes
+  labels: {app.kubernetes.io/name: holdfast}
+spec: # gives each node a DNS name for its peers, for workers and for Prometheus
+  clusterIP: None
+  publishNotReadyAddresses: true # nodes must reach each other before they can be ready
+  selector: {app.kubernetes.io/name: holdfast}
+  ports:
+    - {name: fabric, port: 5122, targetPort: fabric}
+    - {name: grpc, port: 8081, targetPort: grpc}
+    - {name: admin, port: 9070, targetPort: admin}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -49,13 +52,13 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false # the Services' HOLDFAST_... variables would be read as settings
-      terminationGracePeriodSeconds: 60
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
+      terminationGracePeriodSeconds: 60
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -77,23 +80,24 @@ spec:
           env:
             - name: HOLDFAST_NODE_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - {name: HOLDFAST_CLUSTER_ADDRESS, value: "$(HOLDFAST_NODE_NAME).holdfast-nodes:5122"}
             - name: FOUNDERS
               value: holdfast-0=holdfast-0.holdfast-nodes:5122,holdfast-1=holdfast-1.holdfast-nodes:5122,holdfast-2=holdfast-2.holdfast-nodes:5122
-            - {name: HOLDFAST_SECURITY_CERTIFICATE, value: /tls/tls.crt}
-            - {name: HOLDFAST_SECURITY_KEY, value: /tls/tls.key}
-            - {name: HOLDFAST_SECURITY_ENDPOINT_CA, value: /tls/ca.crt}
-            - {name: HOLDFAST_SECURITY_NODE_CERTIFICATE, value: /peer-tls/tls.crt}
-            - {name: HOLDFAST_SECURITY_NODE_KEY, value: /peer-tls/tls.key}
-            - {name: HOLDFAST_SECURITY_NODE_CA, value: /peer-tls/ca.crt}
-            - {name: HOLDFAST_SECURITY_TOKENS, value: /tokens/tokens.toml}
-            - {name: HOLDFAST_NODE_PROCESSES, value: "1"} # each more needs the next port after 5122, and the resources below
-            - {name: HOLDFAST_LOGGING_FORMAT, value: json}
+            - {name: HOLDFAST_CLUSTER_ADDRESS, value: "$(HOLDFAST_NODE_NAME).holdfast-nodes:5122"}
+            - {name: HOLDFAST_LOGGING_FORMAT, value: "json"}
+            - {name: HOLDFAST_NODE_PARTITIONS, value: "4"}
+            - {name: HOLDFAST_NODE_PROCESSES, value: "1"}
+            - {name: HOLDFAST_SECURITY_CERTIFICATE, value: "/tls/tls.crt"}
+            - {name: HOLDFAST_SECURITY_ENDPOINT_CA, value: "/tls/ca.crt"}
+            - {name: HOLDFAST_SECURITY_KEY, value: "/tls/tls.key"}
+            - {name: HOLDFAST_SECURITY_NODE_CA, value: "/peer-tls/ca.crt"}
+            - {name: HOLDFAST_SECURITY_NODE_CERTIFICATE, value: "/peer-tls/tls.crt"}
+            - {name: HOLDFAST_SECURITY_NODE_KEY, value: "/peer-tls/tls.key"}
+            - {name: HOLDFAST_SECURITY_TOKENS, value: "/tokens/tokens.toml"}
           ports:
             - {name: http, containerPort: 8080}
             - {name: grpc, containerPort: 8081}
             - {name: admin, containerPort: 9070}
-            - {name: fabric, containerPort: 5122}
+            - {name: fabric, containerPort: 5122} # each further process uses the next port
           lifecycle: # gives load balancers time to stop routing to this pod
             preStop: {exec: {command: [sleep, "5"]}}
           startupProbe: # recovering a long write-ahead log takes a while
@@ -109,13 +113,16 @@ spec:
             httpGet: {path: "/ready?for=routing", port: admin, scheme: HTTPS}
             periodSeconds: 2
             timeoutSeconds: 2
-          resources: # per process: one core, and a little of others for its disk threads
-            requests: {cpu: "1", memory: 1Gi}
-            limits: {memory: 2Gi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
+          resources:
+            limits:
+              memory: 2Gi
+            requests:
+              cpu: "1"
+              memory: 1Gi
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: tmp, mountPath: /tmp}

@@ -1,14 +1,13 @@
 # The workers of an app, `orders`. They connect to the nodes of holdfast.yaml and open no port.
-#   holdfast token orders --role worker --service orders --file tokens.toml > worker.token   (then update holdfast-tokens)
-#   kubectl create secret generic orders-token --from-file=worker.token
 # To deploy: kubectl set image deployment/orders orders=orders:2
 # To roll back: kubectl rollout undo deployment/orders
+# Generated from deploy/helm by tests/system/production/test_chart.py.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: orders
   labels: {app.kubernetes.io/name: orders, app.kubernetes.io/component: worker}
-spec: # without `replicas`, which the autoscaler sets
+spec:
   strategy:
     rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
   selector:
@@ -18,24 +17,26 @@ spec: # without `replicas`, which the autoscaler sets
       labels: {app.kubernetes.io/name: orders, app.kubernetes.io/component: worker}
     spec:
       automountServiceAccountToken: false
-      enableServiceLinks: false
-      # Longer than the app's shutdown_deadline (30 s by default), which should be longer than its longest step.
-      terminationGracePeriodSeconds: 60
+      enableServiceLinks: false # the Services' HOLDFAST_... variables would be read as settings
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
         fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
+      # Longer than the app's shutdown_deadline (30 s by default), which should be longer than its longest step.
+      terminationGracePeriodSeconds: 60
       containers:
         - name: orders
           image: orders:1
           env:
+            - {name: HOLDFAST_CA, value: "/holdfast/ca.crt"}
+            - {name: HOLDFAST_CONCURRENCY, value: "16"}
             - {name: HOLDFAST_CONNECT, value: "holdfast:8081"}
-            - {name: HOLDFAST_CA, value: /holdfast/ca.crt}
-            - {name: HOLDFAST_TOKEN_FILE, value: /token/worker.token}
+            - {name: HOLDFAST_HEALTH_FILE, value: "/health/worker"}
+            - {name: HOLDFAST_MEMORY_MAX, value: "400MiB"}
             - {name: HOLDFAST_PROCESSES, value: "2"}
-            - {name: HOLDFAST_MEMORY_MAX, value: 400MiB} # four processes run while both are replaced
-            - {name: HOLDFAST_HEALTH_FILE, value: /health/worker}
+            - {name: HOLDFAST_TOKEN_FILE, value: "/token/worker.token"}
           startupProbe:
             exec: {command: [python, -m, holdfast, health]}
             periodSeconds: 2
@@ -50,18 +51,21 @@ spec: # without `replicas`, which the autoscaler sets
             periodSeconds: 30
             timeoutSeconds: 10
             failureThreshold: 10
-          resources:
-            requests: {cpu: "2", memory: 1Gi}
-            limits: {memory: 2Gi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
+          resources:
+            limits:
+              memory: 2Gi
+            requests:
+              cpu: "2"
+              memory: 1Gi
           volumeMounts:
+            - {name: tmp, mountPath: /tmp}
             - {name: holdfast, mountPath: /holdfast, readOnly: true}
             - {name: token, mountPath: /token, readOnly: true}
             - {name: health, mountPath: /health}
-            - {name: tmp, mountPath: /tmp}
       volumes:
         - {name: tmp, emptyDir: {}}
         - name: holdfast
@@ -71,8 +75,8 @@ spec: # without `replicas`, which the autoscaler sets
         - name: health
           emptyDir: {medium: Memory, sizeLimit: 1Mi}
 ---
-# Needs an adapter that offers Prometheus's series as external metrics, such as prometheus-adapter. Each node reports its
-# own part of the queue, and the autoscaler adds up the series that the selector matches.
+# Of its two metrics, the autoscaler follows the one that asks for more pods. The queue alone would remove busy pods,
+# since it is empty while they keep up. deploy/README.md says how to provide the metrics.
 apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
 metadata:
@@ -85,12 +89,18 @@ spec:
   metrics:
     - type: External
       external:
-        metric:
+        metric: # All services of an app share its workers, so one stands for all.
+          name: holdfast_capacity_used_percent
+          selector: {matchLabels: {service: "orders"}}
+        target: {type: Value, value: "70"}
+    - type: External
+      external:
+        metric: # The autoscaler adds up the series that match.
           name: holdfast_queue_length
-          selector: {matchLabels: {service: orders}}
-        target: {type: AverageValue, averageValue: "50"} # queued invocations for each pod
+          selector: {matchExpressions: [{key: service, operator: In, values: ["orders"]}]}
+        target: {type: AverageValue, averageValue: "50"}
   behavior:
-    scaleDown: # An empty queue does not mean that the workers are idle, so remove them slowly.
+    scaleDown:
       stabilizationWindowSeconds: 300
       policies:
         - {type: Pods, value: 1, periodSeconds: 60}

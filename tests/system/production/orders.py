@@ -9,8 +9,11 @@ from holdfast import Context, Service, serve
 orders = Service("orders")
 
 
-def charge(order: str, seconds: float) -> str:
-    time.sleep(seconds)
+def charge(order: str) -> str:
+    """While the file /shared/hold-ORDER exists, this keeps its worker busy."""
+    time.sleep(0.05)
+    while os.path.exists(f"/shared/hold-{order}"):
+        time.sleep(0.2)
     with tempfile.TemporaryFile() as receipt, open("/shared/ledger", "a") as ledger:
         receipt.write(order.encode())
         ledger.write(f"{order}\n")
@@ -20,12 +23,7 @@ def charge(order: str, seconds: float) -> str:
 @orders.handler
 async def place(ctx: Context, order: str) -> str:
     """Return the version that has charged the order."""
-    return await ctx.run(charge, order, 0.05)
-
-
-@orders.handler
-async def place_slowly(ctx: Context, order: str) -> str:
-    return await ctx.run(charge, order, 20.0)
+    return await ctx.run(charge, order)
 
 
 if __name__ == "__main__":

@@ -14,13 +14,14 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+import yaml
 
 from holdfast_proto.tls import client_context
 from tests.system.backup.seaweed import BUCKET, s3_server
 from tests.system.production import image
 from tests.system.production.image import Image
 from tests.system.production.pod import Pod
-from tests.system.production.shape import PREVIOUS_RELEASE, ProductionShape
+from tests.system.production.shape import PREVIOUS_RELEASE, ProductionShape, plain_manifests
 from tests.tools import ROOT, tool
 from tests.waiting import eventually
 
@@ -44,12 +45,12 @@ def fetch(shape: ProductionShape, url: str, token: str, body: object = None, **h
         return response.read()
 
 
-def place(shape: ProductionShape, order: str, handler: str = "place") -> object:
+def place(shape: ProductionShape, order: str) -> object:
     """Place an order as the manual tells HTTP clients to: with an idempotency key, and again if the node goes away."""
 
     def attempt() -> bytes | None:
         try:
-            return fetch(shape, f"{shape.url()}/orders/{handler}", "client", order, **{"idempotency-key": order})
+            return fetch(shape, f"{shape.url()}/orders/place", "client", order, **{"idempotency-key": order})
         except urllib.error.HTTPError as error:
             if error.code != 503:
                 raise
@@ -124,6 +125,16 @@ def values_of(prometheus: Pod, query: str) -> list[float]:
         return []
 
 
+def autoscaler_input(prometheus: Pod, number: int) -> list[float]:
+    """Return what the adapter's query yields for a metric of the workers' autoscaler."""
+    [autoscaler] = [each for each in plain_manifests() if each["kind"] == "HorizontalPodAutoscaler"]
+    name = autoscaler["spec"]["metrics"][number]["external"]["metric"]["name"]
+    [rule] = yaml.safe_load((ROOT / "deploy/prometheus/adapter.yml").read_text())["externalRules"]
+    assert name in rule["seriesQuery"]
+    query = rule["metricsQuery"].replace("<<.Series>>", name).replace("<<.LabelMatchers>>", 'service="orders"')
+    return values_of(prometheus, query)
+
+
 @pytest.mark.slow(120)
 def test_the_plain_manifests_serve_orders_while_all_pods_are_replaced(tmp_path: Path) -> None:
     (tmp_path / "s3").mkdir()
@@ -139,9 +150,14 @@ def test_the_plain_manifests_serve_orders_while_all_pods_are_replaced(tmp_path: 
         features = shape.nodes[0].run("python", "-c", IMPORT_ALL)
         assert (features.stderr, features.stdout.strip()) == ("", image.PYTHON_VERSION)
 
-        eventually(lambda: values_of(prometheus, 'up{job="holdfast"}') == [1, 1, 1], "all nodes are scraped")
+        (shape.shared / "hold-long").touch()
+        fetch(shape, f"{shape.url()}/orders/place/send", "client", "long")
         with steady_orders(shape):
             shape.restart_nodes()
+            eventually(lambda: values_of(prometheus, 'up{job="holdfast"}') == [1, 1, 1], "all nodes are scraped")
+            eventually(lambda: 0 < sum(autoscaler_input(prometheus, 0)) < 10, "a few of the 64 slots are in use")
+            assert len(autoscaler_input(prometheus, 1)) == 1
+            (shape.shared / "hold-long").unlink()
             shape.roll_workers("v2")
         assert place(shape, "last") == "v2"
         check_ended_gracefully(replaced)

@@ -1,0 +1,122 @@
+{{- range $name, $given := .Values.workers }}
+{{- $app := mergeOverwrite (deepCopy $.Values.workerDefaults) $given }}
+{{- if eq $name $.Release.Name }}
+{{- fail (printf "workers.%s has the name of the release, so the nodes' Service would select its pods" $name) }}
+{{- end }}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ $name }}
+  labels: {app.kubernetes.io/name: {{ $name }}, app.kubernetes.io/component: worker}
+spec:
+  {{- if not $app.autoscaling.enabled }}
+  replicas: {{ $app.replicas }}
+  {{- end }}
+  strategy:
+    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+  selector:
+    matchLabels: {app.kubernetes.io/name: {{ $name }}, app.kubernetes.io/component: worker}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: {{ $name }}, app.kubernetes.io/component: worker}
+      {{- with $app.podAnnotations }}
+      annotations: {{ toJson . }}
+      {{- end }}
+    spec:
+      {{- include "holdfast.pod" (list $ $app) | nindent 6 }}
+      # Longer than the app's shutdown_deadline (30 s by default), which should be longer than its longest step.
+      terminationGracePeriodSeconds: {{ $app.terminationGracePeriodSeconds }}
+      containers:
+        - name: {{ $name }}
+          image: {{ $app.image }}
+          env:
+            {{- $settings := dict
+              "HOLDFAST_CONNECT" (printf "%s:8081" $.Release.Name)
+              "HOLDFAST_CA" "/holdfast/ca.crt"
+              "HOLDFAST_TOKEN_FILE" "/token/worker.token"
+              "HOLDFAST_PROCESSES" $app.processes
+              "HOLDFAST_CONCURRENCY" $app.concurrency
+              "HOLDFAST_MEMORY_MAX" $app.memoryMax
+              "HOLDFAST_HEALTH_FILE" "/health/worker"
+            }}
+            {{- include "holdfast.env" (list $settings (dict) $app.env) | trim | nindent 12 }}
+          startupProbe:
+            exec: {command: [python, -m, holdfast, health]}
+            periodSeconds: 2
+            timeoutSeconds: 10
+            failureThreshold: 60
+          readinessProbe: # a rollout waits until the new pod has reached the cluster
+            exec: {command: [python, -m, holdfast, health, --ready]}
+            periodSeconds: 10
+            timeoutSeconds: 10
+          livenessProbe: # allow more than your longest step that holds the GIL; this allows five minutes
+            exec: {command: [python, -m, holdfast, health]}
+            periodSeconds: 30
+            timeoutSeconds: 10
+            failureThreshold: 10
+          {{- include "holdfast.container" $app | nindent 10 }}
+          volumeMounts:
+            - {name: tmp, mountPath: /tmp}
+            - {name: holdfast, mountPath: /holdfast, readOnly: true}
+            - {name: token, mountPath: /token, readOnly: true}
+            - {name: health, mountPath: /health}
+            {{- range $app.volumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
+      volumes:
+        - {name: tmp, emptyDir: {}}
+        - name: holdfast
+          secret: {secretName: {{ $.Release.Name }}-tls, items: [{key: ca.crt, path: ca.crt}]}
+        - name: token
+          secret: {secretName: {{ $name }}-token, defaultMode: 288} # 0440
+        - name: health
+          emptyDir: {medium: Memory, sizeLimit: 1Mi}
+        {{- range $app.volumes }}
+        - {{ toJson . }}
+        {{- end }}
+{{- if $app.autoscaling.enabled }}
+{{- $services := list }}
+{{- range $app.services }}
+{{- if not (hasSuffix "*" .) }}
+{{- $services = append $services . }}
+{{- end }}
+{{- end }}
+{{- if not $services }}
+{{- fail (printf "workers.%s: autoscaling needs a service's full name in `services`, by which it selects the metrics" $name) }}
+{{- end }}
+{{- if not $app.concurrency }}
+{{- fail (printf "workers.%s: autoscaling needs `concurrency`; without it, workers that run async steps look idle" $name) }}
+{{- end }}
+---
+# Of its two metrics, the autoscaler follows the one that asks for more pods. The queue alone would remove busy pods,
+# since it is empty while they keep up. deploy/README.md says how to provide the metrics.
+apiVersion: autoscaling/v2
+kind: HorizontalPodAutoscaler
+metadata:
+  name: {{ $name }}
+  labels: {app.kubernetes.io/name: {{ $name }}, app.kubernetes.io/component: worker}
+spec:
+  scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: {{ $name }}}
+  minReplicas: {{ $app.replicas }}
+  maxReplicas: {{ $app.autoscaling.replicasMax }}
+  metrics:
+    - type: External
+      external:
+        metric: # All services of an app share its workers, so one stands for all.
+          name: holdfast_capacity_used_percent
+          selector: {matchLabels: {service: {{ first $services | quote }}}}
+        target: {type: Value, value: {{ quote $app.autoscaling.usedPercent }}}
+    - type: External
+      external:
+        metric: # The autoscaler adds up the series that match.
+          name: holdfast_queue_length
+          selector: {matchExpressions: [{key: service, operator: In, values: {{ toJson $services }}}]}
+        target: {type: AverageValue, averageValue: {{ quote $app.autoscaling.queuedPerPod }}}
+  behavior:
+    scaleDown:
+      stabilizationWindowSeconds: 300
+      policies:
+        - {type: Pods, value: 1, periodSeconds: 60}
+{{- end }}
+{{- end }}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -18,11 +19,14 @@ from holdfast_cluster.core.config.config import Config
 from holdfast_cluster.core.config.loading import load
 from holdfast_cluster.core.config.rules import parse_members
 from holdfast_cluster.core.metrics.catalog import METRICS, Kind
+from holdfast_proto.version import VERSION
 from tests.repository.sources import ROOT
 from tests.repository.test_metrics import process_metrics
 from tests.system.production.image import EXTRAS, copy_context
+from tests.tools import tool
 
 DEPLOY = ROOT / "deploy"
+WORKFLOWS = sorted((ROOT / ".github" / "workflows").glob("*.yml"))
 DASHBOARD = DEPLOY / "grafana" / "holdfast.json"
 
 
@@ -74,8 +78,27 @@ def test_the_image_has_every_extra_that_only_the_server_has() -> None:
     assert set(EXTRAS) == set(of_server) - {"watch"}  # That one is for `holdfast dev`, which polls without it.
 
 
-def test_the_ci_workflow_matches_its_schema() -> None:
-    assert_accepted("check-jsonschema", "--builtin-schema", "vendor.github-workflows", ".github/workflows/ci.yml")
+def test_the_hosted_workflows_match_their_schema() -> None:
+    assert_accepted("check-jsonschema", "--builtin-schema", "vendor.github-workflows", *WORKFLOWS)
+
+
+@pytest.mark.needs("actionlint")
+def test_actionlint_accepts_the_hosted_workflows() -> None:
+    assert_accepted(tool("actionlint"), *WORKFLOWS)
+
+
+@pytest.mark.needs("helm")
+def test_the_release_workflow_checks_its_tag_and_packages_the_chart(tmp_path: Path) -> None:
+    steps = yaml.safe_load((ROOT / ".github/workflows/release.yml").read_text())["jobs"]["build"]["steps"]
+    scripts = {step["name"]: step["run"] for step in steps if "run" in step}
+    script = f'{scripts["Check that the tag names this version"]}. "$GITHUB_ENV"\n{scripts["Build the chart"]}'
+    for name in ("proto", "deploy"):
+        (tmp_path / name).symlink_to(ROOT / name)
+    path = f"{Path(sys.executable).parent}:{Path(tool('helm')).parent}:{os.defpath}"
+    for tag in ("v0.0.1", f"v{VERSION}"):
+        environment = {"PATH": path, "GITHUB_REF_NAME": tag, "GITHUB_ENV": f"{tmp_path}/env", "HOME": str(tmp_path)}
+        done = subprocess.run(["bash", "-ec", script], cwd=tmp_path, env=environment, timeout=60, check=False)
+        assert (done.returncode == 0) == (tmp_path / "dist").exists() == (tag == f"v{VERSION}")
 
 
 def test_compose_accepts_the_three_nodes() -> None:
@@ -159,7 +182,7 @@ def test_kubernetes_starts_one_cluster_that_can_grow(tmp_path: Path) -> None:
 @pytest.mark.needs("promtool")
 def test_prometheus_accepts_configuration_and_alerts() -> None:
     assert_accepted("promtool", "check", "config", "prometheus.yml", cwd=DEPLOY / "prometheus")
-    assert_accepted("promtool", "test", "rules", "alerts_test.yml", cwd=DEPLOY / "prometheus")
+    assert_accepted("promtool", "test", "rules", "alerts_test.yml", "autoscaling_test.yml", cwd=DEPLOY / "prometheus")
 
 
 def alerts() -> list[dict[str, Any]]:

@@ -219,6 +219,7 @@ def check(world: World) -> None:
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("kind", [Rig, DividingRig], ids=["restarted", "restored"])
 @short_and_long("seeds", 1, 40)
+@pytest.mark.slow
 def test_each_subscriber_and_each_reader_gets_each_event_once(kind: type[Rig], seeds: int, caplog: Any) -> None:
     caplog.set_level(logging.CRITICAL, "holdfast")
     for seed in range(FIRST_SEED, FIRST_SEED + seeds):

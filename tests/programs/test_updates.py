@@ -243,6 +243,7 @@ def check(world: World, key: str) -> None:
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("kind", [Rig, DividingRig], ids=["restarted", "restored"])
 @short_and_long("seeds", 2, 40)
+@pytest.mark.slow
 def test_the_answers_to_updates_agree_with_their_run(kind: type[Rig], seeds: int, caplog: Any) -> None:
     caplog.set_level(logging.CRITICAL, "holdfast")
     met = Counter[str]()

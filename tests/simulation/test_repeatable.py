@@ -32,6 +32,7 @@ def test_a_seed_prints_the_same_under_any_hash_seed(form: tuple[str, ...]) -> No
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.slow
 def test_an_encoded_and_decoded_plan_gives_the_same_run(seed: int) -> None:
     plan = draw_plan(seed, 100)
     again = decode_plan(encode_plan(plan))
@@ -39,6 +40,7 @@ def test_an_encoded_and_decoded_plan_gives_the_same_run(seed: int) -> None:
     assert run(again) == run(plan)
 
 
+@pytest.mark.slow
 def test_different_seeds_give_different_runs() -> None:
     assert len({run(draw_plan(seed, 50)).digest for seed in range(5)}) == 5
 

@@ -20,6 +20,7 @@ import pytest
 
 from holdfast_partition_processor.simulation.plan_generator import draw_plan
 from holdfast_partition_processor.simulation.world import Verdict, run
+from tests.durations import quick_and_slow
 from tests.revision import first_seed
 
 STEPS = 200
@@ -58,7 +59,7 @@ def check(verdict: Verdict) -> None:
     assert verdict.ok, "\n".join([f"{verdict.rule}: {verdict.what}", *verdict.last[-30:], f"again: {again}"])
 
 
-@pytest.mark.parametrize("seed", [*range(10), 2_583_897_170, 156_798_904, 156_799_028])
+@pytest.mark.parametrize("seed", quick_and_slow([*range(10), 2_583_897_170, 156_798_904, 156_799_028], 2))
 def test_a_fixed_seed_violates_no_invariant(seed: int) -> None:
     check(run(draw_plan(seed, STEPS)))
 

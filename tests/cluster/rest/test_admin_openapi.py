@@ -1,8 +1,10 @@
 """The OpenAPI document of the admin API. The fixture `ask` checks each response against its schemas."""
 
+import pytest
 from openapi_spec_validator import validate
 
 
+@pytest.mark.slow
 def test_the_served_document_is_valid_and_describes_every_operation(ask):
     status, document = ask("GET", "/openapi")
     assert status == 200

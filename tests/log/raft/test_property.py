@@ -38,6 +38,7 @@ def check(seeds: range) -> None:
         assert reached.keys() >= MUST_BE_REACHED, f"never reached: {MUST_BE_REACHED - reached.keys()}"
 
 
+@pytest.mark.slow
 def test_invariants_hold_under_network_faults_and_crashes() -> None:
     check(range(SEEDS))
 

@@ -43,6 +43,7 @@ def test_promises_hold_where_features_meet_and_every_pair_meets() -> None:
     assert not coverage.missing(pairs), coverage.matrix(pairs)
 
 
+@pytest.mark.slow
 def test_a_seed_gives_the_same_history_each_time() -> None:
     assert run(draw(6)).describe() == run(draw(6)).describe()
 

@@ -27,7 +27,8 @@ from holdfast.testing import HandlerFailed
 from tests.agents.differential import graphs
 from tests.agents.differential.graphs import SPLIT, WHOLE, clerk, line, tools_of
 from tests.agents.differential.programs import comparable
-from tests.agents.runs import complete
+from tests.agents.journals import journal
+from tests.agents.runs import complete, started
 
 
 def without_ids(value):
@@ -151,6 +152,18 @@ async def test_a_generated_field_is_the_same_in_retries_and_replays_and_for_the_
     await complete(lambda: agent.ainvoke({"due": "2026-01-02"}), lambda _: today.append(date(2026, 1, 3)) or True)
     with pytest.raises(TerminalError, match="overdue"):
         await complete(lambda: agent.ainvoke({"due": "2026-01-02"}))
+
+
+async def test_a_default_of_the_state_stays_out_of_the_journal():
+    class Settings(BaseModel):
+        api_key: str = "secret-key"
+        size: int = 0
+
+    agent = durable(line(Settings, ("measure", lambda state: {"size": len(state.api_key)})).compile())
+    async with started(lambda: agent.ainvoke({"size": 0})) as (engine, handle, results):
+        await engine.settle()
+        assert results[0] == {"size": 10}
+        assert not any(b"secret-key" in entry.raw for entry in journal(engine, handle.id))
 
 
 NUMBERS = [count()]

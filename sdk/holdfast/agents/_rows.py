@@ -4,6 +4,9 @@ A rebuilt row belongs to no session. Adding it to one inserts it if the original
 saves the changes that the original had not saved yet. SQLAlchemy is not imported here: a row's class has imported it.
 """
 
+# These values have any type, so the members of a container are unknown.
+# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false, reportUnknownMemberType=false
+
 from __future__ import annotations
 
 import sys

@@ -8,6 +8,9 @@ only selects among the data classes of modules that the process has imported alr
 a constructor nor a validator runs, so recorded data can't make the process call a function of its choice.
 """
 
+# These values have any type, so the members of a container are unknown.
+# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false, reportUnknownMemberType=false
+
 from __future__ import annotations
 
 import dataclasses
@@ -51,6 +54,8 @@ _FACTORIES: dict[str, Any] = {
     kind.__name__: kind for kind in (*_BUILT_IN, bool, Decimal, timedelta, deque, Counter)
 } | {"None": None}
 """The factories that a recorded ``defaultdict`` may have. It calls its factory, so data must not name any other."""
+_FLATTENED: tuple[Any, ...] = (dict, list, str, int, float)
+"""The types whose subclasses earlier rules recorded as plain values."""
 _NUMPY_SCALARS = ("numpy:float64", "numpy:str_")
 """Subclasses of built-in types that only their own constructor can create."""
 _ADDRESSES = (IPv4Address, IPv6Address, IPv4Network, IPv6Network)
@@ -116,7 +121,7 @@ def _write(value: Any, rows: _Rows | None) -> Any:
         return _write_object(value, rows)
     except _RefusedError:
         # Earlier rules recorded any such subclass as its base, and the invocations that they began must finish.
-        base = next((each for each in (dict, list, str, int, float) if isinstance(value, each)), None)
+        base = next((each for each in _FLATTENED if issubclass(kind, each)), None)
         if base is None or not began_on_earlier_sdk(AGENT_RULES):
             raise
         return _write(base(value), rows)

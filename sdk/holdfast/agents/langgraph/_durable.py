@@ -40,6 +40,7 @@ from holdfast.agents.langgraph._turn_state import TurnState, kept_channels
 
 STREAM_MODES = ("values", "updates", "messages", "custom")
 """The modes whose items can be produced again on replay."""
+_END: Any = object()
 _OUTPUT = "(output)"
 """Takes the place of a node's name when the state is validated for the caller."""
 
@@ -110,10 +111,10 @@ class DurableGraph:
             async with aclosing(self._twin.astream(call.input, inner, **call.kwargs)) as items:
                 while True:
                     with _in_handler():  # The caller's code between two items is not part of the graph.
-                        item = await anext(items, call)
-                        if item is not call and kwargs.get("version") == "v2":
+                        item = await anext(items, _END)
+                        if item is not _END and kwargs.get("version") == "v2":
                             item["data"] = await validated(call.run, _OUTPUT, item["data"])
-                    if item is call:
+                    if item is _END:
                         break
                     yield item
         await call.finish()

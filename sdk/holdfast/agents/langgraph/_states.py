@@ -73,7 +73,7 @@ async def _build(run: GraphRun, name: str, schema: Any, values: dict[str, Any]) 
             except Exception as error:  # noqa: BLE001 - the handler raises it
                 return encode([None, str(error)])
             with recording(STEP_NAME):
-                return encode([_difference({"__dict__": draft.value}, _parts(state)), draft.commit()])
+                return encode([_difference(_known(schema, draft.value), _parts(state)), draft.commit()])
 
     with loan:
         difference, detail = decode(await run.steps.other(STEP_NAME, execute, identity=name))
@@ -81,12 +81,18 @@ async def _build(run: GraphRun, name: str, schema: Any, values: dict[str, Any]) 
             schema(**values)  # This raises the error with its class, unless the validator has changed its mind.
             raise TerminalError(detail, code=FRAMEWORK_ERROR_CODE)
         loan.apply(detail)
-    parts = _applied(difference, {"__dict__": values}, cache(lambda: _parts(schema(**values))))
+    parts = _applied(difference, _known(schema, values), cache(lambda: _parts(schema(**values))))
     state = object.__new__(schema)
     if isinstance(state, BaseModel):
         BaseModel.__setstate__(state, parts)
         return state
     return with_attributes(state, parts["__dict__"])
+
+
+def _known(schema: Any, values: dict[str, Any]) -> dict[str, Any]:
+    """Return the parts that need no record. They include the texts that are defaults, because one may be a key."""
+    fields = schema.model_fields if issubclass(schema, BaseModel) else schema.__dataclass_fields__
+    return {"__dict__": {name: each.default for name, each in fields.items() if type(each.default) is str} | values}
 
 
 def _parts(state: Any) -> dict[str, Any]:

@@ -357,7 +357,7 @@ async def test_a_result_that_can_not_be_recorded_fails_at_once(ran):
         ran["connect"] += 1
         return {"log": [object()]}
 
-    with pytest.raises(TerminalError, match=r"connect: a value of type builtins\.object can't be recorded"):
+    with pytest.raises(TerminalError, match=r"connect.*a value of type builtins\.object can't be recorded"):
         await run(chain(connect))
     assert ran["connect"] == 1
 

@@ -23,6 +23,8 @@ from langgraph.graph import END, START, MessagesState, StateGraph, add_messages
 from langgraph.prebuilt import ToolNode, tools_condition
 from langgraph.types import Command, Send, interrupt
 from pydantic import BaseModel, Field, field_validator
+from sqlmodel import Field as Column
+from sqlmodel import Session, SQLModel, StaticPool, create_engine, select
 
 
 class Bids(dict):
@@ -95,6 +97,40 @@ def tasks(effects):
         return [await use(value := await make()), value]
 
     return flow, {}
+
+
+class Stock(SQLModel, table=True):
+    id: int | None = Column(default=None, primary_key=True)
+    price: Decimal
+
+
+def rows(effects):
+    database = create_engine("sqlite://", connect_args={"check_same_thread": False}, poolclass=StaticPool)
+    Stock.__table__.create(database)
+
+    def save(row):
+        with Session(database) as session:
+            session.add(row)
+            session.commit()
+            session.refresh(row)
+            effects.append([(each.id, each.price) for each in session.exec(select(Stock))])
+        return {"value": row}
+
+    def insert(state):
+        return save(Stock(price=Decimal(12)))
+
+    def double(state):
+        state["value"].price *= 2
+        return {"value": state["value"]}
+
+    def update(state):
+        return save(state["value"])
+
+    def finish(state):
+        database.dispose()
+        return {"value": [state["value"].id, state["value"].price]}
+
+    return line(Values, insert, double, update, finish).compile(), {}
 
 
 def calling(*names):
@@ -278,6 +314,7 @@ def parent_command(effects):
 PROGRAMS = (
     updates,
     tasks,
+    rows,
     artifacts,
     validated_models,
     validated_dataclasses,

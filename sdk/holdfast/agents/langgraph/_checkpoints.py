@@ -20,7 +20,7 @@ from langgraph.checkpoint.base import (
 
 from holdfast import TerminalError, last_progress, record_progress
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
-from holdfast.agents._steps import AgentSteps
+from holdfast.agents._steps import AgentSteps, record
 from holdfast.agents._values import decode, encode
 from holdfast.agents.langgraph._internals import STATUS_CHANNELS
 
@@ -228,8 +228,8 @@ class ThreadCheckpoints(BaseCheckpointSaver[Any]):
             await self._steps.other("save thread", run)
 
     async def _load(self, read: Callable[[], Awaitable[Any]]) -> Any:
-        async def run() -> bytes:
-            return encode(await read())
+        async def run() -> bytes | Exception:
+            return record(encode, await read())
 
         await self.save()  # A subgraph with checkpointer=True may run several times.
         return decode(await self._steps.other("load thread", run))

@@ -31,6 +31,7 @@ import holdfast.agents.langgraph._internals as private
 from holdfast import UsageError
 from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._data import copy_data
+from holdfast.agents._steps import record
 from holdfast.agents._values import decode, encode
 from holdfast.agents.langgraph._callbacks import CallGuard, callbacks_with
 from holdfast.agents.langgraph._execution import guard_function
@@ -174,8 +175,8 @@ class Entrypoint:
         return self._start_once(name, lambda: schedule(step, copy_data(arguments, OPAQUE), callbacks=callbacks))
 
     def _use_store(self, operations: list[Op]) -> Any:
-        async def execute() -> bytes:
-            return encode(await self._outer[private.RUNTIME].store.abatch(operations))
+        async def execute() -> bytes | Exception:
+            return record(encode, await self._outer[private.RUNTIME].store.abatch(operations))
 
         async def step() -> Any:
             with self._run.failures.watching():

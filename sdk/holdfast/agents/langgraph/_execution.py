@@ -19,9 +19,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import itertools
-import logging
-from collections.abc import Awaitable, Callable, Generator, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, is_dataclass
 from functools import partial
@@ -43,7 +41,7 @@ from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE, as_terminal, status_of
 from holdfast.agents._options import AgentOptions
 from holdfast.agents._shared import Draft, Loan
-from holdfast.agents._steps import repetition_refused
+from holdfast.agents._steps import record, repetition_refused
 from holdfast.agents._values import AGENT_RULES, encode
 from holdfast.agents.langgraph._callbacks import UsageReporter, step_callbacks
 from holdfast.agents.langgraph._caught import Catches, describe
@@ -60,8 +58,6 @@ Function = Callable[[Any, RunnableConfig], Awaitable[Any]]
 _START_TASK = "__holdfast_start_task"
 _TOOL_GUARD: ContextVar[Callable[[], None] | None] = ContextVar("holdfast_tool_guard", default=None)
 _REFUSAL_GUARD: ContextVar[RefusalGuard | None] = ContextVar("holdfast_refusal_guard", default=None)
-
-_logger = logging.getLogger("holdfast.agents")
 
 
 class _Stopped(BaseException):
@@ -97,12 +93,12 @@ class Work:
     tool_call: ToolCall | None = None
     catches: Catches = ()
 
-    async def execute(self) -> bytes:
-        """Call the function, and return the encoded outcome."""
+    async def execute(self) -> bytes | Exception:
+        """Call the function, and return the encoded outcome, or why that can't be recorded."""
         async with self.input.draft() as state, self.context.draft() as context:
             return await self._execute(state, context)
 
-    async def _execute(self, state: Draft, context: Draft) -> bytes:
+    async def _execute(self, state: Draft, context: Draft) -> bytes | Exception:
         edits, nested = MessageEdits(state.value), NestedCheckpoints(self.nested)
         writes: list[tuple[str, Any]] = []
         custom: list[Any] = []
@@ -113,23 +109,24 @@ class Work:
         if not began_on_earlier_sdk(AGENT_RULES):  # Its tools' interrupts have been recorded under other ids.
             config.get("configurable", {})[private.TOOL_CALL_HOOK] = tools
         var_child_runnable_config.set(config)
+
+        def write(outcome: dict[str, Any]) -> bytes:
+            if "interrupts" in outcome or "invalid" in outcome:  # The next execution makes the changes again.
+                outcome["nested"] = nested.dump()
+            else:
+                outcome["writes"] = [each for each in writes if each[0] not in private.STATUS_CHANNELS]
+                outcome |= {"messages": edits.edited(), "context": context.commit(), "state": state.commit()}
+                name_result(outcome.get("result"))
+            outcome["custom"] = custom
+            return encode({key: value for key, value in outcome.items() if key == "result" or value})
+
         try:
             # LangGraph ignores assignments to the fields of a state, unless the node returns them.
             has_fields = isinstance(state.value, dict | BaseModel) or is_dataclass(state.value)
             given = copy.copy(state.value) if has_fields else state.value
-            outcome = await state.watch(context.watch(self._call(given, config, tools)))
-            with recording(self.name):
-                if "interrupts" in outcome or "invalid" in outcome:  # The next execution makes the changes again.
-                    outcome["nested"] = nested.dump()
-                else:
-                    writes = [write for write in writes if write[0] not in private.STATUS_CHANNELS]
-                    outcome |= {"writes": writes, "messages": edits.edited(), "context": context.commit()}
-                    outcome["state"] = state.commit()
-                    name_result(outcome.get("result"))
-                outcome["custom"] = custom
-                return encode({key: value for key, value in outcome.items() if key == "result" or value})
+            return record(write, await state.watch(context.watch(self._call(given, config, tools))))
         except InvalidValue as error:  # The result of an inner node or tool can't be recorded.
-            raise _unrecordable(self.name, error) from error
+            return error
         finally:
             edits.undo()
 
@@ -243,20 +240,6 @@ async def _run_task(_: bool, config: RunnableConfig) -> Any:
 
 
 _task_graph = cast("Any", entrypoint()(_run_task))
-
-
-@contextmanager
-def recording(name: str) -> Generator[None]:
-    """Record the outcome of a function that has returned. No error in this block may run the function again."""
-    try:
-        yield
-    except Exception as error:
-        raise _unrecordable(name, error) from error
-
-
-def _unrecordable(name: str, error: Exception) -> TerminalError:
-    _logger.error("%s fails without a retry, because a value can't be recorded: %s", name, error)
-    return TerminalError(f"{name}: {error}", code=FRAMEWORK_ERROR_CODE)
 
 
 def guard_tool(tool: Any) -> Any:

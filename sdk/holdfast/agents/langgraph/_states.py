@@ -24,8 +24,8 @@ from holdfast import InvalidValue, TerminalError
 from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
 from holdfast.agents._shared import Shared
+from holdfast.agents._steps import record
 from holdfast.agents._values import AGENT_RULES, attributes_of, decode, encode, with_attributes
-from holdfast.agents.langgraph._execution import recording
 from holdfast.agents.langgraph._run import OPAQUE, GraphRun
 
 STEP_NAME = "validate state"
@@ -66,14 +66,13 @@ async def validated(run: GraphRun, name: str, value: Any) -> Any:
 async def _build(run: GraphRun, name: str, schema: Any, values: dict[str, Any]) -> Any:
     loan = Shared.of(values, OPAQUE).lend("state", STEP_NAME)
 
-    async def execute() -> bytes:
+    async def execute() -> bytes | Exception:
         async with loan.draft() as draft:
             try:
                 state = schema(**draft.value)
             except Exception as error:  # noqa: BLE001 - the handler raises it
                 return encode([None, str(error)])
-            with recording(STEP_NAME):
-                return encode([_difference(_known(schema, draft.value), _parts(state)), draft.commit()])
+            return record(lambda: encode([_difference(_known(schema, draft.value), _parts(state)), draft.commit()]))
 
     with loan:
         difference, detail = decode(await run.steps.other(STEP_NAME, execute, identity=name))

@@ -21,6 +21,7 @@ need bubblewrap bwrap
 need postgresql initdb
 need pgbouncer pgbouncer
 need nginx nginx
+need haproxy haproxy
 need nodejs node
 need npm npm  # `make tools` installs Azurite and the TypeScript client of MCP with it, which Debian does not package.
 need curl curl

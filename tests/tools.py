@@ -24,6 +24,7 @@ _PROGRAMS = (
     "bwrap",
     "curl",
     "git",
+    "haproxy",
     "nginx",
     "node",
     "openssl",

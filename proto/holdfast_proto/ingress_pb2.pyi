@@ -83,6 +83,7 @@ class InvokeRequest(_message.Message):
     IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     CORRELATION_ID_FIELD_NUMBER: _builtins.int
     SORTED_DIGEST_FIELD_NUMBER: _builtins.int
+    IDENTITY_FIELD_NUMBER: _builtins.int
     body: _builtins.bytes
     idempotency_key: _builtins.str
     correlation_id: _builtins.int
@@ -95,6 +96,8 @@ class InvokeRequest(_message.Message):
     def target(self) -> Global___Target: ...
     @_builtins.property
     def headers(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def identity(self) -> Global___CallIdentity: ...
     def __init__(
         self,
         *,
@@ -104,16 +107,63 @@ class InvokeRequest(_message.Message):
         idempotency_key: _builtins.str | None = ...,
         correlation_id: _builtins.int = ...,
         sorted_digest: _builtins.bytes = ...,
+        identity: Global___CallIdentity | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "idempotency_key", b"idempotency_key", "target", b"target"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "idempotency_key", b"idempotency_key", "identity", b"identity", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "body", b"body", "correlation_id", b"correlation_id", "headers", b"headers", "idempotency_key", b"idempotency_key", "sorted_digest", b"sorted_digest", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "body", b"body", "correlation_id", b"correlation_id", "headers", b"headers", "idempotency_key", b"idempotency_key", "identity", b"identity", "sorted_digest", b"sorted_digest", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
     _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__idempotency_key) -> _WhichOneofReturnType__idempotency_key | None: ...
 
 Global___InvokeRequest: _TypeAlias = InvokeRequest  # noqa: Y015
+
+@_typing.final
+class CallIdentity(_message.Message):
+    """Lets a client repeat a call or a send through any node, without starting it twice.
+
+    Each refusal of such a request has a partition_key, which for a unary rpc is in the trailing metadata
+    x-holdfast-partition-key, in hexadecimal. With the code 307 (ABORTED), send the request again with that key and is_placed.
+    Any other partition_key is a suggestion for later calls, which then share log entries and need fewer hops.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    PARTITION_KEY_FIELD_NUMBER: _builtins.int
+    IS_PLACED_FIELD_NUMBER: _builtins.int
+    AGE_MS_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
+    """Takes the place of target.service, which must be empty. A node that knows no identities therefore refuses the request
+    with 400, and without a partition_key.
+    """
+    token: _builtins.bytes
+    """16 bytes, the same in each repetition: the milliseconds since 1970 (6), a counter (2), and random bytes (8)."""
+    partition_key: _builtins.bytes
+    """8 bytes, the same in each repetition: the last suggestion, or random"""
+    is_placed: _builtins.bool
+    age_ms: _builtins.int
+    """For a repetition, the time since the first attempt that may have arrived: at least 1. After 60 s the node starts
+    nothing, and only attaches to the invocation or answers 404.
+    """
+    def __init__(
+        self,
+        *,
+        service: _builtins.str = ...,
+        token: _builtins.bytes = ...,
+        partition_key: _builtins.bytes = ...,
+        is_placed: _builtins.bool = ...,
+        age_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "is_placed", b"is_placed", "partition_key", b"partition_key", "service", b"service", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CallIdentity: _TypeAlias = CallIdentity  # noqa: Y015
 
 @_typing.final
 class InvokeResponse(_message.Message):
@@ -159,21 +209,25 @@ class IngressError(_message.Message):
     CODE_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     RETRY_AFTER_SECONDS_FIELD_NUMBER: _builtins.int
+    PARTITION_KEY_FIELD_NUMBER: _builtins.int
     code: _builtins.int
     """HTTP status, as the HTTP ingress would return"""
     message: _builtins.str
     retry_after_seconds: _builtins.int
     """as HTTP's Retry-After; 0 if a retry would not help"""
+    partition_key: _builtins.bytes
+    """see CallIdentity"""
     def __init__(
         self,
         *,
         code: _builtins.int = ...,
         message: _builtins.str = ...,
         retry_after_seconds: _builtins.int = ...,
+        partition_key: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "message", b"message", "retry_after_seconds", b"retry_after_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "message", b"message", "partition_key", b"partition_key", "retry_after_seconds", b"retry_after_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -204,16 +258,24 @@ class InvokeBatchResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     RESPONSES_FIELD_NUMBER: _builtins.int
+    PARTITION_KEY_FIELD_NUMBER: _builtins.int
+    IS_STOPPING_FIELD_NUMBER: _builtins.int
+    partition_key: _builtins.bytes
+    """see CallIdentity"""
+    is_stopping: _builtins.bool
+    """the node answers the calls that it has, and refuses further ones: open another stream"""
     @_builtins.property
     def responses(self) -> _containers.RepeatedCompositeFieldContainer[Global___InvokeResponse]: ...
     def __init__(
         self,
         *,
         responses: _abc.Iterable[Global___InvokeResponse] | None = ...,
+        partition_key: _builtins.bytes = ...,
+        is_stopping: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["responses", b"responses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_stopping", b"is_stopping", "partition_key", b"partition_key", "responses", b"responses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -374,20 +436,24 @@ class SendResponse(_message.Message):
     INVOCATION_ID_FIELD_NUMBER: _builtins.int
     PREVIOUSLY_ACCEPTED_FIELD_NUMBER: _builtins.int
     EXECUTION_TIME_MS_FIELD_NUMBER: _builtins.int
+    PARTITION_KEY_FIELD_NUMBER: _builtins.int
     invocation_id: _builtins.str
     previously_accepted: _builtins.bool
     execution_time_ms: _builtins.int
     """0: at once"""
+    partition_key: _builtins.bytes
+    """for later sends to this handler; see CallIdentity"""
     def __init__(
         self,
         *,
         invocation_id: _builtins.str = ...,
         previously_accepted: _builtins.bool = ...,
         execution_time_ms: _builtins.int = ...,
+        partition_key: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["execution_time_ms", b"execution_time_ms", "invocation_id", b"invocation_id", "previously_accepted", b"previously_accepted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["execution_time_ms", b"execution_time_ms", "invocation_id", b"invocation_id", "partition_key", b"partition_key", "previously_accepted", b"previously_accepted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

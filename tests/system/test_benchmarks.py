@@ -132,6 +132,11 @@ def test_moves_prints_its_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     assert all(row["value"] > 0 for row in rows[:-1])
 
 
+def test_python_client_prints_the_cpu_of_a_call_and_a_send() -> None:
+    rows, _ = run_benchmark("python_client --calls 500")
+    assert [(row["what"].split()[0], row["value"] > 0) for row in rows] == [("call", True), ("send", True)]
+
+
 def test_events_prints_a_row_for_each_number_of_waiting_and_matching_runs() -> None:
     rows, _ = run_benchmark("events --waiting 400 --events 20 --matching 10")
     assert [row["what"] for row in rows] == [

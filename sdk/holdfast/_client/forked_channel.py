@@ -322,6 +322,10 @@ class ForkedCall:
         self._check()
         raise StopAsyncIteration
 
+    async def read(self) -> Any:
+        """Return the next response, or EOF after the last. Raises AioRpcError."""
+        return await anext(self, grpc.aio.EOF)
+
     async def initial_metadata(self) -> None:
         """Wait until the node has accepted or ended the call."""
         await self._until(lambda: self.has_headers)

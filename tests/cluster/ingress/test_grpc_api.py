@@ -225,6 +225,11 @@ async def test_stopping_ends_streams_when_they_are_answered(site: Site) -> None:
     await call.write(pb.InvokeBatch(requests=[greet(1)]))
     await until(lambda: len(site.partition.submitted) == 1)
     site.servicer.close()
+    for number in (2, 3):
+        await call.write(pb.InvokeBatch(requests=[greet(number)]))
+        batch = await asyncio.wait_for(call.read(), 30)
+        [refused] = batch.responses
+        assert (batch.is_stopping, refused.error.code, refused.invocation_id) == (True, 503, "")
     site.partition.complete(site.partition.invoke.id, b"1")
     assert (await received(call, 1))[0].value == b"1"
     assert await asyncio.wait_for(call.read(), 30) is grpc.aio.EOF
@@ -233,4 +238,4 @@ async def test_stopping_ends_streams_when_they_are_answered(site: Site) -> None:
 
 
 def test_every_refusal_has_a_status() -> None:
-    assert set(STATUS) == {400, 401, 403, 404, 409, 412, 413, 422, 429, 470, 503}
+    assert set(STATUS) == {307, 400, 401, 403, 404, 409, 410, 412, 413, 422, 429, 470, 503}

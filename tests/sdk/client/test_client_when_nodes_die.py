@@ -9,7 +9,7 @@ from os import kill
 
 import pytest
 
-from holdfast import Client, Unavailable
+from holdfast import Client
 from holdfast._client import ingress
 from tests.app import add, greet, nap, slow_step, value
 from tests.system.half_open import Proxy
@@ -49,17 +49,15 @@ async def test_calls_with_an_idempotency_key_survive_the_node_and_run_once(killa
             assert await client.options(idempotency_key=name).call(slow_step, name) == result
 
 
-async def test_a_call_without_a_key_that_was_sent_is_not_repeated(killable_site: Site) -> None:
-    """The call may have started, so the error suggests an idempotency key. It takes effect at most once."""
+async def test_a_call_without_a_key_that_was_sent_is_repeated_and_runs_once(killable_site: Site) -> None:
     async with Client(f"127.0.0.1:{killable_site.port + 1}") as client:
         assert await client.call(greet, "Ada") == "Hello Ada"
         kill(killable_site.node.pid, signal.SIGSTOP)
         call = asyncio.ensure_future(client.call(add["once"], 1))
         await asyncio.sleep(0.2)
         await restart(killable_site)
-        with pytest.raises(Unavailable, match=r"may have been started.*idempotency key"):
-            await call
-        assert await client.call(value["once"]) <= 1, "the client still works"
+        await call
+        assert await client.call(value["once"]) == 1
 
 
 async def test_waiting_for_a_result_survives_the_node(killable_site: Site) -> None:
@@ -72,7 +70,6 @@ async def test_waiting_for_a_result_survives_the_node(killable_site: Site) -> No
 
 
 async def test_calls_survive_a_graceful_restart_of_the_node(killable_site: Site) -> None:
-    """After SIGTERM the client knows each invocation's id and attaches to it, even without an idempotency key."""
     async with Client(f"127.0.0.1:{killable_site.port + 1}") as client:
         naps = [asyncio.ensure_future(client.call(nap, 2.0)) for _ in range(5)]
         await asyncio.sleep(0.5)
@@ -94,7 +91,5 @@ async def test_silent_connection_is_detected_and_reopened(killable_site: Site, m
         bare = asyncio.ensure_future(client.call(slow_step, "bare"))
         await asyncio.sleep(0.2)
         await asyncio.to_thread(proxy.fall_silent)
-        assert await keyed == 1
-        with pytest.raises(Unavailable, match="may have been started"):
-            await bare
+        assert (await keyed, await bare) == (1, 1)
     await asyncio.to_thread(proxy.close)

@@ -16,6 +16,7 @@ from holdfast_proto.ingress_pb2_grpc import IngressServicer, add_IngressServicer
 from tests.app import greet
 
 ID = encode_invocation_id(bytes(24))
+SUGGESTED = b"suggests"
 Context = grpc.aio.ServicerContext[Any, Any]
 
 
@@ -24,20 +25,25 @@ class CutOffAtFirst(IngressServicer):
 
     def __init__(self) -> None:
         self.asked = 0
+        self.streams = 0
+        self.is_stopping = False
+        self.partition_keys: list[bytes] = []
         self.cancel_tokens: list[bytes] = []
 
     async def InvokeStream(
         self, batches: AsyncIterator[pb.InvokeBatch], context: Context
     ) -> AsyncIterator[pb.InvokeBatchResponse]:
+        self.streams += 1
         async for batch in batches:
             [request] = batch.requests
+            self.partition_keys.append(request.identity.partition_key)
             self.asked += 1
             response = pb.InvokeResponse(correlation_id=request.correlation_id, invocation_id=ID)
             if self.asked == 1:
                 response.error.code = 503
             else:
                 response.value = b'"Hello Ada"'
-            yield pb.InvokeBatchResponse(responses=[response])
+            yield pb.InvokeBatchResponse(responses=[response], is_stopping=self.is_stopping, partition_key=SUGGESTED)
 
     async def Attach(self, request: pb.AttachRequest, context: Context) -> pb.InvokeResponse:
         await context.abort(grpc.StatusCode.NOT_FOUND, "never started", (("x-holdfast-code", "404"),))
@@ -92,3 +98,20 @@ async def test_only_the_retries_of_a_cancellation_share_its_token(client: Client
         await client.cancel(ID)
     first, retried, second = fake_node.cancel_tokens
     assert first == retried != second
+
+
+@pytest.mark.parametrize("is_stopping", [False, True])
+async def test_calls_leave_the_stream_of_a_stopping_node(
+    client: Client, fake_node: CutOffAtFirst, is_stopping: bool
+) -> None:
+    fake_node.asked, fake_node.is_stopping = 1, is_stopping
+    for _ in range(3):
+        await client.call(greet, "Ada")
+    assert fake_node.streams == (3 if is_stopping else 1)
+
+
+async def test_only_new_calls_follow_the_nodes_suggestion(client: Client, fake_node: CutOffAtFirst) -> None:
+    for _ in range(2):
+        await client.call(greet, "Ada")
+    first, repeated, second = fake_node.partition_keys
+    assert first == repeated != second == SUGGESTED

@@ -21,6 +21,7 @@ import msgspec
 
 from holdfast_cluster.core.http.message import STATUS_NOT_READY
 from holdfast_cluster.core.ingress import payloads
+from holdfast_cluster.core.ingress.identity import Identity, Misplaced, identity_of
 from holdfast_cluster.core.ingress.ingestion import IngestStream
 from holdfast_cluster.core.ingress.ingress import Callee, Ingress, parse_invocation_id
 from holdfast_cluster.core.ingress.payloads import of_grpc
@@ -54,13 +55,17 @@ CODE_METADATA = "x-holdfast-code"
 """Trailing metadata with the HTTP status of a refusal, because gRPC has fewer codes."""
 RETRY_AFTER_METADATA = "retry-after"
 """Trailing metadata with the seconds after which a refused request may be repeated."""
+PARTITION_KEY_METADATA = "x-holdfast-partition-key"
+"""Trailing metadata with the partition key that the refusal of an identified request suggests."""
 
 STATUS = {
+    307: grpc.StatusCode.ABORTED,
     400: grpc.StatusCode.INVALID_ARGUMENT,
     401: grpc.StatusCode.UNAUTHENTICATED,
     403: grpc.StatusCode.PERMISSION_DENIED,
     404: grpc.StatusCode.NOT_FOUND,
     409: grpc.StatusCode.ALREADY_EXISTS,
+    410: grpc.StatusCode.FAILED_PRECONDITION,
     412: grpc.StatusCode.FAILED_PRECONDITION,
     413: grpc.StatusCode.INVALID_ARGUMENT,
     422: grpc.StatusCode.INVALID_ARGUMENT,
@@ -97,7 +102,8 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
             return call
 
         _take_trace(request, context)
-        return await _answer(self._ingress, context, start, announce=_wants_early_id(context))
+        is_identified = request.HasField("identity")
+        return await _answer(self._ingress, context, start, announce=_wants_early_id(context), suggests=is_identified)
 
     async def Send(self, request: pb.SendRequest, context: Context) -> pb.SendResponse:
         def start(future: asyncio.Future[pb.SendResponse]) -> FutureSend:
@@ -108,11 +114,12 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
             delay_ms = request.delay_ms
             if request.execute_at_ms:
                 delay_ms = max(0, request.execute_at_ms - self._ingress.clock_ms())
-            self._ingress.send(sent, callee, headers, content_type, wanted.body, key, delay_ms, wanted.sorted_digest)
+            digest, identity = wanted.sorted_digest, _identity(wanted, callee)
+            self._ingress.send(sent, callee, headers, content_type, wanted.body, key, delay_ms, digest, identity)
             return sent
 
         _take_trace(request.request, context)
-        return await _answer(self._ingress, context, start)
+        return await _answer(self._ingress, context, start, suggests=request.request.HasField("identity"))
 
     async def Attach(self, request: pb.AttachRequest, context: Context) -> pb.InvokeResponse:
         def start(future: asyncio.Future[pb.InvokeResponse]) -> FutureCall:
@@ -227,7 +234,7 @@ class GrpcIngress(ingress_pb2_grpc.IngressServicer):
         self, request_iterator: AsyncIterator[pb.InvokeBatch], context: Context
     ) -> None:
         if self._closing:
-            await _abort(context, IngressError(503, "the node is stopping", retry_after_seconds=RETRY_SECONDS))
+            await _abort(context, _stopping())
         stream = _InvokeStream(self._ingress, grpc_caller())
         self._streams.add(stream)
         try:
@@ -260,11 +267,14 @@ class _InvokeStream:
         self._answers: list[pb.InvokeResponse] = []
         self._wake = asyncio.Event()
         self._has_capacity = asyncio.Event()
-        self._ended = False  # no more requests are read
+        self._ended = False  # no more requests are started
+        self._is_stopping = False  # the node has ended the stream, and the client may still send requests
+        self._suggests_keys = False  # the client identifies its calls
         self._failure: BaseException | None = None  # an internal error of the reader; some requests stay unanswered
 
     def end(self) -> None:
-        self._ended = True
+        """Refuse further requests, and end the stream once the others are answered."""
+        self._ended = self._is_stopping = True
         self._wake.set()
 
     def answer(self, call: StreamCall, response: pb.InvokeResponse) -> None:
@@ -280,7 +290,10 @@ class _InvokeStream:
                 await self._wake.wait()
                 self._wake.clear()
                 while self._answers:
-                    await context.write(pb.InvokeBatchResponse(responses=self._take_answers()))
+                    batch = pb.InvokeBatchResponse(responses=self._take_answers(), is_stopping=self._is_stopping)
+                    if self._suggests_keys:
+                        batch.partition_key = self.ingress.suggested_key()
+                    await context.write(batch)
                     self._has_capacity.set()
             if self._failure is not None:
                 raise self._failure
@@ -292,7 +305,8 @@ class _InvokeStream:
     def _reading_ended(self, reader: asyncio.Task[None]) -> None:
         if not reader.cancelled():
             self._failure = reader.exception()
-        self.end()
+        self._ended = True
+        self._wake.set()
 
     def _take_answers(self) -> list[pb.InvokeResponse]:
         answers, size = self._answers, 0
@@ -306,7 +320,7 @@ class _InvokeStream:
 
     async def _read(self, context: Context) -> None:
         limit = self.ingress.options.stream_requests_max
-        while not self._ended:
+        while True:
             batch = await context.read()
             if batch is grpc.aio.EOF:
                 return
@@ -319,9 +333,13 @@ class _InvokeStream:
                 self._start(request)
 
     def _start(self, request: pb.InvokeRequest) -> None:
-        call = StreamCall(self, request.correlation_id)
+        call = StreamCall(self, request.correlation_id, request.HasField("identity"))
+        self._suggests_keys |= call.is_identified
         self._outstanding.add(call)
-        self._submit(call, request, may_catch_up=True)
+        if self._is_stopping:
+            call.on_refused(_stopping())
+        else:
+            self._submit(call, request, may_catch_up=True)
 
     def _submit(self, call: StreamCall, request: pb.InvokeRequest, may_catch_up: bool) -> None:
         try:
@@ -341,10 +359,11 @@ class _InvokeStream:
 class StreamCall(CallRequest):
     """One call of an InvokeStream RPC. The client matches the response to its request by ``correlation_id``."""
 
-    def __init__(self, stream: _InvokeStream, correlation_id: int) -> None:
+    def __init__(self, stream: _InvokeStream, correlation_id: int, is_identified: bool) -> None:
         super().__init__(stream.ingress.requests)
         self.stream = stream
         self.correlation_id = correlation_id
+        self.is_identified = is_identified
 
     def on_result(self, value: bytes | None, failure: Failure | None) -> None:
         self.stream.answer(self, _response(self.id, value, failure, self.correlation_id))
@@ -353,6 +372,8 @@ class StreamCall(CallRequest):
         refusal = pb.IngressError(
             code=error.code, message=error.message, retry_after_seconds=error.retry_after_seconds or 0
         )
+        if self.is_identified:
+            refusal.partition_key = _suggested_key(self.stream.ingress, error)
         known = "" if error.invocation_id is None else encode_invocation_id(error.invocation_id)
         response = pb.InvokeResponse(invocation_id=known, correlation_id=self.correlation_id, error=refusal)
         self.stream.answer(self, response)
@@ -392,6 +413,7 @@ class FutureSend(SendRequest):
     def on_accepted(self, previously: bool, execute_at_ms: int) -> None:
         name = encode_invocation_id(self.id)
         response = pb.SendResponse(invocation_id=name, previously_accepted=previously, execution_time_ms=execute_at_ms)
+        response.partition_key = self.suggested_key
         _set_result(self.future, response)
 
     def on_refused(self, error: IngressError) -> None:
@@ -458,11 +480,17 @@ def _take_trace(request: pb.InvokeRequest, context: Context) -> None:
 
 
 async def _answer(
-    ingress: Ingress, context: Context, start: Callable[[asyncio.Future[A]], FuturePending], *, announce: bool = False
+    ingress: Ingress,
+    context: Context,
+    start: Callable[[asyncio.Future[A]], FuturePending],
+    *,
+    announce: bool = False,
+    suggests: bool = False,
 ) -> A:
     """Await the response to ``start``, or abort the RPC on IngressError. Abandon the request if the client leaves.
 
-    With ``announce``, the invocation's id is sent first, as initial metadata.
+    With ``announce``, the invocation's id is sent first, as initial metadata. With ``suggests``, a refusal has a
+    partition key.
     """
     future: asyncio.Future[A] = asyncio.get_running_loop().create_future()
     pending: FuturePending | None = None
@@ -478,19 +506,29 @@ async def _answer(
             await context.send_initial_metadata(((INVOCATION_ID_METADATA, encode_invocation_id(pending.id)),))
         return await future
     except IngressError as error:
-        await _abort(context, error)
+        await _abort(context, error, _suggested_key(ingress, error) if suggests else b"")
     finally:
         if pending is not None and not pending.settled:
             pending.abandon()
 
 
-async def _abort(context: Context, error: IngressError) -> NoReturn:
+def _stopping() -> IngressError:
+    return IngressError(503, "the node is stopping", retry_after_seconds=RETRY_SECONDS)
+
+
+def _suggested_key(ingress: Ingress, error: IngressError) -> bytes:
+    return error.partition_key if isinstance(error, Misplaced) else ingress.suggested_key()
+
+
+async def _abort(context: Context, error: IngressError, partition_key: bytes = b"") -> NoReturn:
     known = error.invocation_id
     metadata: tuple[tuple[str, str], ...] = ((CODE_METADATA, str(error.code)),)
     if known is not None:
         metadata += ((INVOCATION_ID_METADATA, encode_invocation_id(known)),)
     if error.retry_after_seconds is not None:
         metadata += ((RETRY_AFTER_METADATA, str(error.retry_after_seconds)),)
+    if partition_key:
+        metadata += ((PARTITION_KEY_METADATA, partition_key.hex()),)
     status = grpc.StatusCode.DEADLINE_EXCEEDED if isinstance(error, TimedOut) else STATUS[error.code]
     await context.abort(status, error.message, metadata)
     raise AssertionError("abort raises")
@@ -503,17 +541,28 @@ def _start_call(ingress: Ingress, call: CallRequest, request: pb.InvokeRequest, 
     """Start the call that ``request`` describes. Raises IngressError."""
     callee = _callee(ingress, request, caller)
     headers, content_type, key = _details(request, callee)
-    ingress.call(call, callee, headers, content_type, request.body, key, request.sorted_digest)
+    ingress.call(
+        call, callee, headers, content_type, request.body, key, request.sorted_digest, _identity(request, callee)
+    )
+
+
+def _identity(request: pb.InvokeRequest, callee: Callee) -> Identity | None:
+    return identity_of(request.identity, callee.call.target) if request.HasField("identity") else None
 
 
 def _callee(ingress: Ingress, request: pb.InvokeRequest, caller: Caller) -> Callee:
     target = request.target
-    if not target.service or not target.handler:
+    service = target.service
+    if request.HasField("identity"):
+        if service:
+            raise bad_request("a request with an identity names its service there, and leaves target.service empty")
+        service = request.identity.service
+    if not service or not target.handler:
         raise bad_request("target.service and target.handler must be set")
     key = target.key if target.HasField("key") else None
     if caller is ANYONE:
-        return ingress.callee(qualify(DEFAULT, target.service), target.handler, key)
-    return ingress.callee(ingress.service_for(caller, target.service), target.handler, key).for_caller(caller)
+        return ingress.callee(qualify(DEFAULT, service), target.handler, key)
+    return ingress.callee(ingress.service_for(caller, service), target.handler, key).for_caller(caller)
 
 
 def _details(request: pb.InvokeRequest, callee: Callee) -> tuple[bytes, str | None, str | None]:

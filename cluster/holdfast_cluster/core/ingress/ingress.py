@@ -2,7 +2,8 @@
 
 A call gets its invocation id here. The id is new unless the call must find an earlier one: a workflow run's id is
 derived from its workflow key, and an idempotent call's id from its idempotency key. Only those two wait for a `Reply`
-that shows whether they came first; all other calls just wait for the result.
+that shows whether they came first; all other calls just wait for the result. A client that may repeat its call
+supplies what is otherwise new; see `identity`.
 
 A repeated idempotency key gets the result of the first call. Repeating it with a different body is a client bug that
 the result of other input would hide, so it is refused with 422. (Restate returns the first result.)
@@ -23,6 +24,7 @@ import msgspec
 from msgspec.structs import replace
 
 from holdfast_cluster.core.ingress.id_generator import UNIQUE, IdGenerator
+from holdfast_cluster.core.ingress.identity import Identity, Misplaced
 from holdfast_cluster.core.ingress.partition_rotation import PartitionRotation
 from holdfast_cluster.core.ingress.payloads import (
     ATTRIBUTES_HEADER,
@@ -36,6 +38,7 @@ from holdfast_cluster.core.ingress.payloads import (
 )
 from holdfast_cluster.core.ingress.publishing import Event, PublishRequest, command_for
 from holdfast_cluster.core.ingress.requests import (
+    RESUBMIT_SECONDS_MAX,
     CallRequest,
     IngressRequest,
     OutstandingRequests,
@@ -112,7 +115,7 @@ LOCAL_REQUESTS_MAX = 512
 """With this many requests outstanding, new calls use the partitions of all nodes, not only this one's."""
 
 RETENTION_MS_MIN = 2 * 60_000
-"""Minimum retention of results in a cluster, even if the configured one is shorter, so that resubmission is safe."""
+"""Minimum retention of a result whose call may be resubmitted, by a node of a cluster or by its client."""
 
 CATCH_UP_SECONDS_MAX = 10.0
 """Time for which an event waits until partition 0 has confirmed the catalog, and with it the subscribers."""
@@ -347,7 +350,7 @@ class Ingress:
 
     def call(
         self, request: CallRequest, callee: Callee, headers: bytes, content_type: str | None, body: bytes,
-        idempotency_key: str | None, sorted_digest: bytes = b"",
+        idempotency_key: str | None, sorted_digest: bytes = b"", identity: Identity | None = None,
     ) -> None:  # fmt: skip
         """Start an invocation and pass its result to ``request``. ``headers`` come from `InputHeaders`. Raises
         IngressError.
@@ -356,8 +359,13 @@ class Ingress:
             request.span, headers = self._tracing.start(headers, callee.call.target)
         request.response_type = callee.response_type
         request.latency = callee.latency
-        fresh = self._fresh_id(callee, body, idempotency_key, self._call_partitions)
-        command = self._command(callee, headers, content_type, body, idempotency_key, 0, fresh, sorted_digest)
+        if identity is not None and identity.age_seconds > RESUBMIT_SECONDS_MAX:
+            self._attach_to_first_attempt(request, callee, idempotency_key, identity, Want.RESULT)
+            return
+        fresh = self._fresh_id(callee, body, idempotency_key, self._call_partitions, identity)
+        command = self._command(callee, headers, content_type, body, idempotency_key, 0, fresh, sorted_digest, identity)
+        if identity is not None:
+            request.age_seconds, command = identity.age_seconds, self._placed(command, fresh, identity)
         self.requests.prepare(request, command.id)
         keyed = idempotency_key is not None or callee.may_exist
         if len(body) > BODY_HELD_BYTES_MAX and not keyed and not self.router.alone:
@@ -372,6 +380,7 @@ class Ingress:
     def send(
         self, request: SendRequest, callee: Callee, headers: bytes, content_type: str | None, body: bytes,
         idempotency_key: str | None, delay_ms: int | None, sorted_digest: bytes = b"",
+        identity: Identity | None = None,
     ) -> None:  # fmt: skip
         """Start an invocation, optionally delayed, and notify ``request`` once it is durable. Raises IngressError."""
         if delay_ms and delay_ms > DURATION_MS_MAX:
@@ -379,11 +388,25 @@ class Ingress:
         request.latency = callee.latency
         if self._tracing is not None:
             request.span, headers = self._tracing.start(headers, callee.call.target)
+        if identity is not None and identity.age_seconds > RESUBMIT_SECONDS_MAX:
+            request.finds_only_its_own = idempotency_key is None
+            self._attach_to_first_attempt(request, callee, idempotency_key, identity, Want.EXISTENCE)
+            return
         at = self.clock_ms() + delay_ms if delay_ms else 0
-        fresh = self._fresh_id(callee, body, idempotency_key, self._send_partitions)
-        command = self._command(callee, headers, content_type, body, idempotency_key, at, fresh, sorted_digest)
+        fresh = self._fresh_id(callee, body, idempotency_key, self._send_partitions, identity)
+        command = self._command(
+            callee, headers, content_type, body, idempotency_key, at, fresh, sorted_digest, identity
+        )
+        if identity is not None:
+            if command.target.key is None and idempotency_key is None:
+                request.suggested_key = command.id[:PARTITION_KEY_BYTES]
+            request.age_seconds, command = identity.age_seconds, self._placed(command, fresh, identity)
         self.requests.prepare(request, command.id)
         self.requests.ask(request, StartSend(replace(command, delay_ms=delay_ms) if delay_ms else command))
+
+    def suggested_key(self) -> bytes:
+        """Return the partition key that a client should give its next calls."""
+        return self._call_partitions.partition_key(0, time.monotonic())
 
     def ingested(
         self, callee: Callee, headers: bytes, content_type: str | None, body: bytes, fresh: bytes,
@@ -550,15 +573,44 @@ class Ingress:
             limit = f"{self.options.body_bytes_max} (ingress.body_max), with {what} {FRAME_BYTES_MAX}"
             raise IngressError(413, f"body of {body_bytes} bytes, the limit is {limit}")
 
-    def _fresh_id(self, callee: Callee, body: bytes, idempotency_key: str | None, rotation: PartitionRotation) -> bytes:
+    def _fresh_id(
+        self, callee: Callee, body: bytes, idempotency_key: str | None, rotation: PartitionRotation,
+        identity: Identity | None,
+    ) -> bytes:  # fmt: skip
         """Generate an id for a call. If no key determines its partition, ``rotation`` chooses it."""
         if callee.call.target.key is not None or idempotency_key is not None:
-            return self._new_id(_REPLACED_PARTITION_KEY)
-        return self._new_id(rotation.partition_key(len(body), time.monotonic()))
+            partition_key = _REPLACED_PARTITION_KEY
+        else:
+            partition_key = rotation.partition_key(len(body), time.monotonic())
+        return self._new_id(partition_key) if identity is None else partition_key + identity.unique
+
+    def _placed(self, command: Invoke, fresh: bytes, identity: Identity) -> Invoke:
+        """Return the command in the partition that its client has chosen.
+
+        Raises Misplaced for a first attempt that belongs in the partition of its limit, or would wait for a leader.
+        """
+        chosen, own = identity.partition_key, command.id[:PARTITION_KEY_BYTES]
+        if chosen == own or command.target.key is not None or command.idempotency_key is not None:
+            return command
+        if not identity.is_placed:
+            router = self.router
+            if not fresh.startswith(own) or not (router.ready or router.is_led(router.partition_of(chosen))):
+                raise Misplaced(own)
+        return replace(command, id=chosen + identity.unique)
+
+    def _attach_to_first_attempt(
+        self, request: IngressRequest, callee: Callee, idempotency_key: str | None, identity: Identity, want: Want
+    ) -> None:
+        """Serve a repetition so late that its invocation may have been purged. Raises IngressError."""
+        target = callee.call.target
+        invocation_id = invocation_id_of(target, idempotency_key, identity.partition_key + identity.unique)
+        token = identity.unique if callee.may_exist else b""  # Another caller's run of the workflow is no answer.
+        self.requests.prepare(request, invocation_id)
+        self.requests.ask(request, Attach(invocation_id, want, public_only=True, token=token))
 
     def _command(
         self, callee: Callee, headers: bytes, content_type: str | None, body: bytes, idempotency_key: str | None,
-        execute_at_ms: int, fresh: bytes, sorted_digest: bytes = b"",
+        execute_at_ms: int, fresh: bytes, sorted_digest: bytes = b"", identity: Identity | None = None,
     ) -> Invoke:  # fmt: skip
         """Validate a call and build its command. ``fresh`` is a newly generated id. Raises IngressError."""
         resolved, call = callee.resolved, callee.call
@@ -583,7 +635,8 @@ class Ingress:
         if (resolved.flow is not None and flow is None) or has_options:
             flow = self._flow(callee, headers, body)
         completion_ms, journal_ms = call.completion_retention_ms, call.journal_retention_ms
-        if completion_ms < RETENTION_MS_MIN and journal_ms < RETENTION_MS_MIN and not self.router.alone:
+        is_short = completion_ms < RETENTION_MS_MIN and journal_ms < RETENTION_MS_MIN
+        if is_short and (identity is not None or not self.router.alone):
             if idempotency_key is None and call.target.type is not HandlerType.WORKFLOW_RUN:
                 completion_ms = RETENTION_MS_MIN
             else:  # A longer completion retention would keep the key from starting a new invocation.

@@ -35,8 +35,8 @@ from holdfast_partition_processor.model.command import Failure
 SWEEP_SECONDS = 1.0
 """Interval at which the deadlines of all requests are checked."""
 RESUBMIT_SECONDS_MAX = 60.0
-"""Time during which a call whose leader vanished is resubmitted. Later its result may have been purged and it would run
-twice, so the request only attaches to it.
+"""Time during which a call is resubmitted, after its leader or its first node has vanished. Later its result may have
+been purged and it would run twice, so the request only attaches to it.
 """
 FULL_SECONDS_MAX = 5.0
 """Time for which a request is retried after LogFull. A full leader steps down, so after this all replicas are full."""
@@ -140,6 +140,8 @@ class IngressRequest(Request):
     latency: LatencyCounts | None = None
     """Latency histogram of the called handler, if the request has one."""
     started = 0.0
+    age_seconds = 0.0
+    """If a client repeats the request, the time from its first attempt until ``started``."""
     maybe_accepted = False
     """Whether a former leader may have accepted the request. If so, no error may claim that nothing was started."""
     settled = False
@@ -188,7 +190,7 @@ class IngressRequest(Request):
 
     def may_resend(self) -> bool:
         """Return whether to resend the request. An old one must not restart an invocation that may have been purged."""
-        if time.monotonic() - self.started > RESUBMIT_SECONDS_MAX:
+        if time.monotonic() - self.started + self.age_seconds > RESUBMIT_SECONDS_MAX:
             if isinstance(self.question, StartCall):
                 self.question = Attach(self.id)
             elif isinstance(self.question, StartSend):
@@ -291,13 +293,18 @@ class CallRequest(InvokeRequest):
 class SendRequest(InvokeRequest):
     """A request that waits until the invocation is durable."""
 
+    suggested_key = b""
+    """For an identified request, the partition key that this node would have chosen."""
+    finds_only_its_own = False
+    """Whether the request only looks for the invocation of its own earlier attempt."""
+
     def on_accepted(self, previously: bool, execute_at_ms: int) -> None:
         """Report that the invocation is durable. ``previously`` means that an earlier request started it."""
         raise NotImplementedError
 
     def on_answer(self, answer: Answer) -> None:
         assert isinstance(answer, Accepted), answer
-        self.on_accepted(answer.previously, answer.execute_at_ms)
+        self.on_accepted(answer.previously and not self.finds_only_its_own, answer.execute_at_ms)
 
 
 class SignalRequest(IngressRequest):

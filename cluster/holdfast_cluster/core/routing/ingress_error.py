@@ -3,6 +3,7 @@
 =====  ==========================================================================================
 code   meaning
 =====  ==========================================================================================
+307    an identified call belongs in another partition; nothing was started
 400    the request is malformed, or breaks a rule of its handler
 401    the URL of a stream has expired, or its signature is not valid
 403    the token is limited to other services

@@ -51,6 +51,7 @@ from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.delivery import is_duplicate
 from holdfast_partition_processor.machine.deployments import read_catalog_rows
 from holdfast_partition_processor.machine.invocation import original_input
+from holdfast_partition_processor.machine.invocation.calls import DUPLICATE_REQUEST
 from holdfast_partition_processor.machine.invocation.queries import read_stream
 from holdfast_partition_processor.machine.invocation.retention import (
     completion_due_ms,
@@ -148,9 +149,9 @@ class LocalLeader(RequestHolder):
                         self._submit_signal(request, question.command)
                     else:
                         self._submit(request, question.command)
-                case Attach(id=invocation_id, want=want, public_only=public_only, namespace=namespace):
+                case Attach(id=invocation_id):
                     request.id = invocation_id
-                    self._confirm(request, partial(self._attach, request, want, public_only, namespace))
+                    self._confirm(request, partial(self._attach, request, question))
                 case ReadStream(id=invocation_id):
                     request.id = invocation_id
                     if self.processor.invocation(invocation_id) is None:
@@ -295,7 +296,7 @@ class LocalLeader(RequestHolder):
             self.processor.wait_for(request.id, request)
         else:
             execute_at_ms = question.command.execute_at_ms
-            if previously:
+            if previously or reply.detail == DUPLICATE_REQUEST:
                 row = self.processor.invocation(request.id)
                 execute_at_ms = row.execute_at_ms if row is not None else 0
             self._answer(request, Accepted(previously, execute_at_ms))
@@ -362,16 +363,16 @@ class LocalLeader(RequestHolder):
         row = self.processor.invocation(invocation_id)
         return row if row is not None and namespace in (None, row.target.namespace) else None
 
-    def _attach(self, request: Request, want: Want, public_only: bool, namespace: str | None) -> None:
+    def _attach(self, request: Request, question: Attach) -> None:
         """Respond with the result or the stage of an existing invocation, or wait for its result."""
-        row = self._invocation_in(namespace, request.id)
-        if row is None:
+        row, want = self._invocation_in(question.namespace, request.id), question.want
+        if row is None or (question.token and row.by_id != question.token):
             self._refuse(request, ingress_error.not_found(request.id))
             return
-        if public_only and self._refuse_if_private(request, row.target):
+        if question.public_only and self._refuse_if_private(request, row.target):
             return
         if want is Want.EXISTENCE:
-            self._answer(request, Accepted(previously=True, stage=_STAGES.get(row.status, "started")))
+            self._answer(request, Accepted(True, row.execute_at_ms, stage=_STAGES.get(row.status, "started")))
             return
         ran = (row.deployment, row.target.service, row.target.handler)
         request.state = LeaderState(ran=ran)

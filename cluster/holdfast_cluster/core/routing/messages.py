@@ -60,6 +60,8 @@ class Attach(msgspec.Struct, frozen=True, array_like=True, tag=3):
     public_only: bool = False
     namespace: str | None = None
     """If set, an invocation of another namespace is not found."""
+    token: bytes = b""
+    """If set, an invocation that another request has started is not found; see `Invoke.by_id`."""
 
 
 class Submit(msgspec.Struct, frozen=True, array_like=True, tag=4):

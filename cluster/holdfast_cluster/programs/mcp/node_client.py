@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from typing import Any, TypeVar
 
 from holdfast import codec as codecs
@@ -12,6 +12,7 @@ from holdfast._client.ingress import RETRY_SECONDS_MAX, IngressConnection
 from holdfast.codec import Codec, CodecFailed
 from holdfast.ingress_errors import Unavailable
 from holdfast_proto import admin_pb2 as admin
+from holdfast_proto import ingress_pb2 as ingress
 from holdfast_proto.namespaces import display_name
 
 T = TypeVar("T")
@@ -65,14 +66,18 @@ class NodeClient(IngressConnection):
         return value
 
     async def _read(self, method: str, request: Any) -> Any:
-        return await self._unary(lambda _: getattr(self._admin, method), request, safe_to_repeat=True)
+        return await self._administer(method, request, safe_to_repeat=True)
 
-    async def _unary(
-        self, method: Callable[[Any], Callable[..., Awaitable[T]]], request: Any, *, safe_to_repeat: bool,
-        may_wait: bool = False,
-    ) -> T:  # fmt: skip
+    async def send(self, request: ingress.SendRequest) -> ingress.SendResponse:
+        return await self._in_time(super().send(request))
+
+    async def _unary(self, *args: Any, may_wait: bool = False, **options: Any) -> Any:
+        asking = super()._unary(*args, may_wait=may_wait, **options)
+        return await (asking if may_wait else self._in_time(asking))
+
+    async def _in_time(self, request: Awaitable[T]) -> T:
         try:
-            async with asyncio.timeout(None if may_wait else REQUEST_SECONDS_MAX):
-                return await super()._unary(method, request, safe_to_repeat=safe_to_repeat, may_wait=may_wait)
+            async with asyncio.timeout(REQUEST_SECONDS_MAX):
+                return await request
         except TimeoutError:
             raise Unavailable(f"{self.address} has not served a request within {REQUEST_SECONDS_MAX:g} s") from None

@@ -1,0 +1,157 @@
+"""One call or send on its way to the cluster: the form of each attempt, and what follows a failed one.
+
+An attempt carries an identity, by which every node recognises a repetition; see `CallIdentity` in ingress.proto. Nodes
+of earlier releases refuse such an attempt. The next one then has no identity, but only if that can't start the call
+twice. This is decided for each attempt, because one address may lead to nodes of both releases.
+
+::
+
+    NOT_STARTED ── an identified attempt is lost ──▶ IN_DOUBT ── repeated until there is a result
+         │
+         └──────── a plain attempt is lost ────────▶ given up, unless it has an idempotency key or its id is known
+
+A repetition states its age. Once the cluster may have forgotten the first attempt, the node only attaches to it.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from holdfast.ingress_errors import IngressError, Unavailable
+from holdfast_proto import ingress_pb2 as pb
+
+MISPLACED, BAD_REQUEST, CONFLICT, OTHER_BODY, TOO_MANY, UNAVAILABLE = 307, 400, 409, 422, 429, 503
+BURST_CALLS_MAX = 256
+BURST_BYTES_MAX = 256 * 1024
+"""How many calls and bytes use one partition key while no node responds; the same as in a node's own bursts."""
+PARTITION_KEY_BYTES = RANDOM_BYTES = 8
+
+
+class Identities:
+    """Makes the tokens of one client's calls. Later ones sort after earlier ones, so a node stores them together."""
+
+    def __init__(self) -> None:
+        self._last = 0  # The milliseconds and a count, as one number.
+
+    def token(self, now: float) -> bytes:
+        self._last = max(int(now * 1000) << 16, self._last + 1)
+        return self._last.to_bytes(8, "big") + os.urandom(RANDOM_BYTES)
+
+
+class Placement:
+    """Chooses partition keys: the one that a node has suggested last, or a random one for each burst without news."""
+
+    def __init__(self) -> None:
+        self._key = b""
+        self._calls_left = self._bytes_left = 0
+
+    def suggest(self, partition_key: bytes) -> None:
+        if partition_key:
+            self._key, self._calls_left, self._bytes_left = partition_key, BURST_CALLS_MAX, BURST_BYTES_MAX
+
+    def take(self, body_bytes: int) -> bytes:
+        if self._calls_left <= 0 or self._bytes_left <= 0:
+            self.suggest(os.urandom(PARTITION_KEY_BYTES))
+        self._calls_left -= 1
+        self._bytes_left -= body_bytes
+        return self._key
+
+
+@dataclass(slots=True)
+class AttemptFailed(Exception):
+    """An attempt has ended without a result."""
+
+    error: IngressError
+    is_refusal: bool
+    """Whether a node's ingress has answered, rather than a proxy, the token check or a broken connection."""
+    may_have_started: bool
+    partition_key: bytes = b""
+    """The node's suggestion. A refusal of an identified attempt lacks it only if the node knows no identities."""
+    retry_after_seconds: int = 0
+    was_cut: bool = False
+    """Whether the connection had worked for a while before it broke."""
+
+
+class Next(Enum):
+    """What to do after a failed attempt."""
+
+    SEND_NOW = auto()
+    SEND_LATER = auto()
+    SEND_ELSEWHERE = auto()  # Later, and on a new stream, which may reach a node that knows identities.
+    ATTACH = auto()  # By `Submission.invocation_id`.
+    GIVE_UP = auto()
+
+
+class Submission:
+    """The attempts of one request, which stays unchanged."""
+
+    invocation_id: str | None = None
+    """The id of the invocation that an attempt may have started, if a node has named it."""
+    in_doubt = False
+    """Whether an attempt may have started the call. From then on, the identity and its time are fixed."""
+    _is_plain = False  # Whether the current attempt has no identity.
+    _assigned_key = b""  # The partition key that a node has demanded for the current attempt.
+
+    def __init__(self, request: pb.InvokeRequest, identities: Identities, placement: Placement) -> None:
+        self._request = request
+        self._identities = identities
+        self._placement = placement
+        self._token = self._partition_key = b""
+        self._sent_at = self._sent_at_monotonic = 0.0
+
+    def next_attempt(self) -> pb.InvokeRequest:
+        """Return the request to send now."""
+        request = self._request
+        if not self.in_doubt:
+            self._sent_at, self._sent_at_monotonic = time.time(), time.monotonic()
+            self._token = self._identities.token(self._sent_at)
+            self._partition_key = self._assigned_key or self._placement.take(len(request.body))
+        if self._is_plain:
+            return request
+        attempt = pb.InvokeRequest()
+        attempt.CopyFrom(request)
+        identity, target = attempt.identity, attempt.target
+        identity.service, target.service = target.service, ""
+        identity.token, identity.partition_key = self._token, self._partition_key
+        if self.in_doubt:
+            # The monotonic clock stands still while the machine is suspended, and the other one may be set back.
+            seconds = max(time.time() - self._sent_at, time.monotonic() - self._sent_at_monotonic)
+            identity.age_ms = int(seconds * 1000) + 1
+        elif self._assigned_key:
+            identity.is_placed = True
+        return attempt
+
+    def after(self, failed: AttemptFailed) -> Next:
+        """Record the failure of the current attempt, and decide what follows."""
+        was_plain, self._is_plain, self._assigned_key = self._is_plain, False, b""
+        code, has_key = failed.error.code, self._request.HasField("idempotency_key")
+        if code == MISPLACED and failed.partition_key:
+            self._assigned_key = failed.partition_key
+            return Next.SEND_NOW
+        self._placement.suggest(failed.partition_key)
+        if code == BAD_REQUEST and failed.is_refusal and not failed.partition_key and not was_plain:
+            if has_key or not self.in_doubt:
+                self._is_plain = True
+                return Next.SEND_NOW
+            failed.error = Unavailable("the node runs an earlier release, which can't recognise a repeated call")
+            return Next.SEND_ELSEWHERE if self.invocation_id is None else Next.ATTACH
+        if code not in (TOO_MANY, UNAVAILABLE):
+            return Next.GIVE_UP
+        if failed.may_have_started:
+            self.in_doubt, self.invocation_id = True, failed.error.invocation_id or self.invocation_id
+            if was_plain and not has_key:
+                return Next.GIVE_UP if self.invocation_id is None else Next.ATTACH
+        return Next.SEND_LATER
+
+    def reported(self, error: IngressError) -> IngressError:
+        """Return the error for the caller. The refusal of a repetition says nothing about the earlier attempt, unless
+        the partition has compared it with what it holds.
+        """
+        if not self.in_doubt or error.code in (CONFLICT, OTHER_BODY):
+            return error
+        reason = error.message.removesuffix("; nothing was started")
+        message = f"{reason}; the call may have been started, an idempotency key makes it safe to repeat"
+        return Unavailable(message, UNAVAILABLE, self.invocation_id)

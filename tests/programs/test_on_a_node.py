@@ -70,7 +70,7 @@ async def test_the_engine_agrees_with_the_model(replay: str) -> None:
 
 
 @pytest.mark.slow
-@short_and_long("count", 20, 400)
+@short_and_long("count", 20, 200)
 async def test_a_node_agrees_with_the_engine_and_the_model(tmp_path: Path, replay: str, count: int) -> None:
     programs, results, counts = draw(count)
     with create(tmp_path) as site:

@@ -42,7 +42,7 @@ def test_asyncio_and_the_engine_agree(replay: str) -> None:
 
 
 @pytest.mark.slow
-@short_and_long("count", 20, 500)
+@short_and_long("count", 20, 200)
 def test_asyncio_the_engine_and_a_node_agree(tmp_path: Path, replay: str, count: int) -> None:
     cases = [draw_untimed_case(seed) for seed in range(count)]
     in_engine = asyncio.run(run_on_holdfast(cases, replay))

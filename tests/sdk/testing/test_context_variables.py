@@ -114,6 +114,7 @@ async def test_an_invocation_of_an_earlier_sdk_replays_its_loss_and_has_no_furth
                 TENANT.reset(token)
         await ctx.signal("go", int)
         async with saga(ctx) as steps:
+            await ctx.sleep(0)
             await ctx.signal("go", int)
             await steps.commit(note, "shipped")
 
@@ -155,6 +156,7 @@ async def test_the_app_sees_no_variables_of_the_test(replay: Any) -> None:
 
     TENANT.set("the test's")
     async with Engine([shop], replay=replay) as engine:
+        await engine.settle()
         run = await engine.send_by_name("shop", "variables", {})
         await engine.advance(2)
         assert await run.result() == ["nobody", "nobody"]

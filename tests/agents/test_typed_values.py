@@ -23,6 +23,7 @@ from pydantic_ai.providers.openai import OpenAIProvider
 
 from holdfast import TerminalError
 from holdfast._handler.journal import journal as sdk_journal
+from holdfast.adapters import current_context
 from holdfast.agents import openai_agents as openai_adapter
 from holdfast.agents import pydantic_ai as pydantic_adapter
 from holdfast.agents.scripted import Reply, ScriptedModel
@@ -68,7 +69,7 @@ async def test_the_runs_that_a_release_without_steps_for_validation_began_replay
 async def ask():
     """Return a function that runs an agent, whose model calls ``tool`` with ``given``, or answers with that."""
 
-    async def ask(framework, given, tool=None, output_type=str, hooks=(), deps=None, **options):
+    async def ask(framework, given, tool=None, output_type=str, hooks=(), **options):
         def script(request):
             if tool is None:
                 return Reply(json.dumps(given))
@@ -89,6 +90,7 @@ async def ask():
                     durable = openai_adapter.durable(agent, **options)
 
                 async def body():
+                    await current_context().sleep(1)  # The next attempt takes its rules from the journal.
                     result = await durable.run("go")
                     return result.output if framework == "pydantic_ai" else result.final_output
 
@@ -194,7 +196,7 @@ async def test_a_hook_gets_each_kind_of_result_with_its_class(ask):
 
 
 @each_framework
-async def test_a_tool_whose_result_cannot_be_recorded_fails_and_does_not_run_again(ask, framework):
+async def test_a_tool_whose_result_cannot_be_recorded_fails_and_does_not_run_again(ask, framework, caplog):
     ran = []
 
     def charge():
@@ -204,11 +206,14 @@ async def test_a_tool_whose_result_cannot_be_recorded_fails_and_does_not_run_aga
     with pytest.raises(TerminalError, match=r"charge.*SecretStr.*receipt"):
         await ask(framework, {}, charge)
     assert ran == [1]
+    assert any(each.levelname == "ERROR" and "receipt" in each.getMessage() for each in caplog.records)
 
 
-async def test_an_invocation_that_earlier_rules_began_goes_on_with_the_json_of_such_a_result(ask, monkeypatch):
-    def charge():
-        return {"receipt": SecretStr("a")}
+@each_framework
+async def test_an_invocation_that_earlier_rules_began_keeps_its_steps_and_results(ask, framework, monkeypatch):
+    def charge(order: Order, note: str):
+        return {"receipt": SecretStr("a") if framework == "pydantic_ai" else "**********"}
 
     monkeypatch.setattr(sdk_journal, "RULES_FIELD", IssuedAt(rules=2).SerializeToString())
-    assert (await ask("pydantic_ai", {}, charge)).result == '{"receipt":"**********"}'
+    done = await ask(framework, {"order": {"cents": 1}, "note": ""}, charge)
+    assert ("**********" in done.result, done.steps) == (True, ["model", "charge", "model"])

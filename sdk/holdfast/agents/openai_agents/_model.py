@@ -15,10 +15,11 @@ from pydantic import BaseModel, ValidationError
 from pydantic_core import to_jsonable_python
 
 from holdfast import TerminalError, UsageError
+from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE, as_terminal
 from holdfast.agents._model_errors import ResponseFailed, Verdict, verdict_of
 from holdfast.agents._steps import emit_text, note_request, report_usage
-from holdfast.agents._values import decode, encode
+from holdfast.agents._values import AGENT_RULES, decode, encode
 from holdfast.agents.openai_agents._internals import FAKE_RESPONSES_ID, ModelProxy
 from holdfast.agents.openai_agents._run import IS_IN_TOOL, AgentRun
 from holdfast.agents.openai_agents._validation import ANSWER, needing_steps, validate_answer
@@ -92,7 +93,7 @@ class StepModel(ModelProxy):
                 raise as_terminal(error) from error
             usage: dict[str, Any] = recorded["usage"] or {}
             report_usage(recorded["model"], usage.get("input_tokens"), usage.get("output_tokens"))
-            if validated := needing_steps(request, recorded["output"]):
+            if not began_on_earlier_sdk(AGENT_RULES) and (validated := needing_steps(request, recorded["output"])):
                 recorded["validated"] = validated
             return encode(recorded)
 

@@ -2,8 +2,9 @@
 
 A step's result is a JSON object. Journals contain it, so its keys must not change: ``result`` is the operation's value,
 ``deps`` the changes to the run's dependencies, and ``usage`` what the agents that a tool has run have consumed.
-``value`` is what a tool has returned, with its types; ``result`` then lacks it. In a model's step, ``validated`` has
-the keys of the validators that get steps of their own.
+Instead of ``result``, a tool may have ``value``, which it has returned, with its types, and the ``rest`` of the result.
+An earlier SDK thus fails on such a step rather than misread it. In a model's step, ``validated`` has the keys of the
+validators that get steps of their own. An invocation that an earlier SDK began gets none of the three.
 """
 
 from __future__ import annotations
@@ -101,6 +102,8 @@ class StepBackend(DurableOperationBackend[dict[str, Any]]):
 
     def needing_steps(self, ctx: RunContext[Any]) -> list[str]:
         """Return the keys of the validators that run code."""
+        if began_on_earlier_sdk(AGENT_RULES):
+            return []
         tools = (ctx.tool_manager and ctx.tool_manager.tools) or {}
         validators = [*self.outputs.values(), *(tool.args_validator for tool in tools.values())]
         return sorted({each.key for each in validators if isinstance(each, Validator) and each.runs_code})
@@ -181,11 +184,10 @@ class _BoundOperation(BoundDurableOperation[Any, Any, Any]):
             _run_context(params).usage.incr(JSON_CODEC.load(RunUsage, outcome["usage"]))
         if isinstance(self._operation.operation_id, ModelRequestId):
             self._backend.validated = outcome.get("validated", [])
-        result = self._operation.result_codec.load(outcome["result"])
         if "value" not in outcome:
-            return result
+            return self._operation.result_codec.load(outcome["result"])
         with declaring(_result_classes(params)):
-            return with_tool_value(result, _from_text(outcome["value"]))
+            return with_tool_value(self._operation.result_codec.load(outcome["rest"]), _from_text(outcome["value"]))
 
     def _name(self) -> str:
         """Return the name of the step. Journals contain it, so it must not change."""
@@ -238,14 +240,11 @@ class _BoundOperation(BoundDurableOperation[Any, Any, Any]):
     def _write(self, params: Any, result: Any, outcome: dict[str, Any], deps: Draft | None) -> bytes:
         """Complete the outcome of an operation that has returned. Raises InvalidValue and Pydantic's errors."""
         rest, values = split_tool_result(result)
-        if values and values[0].__class__ not in (str, NoneType):
-            try:
-                with declaring(_result_classes(params)):
-                    result, outcome["value"] = rest, _to_text(values[0])
-            except InvalidValue:
-                if not began_on_earlier_sdk(AGENT_RULES):  # Such an invocation continues with the value's JSON.
-                    raise
-        outcome["result"] = self._operation.result_codec.dump(result)
+        if values and values[0].__class__ not in (str, NoneType) and not began_on_earlier_sdk(AGENT_RULES):
+            with declaring(_result_classes(params)):
+                outcome |= {"value": _to_text(values[0]), "rest": self._operation.result_codec.dump(rest)}
+        else:
+            outcome["result"] = self._operation.result_codec.dump(result)
         try:
             if deps is not None and (changes := deps.commit()):
                 outcome["deps"] = _to_text(changes)

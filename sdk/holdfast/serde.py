@@ -14,7 +14,6 @@ import json
 import re
 import types
 import warnings
-from collections import deque
 from collections.abc import Callable, Iterator
 from decimal import Decimal
 from functools import cached_property, lru_cache
@@ -29,7 +28,7 @@ from holdfast._values.changes import check_for, rebuilds_with_code
 from holdfast._values.json import JSON, OCTETS, check_finite, format_type, hoist_definitions
 from holdfast._values.open_types import Kept, check_kept, kept_by
 from holdfast._values.order import Encoder
-from holdfast._values.parts import SCALARS, place_of_error
+from holdfast._values.parts import SCALARS, container_of, place_of_error
 from holdfast._values.pydantic_aliases import has_aliases
 from holdfast._values.pydantic_serde import (
     AdapterSerde,
@@ -38,6 +37,7 @@ from holdfast._values.pydantic_serde import (
     is_pydantic,
     validate_model,
 )
+from holdfast._values.unset_fields import MARK, read_with_unset
 from holdfast.errors import InvalidValue
 
 T = TypeVar("T")
@@ -98,7 +98,10 @@ class JsonSerde(Generic[T]):
             parts = list(_nested_types(msgspec.inspect.type_info(read_as), set()))
         except TypeError as error:
             raise InvalidValue(f"{format_type(type_hint)} is not a type that JSON can be read into: {error}") from None
-        encoder = _TYPED_ENCODER if any(isinstance(part, msgspec.inspect.CustomType) for part in parts) else _ENCODER
+        self.reads_models = any(
+            isinstance(part, msgspec.inspect.CustomType) and is_pydantic(part.cls) for part in parts
+        )
+        encoder = _TYPED_ENCODER if self.reads_models else _ENCODER
         self._encode = encoder.in_order if any(isinstance(part, _MAY_HOLD_DICTS) for part in parts) else encoder.sorted
         self._defaults = _defaults_in(parts)
         self._change_check = check_for(type_hint)
@@ -136,8 +139,8 @@ class JsonSerde(Generic[T]):
             raise InvalidValue(f"{error} - at `{place_of_error(value, self._encode)}`") from None
         except (ValueError, OverflowError, RecursionError) as error:
             raise InvalidValue(str(error)) from None
-        if self._omitted_fields and _loses_private_field(value, self.deserialize(data)):
-            raise InvalidValue(f"it would not arrive unchanged: JSON omits the private field {self._omitted_fields}")
+        if self._omitted_fields:
+            self._check_private_fields(value, data)
         if self._change_check is not None:
             self._change_check.check(value, data, self.deserialize)
         elif self._empty_is_none and type(value) not in SCALARS:
@@ -147,6 +150,11 @@ class JsonSerde(Generic[T]):
         return data
 
     def deserialize(self, data: bytes) -> T:
+        if self.reads_models and data.find(MARK) >= 0:
+            return read_with_unset(data, self._read)
+        return self._read(data)
+
+    def _read(self, data: bytes) -> T:
         try:
             try:
                 value: T = self._decode(data if data or not self._empty_is_none else b"null")
@@ -163,6 +171,15 @@ class JsonSerde(Generic[T]):
         except RecursionError:
             raise InvalidValue(TOO_DEEP) from None
         return value
+
+    def _check_private_fields(self, value: T, data: bytes) -> None:
+        problem = f"it would not arrive unchanged: JSON omits the private field {self._omitted_fields}; make it public"
+        try:
+            restored = self.deserialize(data)
+        except InvalidValue as error:
+            raise InvalidValue(f"{problem} ({error})") from None
+        if _loses_private_field(value, restored):
+            raise InvalidValue(problem)
 
     def json_schema(self) -> dict[str, Any] | None:
         """Return the type's JSON schema, or None if it has none."""
@@ -438,8 +455,8 @@ def _to_json(value: Any) -> Any:
         return value.item()
     if isinstance(value, PurePath):
         return str(value)
-    if isinstance(value, deque):
-        return list(value)  # pyright: ignore[reportUnknownArgumentType, reportUnknownVariableType]
+    if (container := container_of(value.__class__)) is not None:  # A deque, or the row of a query.
+        return container(value)
     if inspect.isawaitable(value):
         raise InvalidValue("the value is an awaitable; write `await` before it")
     raise TypeError(f"a value of type {format_type(type(value))} can't be written as JSON")

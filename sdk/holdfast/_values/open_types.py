@@ -7,13 +7,16 @@ has a part that is not plain JSON.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import is_dataclass
 from enum import IntEnum
 from types import UnionType
 from typing import Any, TypeVar, Union, cast, get_args, get_origin
 
+import msgspec
+
 from holdfast._values.changes import ALLOWS_CHANGES, HAS_EARLIER_CHECKS, field_names, member_hints
 from holdfast._values.json import format_type
-from holdfast._values.parts import SCALARS, SEQUENCES, members_of, parts_of
+from holdfast._values.parts import SCALARS, container_of, members_of, parts_of
 from holdfast.errors import InvalidValue
 
 _PLAIN = SCALARS | {dict, list}
@@ -40,7 +43,7 @@ def _demands(hint: Any, seen: set[int], in_class: bool) -> Iterator[Kept]:
     """Within a class, a type variable stands for one of the class's arguments, which have been looked at."""
     kind: Any = get_origin(hint) or hint
     arguments = get_args(hint)
-    if (isinstance(hint, TypeVar) and not in_class) or (not arguments and _type_parameters(kind)):
+    if (isinstance(hint, TypeVar) and not in_class) or (not arguments and _stands_for_any_class(kind)):
         yield Kept.TYPES
     if _is_mapping(kind):
         key = arguments[0] if arguments else Any
@@ -60,12 +63,14 @@ def _is_mapping(kind: Any) -> bool:
     return not hasattr(kind, "__required_keys__") and isinstance(kind, type) and issubclass(kind, Mapping)
 
 
-def _type_parameters(kind: Any) -> tuple[Any, ...]:
-    """Return the type variables that a generic class with fields still has."""
-    if not (isinstance(kind, type) and field_names(kind)):
-        return ()
-    of_pydantic = getattr(kind, "__pydantic_generic_metadata__", None)
-    return tuple(of_pydantic["parameters"] if of_pydantic else getattr(kind, "__parameters__", ()))
+def _stands_for_any_class(kind: Any) -> bool:
+    """Return whether a class still has type variables, or is a base without fields, such as ``SQLModel`` itself."""
+    if not isinstance(kind, type):
+        return False
+    of_pydantic = getattr(cast("Any", kind), "__pydantic_generic_metadata__", None)
+    if not field_names(kind):
+        return of_pydantic is not None or is_dataclass(kind) or issubclass(kind, msgspec.Struct)
+    return bool(of_pydantic["parameters"] if of_pydantic else getattr(kind, "__parameters__", ()))
 
 
 def check_kept(kept: Kept, value: Any, data: bytes, read: Callable[[bytes], Any]) -> None:
@@ -92,16 +97,16 @@ def _is_plain(kept: Kept, value: Any) -> bool:
 
 def _losses(kept: Kept, sent: Any, read: Any, place: str) -> Iterator[str]:
     kind, read_kind = sent.__class__, read.__class__
-    are_mappings = issubclass(kind, Mapping) and issubclass(read_kind, Mapping)
-    is_alike = are_mappings or (issubclass(kind, SEQUENCES) and issubclass(read_kind, SEQUENCES))
-    if kind is not read_kind and read_kind in _PLAIN:
+    container = container_of(kind)
+    is_alike = container is not None and container is container_of(read_kind)
+    if kind is not read_kind and (read_kind in _PLAIN or (field_names(kind) and not issubclass(read_kind, kind))):
         is_converted = kind not in SCALARS if kept is Kept.TYPES else not is_alike and sent != read
         if kept > Kept.KEYS and is_converted:
             yield (
-                f"`{place}` is of type {format_type(kind)}, and would be read as {format_type(read_kind)}, because no "
-                "type is declared for it. Declare its type; for a step, you can pass ctx.step(type=...)"
+                f"`{place}` is of type {format_type(kind)}, and would be read as {format_type(read_kind)}, because its "
+                "own type is not declared. Declare it; for a step, you can pass ctx.step(type=...)"
             )
-    if are_mappings:
+    if is_alike and container is dict:
         for key in cast("Mapping[Any, Any]", sent):
             if key not in read:
                 name = format_type(key.__class__)

@@ -30,6 +30,7 @@ import msgspec
 from holdfast._values.annotations import signature_of
 from holdfast._values.json import JSON, hints_of, hoist_definitions
 from holdfast._values.pydantic_serde import is_pydantic
+from holdfast._values.unset_fields import serialize_with_unset
 from holdfast.errors import DefinitionError, InvalidValue, TerminalError
 from holdfast.resources import Needed
 from holdfast.serde import TOO_DEEP, BytesSerde, Serde, schema_text, serde_for
@@ -102,15 +103,21 @@ class Parameters:
     def encode(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
         """Return the body for these arguments. Raises InvalidValue, or TypeError if they do not match the signature."""
         if self._single is not None and len(args) == 1 and not kwargs:
-            return bytes(_convert(self._parameters[0].name, self._single.serialize, args[0]))
+            return self._write(self._parameters[0].name, args[0])
         given = self.signature.bind(*args, **kwargs).arguments
         if self._single is not None:
             name = self._parameters[0].name
-            return bytes(_convert(name, self._single.serialize, given[name])) if name in given else b""
+            return self._write(name, given[name]) if name in given else b""
         if not self._parameters:
             return b""
-        members = {name: msgspec.Raw(_convert(name, self._serdes[name].serialize, given[name])) for name in given}
+        members = {name: msgspec.Raw(self._write(name, given[name])) for name in given}
         return msgspec.json.encode(members)
+
+    def _write(self, name: str, value: Any) -> bytes:
+        try:
+            return bytes(serialize_with_unset(self._serdes[name], value))
+        except (ValueError, TypeError) as error:
+            raise InvalidValue(f"`{name}`: {error}") from None
 
     def as_body(self, args: list[Any], kwargs: dict[str, Any]) -> Any:
         """Return decoded arguments in the shape of the body: the only value, or all values by name."""

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import repeat
 from types import NoneType
-from typing import Any, cast
+from typing import Any
 
-from holdfast._values.changes import field_names
+from holdfast._values.changes import cached_by_class, field_names
 
 SCALARS = frozenset((str, int, float, bool, NoneType))
-SEQUENCES = (list, tuple, deque)
+
+
+@cached_by_class
+def container_of(kind: Any) -> type[Any] | None:
+    """Return dict or list if JSON holds the instances of a class as such, and else None."""
+    if issubclass(kind, Mapping):
+        return dict
+    return list if issubclass(kind, Sequence) and not issubclass(kind, str | bytes | bytearray | memoryview) else None
 
 
 def parts_of(value: Any) -> Iterator[Any]:
@@ -23,9 +29,10 @@ def parts_of(value: Any) -> Iterator[Any]:
     for part in parts:  # The list grows.
         yield part
         kind = part.__class__
-        if kind is dict or (kind is not list and issubclass(kind, dict)):
+        container = kind if kind is dict or kind is list else container_of(kind)
+        if container is dict:
             members = part.values()
-        elif kind is list or issubclass(kind, SEQUENCES):
+        elif container is list:
             members = part
         elif (names := field_names(kind)) and id(part) not in seen:  # A field that is not written may point back.
             seen.add(id(part))
@@ -39,10 +46,10 @@ def parts_of(value: Any) -> Iterator[Any]:
 
 def members_of(value: Any) -> Iterator[tuple[str, Any]]:
     """Yield the items or fields of a value, each with its part of a path."""
-    if isinstance(value, Mapping):
-        yield from ((f".{key}", member) for key, member in cast("Any", value).items())
-    elif isinstance(value, SEQUENCES):
-        yield from ((f"[{number}]", member) for number, member in enumerate(cast("list[Any]", value)))
+    if (container := container_of(value.__class__)) is dict:
+        yield from ((f".{key}", member) for key, member in value.items())
+    elif container is list:
+        yield from ((f"[{number}]", member) for number, member in enumerate(value))
     else:
         yield from ((f".{name}", getattr(value, name, None)) for name in field_names(value.__class__))
 

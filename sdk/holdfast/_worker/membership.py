@@ -14,6 +14,7 @@ from typing import NoReturn, TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from holdfast._sdk_logger import SdkLogger
+from holdfast._values.unset_fields import without_unset
 from holdfast._worker.dialer import PAUSE_SECONDS_MIN, Dialer, wait_to_redial
 from holdfast._worker.version import Release
 from holdfast.codec import Codec, CodecFailed, decode
@@ -177,7 +178,7 @@ class Membership:
         if content is None:
             return None
         try:
-            return sorted_json(content if self._codec is None else decode(self._codec, content))
+            return sorted_json(without_unset(content if self._codec is None else decode(self._codec, content)))
         except CodecFailed:
             return None  # The caller refuses this worker.
 

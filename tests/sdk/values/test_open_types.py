@@ -17,8 +17,10 @@ from holdfast.serde import as_serde
 from holdfast.testing import Engine
 from holdfast_proto.protocol_pb2 import IssuedAt
 from tests.sdk.inline_handlers import service
+from tests.sdk.values.tables import Customer, Table
 
 T = TypeVar("T")
+Row = TypeVar("Row", bound=Table)
 
 
 @dataclass
@@ -56,6 +58,9 @@ class Owner(pydantic.BaseModel):
         (Page[T], Page([Decimal(12)]), "$.items[0]"),
         (Page, Page([Decimal(12)]), "$.items[0]"),
         (Envelope, Envelope(content=Decimal(12)), "$.content"),
+        (Row | None, Customer(name="Ada"), "$"),
+        (list[Row], [Customer(name="Ada")], "$[0]"),
+        (Table, Customer(name="Ada"), "$"),
         (dict, {"a": {1: 2}}, "$.a"),
         (dict[int | str, int], {1: 2}, "$"),
         (dict[bool, int], {True: 2}, "$"),
@@ -84,6 +89,7 @@ def test_a_value_that_would_change_is_refused_with_its_place(declared, value, pl
         (Page[T], Page(["a"]), ...),
         (Page[Decimal], Page([Decimal(12)]), ...),
         (list[Envelope[Decimal]], [Envelope[Decimal](content=Decimal(12))], ...),
+        (Envelope[Decimal], Envelope(content=Decimal(12)), ...),
         (dict[int | str, int], {"1": 2}, ...),
         (list[Owner], [Owner(id="a", tag=UUID(int=1))], ...),
         (Any, {1: Decimal(12)}, {"1": "12"}),

@@ -1,6 +1,7 @@
 """The rows of SQLModel's tables come back with typed fields and their loaded relationships, or are refused."""
 
 import json
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -98,6 +99,13 @@ def test_a_row_that_was_read_can_be_merged_and_a_new_one_added(database):
         session.commit()
         stored = [(order.reference.int, len(order.lines), order.customer.name) for order in session.exec(select(Order))]
     assert stored == [(8, 2, "Ada"), (7, 2, "Ada")]
+
+
+def test_the_rows_of_a_join_are_tuples(database):
+    with Session(database) as session:
+        joined = session.exec(select(Customer, Order.reference).join(Order)).all()
+    [(customer, reference)] = round_trip(Sequence[tuple[Customer, UUID]], joined)
+    assert (customer.name, reference) == ("Ada", UUID(int=7))
 
 
 def test_under_any_a_row_is_a_dict_of_its_fields(database):

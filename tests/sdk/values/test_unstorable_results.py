@@ -52,9 +52,9 @@ class Picky:
     ("declared", "value", "cause"),
     [
         (Tariff, Tariff("Basic"), "KeyError: 'basic'"),
-        (int, "five", "of type str, but the step declares int"),
-        (int, None, "of type NoneType, but the step declares int"),
-        (datetime, date(2026, 1, 2), "of type date, but the step declares datetime"),
+        (int, "five", "the declared type, int: Expected `int`, got `str`"),
+        (int, None, "got `null`"),
+        (datetime, date(2026, 1, 2), "the declared type, datetime"),
         (list[int], [1, "two"], "`$[1]`"),
         (Any, {"file": object()}, "`$.file`"),
         (Lazy, Lazy(total=1), "the session is closed"),

@@ -10,6 +10,7 @@ from google.protobuf.message import DecodeError, Message
 
 from holdfast._values.fields import adds_only_defaults
 from holdfast._values.passed_headers import named_in
+from holdfast._values.unset_fields import without_unset
 from holdfast.errors import TERMINAL_CODE, TerminalError
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.endings import DEADLINE_HEADER
@@ -139,7 +140,7 @@ def _equate_starts(before: Any, now: Any) -> None:
     for old, new in zip(before.headers, now.headers, strict=False):
         if old.key == new.key == START_HEADER and old.value != new.value:
             with suppress(ValueError):  # The handler has set the header itself, to something else.
-                if _same_json(start_body(old.value), start_body(new.value)):
+                if _same_json(without_unset(start_body(old.value)), without_unset(start_body(new.value))):
                     new.value = old.value
 
 
@@ -153,6 +154,7 @@ def _same_json_value(before: Message, now: Message, value: Any) -> bool:
         return False
     recorded, encoded = getattr(holder, field), getattr(other, field)
     setattr(other, field, recorded)
+    recorded, encoded = without_unset(recorded), without_unset(encoded)
     return before == now and (_same_json(recorded, encoded) or adds_only_defaults(recorded, encoded, value))
 
 

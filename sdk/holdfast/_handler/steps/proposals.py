@@ -11,7 +11,7 @@ from holdfast._handler.steps.step import Step
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values import wire
 from holdfast._values.changes import HAS_EARLIER_CHECKS, enabling
-from holdfast._values.json import format_type
+from holdfast._values.unset_fields import serialize_with_unset
 from holdfast.codec import CodecFailed
 from holdfast.errors import InvalidValue, TerminalError
 from holdfast.serde import type_name
@@ -57,7 +57,7 @@ def stored_result(step: Step, value: Any, bytes_max: int) -> tuple[bytes, Any]:
         with enabling(HAS_EARLIER_CHECKS):
             content = serde.serialize(value)
     else:
-        content = serde.serialize(value)
+        content = serialize_with_unset(serde, value)
     if len(content) > bytes_max:
         raise _Oversized(
             f"has {len(content):,} bytes, the limit is {bytes_max:,} (step_result_bytes_max of the endpoint): store it "
@@ -67,9 +67,7 @@ def stored_result(step: Step, value: Any, bytes_max: int) -> tuple[bytes, Any]:
         return content, serde.deserialize(content)  # Serialisers do not check values against the declared type.
     except Exception as error:
         problem = error if isinstance(error, InvalidValue) else wire.format_error(error)
-        raise InvalidValue(
-            f"it is of type {format_type(value.__class__)}, but the step declares {type_name(serde)}: {problem}"
-        ) from error
+        raise InvalidValue(f"it does not fit the declared type, {type_name(serde)}: {problem}") from error
 
 
 class _Oversized(Exception):

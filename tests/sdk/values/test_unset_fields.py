@@ -1,0 +1,85 @@
+"""A pydantic model in an argument or a step's result still knows which of its fields were set."""
+
+from dataclasses import dataclass
+
+import pydantic
+import pytest
+
+from holdfast import Context, Service
+from holdfast._values.unset_fields import serialize_with_unset
+from holdfast.serde import serde_for
+from holdfast.testing import Engine
+
+
+class Address(pydantic.BaseModel):
+    street: str = ""
+    postal_code: str = pydantic.Field("", serialization_alias="zip")
+
+
+class Patch(pydantic.BaseModel, extra="forbid"):
+    email: str | None = None
+    name: str | None = None
+    is_active: bool = True
+    address: Address | None = None
+
+
+@dataclass
+class Request:
+    patches: dict[int, Patch]
+
+
+PATCH = Patch(name=None, address=Address(postal_code="1010"))
+GIVEN = {"name": None, "address": {"postal_code": "1010"}}
+
+
+@pytest.mark.parametrize(
+    ("declared", "value", "find"),
+    [
+        (Patch, PATCH, lambda read: read),
+        (Patch | Address, PATCH, lambda read: read),
+        (list[Patch], [Patch(), PATCH], lambda read: read[1]),
+        (Request, Request({7: PATCH}), lambda read: read.patches[7]),
+    ],
+)
+def test_unset_fields_stay_unset(declared, value, find):
+    serde = serde_for(declared)
+    assert find(serde.deserialize(serialize_with_unset(serde, value))).model_dump(exclude_unset=True) == GIVEN
+
+
+async def test_a_partial_update_passes_through_calls_and_steps_and_a_caller_gets_plain_json():
+    users, applied = Service("users"), []
+
+    def review(patch: Patch) -> Patch:
+        return patch
+
+    @users.handler
+    async def save(ctx: Context, user: int, patch: Patch) -> Patch:
+        applied.append(patch.model_dump(exclude_unset=True))
+        return patch
+
+    @users.handler
+    async def update(ctx: Context, patch: Patch) -> Patch:
+        patch = await ctx.run(review, patch)
+        await ctx.call(save, 7, patch)
+        return patch
+
+    async with Engine([users], replay="never") as engine:
+        assert await engine.call(update, PATCH) == PATCH
+        assert applied == [GIVEN]
+        assert (await engine.call_by_name("users", "update", {})).keys() == Patch.model_fields.keys()
+
+
+async def test_replay_ignores_which_fields_are_set():
+    users, runs = Service("users"), []
+
+    @users.handler
+    async def save(ctx: Context, patch: Patch) -> None: ...
+
+    @users.handler
+    async def update(ctx: Context) -> None:
+        runs.append(None)
+        await ctx.call(save, Patch(is_active=True) if len(runs) > 1 else Patch())
+
+    async with Engine([users]) as engine:
+        await engine.call(update)
+    assert len(runs) > 1

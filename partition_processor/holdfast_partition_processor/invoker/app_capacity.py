@@ -8,7 +8,8 @@ handler has a *gate* at that address, where its lanes wait until they are empty:
                      ◀───────────────────── Invite(handlers, count), when it has capacity
     up to count attempts, Invite(answer) ─▶ forgets the node if nothing waits there any more
 
-An invitation is used at once or not at all, so an idle node never holds capacity that another one needs.
+An invitation is used at once or not at all, so an idle node never holds capacity that another one needs. During a
+release, the processes of the previous version may invite attempts too; see `fallback`.
 
 An HTTP endpoint can't invite. It gets the next attempt when one of its attempts ends, and at intervals further ones,
 whose number doubles until it hands one back.
@@ -17,12 +18,12 @@ whose number doubles until it hands one back.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
 from functools import partial
 from typing import NamedTuple, Protocol
 
 from holdfast_partition_processor.invoker.host import Sessions
 from holdfast_partition_processor.invoker.lanes import Lane, LaneOrder
+from holdfast_partition_processor.invoker.version_health import VersionHealth
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import HAND_BACK_SECONDS, MessageType, encode_frame
 from holdfast_proto.namespaces import local_name, namespace_of, qualify
@@ -48,6 +49,9 @@ class LaneOwner(Protocol):
     def gate_of(self, lane: Lane) -> GateKey | None:
         """Return where the lane's attempts would be sent now, or None if the catalog lacks their handler."""
 
+    def overflow_of(self, lane: Lane) -> str | None:
+        """Return the address of another version whose processes may invite the lane's attempts now, if there is one."""
+
     def start_next(self, lane: Lane, session: Session | None) -> bool:
         """Start the lane's next attempt, on ``session`` if one is given. Return False if none was started; the lane
         then has left its gate, or has become shorter."""
@@ -68,13 +72,20 @@ class Gate:
         self.probe_at = 0.0  # For an HTTP endpoint: the loop time of the next probe, and its number of attempts.
         self.probe_size = 1
 
+    def lanes_for(self, address: str) -> dict[Lane, LaneOwner]:
+        """Return the lanes whose attempts the app at ``address`` may take."""
+        if address == self.key.address:
+            return self.lanes
+        return {lane: owner for lane, owner in self.lanes.items() if owner.overflow_of(lane) == address}
+
 
 class AppCapacity:
-    """The gates of one node."""
+    """The gates of one node, and the health of the versions behind them."""
 
     def __init__(self, sessions: Sessions) -> None:
         self.gates: dict[str, dict[GateKey, Gate]] = {}
         """By service. No service without a gate is listed."""
+        self.health = VersionHealth()
         self._sessions = sessions
         self._order = LaneOrder()
         self._timer: asyncio.TimerHandle | None = None
@@ -96,7 +107,7 @@ class AppCapacity:
     def join(self, gate: Gate, lane: Lane, owner: LaneOwner) -> None:
         gate.lanes[lane] = owner
         if not gate.is_http:
-            self._announce(gate, self._accepting(gate))
+            self._announce(gate)
 
     def leave(self, gate: Gate, lane: Lane) -> None:
         del gate.lanes[lane]
@@ -107,10 +118,10 @@ class AppCapacity:
         """Give an HTTP endpoint the next attempt, because one has ended there."""
         gate = self.find(key)
         if gate is not None and gate.is_http:
-            self._start([gate], 1, session=None)
+            self._start([gate], key.address, 1, session=None)
 
-    def _accepting(self, gate: Gate) -> list[Session]:
-        return [each for each in self._sessions.connected(gate.key.address)[0] if not each.peer_is_draining]
+    def _accepting(self, address: str) -> list[Session]:
+        return [each for each in self._sessions.connected(address)[0] if not each.peer_is_draining]
 
     def _remove(self, gate: Gate) -> None:
         if self.find(gate.key) is gate:
@@ -118,10 +129,14 @@ class AppCapacity:
             if not self.gates[gate.key.service]:
                 del self.gates[gate.key.service]
 
-    def _announce(self, gate: Gate, sessions: Iterable[Session]) -> None:
+    def _announce(self, gate: Gate) -> None:
         """Tell the processes that don't know it yet that attempts wait for them."""
-        address, service, handler = gate.key
-        for session in sessions:
+        overflows = {owner.overflow_of(lane) for lane, owner in gate.lanes.items()}
+        for address in (gate.key.address, *filter(None, overflows)):
+            self._announce_at(address, gate.key.service, gate.key.handler)
+
+    def _announce_at(self, address: str, service: str, handler: str) -> None:
+        for session in self._accepting(address):
             if session.peer.invitations and session.has_capacity and (service, handler) not in session.announced:
                 session.announced.add((service, handler))
                 session.on_invite = partial(self._on_invite, address, namespace_of(service), session)
@@ -131,19 +146,19 @@ class AppCapacity:
     def _on_invite(self, address: str, namespace: str, session: Session, invite: ep.Invite) -> None:
         service = qualify(namespace, invite.service)
         wanted = 0 if session.peer_is_draining else min(invite.count, STARTED_AT_ONCE)
-        found = (self.find(GateKey(address, service, handler)) for handler in set(invite.handlers))
-        gates = sorted((gate for gate in found if gate is not None), key=lambda gate: gate.key)
-        count = self._start(gates, wanted, session)
-        waiting = [gate.key.handler for gate in gates if gate.lanes] if count else []
+        handlers = set(invite.handlers)
+        gates = [gate for key, gate in sorted(self.gates.get(service, {}).items()) if key.handler in handlers]
+        count = self._start(gates, address, wanted, session)
+        waiting = sorted({gate.key.handler for gate in gates if gate.lanes_for(address)}) if count else []
         session.announced.difference_update((service, each) for each in invite.handlers if each not in waiting)
         answer = ep.Invite(service=invite.service, handlers=waiting, count=count)
         session.put(0, encode_frame(MessageType.INVITE, answer.SerializeToString()))
 
-    def _start(self, gates: list[Gate], wanted: int, session: Session | None) -> int:
-        """Start up to ``wanted`` of the attempts that wait at ``gates``, and return their number."""
+    def _start(self, gates: list[Gate], address: str, wanted: int, session: Session | None) -> int:
+        """Start up to ``wanted`` of the attempts that wait at ``gates`` for ``address``, and return their number."""
         count = 0
         for _ in range(STARTED_AT_ONCE):
-            lanes = {lane: owner for gate in gates for lane, owner in gate.lanes.items()}
+            lanes = {lane: owner for gate in gates for lane, owner in gate.lanes_for(address).items()}
             if count == wanted or not lanes or (session is not None and not session.has_capacity):
                 break
             lane = self._order.choose(lanes)
@@ -162,16 +177,16 @@ class AppCapacity:
             elif loop.time() >= gate.probe_at:
                 size = gate.probe_size
                 gate.probe_at, gate.probe_size = loop.time() + PROBE_SECONDS, min(2 * size, STARTED_AT_ONCE)
-                self._start([gate], size, session=None)
+                self._start([gate], gate.key.address, size, session=None)
         if not self.gates:
             self._timer.cancel()
             self._timer = None
 
     def _check_sessions(self, gate: Gate) -> None:
         """Announce the gate to new processes. Remove it if invitations won't come, or not from all processes."""
-        sessions = self._accepting(gate)
+        sessions = self._accepting(gate.key.address)
         if sessions and all(each.peer.invitations and not each.exhausted for each in sessions):
-            self._announce(gate, sessions)
+            self._announce(gate)
         else:
             self._remove(gate)
             self._release(gate, list(gate.lanes))

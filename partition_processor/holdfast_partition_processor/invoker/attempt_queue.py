@@ -21,11 +21,12 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import islice
 from typing import NamedTuple
 
-from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError
+from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, ResolvedHandler
 from holdfast_partition_processor.invoker.app_capacity import AppCapacity, Gate, GateKey
 from holdfast_partition_processor.invoker.attempt import QUEUED, WAITING, Attempt
 from holdfast_partition_processor.invoker.attempt_opening import handler_of, needs_ramp
 from holdfast_partition_processor.invoker.fair_queue import Backlog
+from holdfast_partition_processor.invoker.fallback import Fallback
 from holdfast_partition_processor.invoker.host import InvokerHost
 from holdfast_partition_processor.invoker.lanes import Lane, LaneKey, LaneOrder, lane_key
 from holdfast_partition_processor.machine.invocation.lifecycle import CANCELLED, EXPIRED
@@ -36,6 +37,8 @@ from holdfast_proto.session import Session
 
 WITHDRAWN_AT_ONCE = 1_024
 """Most attempts withdrawn in one loop iteration because they have expired or come under a new limit."""
+FIRST_CHOICE_MS = 50
+"""How long only the version in use may invite an attempt. A gate alone does not show that it has no room."""
 
 
 class QueueReading(NamedTuple):
@@ -64,6 +67,7 @@ class AttemptQueue:
         host: InvokerHost,
         catalog: Callable[[], Catalog],
         capacity: AppCapacity,
+        fallback: Fallback,
         attempts: Mapping[bytes, Attempt],
         next_service: Callable[[Collection[str]], str],
         has_slot: Callable[[str], bool],
@@ -84,6 +88,7 @@ class AttemptQueue:
         self._host = host
         self._catalog = catalog
         self._capacity = capacity
+        self._fallback = fallback
         self._attempts = attempts
         self._has_slot = has_slot
         self._start = start
@@ -92,9 +97,11 @@ class AttemptQueue:
 
     def add(self, attempt: Attempt, *, returns: bool = False) -> None:
         """Queue an attempt. Call `advance` afterwards."""
-        row = attempt.invocation
-        is_in_ramp = needs_ramp(row) or (not row.deployment and self._catalog().is_in_ramp(row.target, row.id))
-        place = attempt.queue(is_in_ramp=is_in_ramp)
+        row, catalog = attempt.invocation, self._catalog()
+        is_in_ramp = needs_ramp(row) or (not row.deployment and catalog.is_in_ramp(row.target, row.id))
+        has_previous = (row.target.service, row.target.handler) in catalog.previous
+        shuns_previous = has_previous and self._fallback.previous_of(row) is None
+        place = attempt.queue(is_in_ramp=is_in_ramp, shuns_previous=shuns_previous)
         key = lane_key(attempt)
         lane = self._lanes.get(key)
         if lane is None:
@@ -158,8 +165,6 @@ class AttemptQueue:
         attempt = lane.take()
         if self.expire(attempt) or self._requeue(attempt):
             return False
-        if session is not None and self._address(attempt) != self._gates[lane].key.address:
-            session = None  # A share has changed since the attempt was queued, so its version is not the inviter's.
         self.discard(attempt)
         self._start(attempt, session)
         return True
@@ -167,8 +172,16 @@ class AttemptQueue:
     # ------------------------------------------------------------ LaneOwner
 
     def gate_of(self, lane: Lane) -> GateKey | None:
-        address = None if lane.key.follows_loss else self._address(lane.first)
-        return None if address is None else GateKey(address, lane.key.service, lane.key.handler)
+        deployment = None if lane.key.follows_loss else self._deployment(lane)
+        return None if deployment is None else GateKey(deployment.address, lane.key.service, lane.key.handler)
+
+    def overflow_of(self, lane: Lane) -> str | None:
+        previous = self._previous(lane.key)
+        if previous is None or not self._fallback.takes_overflow(previous):
+            return None
+        place = lane.first.place
+        assert place is not None
+        return previous.deployment.address if self._host.now_ms() >= place.ready_ms + FIRST_CHOICE_MS else None
 
     def start_next(self, lane: Lane, session: Session | None) -> bool:
         if self._has_slot(lane.key.service) and self.gate_of(lane) == self._gates[lane].key:
@@ -181,13 +194,17 @@ class AttemptQueue:
         self.waiting.setdefault(lane.key.service, {})[lane] = None
         self.advance()
 
-    def _address(self, attempt: Attempt) -> str | None:
-        deployment = self._deployment(attempt)
-        return None if deployment is None else deployment.address
+    def _previous(self, key: LaneKey) -> ResolvedHandler | None:
+        """Return the handler to which a lane's attempts may fall back. Each is examined again when it starts."""
+        if key.deployment or key.follows_loss or key.is_in_ramp or key.shuns_previous:
+            return None
+        return self._catalog().previous.get((key.service, key.handler))
 
-    def _deployment(self, attempt: Attempt) -> Deployment | None:
+    def _deployment(self, lane: Lane) -> Deployment | None:
+        if (previous := self._previous(lane.key)) is not None and self._fallback.takes_all(previous):
+            return previous.deployment
         try:
-            return handler_of(attempt.invocation, self._catalog()).deployment
+            return handler_of(lane.first.invocation, self._catalog()).deployment
         except CatalogError:
             return None  # Its attempts fail with this error when they start.
 
@@ -196,7 +213,7 @@ class AttemptQueue:
     def readings(self) -> Iterator[QueueReading]:
         for key, lane in self._lanes.items():
             reason = self._gates[lane].reason if lane in self._gates else ""
-            deployment = self._deployment(lane.first)
+            deployment = self._deployment(lane)
             yield QueueReading(
                 key.service, key.handler, deployment, length=lane.length, oldest_ms=lane.oldest_ms, reason=reason
             )

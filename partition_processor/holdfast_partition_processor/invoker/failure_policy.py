@@ -17,6 +17,7 @@ from holdfast_partition_processor.invoker import attempt_failure
 from holdfast_partition_processor.invoker.attempt import Attempt
 from holdfast_partition_processor.invoker.attempt_failure import Failed
 from holdfast_partition_processor.invoker.host import InvokerHost
+from holdfast_partition_processor.invoker.version_health import VersionHealth
 from holdfast_partition_processor.machine.invocation import suspects
 from holdfast_partition_processor.model.command import AttemptFailed, Pause, Unwind
 from holdfast_partition_processor.model.counts import AttemptCounts, FailureClass
@@ -28,8 +29,14 @@ class FailurePolicy:
     """The retry decisions of one partition's invoker, which shares this object with `StepRetries`."""
 
     def __init__(
-        self, host: InvokerHost, catalog: Callable[[], Catalog], counts: AttemptCounts, rng: random.Random
+        self,
+        host: InvokerHost,
+        catalog: Callable[[], Catalog],
+        counts: AttemptCounts,
+        rng: random.Random,
+        health: VersionHealth,
     ) -> None:
+        self._health = health
         self._host = host
         self._catalog = catalog
         self._counts = counts
@@ -59,9 +66,17 @@ class FailurePolicy:
             now_ms=self._host.now_ms(),
             jitter=self._rng.random(),
         )
+        self._judge_version(attempt, failed)
         if isinstance(command.then, Unwind) and self._host.behind(ENDINGS_FORMAT):  # Only this node's settings say so.
             return replace(command, then=Pause())
         return command
+
+    def _judge_version(self, attempt: Attempt, failed: Failed) -> None:
+        """Count the failure against the attempt's version, while there is another that could take its work."""
+        catalog, row = self._catalog(), attempt.invocation
+        has_rival = (row.target.service, row.target.handler) in catalog.previous
+        if has_rival and failed.reached and attempt.resolved is not None:
+            self._health.failed(attempt.resolved, row.id, catalog, is_crash=failed.crash is not None)
 
     def count_failure(self, reason: FailureClass, invocation: Invocation, command: AttemptFailed) -> None:
         self._counts.failures[reason] += 1

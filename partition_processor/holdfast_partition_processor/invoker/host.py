@@ -36,6 +36,9 @@ class InvokerHost(OpeningHost, PipelineHost, Protocol):
     def is_stopped(self, invocation: Invocation) -> bool:
         """Return whether the partition's rules set one of the invocation's limits to 0."""
 
+    def has_state(self, service: str, key: str) -> bool:
+        """Return whether an object or workflow has any value, list or promise."""
+
     def read_invocation(self, invocation_id: bytes) -> Invocation | None:
         """Return the invocation's current row."""
 

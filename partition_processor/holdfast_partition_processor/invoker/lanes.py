@@ -21,11 +21,16 @@ class LaneKey(NamedTuple):
     follows_loss: bool
     """Whether an app may still run their steps. They are sent even to a full app, which may be that one."""
     is_in_ramp: bool
+    shuns_previous: bool = False
+    """Whether they were found unfit for the previous version, so that they hold up no others at a gate."""
 
 
 def lane_key(attempt: Attempt) -> LaneKey:
     row = attempt.invocation
-    return LaneKey(row.target.service, row.target.handler, row.deployment, attempt.follows_loss, attempt.is_in_ramp)
+    return LaneKey(
+        row.target.service, row.target.handler, row.deployment, attempt.follows_loss, attempt.is_in_ramp,
+        attempt.shuns_previous,
+    )  # fmt: skip
 
 
 def _is_queued(attempt: Attempt) -> bool:

@@ -41,6 +41,7 @@ class _Search:
     address: str
     attempt: Attempt
     started_at: float
+    otherwise: Callable[[Attempt], None]  # Called if no process has the steps.
     asked: set[Session] = field(default_factory=set)
     unanswered: set[_Question] = field(default_factory=set)
 
@@ -64,15 +65,16 @@ class StepSearches:
         if not (has_choice or are_more_expected):
             self._sessions.open(address, attempt)
             return
-        self._begin(address, attempt)
+        self.open_if_found(address, attempt, partial(self._sessions.open, address))
 
     def ask(self, address: str, attempt: Attempt) -> None:
         """Do the same as `open`, but ask even a single process, so that `Attempt.steps_found` is set."""
         attempt.record_search(steps_found=False)
-        self._begin(address, attempt)
+        self.open_if_found(address, attempt, partial(self._sessions.open, address))
 
-    def _begin(self, address: str, attempt: Attempt) -> None:
-        search = self._searches[attempt] = _Search(address, attempt, self._now)
+    def open_if_found(self, address: str, attempt: Attempt, otherwise: Callable[[Attempt], None]) -> None:
+        """Open the attempt in the process that has its steps, or else call ``otherwise``."""
+        search = self._searches[attempt] = _Search(address, attempt, self._now, otherwise)
         if self._timer is None:
             self._timer = self._loop.call_later(POLL_SECONDS, self._poll)
         self._advance(search)
@@ -120,7 +122,7 @@ class StepSearches:
         if are_more_expected and self._sessions.is_stopping:
             return  # The missing processes can no longer connect, so the next leader has to ask them.
         if not are_more_expected or self._now - search.started_at >= SEARCH_SECONDS_MAX:
-            self._end(search, partial(self._sessions.open, search.address))
+            self._end(search, search.otherwise)
 
     def _is_awaited(self, question: _Question) -> bool:
         session = question.stream.session

@@ -30,7 +30,7 @@ from math import inf
 from typing import NamedTuple
 
 from holdfast_log.types import LogFull, NotLeader, Overloaded
-from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, ResolvedHandler
+from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, ResolvedHandler, is_pinned
 from holdfast_partition_processor.catalog.in_use import is_replaced, renaming_version
 from holdfast_partition_processor.catalog.newer_fields import fields_for_move
 from holdfast_partition_processor.invoker.host import InvokerHost, Sessions
@@ -45,7 +45,7 @@ from holdfast_partition_processor.model.command import Deployment, MoveInvocatio
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.release import COMMAND_FORMATS
 from holdfast_proto.session import Session
-from holdfast_proto.workers import JOURNAL_SHAPE_METADATA, NEWER_FIELD, PINNED_METADATA, version_at
+from holdfast_proto.workers import JOURNAL_SHAPE_METADATA, NEWER_FIELD, version_at
 
 logger = logging.getLogger(__name__)
 
@@ -419,11 +419,6 @@ class Mover:
             del self.stranded[stay.origin][invocation_id]
             if not self.stranded[stay.origin]:
                 del self.stranded[stay.origin]
-
-
-def is_pinned(handler: ResolvedHandler) -> bool:
-    """Return whether the handler, or else its service, has opted out of moves."""
-    return dict((*handler.service.metadata, *handler.handler.metadata)).get(PINNED_METADATA) == "true"
 
 
 def has_same_shape(old: ResolvedHandler, new: ResolvedHandler) -> bool:

@@ -15,12 +15,12 @@ from functools import partial
 from itertools import islice
 
 from holdfast_log.types import LogFull, NotLeader, Overloaded
-from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, ResolvedHandler
+from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, ResolvedHandler, is_pinned
 from holdfast_partition_processor.endpoints.watch import EndpointWatch
 from holdfast_partition_processor.invoker.attempt import place_of
 from holdfast_partition_processor.invoker.attempt_failure import has_fixed_delay, interval_ms
 from holdfast_partition_processor.invoker.attempt_opening import handler_of
-from holdfast_partition_processor.leader.mover import has_same_shape, is_pinned
+from holdfast_partition_processor.leader.mover import has_same_shape
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import ResumeInvocation, TimerFired

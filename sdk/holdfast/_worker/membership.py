@@ -153,7 +153,7 @@ class Membership:
             logger.info("version %s has a share of %d%% until it is promoted", self._version, stated)
         if response.superseded and (response.share or not response.HasField("share")):
             logger.warning(
-                "version %s is not the latest of %s, so it gets new invocations only when the newer versions have lost "
+                "version %s is not the latest of %s, so it takes over only when the newer versions have lost "
                 "their workers, or at once after `holdfast workers rollback %s`",
                 self._version, one_line(", ".join(response.superseded)), self._version,
             )  # fmt: skip

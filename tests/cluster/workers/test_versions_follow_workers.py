@@ -7,7 +7,7 @@ from zlib import crc32
 
 import pytest
 
-from holdfast import Client, Context, Endpoint, ObjectContext, Service, VirtualObject
+from holdfast import Client, Context, Endpoint, ObjectContext, RetryPolicy, Service, VirtualObject
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import command, labelled, listed, soon, worker
 from tests.waiting import until
@@ -84,6 +84,74 @@ async def test_a_rollback_to_a_version_that_loses_its_workers_does_not_stop_the_
         assert await who(node, "hold") == "new"
         async with worker(node, "hold-1", labelled("hold", "old")):
             assert await who(node, "hold") == "old"
+
+
+async def test_the_previous_version_takes_what_the_newest_has_no_room_for_unless_the_key_has_state(node):
+    def stock(label):
+        shelf = VirtualObject("overflow")
+
+        @shelf.handler
+        async def note(ctx: ObjectContext) -> None:
+            if ctx.key == "list":
+                ctx.state_list("notes", str).append(label)
+            else:
+                ctx.set("note", label)
+
+        @shelf.handler
+        async def who(ctx: ObjectContext) -> str:
+            if label == "new":
+                begun.set()
+                await ctx.run(release.wait)
+            return label
+
+        return shelf
+
+    begun, release = asyncio.Event(), asyncio.Event()
+    async with (
+        worker(node, "overflow-1", stock("old")),
+        worker(node, "overflow-2", stock("new"), concurrency=1),
+        Client(node.address) as client,
+        asyncio.timeout(60),
+    ):
+        for key in ("value", "list"):
+            await client.call_by_name("overflow", "note", key=key)
+        running = await client.send_by_name("overflow", "who", key="first")
+        await begun.wait()
+        written = [await client.send_by_name("overflow", "who", key=key) for key in ("value", "list")]
+        answers = await asyncio.gather(*(client.call_by_name("overflow", "who", key=key) for key in "abc"))
+        release.set()
+        assert (answers, [await each.result() for each in (running, *written)]) == (["old"] * 3, ["new"] * 3)
+
+
+async def test_the_previous_version_works_while_the_steps_of_the_newest_fail(node):
+    def paying(label):
+        service = Service("failing", retry=RetryPolicy(initial_interval="1m"))
+
+        async def charge(number: int) -> str:
+            if label == "new":
+                raise ConnectionError("no secret")
+            return label
+
+        @service.handler
+        async def pay(ctx: Context, number: int) -> str:
+            return await ctx.run(charge, number)
+
+        return service
+
+    def backing_off():
+        return node.json("invocations", "list", "--service", "failing", "--status", "backing_off")["invocations"]
+
+    async with (
+        worker(node, "failing-1", paying("old")),
+        worker(node, "failing-2", paying("new")),
+        Client(node.address) as client,
+        asyncio.timeout(60),
+    ):
+        for number in range(3):
+            await client.send_by_name("failing", "pay", number)
+        await soon(lambda: len(backing_off()) == 3, "three fail")
+        await client.send_by_name("failing", "pay", 3)  # On a slow machine, this one is the next trial.
+        assert await client.call_by_name("failing", "pay", 4) == "old"
 
 
 def keyed(label):

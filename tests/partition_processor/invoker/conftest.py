@@ -85,6 +85,9 @@ class RecordingHost:
     def read_state(self, service: str, key: str, names: Sequence[bytes] | None) -> list[tuple[bytes, bytes]]:
         return [row for row in self.state.get((service, key), []) if names is None or row[0] in names]
 
+    def has_state(self, service: str, key: str) -> bool:
+        return bool(self.state.get((service, key)))
+
     def of(self, invocation_id: bytes) -> list[Effects | AttemptFailed]:
         return [command for command in self.submitted if command.id == invocation_id]
 

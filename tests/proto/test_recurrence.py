@@ -54,6 +54,7 @@ def drawn_field(rng: random.Random, low: int, high: int) -> tuple[str, set[int]]
 
 
 @pytest.mark.parametrize("seed", range(25))
+@pytest.mark.slow
 def test_a_cron_line_is_due_in_the_minutes_that_it_names(seed: int) -> None:
     print(f"seed {seed}")
     rng = random.Random(seed)

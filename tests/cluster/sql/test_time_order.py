@@ -50,6 +50,7 @@ async def asked(store, question):
         view.close()
 
 
+@pytest.mark.slow
 async def test_pages_are_those_of_a_sorted_list(tmp_path, monkeypatch):
     """Rows are added and removed meanwhile, many share a millisecond, and some are not yet written back."""
     monkeypatch.setattr(stored_table, "BULK_ROWS", 16)
@@ -118,6 +119,7 @@ class Listing(_Query):
         return list(map(answer, self.rows))
 
 
+@pytest.mark.slow
 def test_a_large_offset_gives_the_same_rows_as_a_full_sort():
     drawn = random.Random(7)
     for partitions, moments in (1, 9_000), (3, 50), (4, 9_000), (4, 3), (24, 900):
@@ -134,6 +136,7 @@ def test_a_large_offset_gives_the_same_rows_as_a_full_sort():
                     assert list(islice(ids, 5)) == [id_text(row[1]) for row in ordered[skipped : skipped + 5]]
 
 
+@pytest.mark.slow
 async def test_only_the_requested_page_of_a_long_list_is_read(tmp_path, monkeypatch):
     store, drawn, decoded = LmdbStore.open(tmp_path, partition=0), random.Random(5), []
     for number in range(20_000):

@@ -202,6 +202,7 @@ def test_the_partial_file_of_a_failed_snapshot_is_removed(caplog: pytest.LogCapt
 
 
 @pytest.mark.parametrize("seed", range(12))
+@pytest.mark.slow
 def test_snapshot_transfer_survives_random_crashes_of_either_side(seed: int) -> None:
     rng = random.Random(seed)
     cluster = Cluster(options=OPTIONS, seed=seed)

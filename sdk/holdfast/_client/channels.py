@@ -60,7 +60,8 @@ def prepared_channel(
     roots = None if ca in (None, SYSTEM) else text.read(text.file_path(ca))
 
     def opened() -> grpc.aio.Channel:
-        if not can_use_grpcio():
+        # grpcio takes a whole list of addresses for one host name, which no certificate has.
+        if not can_use_grpcio() or (ca is not None and target.startswith(("ipv4:", "ipv6:")) and "," in target):
             return cast("grpc.aio.Channel", forked_channel(target, options, roots, secure=ca is not None))
         if ca is None:
             return grpc.aio.insecure_channel(target, options=options)

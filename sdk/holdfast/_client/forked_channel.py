@@ -5,7 +5,7 @@ our own HTTP/2 implementation, which needs only an event loop. Stubs and clients
 implements the part of `grpc.aio.Channel` that they use, and its calls raise the same errors.
 
 Other processes use grpcio, because programs may rely on its name resolvers (``xds:``), load balancing and environment
-variables.
+variables. A list of addresses with TLS is the exception: this channel verifies each address by its own name.
 """
 
 from __future__ import annotations

@@ -10,7 +10,10 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
+import trustme
 
+from holdfast import Credentials
+from holdfast._client.channels import open_channel
 from holdfast._client.forked_channel import SETTINGS, ForkedChannel, parse_target
 
 MIB = 1024 * 1024
@@ -123,6 +126,28 @@ async def test_a_stream_is_written_to_and_ended(channel: ForkedChannel) -> None:
     assert [message async for message in call] == []
     with pytest.raises(asyncio.InvalidStateError):
         await call.write(b"late")
+
+
+async def test_each_address_of_a_list_is_verified_by_its_own_name(server: Server, tmp_path: Path) -> None:
+    authority, grpc_server, addresses = trustme.CA(), grpc.aio.server(), []
+    authority.cert_pem.write_to_path(tmp_path / "ca.crt")
+    grpc_server.add_generic_rpc_handlers((server,))
+    for name in ("other.example", "other.example", "127.0.0.1"):
+        issued = authority.issue_cert(name)
+        secure = grpc.ssl_server_credentials([(issued.private_key_pem.bytes(), issued.cert_chain_pems[0].bytes())])
+        addresses.append(f"127.0.0.1:{grpc_server.add_secure_port('127.0.0.1:0', secure)}")
+    await grpc_server.start()
+
+    async def ask(addresses: list[str]) -> bytes:
+        async with open_channel("ipv4:" + ",".join(addresses), [], Credentials(str(tmp_path / "ca.crt"))) as channel:
+            return await channel.unary_unary("/test/large", bytes, bytes)(b"x", timeout=30)
+
+    try:
+        assert await ask(addresses) == b"xx"
+        with pytest.raises(grpc.aio.AioRpcError, match="certificate"):
+            await ask(addresses[:2])
+    finally:
+        await grpc_server.stop(0)
 
 
 async def test_failed_connection_is_unavailable(tmp_path: Path) -> None:

@@ -8,9 +8,7 @@ from holdfast import Client
 from holdfast.agents import AgentItem, ApprovalPending
 from tests.agents.differential.graph_app import GRAPHS, WRAPPERS
 from tests.system import site as sites
-from tests.system.releases import environment_of
-
-BEFORE_AGENT_RULES = "61bdaa01"
+from tests.system.releases import FOURTH, environment_of
 
 
 @pytest.mark.slow(30)
@@ -22,7 +20,7 @@ async def test_open_runs_finish_without_repeating_an_effect(tmp_path):
                 return item.id
         raise AssertionError("the run has ended without asking")
 
-    ledger, earlier = tmp_path / "ledger", environment_of(BEFORE_AGENT_RULES, tmp_path)
+    ledger, earlier = tmp_path / "ledger", environment_of(FOURTH, tmp_path)
     with sites.create(tmp_path, "--set", "services.retry_max_interval=1s") as site:
         site.start_node()
         app = site.start_endpoint("tests.agents.differential.graph_app", LEDGER=str(ledger), **earlier)

@@ -35,10 +35,9 @@ from tests.agents.differential.typed_runs import run_durably, service_of, servin
 from tests.agents.offline import OFFLINE
 from tests.agents.runs import complete
 from tests.repository.sources import ROOT
-from tests.system.releases import code_of
+from tests.system.releases import FOURTH, code_of
 
 T = TypeVar("T")
-BEFORE_VALIDATION_STEPS = "61bdaa01"
 each_framework = pytest.mark.parametrize("framework", ["pydantic_ai", "openai_agents"])
 
 
@@ -53,7 +52,7 @@ async def test_values_effects_and_requests_are_those_of_the_agent_without_the_ad
 
 @pytest.mark.slow(20)
 async def test_the_runs_that_a_release_without_steps_for_validation_began_replay(tmp_path):
-    environment = os.environ | OFFLINE | {"PYTHONPATH": os.pathsep.join(code_of(BEFORE_VALIDATION_STEPS, tmp_path))}
+    environment = os.environ | OFFLINE | {"PYTHONPATH": os.pathsep.join(code_of(FOURTH, tmp_path))}
     command = [sys.executable, "-m", "tests.agents.differential.typed_runs"]
     done = await asyncio.to_thread(subprocess.run, command, cwd=ROOT, env=environment, capture_output=True, timeout=900)
     assert done.returncode == 0, done.stderr.decode()

@@ -41,7 +41,7 @@ from tests.system.production.pod import SANDBOX, Manifest, Phase, Pod
 from tests.tools import ROOT, tool
 from tests.waiting import eventually
 
-PREVIOUS_RELEASE = "61bdaa01"
+PREVIOUS_RELEASE = FOURTH
 """Release 0.4.0. It answers the manifest's readiness probe only with a token, so its pods are probed with one."""
 EXAMPLE_APP = Path(__file__).with_name("orders.py")
 READY_SECONDS_MAX = 180.0

@@ -38,6 +38,7 @@ from tests.system.production.image import Image
 from tests.system.production.manual import create_secrets
 from tests.system.production.network import Network
 from tests.system.production.pod import SANDBOX, Manifest, Phase, Pod
+from tests.system.releases import FOURTH
 from tests.tools import ROOT, tool
 from tests.waiting import eventually
 

@@ -62,6 +62,20 @@ def _is_code(function: Any) -> bool:
     return callable(function) and not module.startswith(("pydantic_ai.", "agents."))
 
 
+def recordable(outcome: Outcome, validate_again: Callable[[], Outcome]) -> Outcome:
+    """Return the outcome, or an empty one if it can't be recorded but can be computed again. Raises InvalidValue."""
+    try:
+        encode(outcome)
+    except InvalidValue as error:
+        if validate_again() == outcome:  # A replay can rebuild it from the model's text instead.
+            return {}
+        raise InvalidValue(
+            f"{error}; if validating it again gives the same value, pass "
+            f'tools={{"{VALIDATION}": {{"durable": False}}}} to durable'
+        ) from None
+    return outcome
+
+
 async def validate_once(
     steps: AgentSteps, identity: str, validate: Callable[[Any], Outcome], classes: tuple[type, ...], context: Shared
 ) -> Callable[[], Outcome]:
@@ -69,15 +83,8 @@ async def validate_once(
 
     def write(outcome: Outcome, draft: Any) -> bytes:
         with declaring(classes):
-            try:
-                encode(outcome)
-            except InvalidValue as error:
-                if validate(draft.value) == outcome:  # A replay can rebuild it from the model's text instead.
-                    return encode([{}, []])
-                raise InvalidValue(
-                    f"{error}; if validating it again gives the same value, pass "
-                    f'tools={{"{VALIDATION}": {{"durable": False}}}} to durable'
-                ) from None
+            if recordable(outcome, lambda: validate(draft.value)) is not outcome:
+                return encode([{}, []])
             return encode([outcome, draft.commit()])
 
     async def execute() -> bytes | Exception:

@@ -6,7 +6,8 @@ import asyncio
 import logging
 import threading
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextvars import copy_context
+from contextlib import suppress
+from contextvars import ContextVar, copy_context
 from typing import Any, cast
 
 from langchain_core.runnables import RunnableConfig
@@ -28,6 +29,8 @@ STEP_NAMESPACE = "step:0"
 """The ``checkpoint_ns`` in every step. It is constant, so the ids of interrupts are the same in each execution."""
 _TOOL_RESULTS = "tool results"
 """Takes the place of a checkpoint's id among the writes."""
+MAY_BLOCK: ContextVar[bool] = ContextVar("holdfast_may_block", default=False)
+"""Whether the step's function runs in a thread, so that the event loop does not wait for it."""
 
 _logger = logging.getLogger("holdfast.agents")
 
@@ -63,6 +66,18 @@ class NestedCheckpoints(BaseCheckpointSaver[int]):
             if not self._is_too_large:
                 _logger.warning("after a failure, this step will repeat its inner nodes and tools: %s", error)
             self._is_too_large = True
+
+    def flush(self) -> None:
+        """Wait until what has been put is durable, unless that could block the event loop."""
+        if MAY_BLOCK.get():
+            asyncio.run_coroutine_threadsafe(self.aflush(), self._loop).result()
+
+    async def aflush(self) -> None:
+        if asyncio.get_running_loop() is not self._loop:  # The function runs a loop of its own.
+            await asyncio.to_thread(self.flush)
+            return
+        with suppress(TerminalError):  # `_record` reports that it is too large.
+            await record_progress(self.dump())
 
     def _read(self) -> None:
         if self._unread is not None and (content := last_progress(bytes, self._unread)):

@@ -29,6 +29,7 @@ from holdfast.agents._steps import AgentSteps
 from holdfast.agents._turn import Approver, TurnResult, TurnRunner
 from holdfast.agents._turn_arguments import TurnsWithArguments
 from holdfast.agents._unanswered import UnansweredTurn
+from holdfast.agents._validation import VALIDATION
 from holdfast.agents.langgraph._checkpoints import NestedCheckpoints, ThreadCheckpoints
 from holdfast.agents.langgraph._execution import breakpoints_refused
 from holdfast.agents.langgraph._graph import Graph, GraphBuilder
@@ -72,7 +73,7 @@ class DurableGraph:
         if builder.nodes is not None:
             check_node_names(options, builder.nodes)
         if builder.tools is not None:
-            check_tool_names(options, builder.tools)
+            check_tool_names(options, builder.tools, also=[VALIDATION])
         self._has_tools = builder.tools is None or bool(builder.tools)
         self._has_stateful_subgraph = builder.has_stateful_subgraph
         self.keeps_state = bool(kept_channels(graph))

@@ -6,6 +6,7 @@ collected in an outcome, which is the step's result. The outcome is a dict with 
 * ``result``, or ``command`` for the parent graph, or an ``error`` for a fallback, or ``interrupts`` with their
   ``route``, or an ``invalid`` answer's id and problem;
 * with the last two, ``nested``: the checkpoints of nested graphs;
+* or only ``arguments``: those of a tool call, which were validated for the next execution;
 * ``writes`` through the config, such as those of ``push_message``, and ``custom`` items of the stream writer;
 * ``state``, ``messages`` and ``context``: what was changed in place.
 """
@@ -20,8 +21,9 @@ import asyncio
 import copy
 import itertools
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 from contextvars import ContextVar
-from dataclasses import dataclass, is_dataclass
+from dataclasses import dataclass, field, is_dataclass
 from functools import partial
 from typing import Any, cast
 
@@ -39,13 +41,15 @@ import holdfast.agents.langgraph._internals as private
 from holdfast import InvalidValue, NotDurable, RetryableError, TerminalError, UsageError
 from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE, as_terminal, status_of
-from holdfast.agents._options import AgentOptions
+from holdfast.agents._options import AgentOptions, is_handler_code
 from holdfast.agents._shared import Draft, Loan
 from holdfast.agents._steps import record, repetition_refused
+from holdfast.agents._validation import VALIDATION
 from holdfast.agents._values import AGENT_RULES, encode
+from holdfast.agents.langgraph._arguments import Arguments, StepArguments
 from holdfast.agents.langgraph._callbacks import UsageReporter, step_callbacks
 from holdfast.agents.langgraph._caught import Catches, describe
-from holdfast.agents.langgraph._checkpoints import STEP_NAMESPACE, NestedCheckpoints
+from holdfast.agents.langgraph._checkpoints import MAY_BLOCK, STEP_NAMESPACE, NestedCheckpoints
 from holdfast.agents.langgraph._inner_tools import InnerToolCalls
 from holdfast.agents.langgraph._interrupts import REFUSED_CODE, Answers
 from holdfast.agents.langgraph._messages import MessageEdits, name_result
@@ -68,6 +72,8 @@ class _Stopped(BaseException):
 class ToolCall:
     id: str
     is_at_most_once: bool
+    arguments: Callable[[Any, RunnableConfig], Arguments]
+    """A function of the step's state and config."""
 
 
 @dataclass
@@ -91,6 +97,8 @@ class Work:
     nested: bytes = b""
     """The checkpoints of nested graphs at the latest interrupt."""
     tool_call: ToolCall | None = None
+    validated: dict[str, bytes] = field(default_factory=dict)
+    """The ``arguments`` of an earlier outcome."""
     catches: Catches = ()
 
     async def execute(self) -> bytes | Exception:
@@ -109,6 +117,11 @@ class Work:
         if not began_on_earlier_sdk(AGENT_RULES):  # Its tools' interrupts have been recorded under other ids.
             config.get("configurable", {})[private.TOOL_CALL_HOOK] = tools
         var_child_runnable_config.set(config)
+        if not (began_on_earlier_sdk(AGENT_RULES) or is_handler_code(self.options, VALIDATION)):
+            config.get("configurable", {})[private.ARGUMENTS_HOOK] = StepArguments(nested, self.validated)
+            if call and not self.validated and (arguments := call.arguments(state.value, config)).need_record:
+                with suppress(Exception):  # The tool raises it again, unless middleware corrects the call.
+                    return encode({"arguments": {arguments.key: arguments.record()}})
 
         def write(outcome: dict[str, Any]) -> bytes:
             if "interrupts" in outcome or "invalid" in outcome:  # The next execution makes the changes again.
@@ -236,6 +249,7 @@ class _NestedTasks:
 
 
 async def _run_task(_: bool, config: RunnableConfig) -> Any:
+    MAY_BLOCK.set(False)  # A thread may have started it, but it runs on the event loop.
     return await config.get("configurable", {})[_START_TASK]()
 
 

@@ -24,6 +24,7 @@ from holdfast import Context, DefinitionError
 from holdfast.adapters import began_on_earlier_sdk, current_context
 from holdfast.agents._values import AGENT_RULES
 from holdfast.agents.langgraph._caught import Catches
+from holdfast.agents.langgraph._checkpoints import MAY_BLOCK
 from holdfast.agents.langgraph._entrypoint import Entrypoint
 from holdfast.agents.langgraph._execution import Function, breakpoints_refused, guard_runnable
 from holdfast.agents.langgraph._messages import name_input, name_updates
@@ -134,6 +135,7 @@ def _step(
     name: str, policy: NodePolicy, runnable: Runnable[Any, Any], catches: Catches = (), *, is_router: bool = False
 ) -> Function:
     def execute(value: Any, config: RunnableConfig) -> Awaitable[Any]:
+        MAY_BLOCK.set(private.runs_in_thread(runnable))
         return guard_runnable(runnable).ainvoke(value, config)
 
     return lambda value, config: run_of(config).node(

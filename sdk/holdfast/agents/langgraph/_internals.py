@@ -3,7 +3,7 @@
 LangGraph has no extension point for running a node elsewhere. Its middleware exists only for ``create_agent``, and a
 checkpointer can neither name a step nor retry it. So the adapter replaces the runnables in a copy of the compiled
 graph, and passes its own functions under the private keys of a node's config. `check_names` lists them.
-A function may call any ``ToolNode``, so two methods of that class are wrapped; see `install_tool_call_hook`.
+A function may call any ``ToolNode``, so four methods of that class are wrapped; see `install_tool_call_hook`.
 """
 
 # pyright: reportPrivateUsage=false
@@ -64,6 +64,8 @@ ToolCallRunner = Callable[[Any, Any], Awaitable[Any]]
 """A function that takes a tool call and its ``ToolRuntime``, and returns the tool's message or command."""
 TOOL_CALL_HOOK = "__holdfast_tool_call_hook"
 """The key of a config under which a `ToolCallHook` applies to all tool nodes that get that config."""
+ARGUMENTS_HOOK = "__holdfast_arguments_hook"
+"""Likewise for an `ArgumentsHook`."""
 
 
 class ToolCallHook(Protocol):
@@ -72,6 +74,14 @@ class ToolCallHook(Protocol):
     def run(self, node: Any, call: Any, runtime: Any, execute: Callable[[Any], Any]) -> Any: ...
 
     async def arun(self, node: Any, call: Any, runtime: Any, execute: Callable[[Any], Awaitable[Any]]) -> Any: ...
+
+
+class ArgumentsHook(Protocol):
+    """Runs in place of each execution of a tool, after its middleware. ``execute`` takes the tool to execute."""
+
+    def run(self, node: Any, request: Any, execute: Callable[[Any], Any]) -> Any: ...
+
+    async def arun(self, node: Any, request: Any, execute: Callable[[Any], Awaitable[Any]]) -> Any: ...
 
 
 def check_names() -> None:
@@ -88,6 +98,11 @@ def check_names() -> None:
     require_use(ToolNode.__init__, "_wrap_tool_call", "_awrap_tool_call")
     require_use(RunnableCallable.__init__, "func", "afunc", "kwargs")
     require_attributes(BaseTool, "_run", "_arun")
+    require_use(BaseTool._to_args_and_kwargs, "_parse_input")
+    require_call(BaseTool._parse_input, BaseTool, "input", "call id")
+    require_call(ToolNode._inject_tool_args, ToolNode, "call", "runtime", "tool")
+    require_call(ToolNode._execute_tool_sync, ToolNode, "request", "input type", "config")
+    require_call(ToolNode._execute_tool_async, ToolNode, "request", "input type", "config")
     require_attributes(BranchSpec, "path", "_replace", "run")
     require_use(BranchSpec.run, "RunnableCallable", "_aroute")
     require_attributes(ChannelWriteTupleEntry, "mapper", "_replace")
@@ -115,6 +130,12 @@ def scratchpad(outer: PregelScratchpad, next_answer: Callable[[bool], Any]) -> P
 def is_plain_function(runnable: object) -> bool:
     """Return whether a node's runnable was made from a plain ``def``."""
     return isinstance(runnable, RunnableCallable) and runnable.func is not None
+
+
+def runs_in_thread(runnable: object) -> bool:
+    """Return whether a runnable's ``ainvoke`` leaves the event loop free, because it calls a function in a thread."""
+    function = runnable.afunc if type(runnable) is RunnableCallable else None
+    return isinstance(function, partial) and function.func is run_in_executor
 
 
 def is_prebuilt(runnable: object) -> bool:
@@ -183,6 +204,23 @@ def with_functions(runnable: Runnable[Any, Any], wrap: Callable[[Any], Any]) -> 
     return twin
 
 
+def tool_input(node: ToolNode, tool: BaseTool, call: Any, runtime: Any) -> dict[str, Any]:
+    """Return the arguments of a call, together with those that the node injects."""
+    return node._inject_tool_args(call, runtime, tool)["args"]
+
+
+def parse_input(tool: BaseTool, given: Any, call_id: str | None) -> Any:
+    """Validate a tool's input, and return the arguments of its function."""
+    return tool._parse_input(given, call_id)
+
+
+def with_parser(tool: BaseTool, parse: Callable[[Any, str | None], Any]) -> BaseTool:
+    """Return a copy of a tool with another `parse_input`. Its functions still run on the tool, which may have state."""
+    twin = copy.copy(tool)
+    vars(twin).update(_parse_input=parse, _run=tool._run, _arun=tool._arun)
+    return twin
+
+
 def with_tool_guard(node: ToolNode, guard: Callable[[Any], Any]) -> ToolNode:
     """Return a copy of the node that executes ``guard(tool)`` whenever its middleware is about to execute a tool."""
     twin = cast("Any", copy.copy(node))
@@ -222,7 +260,7 @@ def is_plain_tool_node(runnable: Any) -> bool:
 
 
 def install_tool_call_hook() -> None:
-    """Make every ``ToolNode`` honour `TOOL_CALL_HOOK`. With any other config, it behaves as before."""
+    """Make every ``ToolNode`` honour `TOOL_CALL_HOOK` and `ARGUMENTS_HOOK`. Other configs are not affected."""
 
     def hooked(original: Callable[..., Any], method: str) -> Callable[..., Any]:
         @wraps(original)
@@ -233,7 +271,21 @@ def install_tool_call_hook() -> None:
 
         return run_one
 
+    def with_arguments(original: Callable[..., Any], method: str) -> Callable[..., Any]:
+        @wraps(original)
+        def execute(node: ToolNode, request: Any, input_type: Any, config: Any) -> Any:
+            def call(tool: Any) -> Any:
+                own = request if tool is request.tool else request.override(tool=tool)
+                return original(node, own, input_type, config)
+
+            hook = config.get("configurable", {}).get(ARGUMENTS_HOOK)
+            return call(request.tool) if hook is None else getattr(hook, method)(node, request, call)
+
+        return execute
+
     kind = cast("Any", ToolNode)
+    kind._execute_tool_sync = with_arguments(ToolNode._execute_tool_sync, "run")
+    kind._execute_tool_async = with_arguments(ToolNode._execute_tool_async, "arun")
     kind._run_one, kind._arun_one = hooked(ToolNode._run_one, "run"), hooked(ToolNode._arun_one, "arun")
 
 

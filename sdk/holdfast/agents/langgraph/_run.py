@@ -30,7 +30,9 @@ from holdfast.agents._options import AgentOptions, is_handler_code, tool_options
 from holdfast.agents._shared import Shared
 from holdfast.agents._steps import AgentSteps, call_identity
 from holdfast.agents._unanswered import NotedCall, note_call
-from holdfast.agents._values import decode
+from holdfast.agents._validation import VALIDATION
+from holdfast.agents._values import AGENT_RULES, decode
+from holdfast.agents.langgraph._arguments import Arguments, validated_in_step
 from holdfast.agents.langgraph._callbacks import TextEmitter, UsageReporter
 from holdfast.agents.langgraph._caught import Catches, rebuild
 from holdfast.agents.langgraph._checkpoints import STEP_NAMESPACE
@@ -115,6 +117,7 @@ class GraphRun:
         self,
         name: str,
         call: Any,
+        arguments: Callable[[Any, RunnableConfig], Arguments],
         function: Function,
         state: Any,
         config: RunnableConfig,
@@ -133,7 +136,11 @@ class GraphRun:
         identity = call_identity(call_id, name, call["args"])
         noted = note_call(name, call_id, call["args"])
         if is_handler_code(self._options, name):
-            config = {**config, "configurable": config.get("configurable", {}) | {private.TOOL_CALL_HOOK: None}}
+            hooks: dict[str, Any] = {private.TOOL_CALL_HOOK: None, private.ARGUMENTS_HOOK: None}
+            if not (began_on_earlier_sdk(AGENT_RULES) or is_handler_code(self._options, VALIDATION)):
+                with self.failures.watching():
+                    hooks[private.ARGUMENTS_HOOK] = await validated_in_step(steps, arguments(state, config))
+            config = {**config, "configurable": config.get("configurable", {}) | hooks}
             async with steps.tool_items(name, call_id, call["args"]):
                 result = await self._delegate(name, identity=identity, function=function, value=state, config=config)
                 noted.finish()
@@ -142,7 +149,7 @@ class GraphRun:
             name, identity=identity, function=function, value=state, config=config, policy=policy, observer=None
         )
         work.catches = catches
-        work.tool_call = ToolCall(call_id, tool_options(self._options, name).get("at_most_once", False))
+        work.tool_call = ToolCall(call_id, tool_options(self._options, name).get("at_most_once", False), arguments)
         async with steps.tool_items(name, call_id, call["args"]):
             start = partial(steps.tool_step, name, identity, work.execute, raises=self._raises)
             return await self._complete(work, state, start, noted)
@@ -213,6 +220,9 @@ class GraphRun:
         with self.failures.watching(), work.input, work.context:
             while True:
                 outcome: dict[str, Any] = decode(await start_step())
+                if "arguments" in outcome:
+                    work.validated = outcome["arguments"]
+                    continue
                 for item in outcome.get("custom", ()):
                     configurable[private.RUNTIME].stream_writer(item)
                 work.nested = outcome.get("nested", b"")

@@ -41,6 +41,7 @@ import holdfast.agents.langgraph._internals as private
 from holdfast import Cancelled, TerminalError, UsageError
 from holdfast.adapters import is_in_step
 from holdfast.agents._unanswered import lacks_results, note_result
+from holdfast.agents.langgraph._arguments import Arguments
 from holdfast.agents.langgraph._caught import Catches
 from holdfast.agents.langgraph._execution import Function, guard_tool
 from holdfast.agents.langgraph._messages import messages_in
@@ -123,11 +124,17 @@ class ToolSteps:
     async def call(self, node: ToolNode, call: Any, runtime: Any, runner: private.ToolCallRunner) -> Any:
         """Run one call as a step."""
 
-        async def attempt(state: Any, config: RunnableConfig) -> Any:
+        def runtime_with(state: Any, config: RunnableConfig) -> Any:
             own = config.get("configurable", {})[private.RUNTIME]
             shared = {"context": own.context, "stream_writer": own.stream_writer, "execution_info": own.execution_info}
+            return replace(runtime, state=state, config=config, **shared)
+
+        def arguments(state: Any, config: RunnableConfig) -> Arguments:
+            return Arguments(node, node.tools_by_name.get(call["name"]), call, runtime_with(state, config))
+
+        async def attempt(state: Any, config: RunnableConfig) -> Any:
             try:
-                return await runner(copy.deepcopy(call), replace(runtime, state=state, config=config, **shared))
+                return await runner(copy.deepcopy(call), runtime_with(state, config))
             except GraphBubbleUp as bubble:  # An interrupt is no failure, so it must pass the retries.
                 return bubble
 
@@ -142,6 +149,7 @@ class ToolSteps:
         result = await run_of(runtime.config).tool(
             step,
             call,
+            arguments=arguments,
             function=execute,
             state=runtime.state,
             config=runtime.config,

@@ -11,7 +11,7 @@ import sys
 import threading
 import weakref
 from collections import deque
-from contextlib import closing
+from contextlib import AbstractContextManager, closing
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import NamedTuple, Optional
@@ -21,10 +21,11 @@ import httpx
 import msgspec
 import pytest
 from pydantic import BaseModel, PrivateAttr, SecretStr
+from sqlalchemy.orm.exc import DetachedInstanceError
 from sqlmodel import Field, Relationship, Session, SQLModel, create_engine, select
 
 from holdfast import InvalidValue, TerminalError
-from holdfast.agents import _objects, _shared
+from holdfast.agents import _data, _objects, _shared, _working_copy
 from holdfast.agents._shared import Shared
 from holdfast.agents._values import decode, encode
 
@@ -321,10 +322,10 @@ async def test_the_objects_of_ended_handlers_are_freed():
     assert sum(each() is not None for each in references) < 25
 
 
-class Client:
+class Client(AbstractContextManager):
     token = None
 
-    def close(self):
+    def __exit__(self, *_):
         pass
 
 
@@ -339,17 +340,17 @@ class Account:
         return object()
 
 
-async def test_clients_secrets_and_caches_stay_in_the_process():
+async def test_clients_and_caches_stay_in_the_process():
     shared, journal = Shared(Account(), ()), []
 
     def log_in(account):
-        account.client, account.token, account.count = Client(), SecretStr("hunter2"), 1
+        account.client, account.count = Client(), 1
         account.client.token = "hunter2"
         return account.parser
 
     parser = await step(shared, log_in, journal)
     assert await step(shared, lambda account: (account.parser, account.client)) == (parser, shared.value.client)
-    assert (shared.value.token, replayed(Account(), journal)) == (SecretStr("hunter2"), Account(count=1))
+    assert replayed(Account(), journal) == Account(count=1)
     await step(Shared(client := Client(), ()), lambda given: setattr(given, "token", "hunter2"), journal)
     assert (client.token, b"hunter2" in b"".join(journal)) == ("hunter2", False)
 
@@ -426,7 +427,7 @@ async def test_an_object_is_still_found_in_a_set_and_among_keys():
 
 async def test_clients_pools_and_loggers_in_an_object_are_not_copied():
     with httpx.Client() as client, closing(sqlite3.connect(":memory:")) as connection:
-        pool, library = Cart([connection]), httpx.DigestAuth("ada", "hunter2")
+        pool, library = [connection], httpx.DigestAuth("ada", "hunter2")
         library.lock = threading.Lock()
         handles = [client, connection, pool, library, create_engine("sqlite://"), logging.getLogger("a"), queue.Queue()]
         handles += [asyncio.Event(), threading.local(), random.Random(), SecretStr("a"), sys, Cart]
@@ -438,6 +439,90 @@ async def test_clients_pools_and_loggers_in_an_object_are_not_copied():
 
         assert await step(shared, use, journal) == list(map(id, handles))
         assert (journal, shared.value["repository"].idle) == ([b"[]"], {"first": connection})
+
+
+@pytest.mark.parametrize("new", [Account, lambda: Cart([]), lambda: closable("close")])
+async def test_a_secret_that_a_tool_sets_is_refused(new):
+    with pytest.raises(InvalidValue, match=r"SecretStr.*`token`"):
+        await step(Shared(new(), ()), lambda deps: setattr(deps, "token", SecretStr("hunter2")))
+
+
+def closable(method, **attributes):
+    value = type("Closable", (), {method: lambda self: None})()
+    vars(value).update(attributes)
+    return value
+
+
+@pytest.mark.parametrize("method", ["close", "aclose", "dispose", "shutdown", "__enter__", "__aenter__"])
+@pytest.mark.parametrize("is_nested", [False, True])
+async def test_the_data_in_an_object_that_can_be_closed_is_recorded_and_its_clients_are_shared(method, is_nested):
+    def new():
+        own = closable(method, connection=connection, idle=idle, notes=[], verified=False)
+        return {"own": own} if is_nested else own
+
+    def own_in(deps):
+        return deps["own"] if is_nested else deps
+
+    def change(deps):
+        own = own_in(deps)
+        own.notes.append(1)
+        own.verified = True
+        return own.connection is connection and own.idle is idle
+
+    with closing(sqlite3.connect(":memory:")) as connection:
+        idle, journal = [connection], []
+        shared = Shared(new(), ())
+        assert await step(shared, change, journal)
+        for own in map(own_in, (shared.value, replayed(new(), journal))):
+            assert (own.notes, own.verified) == ([1], True)
+
+
+async def test_a_new_object_that_can_be_closed_is_refused_if_it_holds_only_data():
+    with pytest.raises(InvalidValue, match="Closable"):
+        await step(Shared({}, ()), lambda deps: deps.update(ticket=closable("close", notes=[])))
+
+
+async def test_a_client_within_a_value_that_stays_in_the_process_does_not_break_a_replay():
+    with closing(sqlite3.connect(":memory:")) as connection:
+        shared, journal, client = Shared(Cart(None), ()), [], closable("close", connection=connection, calls=[])
+        await step(shared, lambda deps: setattr(deps, "items", {"eu": client}), journal)
+        await step(shared, lambda deps: deps.items["eu"].calls.append(1), journal)
+        assert (client.calls, replayed(Cart(None), journal).items) == ([1], None)
+
+
+async def test_a_client_that_a_tool_has_opened_stays_in_the_process_with_its_state():
+    with closing(sqlite3.connect(":memory:")) as connection:
+        shared, journal, client = Shared({}, ()), [], closable("close", connection=connection, calls=[])
+        await step(shared, lambda deps: deps.update(client=client), journal)
+        await step(shared, lambda deps: deps["client"].calls.append(1), journal)
+        assert (shared.value["client"] is client, client.calls, replayed({}, journal)) == (True, [1], {})
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True])
+async def test_a_pool_that_was_empty_at_first_lends_a_connection_to_one_run_at_a_time(is_wrapped):
+    pool = closable("close", idle=[])
+    one, other = Shared({"pool": pool}, ()), Shared({"pool": pool}, ())
+    with closing(sqlite3.connect(":memory:")) as connection:
+        lent = closable("close", connection=connection) if is_wrapped else connection
+        await step(other, lambda _: None)
+        await step(one, lambda deps: deps["pool"].idle.append(lent))
+        for shared in (one, other):
+            assert await step(shared, lambda deps: deps["pool"].idle is pool.idle and pool.idle == [lent])
+
+
+async def test_an_object_that_lends_or_connects_or_has_a_finalizer_is_not_copied():
+    handles = [*map(closable, ["acquire", "connect", "__del__"]), closable("close", free=threading.Condition())]
+    shared = Shared(dict(enumerate(handles)), ())
+    assert await step(shared, lambda deps: list(deps.values())) == handles
+
+
+async def test_a_run_of_an_earlier_release_keeps_secrets_and_what_can_be_closed_in_the_process(monkeypatch):
+    for module in (_data, _working_copy):
+        monkeypatch.setattr(module, "began_on_earlier_sdk", lambda _: True)
+    shared, own, journal = Shared(Account(), ()), closable("close", notes=[]), []
+    await step(shared, lambda deps: setattr(deps, "token", SecretStr("a")), journal)
+    await step(Shared(own, ()), lambda deps: deps.notes.append(1), journal)
+    assert (shared.value.token, own.notes, journal) == (SecretStr("a"), [1], [b"[]", b"[]"])
 
 
 @pytest.mark.parametrize(("is_own", "has_lock"), [(False, False), (True, True)])
@@ -509,16 +594,37 @@ async def test_the_changes_to_a_row_are_replayed_and_a_later_tool_can_save_them(
     assert len(load().books) == 2
 
 
-async def test_a_row_that_a_tool_leaves_expired_is_refused(library):
+@pytest.mark.parametrize("is_new", [False, True])
+@pytest.mark.parametrize("is_replayed", [False, True])
+async def test_a_row_that_a_tool_commits_comes_back_expired_and_later_tools_can_use_it(library, is_new, is_replayed):
     session_of, load = library
+    first, second = [{"shelf": Shelf(name="old") if is_new else load()} for _ in range(2)]
+    shared, journal = Shared(first, ()), []
 
-    def save(deps):
-        with session_of() as session:
-            session.add(deps["shelf"])
-            session.commit()
+    async def use(function):
+        def tool(deps):
+            with session_of() as session:
+                session.add(deps["shelf"])
+                return function(session, deps["shelf"])
 
-    with pytest.raises(InvalidValue, match="expired"):
-        await step(Shared({"shelf": load()}, ()), save)
+        if not is_replayed:
+            return await step(shared, tool)
+        return await step(Shared(replayed(second, journal), ()), tool, journal)
+
+    def rename(session, shelf):
+        shelf.name += "er"
+        session.commit()
+
+    await use(rename)
+    with pytest.raises(DetachedInstanceError):
+        _ = (replayed(second, journal) if is_replayed else first)["shelf"].name
+    await use(rename)
+    assert await use(lambda _, shelf: (shelf.id, shelf.name)) == (1 + is_new, "olderer")
+    assert not await use(lambda session, shelf: session.is_modified(shelf))
+    await use(lambda _, shelf: setattr(shelf, "name", "new"))
+    await use(lambda session, _: session.commit())
+    with session_of() as session:
+        assert session.exec(select(Shelf.name)).all() == ["old"] * is_new + ["new"]
 
 
 async def test_a_large_table_is_copied_once_and_compared_without_a_call_for_each_row():

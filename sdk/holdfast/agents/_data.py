@@ -11,24 +11,29 @@ of one class are processed together, in loops that run in C, because an applicat
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import dataclasses
+import threading
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator
+from contextlib import suppress
 from enum import Enum
 from functools import lru_cache
-from itertools import chain
+from itertools import chain, filterfalse
 from operator import is_
 from types import SimpleNamespace
 from typing import Any, NamedTuple, TypeVar, cast
+from weakref import WeakValueDictionary
 
 import msgspec
 from pydantic import BaseModel
 
 from holdfast import InvalidValue
+from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents import _rows
 from holdfast.agents._objects import attribute_reader, is_from_library, is_ordinary, is_resource
-from holdfast.agents._values import CLASSES_MAX, encode
+from holdfast.agents._values import AGENT_RULES, CLASSES_MAX, encode
 
 T = TypeVar("T")
 
@@ -36,6 +41,8 @@ BATCH_PARTS_MAX = 1_000
 """Most parts that are compared at once. If one of them has changed, they are compared one by one."""
 _SEQUENCES = (list, deque, bytearray)
 _CONTAINERS: tuple[type, ...] = (*_SEQUENCES, dict, set, BaseModel, SimpleNamespace, msgspec.Struct)
+_UNRECORDED: WeakValueDictionary[int, Any] = WeakValueDictionary()
+"""The clients that steps have created, by id. A replay lacks them, so it could not apply a change to one."""
 
 
 class Batch(NamedTuple):
@@ -52,6 +59,7 @@ class _Nature(Enum):
 
     TUPLE = "tuple"
     PART = "part"
+    SEQUENCE = "a list or deque, which is a part unless it is a pool"
     OBJECT = "an ordinary object, which is a part unless its attributes show that it is a handle"
     ROW = "a database row, which is a part unless a session holds it"
 
@@ -64,6 +72,8 @@ def _nature(kind: Any, opaque: tuple[type, ...]) -> _Nature | None:
         return _Nature.TUPLE if kind is tuple or hasattr(kind, "_make") else None
     if _rows.is_row_class(kind):
         return _Nature.ROW
+    if issubclass(kind, list | deque):
+        return _Nature.SEQUENCE
     if dataclasses.is_dataclass(kind) or issubclass(kind, _CONTAINERS):
         return _Nature.PART
     return _Nature.OBJECT if is_ordinary(kind) else None
@@ -99,6 +109,8 @@ def parts_among(values: Iterable[Any], opaque: tuple[type, ...]) -> list[Any]:
                 inner += chain.from_iterable(members)
             elif nature is _Nature.OBJECT:
                 found += [each for each in members if not _is_handle(each, opaque)]
+            elif nature is _Nature.SEQUENCE:
+                found += filterfalse(are_clients, members)
             else:
                 found += members if nature is _Nature.PART else filter(_rows.is_free, members)
         level = inner
@@ -106,15 +118,37 @@ def parts_among(values: Iterable[Any], opaque: tuple[type, ...]) -> list[Any]:
 
 
 def _is_handle(value: Any, opaque: tuple[type, ...]) -> bool:
-    """Return whether an ordinary object is a library's that holds more than data, or is a pool."""
+    """Return whether an ordinary object must be shared, although its class does not show that."""
     if is_from_library(value.__class__):
         return not all(map(_is_recordable, leaves(value, opaque)))
-    return any(type(each) in (list, deque) and are_resources(each) for each in content_of(value).values())
+    return is_shared_client(value)
 
 
-def are_resources(values: Any) -> bool:
-    """Return whether a collection is not empty, and has only the likes of connections."""
-    return bool(values) and all(is_resource(each) and not is_data(type(each), ()) for each in values)
+def is_shared_client(value: Any) -> bool:
+    """Return whether an ordinary object that can be closed is a handle nevertheless."""
+    if not (is_resource(value) and is_object(value)):
+        return False
+    if id(value) in _UNRECORDED or began_on_earlier_sdk(AGENT_RULES):
+        return True
+    # A step would wait forever for a change in its copy.
+    return any(isinstance(each, threading.Condition | asyncio.Condition) for each in content_of(value).values())
+
+
+def are_clients(values: Any) -> bool:
+    """Return whether a collection is not empty, and has only connections and objects that wrap and close one."""
+    return bool(values) and all(
+        is_resource(each)
+        and (not is_data(type(each), ()) or (is_object(each) and any(map(is_resource, leaves(each, ())))))
+        for each in values
+    )
+
+
+def keep_unrecorded(values: list[Any], opaque: tuple[type, ...], known: Container[int]) -> None:
+    """Treat the clients in these values as handles from now on, except those whose ids are ``known``."""
+    parts = [part for batch in batches(parts_among(values, opaque), opaque, known) for part in batch.parts]
+    for each in filter(is_resource, parts):
+        with suppress(TypeError):  # Its class has no weak references.
+            _UNRECORDED[id(each)] = each
 
 
 def leaves(value: Any, opaque: tuple[type, ...]) -> Iterator[Any]:
@@ -266,7 +300,7 @@ def remove(owner: Any, key: Any) -> None:
     if issubclass(owner.__class__, dict):
         owner.pop(key, None)
     elif _rows.is_row_class(owner.__class__):
-        vars(owner).pop(key, None)
+        _rows.remove_from_row(owner, key)
     elif key in _views([owner])[0]:
         (delattr if isinstance(owner, BaseModel) and key not in vars(owner) else object.__delattr__)(owner, key)
 

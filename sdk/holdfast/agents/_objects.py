@@ -1,7 +1,8 @@
 """Tells ordinary objects, whose attributes are the application's data, from clients and other *handles*.
 
-A handle must never be copied: two copies of a pool would lend one connection twice. Classes declare this by a method
-such as ``close``. A library's class often does not, so `_data` copies its instances only if they hold nothing but data.
+A handle must never be copied: two copies of a pool would lend one connection twice. A library's object is one if it can
+be closed or holds more than data. For the application's own classes, ``close`` says nothing, because a ticket has it
+too. Their objects are data, like dataclasses, and only the handles in them are shared.
 """
 
 # These classes are of any kind, so their members are unknown.
@@ -14,17 +15,16 @@ from collections.abc import Callable
 from functools import lru_cache
 from pathlib import PurePath
 from types import MemberDescriptorType
-from typing import Any
+from typing import Any, cast
 
 from holdfast.agents._values import CLASSES_MAX
 
 OWN_PACKAGES: set[str] = set()
 """The top-level packages of the handlers that have run agents. They are no libraries, even if they are installed."""
 
-_RESOURCE_METHODS = (
-    *("close", "aclose", "dispose", "shutdown", "connect", "acquire"),
-    *("__enter__", "__aenter__", "__del__"),
-)
+_HANDLE_METHODS = ("connect", "acquire", "__del__")
+"""A copy would open a second connection, lend one twice, or close that of the original when it is freed."""
+_RESOURCE_METHODS = (*_HANDLE_METHODS, "close", "aclose", "dispose", "shutdown", "__enter__", "__aenter__")
 _PLAIN_BASES = frozenset({"builtins", "abc", "typing", "collections", "argparse"})
 _HANDLE_PACKAGES = (sys.stdlib_module_names - _PLAIN_BASES) | {"holdfast", "pydantic"}
 """Their classes, such as loggers, queues and secrets, hide their state."""
@@ -32,12 +32,15 @@ _HANDLE_PACKAGES = (sys.stdlib_module_names - _PLAIN_BASES) | {"holdfast", "pyda
 
 def is_resource(value: object) -> bool:
     """Return whether an object can be closed or acquired, like a client, a connection or a lock."""
-    return _is_resource_class(type(value))
+    return _has_method(cast("Any", type(value)), _RESOURCE_METHODS)
 
 
 def is_python_class(kind: Any) -> bool:
-    """Return whether a class declares no resource, and has all state in attributes, unlike a C type or a proxy."""
-    if _is_resource_class(kind) or any({"__call__", "__class__"} & vars(base).keys() for base in kind.__mro__[:-1]):
+    """Return whether a class is no handle's, and has all state in attributes, unlike a C type or a proxy."""
+    is_own = _HANDLE_PACKAGES.isdisjoint(map(_package_of, kind.__mro__)) and not is_from_library(kind)
+    if _has_method(kind, _HANDLE_METHODS if is_own else _RESOURCE_METHODS):
+        return False
+    if any({"__call__", "__class__"} & vars(base).keys() for base in kind.__mro__[:-1]):
         return False
     try:
         object.__new__(kind)
@@ -68,8 +71,9 @@ def attribute_reader(kind: Any) -> Callable[[Any], dict[str, Any]]:
     return read
 
 
-def _is_resource_class(kind: type) -> bool:
-    return any(callable(getattr(kind, name, None)) for name in _RESOURCE_METHODS)
+@lru_cache(maxsize=CLASSES_MAX)
+def _has_method(kind: Any, names: tuple[str, ...]) -> bool:
+    return any(callable(getattr(kind, name, None)) for name in names)
 
 
 def _package_of(kind: Any) -> str:

@@ -18,7 +18,9 @@ from pydantic import BaseModel
 from holdfast import InvalidValue
 
 _IS_STORED = "<stored>"
-"""The key in a row's content that says that its table has it. Journals contain it."""
+"""The key in a row's content for its primary key, if its table has it. Journals contain it."""
+_LOADED = "<loaded>"
+"""The key for the columns without unsaved changes, once a row has expired: loading those again is no change to save."""
 
 
 def is_row_class(kind: Any) -> bool:
@@ -27,13 +29,22 @@ def is_row_class(kind: Any) -> bool:
 
 def state_of_row(row: Any) -> dict[str, Any]:
     """Return the arguments of `fill_row`. Raises InvalidValue if only a query could tell the row's values."""
-    orm = _orm()
-    state, values = orm.attributes.instance_state(row), vars(row)
-    if expired := sorted(state.expired_attributes.intersection(state.mapper.columns.keys()) - values.keys()):
+    if expired := _expired_columns(row):
         raise InvalidValue(
             f"a row of {type(row).__qualname__} can't be recorded, because its field {expired[0]} has expired: call "
             "session.refresh(row) after the commit, or create the session with expire_on_commit=False"
         )
+    return _loaded_state(row)
+
+
+def _expired_columns(row: Any) -> list[str]:
+    state = _orm().attributes.instance_state(row)
+    return sorted(state.expired_attributes.intersection(state.mapper.columns.keys()) - vars(row).keys())
+
+
+def _loaded_state(row: Any) -> dict[str, Any]:
+    orm = _orm()
+    state, values = orm.attributes.instance_state(row), vars(row)
 
     def plain(name: str, value: Any) -> Any:
         relationship = state.mapper.relationships.get(name)
@@ -91,19 +102,18 @@ def fill_row(row: Any, fields: dict[str, Any], is_stored: bool, changed: dict[st
 
 
 def is_free(row: Any) -> bool:
-    """Return whether a row can be copied: no session holds it, and none of its columns has expired."""
-    state = _orm().attributes.instance_state(row)
-    return state.session is None and state.expired_attributes.intersection(state.mapper.columns.keys()) <= set(
-        vars(row)
-    )
+    """Return whether a row can be copied, because no session holds it."""
+    return _orm().attributes.instance_state(row).session is None
 
 
 def copy_row(row: Any) -> Any:
     """Return a shallow copy with an instance state of its own."""
     twin = new_row(row.__class__)
     vars(twin).update(vars(row) | vars(twin))
-    fill_row(twin, **state_of_row(row))
-    _orm().attributes.instance_state(twin).info["holdfast_origin"] = _origin(row)
+    fill_row(twin, **_loaded_state(row))
+    state, original = map(_orm().attributes.instance_state, (twin, row))
+    state.key = original.key  # The columns of the primary key may have expired.
+    state.info.update({"holdfast_origin": _origin(row), _LOADED: original.info.get(_LOADED)})
     return twin
 
 
@@ -117,7 +127,23 @@ def content_of_row(row: Any) -> dict[str, Any]:
             known = state.info.get(key := f"holdfast {name}", ())
             is_known = len(known) == len(members) and all(map(is_, known, members))
             content[name] = state.info[key] = known if is_known else members
-    return content if state.key is None else content | {_IS_STORED: True}
+    if state.key is not None:
+        content[_IS_STORED] = state.identity
+    if state.info.get(_LOADED) or _expired_columns(row):
+        state.info[_LOADED] = True
+        loaded = (content.keys() & state.mapper.columns.keys()) - state.committed_state.keys()
+        content[_LOADED] = sys.intern(" ".join(sorted(loaded)))  # Contents are compared by identity.
+    return content
+
+
+def remove_from_row(row: Any, name: str) -> None:
+    """Delete a member of a row's content. A column expires, as it does in a commit, so a session loads it again."""
+    state = _orm().attributes.instance_state(row)
+    vars(row).pop(name, None)
+    state.committed_state.pop(name, None)
+    state.info.pop(name, None)
+    if state.key is not None and name in state.mapper.columns:
+        state.expired_attributes.add(name)
 
 
 def store_in_row(row: Any, name: str, value: Any) -> None:
@@ -127,8 +153,14 @@ def store_in_row(row: Any, name: str, value: Any) -> None:
     if name == _IS_STORED:
         if state.key is None:
             orm.make_transient_to_detached(row)
+        state.key = state.mapper.identity_key_from_primary_key(value, state.identity_token)
+    elif name == _LOADED:
+        state.info[_LOADED] = True
+        for column in value.split():
+            state.committed_state.pop(column, None)
     elif (relationship := state.mapper.relationships.get(name)) is None:
         vars(row)[name] = value
+        state.expired_attributes.discard(name)
         if name in state.manager and old != value:
             orm.attributes.flag_modified(row, name)
     elif old is not value:

@@ -21,7 +21,7 @@ from typing import Any, Self, TypeVar, cast
 from weakref import WeakValueDictionary
 
 from holdfast.agents._changes import Changes, apply_changes
-from holdfast.agents._data import is_data, is_object, parts_among
+from holdfast.agents._data import is_data, is_object, is_shared_client, parts_among
 from holdfast.agents._objects import is_python_class
 from holdfast.agents._working_copy import WorkingCopy
 
@@ -79,10 +79,10 @@ class Shared:
             self._set_timer(head_start)
             await head_start.ended.wait()
         is_idle = not (self._running or self._unapplied)
-        if self._copy is None or (is_idle and self._is_spoiled):
+        if self._copy is None or (is_idle and (self._is_spoiled or not self._copy.refresh(is_idle))):
             roots = _roots(self.value, self._opaque)
             self._copy, self._is_spoiled = WorkingCopy(self.value, roots, self._opaque) if roots else None, False
-        else:
+        elif not is_idle:
             if self._running:
                 self._copy.note(self._running)
             self._copy.refresh(is_idle)
@@ -224,9 +224,9 @@ class Draft:
 
 
 def _roots(value: Any, opaque: tuple[type, ...]) -> list[Any]:
-    """Return the outermost parts. The object itself is one whoever has defined it, unless it declares a resource."""
+    """Return the outermost parts. The object itself is one whoever has defined it, unless it is a client."""
     kind: Any = value.__class__
     if is_data(kind, opaque) and not is_object(value):
         return parts_among([value], opaque)
     is_plain = is_object(value) or (hasattr(value, "__dict__") and is_python_class(kind))
-    return [value] if is_plain and not isinstance(value, (*opaque, Enum)) else []
+    return [value] if is_plain and not isinstance(value, (*opaque, Enum)) and not is_shared_client(value) else []

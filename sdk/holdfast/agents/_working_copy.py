@@ -40,19 +40,20 @@ from holdfast.agents._changes import Change, Changes, differences, perform, targ
 from holdfast.agents._data import (
     Copier,
     Snapshot,
-    are_resources,
+    are_clients,
     batches,
     content_of,
     fill,
     is_data,
     is_object,
+    is_shared_client,
     is_tuple,
+    keep_unrecorded,
     leaves,
     parts_among,
     values_in,
 )
 from holdfast.agents._objects import is_from_library, is_resource
-from holdfast.agents._rows import is_row_class, state_of_row
 from holdfast.agents._values import AGENT_RULES, encode
 
 _NUMBERS = (int, float, Decimal)
@@ -98,10 +99,16 @@ class WorkingCopy:
         """The number of parts."""
         return len(self._twins.contents)
 
-    def refresh(self, is_idle: bool) -> None:
+    def refresh(self, is_idle: bool) -> bool:
         """Take over what has changed in the handler's object. Parts that steps have changed follow only if
-        ``is_idle``, which means that no step runs and no record is on its way."""
-        stale = self._originals.changed()
+        ``is_idle``, which means that no step runs and no record is on its way.
+
+        Return False if a part has become a handle, such as a pool that was empty. Only a new copy would share it."""
+        changed = self._originals.changed()
+        stale = [part for part in changed if not are_clients(part if isinstance(part, list | deque) else ())]
+        is_usable = len(stale) == len(changed)
+        if is_idle and not is_usable:
+            return False
         if is_idle:
             stale += [self._sources[key] for key in self._committed if key in self._sources]
             self._committed, self._added, self._adding_edits = {}, Snapshot(), {}
@@ -112,6 +119,7 @@ class WorkingCopy:
                 self._originals.update(part, content)
                 self._copy(parts_among(values_in(content), self._opaque))
                 self._fill(twin, self._copier.content_of_twin(content))
+        return is_usable
 
     def note(self, writers: Collection[object]) -> None:
         """Find the changes since the last call, which one of ``writers`` has made."""
@@ -129,7 +137,7 @@ class WorkingCopy:
                         found = [["replace", [], list(after)]]  # Its indexes may differ in the committed content.
                     for change in found:
                         self._pending.append(edit := _Edit(part, change, set(writers), _previous(before, change)))
-                        self._watch(change[2] if change[0] in ("extend", "replace") else [change[2]], edit)
+                        self._watch(_values_of(change), edit)
                 snapshot.update(part, after)
 
     def commit(self, writer: object) -> Changes:
@@ -158,8 +166,10 @@ class WorkingCopy:
             if edit in recorded:
                 changes.append([operation, path, written[edit]])
             else:
+                keep_unrecorded(_values_of(edit.change), self._opaque, self._twins.contents)
                 with suppress(LookupError, TypeError):  # The part is in a record that the handler has yet to apply.
-                    perform(target_of(self._original, [operation, path, value]), [operation, path, value])
+                    if (target := target_of(self._original, [operation, path, value])) is not edit.part:
+                        perform(target, [operation, path, value])
         later: list[_Edit] = []
         for edit in reversed(self._pending[:]):
             if edit.is_committed:
@@ -240,30 +250,31 @@ class WorkingCopy:
 
     def _is_recorded(self, edit: _Edit, written: Any, path: list[Any]) -> bool:
         """Return False for a change that stays in the process. Raises InvalidValue."""
+        owners = [*accumulate(path, lambda owner, step: self._committed_content(owner)[step], initial=self.value)]
+        if any(map(is_shared_client, owners)):
+            return False
         try:
-            if is_row_class(edit.part.__class__):
-                state_of_row(edit.part)  # It refuses a row that has expired.
             encode([path, edit.change[1], written])
         except InvalidValue as error:
-            if self._stays_in_process(edit, path):
+            if self._stays_in_process(edit, owners):
                 return False
             place = ".".join(map(str, [*path, *edit.change[1]])) or "the items"
             raise InvalidValue(
-                f"{error}. The change is to `{place}` in a {type(self.value).__qualname__}; if that is the state of a "
-                "client, give the client's class a close method"
+                f"{error}. The change is to `{place}` in a {type(self.value).__qualname__}; keep secrets and the state "
+                "of a client in a subclass of contextlib.AbstractContextManager, which is neither copied nor recorded"
             ) from None
         return True
 
-    def _stays_in_process(self, edit: _Edit, path: list[Any]) -> bool:
-        """Return whether a value that can't be recorded is a secret, a handle, a cached value or a library's state."""
+    def _stays_in_process(self, edit: _Edit, owners: list[Any]) -> bool:
+        """Return whether a value that can't be recorded is a handle, a cached value or a library's state."""
         operation, key, value = edit.change
+        is_secret = isinstance(value, Secret | SecretStr | SecretBytes)
         if operation == "set" and (
             isinstance(getattr(edit.part.__class__, str(key[0]), None), cached_property)
-            or isinstance(value, Secret | SecretStr | SecretBytes)
-            or is_resource(value)
+            or (is_resource(value) and (are_clients([value]) or not is_object(value)))
+            or (began_on_earlier_sdk(AGENT_RULES) and (is_secret or is_resource(value)))
         ):
             return True
-        owners = [*accumulate(path, lambda owner, step: self._committed_content(owner)[step], initial=self.value)]
         if began_on_earlier_sdk(AGENT_RULES) and any(isinstance(each, deque | tuple | Struct) for each in owners):
             return True  # Earlier rules did not look into these, nor into ordinary objects.
         objects = [each for each in owners if is_object(each) or not is_data(type(each), ())]
@@ -272,9 +283,13 @@ class WorkingCopy:
         if began_on_earlier_sdk(AGENT_RULES) or any(is_from_library(each.__class__) for each in objects):
             return True
         if operation != "set":
-            return are_resources(value)
-        is_handle = hasattr(value, "__dict__") and not parts_among([value], self._opaque)
+            return are_clients(value)
+        is_handle = hasattr(value, "__dict__") and not is_secret and not parts_among([value], self._opaque)
         return is_handle or (edit.part is objects[-1] and any(map(is_resource, leaves(value, self._opaque))))
+
+
+def _values_of(change: Change) -> list[Any]:
+    return change[2] if change[0] in ("extend", "replace") else [change[2]]
 
 
 def _previous(before: Any, change: Change) -> Any:

@@ -4,6 +4,7 @@
 the version in use                         the previous version, if it has a worker and is not failing
 =========================================  ===========================================================
 is failing, see `version_health`           gets the invocations in its place
+has no worker, soon after its release      likewise
 has no room, soon after its release        may invite those that wait at its gate, see `app_capacity`
 =========================================  ===========================================================
 
@@ -60,7 +61,10 @@ class Fallback:
 
     def takes_all(self, previous: ResolvedHandler) -> bool:
         in_use = self._in_use(previous)
-        return self._health.is_failing(in_use, has_workers=bool(self._workers(in_use))) and self._is_healthy(previous)
+        has_workers = bool(self._workers(in_use))
+        if self._health.is_failing(in_use, has_workers=has_workers):
+            return self._is_healthy(previous)
+        return not has_workers and self.takes_overflow(previous)
 
     def takes_overflow(self, previous: ResolvedHandler) -> bool:
         """Invocations of a pinned handler never leave their version, so they would keep its workers for longer."""

@@ -142,6 +142,13 @@ async def test_a_lack_of_room_does_not_always_count(release, reason):
     assert (release.old.waiting, release.new.invite(1)) == ([], [row.id])
 
 
+@pytest.mark.parametrize(("age_ms", "chosen"), [(0, "1"), (OVERFLOW_MS, "2")])
+async def test_a_new_version_whose_workers_are_stopping_has_no_room(release, age_ms, chosen):
+    release.catalog = Catalog.of([version(1, age_ms=age_ms), version(2, age_ms=age_ms)])
+    release.new.node.peer_is_draining = True
+    assert release.begin() == chosen
+
+
 async def test_a_key_with_state_waits_for_the_newest_version_and_holds_up_no_other(release):
     release.host.state["counter", "used"] = [(b"count", b"1")]
     _, unused = (release.start(release.row("add", "counter", key, EXCLUSIVE), INPUT) for key in ("used", "unused"))

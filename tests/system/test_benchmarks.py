@@ -255,3 +255,11 @@ def test_namespaces_prints_the_latency_with_and_without_a_flood() -> None:
     ((row,), _) = run_benchmark("namespaces --seconds 4 --services 3 --rate 200 --connections 4")
     assert row["flood_accepted_per_second"] > 0
     assert 0 < row["median_beside_flood_ms"] <= row["p99_beside_flood_ms"]
+
+
+def test_releases_prints_the_throughput_and_the_longest_update() -> None:
+    rows, stderr = run_benchmark("releases --releases 1 --seconds 2")
+    if stderr.startswith("not measured"):
+        pytest.skip(stderr)
+    assert [row["what"] for row in rows] == ["before", "worst release", "worst 5 s", "longest update"]
+    assert [row["value"] > 0 for row in rows if row["target"]] == [True, True]

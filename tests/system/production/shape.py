@@ -160,16 +160,33 @@ class ProductionShape:
             pod.wait_until_ended()
         return stopped
 
-    def roll_workers(self, version: str, **options: Any) -> None:
-        """Replace the pods of all other versions as the Deployment does. ``options`` are those of `start_workers`."""
+    def roll_workers(self, version: str, *, replicas: int | None = None, **options: Any) -> None:
+        """Replace the pods of all other versions as the Deployment does, and wait until they have ended.
+
+        ``replicas`` is the present number of pods by default. ``options`` are those of `start_workers`."""
+        wanted = sum(map(len, self.workers.values())) if replicas is None else replicas
+        replaced = [pod for name, pods in self.workers.items() if name != version for pod in pods]
+
+        def is_complete() -> bool:
+            self.advance_rollout(version, wanted, **options)
+            new = self.workers.get(version, [])
+            return _are_ready(new) and len(new) >= wanted and all(pod.phase is Phase.ENDED for pod in replaced)
+
+        eventually(is_complete, f"the rollout of {version}", wanted * READY_SECONDS_MAX)
+
+    def advance_rollout(self, version: str, replicas: int, **options: Any) -> None:
+        """Make one pass of the Deployment's controller, which does not count pods that are being deleted."""
         [deployment] = self._all("Deployment")
         assert deployment["spec"]["strategy"]["rollingUpdate"] == {"maxSurge": 1, "maxUnavailable": 0}
-        stopped = []
-        for old in [name for name, pods in self.workers.items() if name != version for _ in pods]:
-            self.start_workers(version, count=1, **options)
-            stopped += self.stop_workers(old, count=1, wait=False)
-        for pod in stopped:
-            pod.wait_until_ended()
+        old = [(pods, pod) for name, pods in self.workers.items() if name != version for pod in pods]
+        new = self.workers.get(version, [])
+        spare = len(old) + sum(pod.is_ready for pod in new) - replicas
+        if len(new) < replicas and len(old) + len(new) <= replicas:
+            self.start_workers(version, count=1, wait=False, **options)
+        elif old and spare > 0:
+            pods, pod = min(old, key=lambda each: each[1].is_ready)  # Those that are not ready go first.
+            pods.remove(pod)
+            pod.terminate()
 
     # ---------------------------------------------------------------- clients outside the cluster
 
@@ -274,13 +291,14 @@ def _write_secret(secret: Manifest, secrets: Path) -> None:
 
 
 def _wait_until_ready(pods: Sequence[Pod]) -> None:
-    def is_ready() -> bool:
-        for pod in pods:
-            assert not pod.exit_codes, f"{pod.name} ended with {pod.exit_codes} before it was ready; see {pod.log}"
-            assert pod.phase is not Phase.ENDED, f"{pod.name} could not be started"
-        return all(pod.is_ready for pod in pods)
+    eventually(lambda: _are_ready(pods), f"{', '.join(pod.name for pod in pods)} ready", READY_SECONDS_MAX)
 
-    eventually(is_ready, f"{', '.join(pod.name for pod in pods)} ready", READY_SECONDS_MAX)
+
+def _are_ready(pods: Sequence[Pod]) -> bool:
+    for pod in pods:
+        assert not pod.exit_codes, f"{pod.name} ended with {pod.exit_codes} before it was ready; see {pod.log}"
+        assert pod.phase is not Phase.ENDED, f"{pod.name} could not be started"
+    return all(pod.is_ready for pod in pods)
 
 
 def _check_sandbox() -> None:

@@ -1,0 +1,110 @@
+"""Plays what happens to a cluster in production, under a load of 70 % of its workers' capacity.
+
+The drill only starts and deletes pods, as Kubernetes does. It runs no command of Holdfast that changes anything.
+"""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from tests.system.production import shop
+from tests.system.production.ledger import Entry, read_ledger, violations
+from tests.system.production.load import History, steady_load
+from tests.system.production.pod import Phase
+from tests.system.production.shape import ProductionShape
+from tests.waiting import eventually
+
+REPLICAS, PROCESSES, CONCURRENCY = 2, 2, 4
+"""The concurrency is below the manifest's, so that the nodes need little CPU to fill the workers."""
+USED_SHARE = 0.7
+ORDERS_PER_SECOND = USED_SHARE * REPLICAS * PROCESSES * CONCURRENCY / sum(shop.STEP_SECONDS.values())
+WORKERS: dict[str, Any] = {
+    "program": Path(shop.__file__),
+    "environment": {"HOLDFAST_PROCESSES": str(PROCESSES), "HOLDFAST_CONCURRENCY": str(CONCURRENCY)},
+}
+RECOVERY_SECONDS_MAX = 240.0
+
+
+class Drill:
+    def __init__(self, shape: ProductionShape, history: History, upgraded_at: float) -> None:
+        self.shape, self.history = shape, history
+        self.upgraded_at = upgraded_at
+        """Since when all nodes run the working tree's code."""
+        self.version = "v0"
+        """The latest healthy version."""
+        self._versions = (f"v{number}" for number in itertools.count(1))
+
+    def ledger(self) -> list[Entry]:
+        return read_ledger(self.shape.shared)
+
+    def upgrade(self) -> None:
+        """Put the working tree's code on the nodes, and then on the workers."""
+        self.shape.restart_nodes()
+        self.upgraded_at = time.monotonic()
+        self.release()
+
+    def release(self) -> None:
+        """Roll out the next version, and return when the pods of the others have ended."""
+        self.version = next(self._versions)
+        self._roll_out(self.version)
+
+    def release_crashing_code(self, *, crashes: int, after_rollout: bool = False) -> None:
+        """Release a version whose charges kill their process, and return after that many crashes.
+
+        The rollout goes as far as the probes allow. With ``after_rollout``, the crashes begin once it is complete."""
+        version = next(self._versions)
+        if after_rollout:
+            self._roll_out(version)
+        (self.shape.shared / f"crash-{version}").touch()
+
+        def has_crashed() -> bool:
+            self.shape.advance_rollout(version, REPLICAS, **WORKERS)
+            return sum((entry.event, entry.version) == ("crash", version) for entry in self.ledger()) >= crashes
+
+        eventually(has_crashed, f"{crashes} crashes", RECOVERY_SECONDS_MAX)
+
+    def undo(self) -> None:
+        """Return to the latest healthy version, as ``kubectl rollout undo`` does."""
+        self._roll_out(self.version)
+
+    def wait_until_served(self) -> None:
+        """Wait until the latest healthy version has charged an order that is placed from now on, and that has ended."""
+        known = len(self.history.orders)
+
+        def is_served() -> bool:
+            ended = {order for order, request in list(self.history.orders.items())[known:] if request.ended}
+            charged = (entry for entry in self.ledger() if (entry.step, entry.version) == ("charge", self.version))
+            return any(entry.order in ended for entry in charged)
+
+        eventually(is_served, f"{self.version} serves a new order", RECOVERY_SECONDS_MAX)
+
+    def _roll_out(self, version: str) -> None:
+        self.shape.roll_workers(version, replicas=REPLICAS, **WORKERS)
+
+
+@contextmanager
+def drill(directory: Path, release: str | None = None) -> Iterator[Drill]:
+    """Start nodes and workers of ``release`` and the load. At the end, check what was played meanwhile."""
+    with ProductionShape(directory) as shape:
+        shape.start(release)
+        shape.start_workers("v0", count=REPLICAS, release=release, **WORKERS)
+        with steady_load(shape, ORDERS_PER_SECOND) as history:
+            played = Drill(shape, history, upgraded_at=0.0 if release is None else float("inf"))
+            played.wait_until_served()
+            yield played
+        found = violations(played.ledger(), history, upgraded_at=played.upgraded_at)
+        assert not found, "\n".join(found)
+        _check_pods(shape)
+        shape.cli("status")  # It fails for stranded invocations or a failing backup.
+
+
+def _check_pods(shape: ProductionShape) -> None:
+    """No container was restarted, since a supervisor replaces a crashed process, and each deleted one ended well."""
+    for pod in shape.pods:
+        assert not pod.overran_grace, pod.name
+        assert pod.exit_codes == ([0] if pod.phase is Phase.ENDED else []), (pod.name, pod.exit_codes)

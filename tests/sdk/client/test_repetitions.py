@@ -193,6 +193,16 @@ async def test_calls_under_a_tight_limit_share_a_partition_and_keep_their_order(
     assert [name for name in entries(ledger) if name in names] == names
 
 
+async def test_a_call_does_not_overtake_one_that_waits_for_the_connection(address: str, ledger: Path) -> None:
+    async def second() -> None:
+        time.sleep(0.5)  # noqa: ASYNC251 - gRPC's thread connects while the first call can't notice it
+        await client.call(limited, "turn-2")
+
+    async with Client(address) as client:
+        await asyncio.gather(client.call(limited, "turn-1"), second())
+    assert [name for name in entries(ledger) if name.startswith("turn-")] == ["turn-1", "turn-2"]
+
+
 @pytest.mark.slow
 async def test_a_release_that_changes_the_limits_does_not_move_a_repetition(
     tmp_path: Path, client: Client, relay: Relay, ledger: Path, unique: str

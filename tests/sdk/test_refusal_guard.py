@@ -138,6 +138,8 @@ async def test_an_error_before_the_interrupt_is_raised_as_usual():
         await Shop().refuse(pay, limit=None)
 
 
-async def test_changed_code_is_stopped_at_once():
-    with pytest.raises(InterruptSkipped):
-        await Shop().refuse(lambda shop: shop.interrupt(), limit=100, changed=lambda shop: shop.done.append("paid"))
+async def test_changed_code_runs_with_a_warning(caplog):
+    shop = Shop()
+    await shop.refuse(lambda shop: shop.interrupt(), limit=100, changed=lambda shop: shop.done.append("edited"))
+    assert shop.done == ["edited"]
+    assert "has changed since its refused request" in caplog.text

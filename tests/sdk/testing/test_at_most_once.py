@@ -140,7 +140,7 @@ async def test_a_step_that_is_queued_under_a_limit_has_not_started() -> None:
         (RetryableError("busy", pause=True), {}, "TerminalError: step 'transfer' failed with RetryableError: busy"),
         (TerminalError("no money"), {}, "TerminalError: no money"),
         (OutcomeUnknown("no answer"), {}, "OutcomeUnknown: no answer"),
-        (None, {"type": int}, "TerminalError: step 'transfer' failed with UsageError: step 'transfer' returned"),
+        (None, {"type": int}, "TerminalError: result of step 'transfer' can't be serialised"),
     ],
 )
 async def test_no_failure_is_retried(error, step, expected) -> None:

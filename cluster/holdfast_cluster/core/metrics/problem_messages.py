@@ -83,8 +83,7 @@ def remedy(trouble: pb.Trouble) -> str:
             return "start a worker of this version"
         case pb.Trouble.UNREACHABLE if version_at(trouble.address) is not None and trouble.is_latest:
             return (
-                "start a worker that has its services, of any version, or end a rollback to this one with "
-                "`holdfast workers promote VERSION`; "
+                "start a worker that has its services, of any version; "
                 f"if its services are retired, run `holdfast deployments remove {trouble.deployment_id} --force`"
             )
         case pb.Trouble.UNREACHABLE if version_at(trouble.address) is not None:

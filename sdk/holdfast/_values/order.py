@@ -16,7 +16,7 @@ from typing import Any, cast
 import msgspec
 
 from holdfast._values.changes import HAS_EARLIER_CHECKS, enabling
-from holdfast._values.parts import parts_of
+from holdfast._values.parts import has_only_builtins, parts_of
 from holdfast._values.sets import sort_sets
 
 SORTS_DICTS: ContextVar[bool] = ContextVar("holdfast_sorts_dicts", default=False)
@@ -42,11 +42,11 @@ class Encoder:
         if SORTS_DICTS.get():
             return self.sorted(value)
         data = self._unsorted(value)
+        if has_only_builtins(value):
+            return data
         has_sets = is_rearranged = False
         for part in parts_of(value):
-            if (kind := part.__class__) is dict or kind is list:
-                continue
-            if issubclass(kind, _SETS):
+            if issubclass(kind := part.__class__, _SETS):
                 has_sets = True
             elif issubclass(kind, OrderedDict):  # msgspec does not see the effect of `move_to_end`, but a copy does.
                 is_rearranged |= list(part) != list(cast("Any", dict).keys(part))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from gc import get_referents
 from itertools import repeat
 from types import NoneType
 from typing import Any
@@ -10,6 +11,7 @@ from typing import Any
 from holdfast._values.changes import cached_by_class, field_names
 
 SCALARS = frozenset((str, int, float, bool, NoneType))
+_BUILTINS = SCALARS | {dict, list, tuple}
 
 
 @cached_by_class
@@ -18,6 +20,17 @@ def container_of(kind: Any) -> type[Any] | None:
     if issubclass(kind, Mapping):
         return dict
     return list if issubclass(kind, Sequence) and not issubclass(kind, str | bytes | bytearray | memoryview) else None
+
+
+def has_only_builtins(value: Any) -> bool:
+    """Return whether a value consists of dicts, lists, tuples and scalars. It must not contain itself.
+
+    This is several times faster than `parts_of`: the collector, which must see every container, lists a whole level.
+    """
+    level = [value]
+    while level and _BUILTINS.issuperset(map(type, level)):
+        level = get_referents(*level)
+    return not level
 
 
 def parts_of(value: Any) -> Iterator[Any]:

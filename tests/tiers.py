@@ -14,15 +14,23 @@ import pytest
 TIERS = ("quick", "slow", "long")
 SLOW_FOLDERS = (
     "tests/agents",
+    "tests/cluster/admin",
+    "tests/cluster/backup",
     "tests/cluster/cli",
+    "tests/cluster/node",
+    "tests/cluster/recovery",
+    "tests/cluster/security",
+    "tests/cluster/selection",
     "tests/cluster/sources",
+    "tests/cluster/sql",
     "tests/cluster/workers",
     "tests/examples",
     "tests/installation",
+    "tests/sdk/client",
     "tests/system",
     "tests/ui",
 )
-"""Their tests start processes or import large frameworks."""
+"""Their tests start processes or whole nodes, or import large frameworks."""
 
 
 def tier_of(item: pytest.Item) -> str:

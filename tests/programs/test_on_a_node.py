@@ -63,6 +63,7 @@ async def run_in_engine(programs: list[tuple[str, Program]], replay: Any) -> tup
         return results, await counts_of(engine)
 
 
+@pytest.mark.slow
 async def test_the_engine_agrees_with_the_model(replay: str) -> None:
     """This is the part of the next test that needs no processes."""
     programs, results, counts = draw(15)

@@ -105,6 +105,7 @@ def test_compose_accepts_the_three_nodes() -> None:
     assert_accepted("check-jsonschema", "--builtin-schema", "vendor.compose-spec", DEPLOY / "compose.yaml")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["holdfast", "app", "worker"])
 def test_kubernetes_accepts_the_manifests(name: str) -> None:
     assert_accepted("kubernetes-validate", "--strict", DEPLOY / "kubernetes" / f"{name}.yaml")

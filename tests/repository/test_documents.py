@@ -24,6 +24,7 @@ def test_handlers_of_a_document_can_be_defined(document: Path) -> None:
     exec(compile(handlers(document), document.name, "exec", dont_inherit=True), {"__name__": "__document__"})  # noqa: S102 - the repository's own text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "block", [b for b in ALL if b.language == "python" and b.mark in ("", "file")], ids=lambda block: block.place
 )

@@ -48,6 +48,7 @@ def outcomes(project: Path, *options: str) -> dict[str, str]:
     return {f"{folder} {name}": outcome for folder, name, outcome in found}
 
 
+@pytest.mark.slow
 def test_the_tiers_partition_the_tests(tmp_path: Path) -> None:
     (tmp_path / "pytest.ini").touch()
     (tmp_path / "openssl").touch(0o755)

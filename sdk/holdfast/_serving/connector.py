@@ -142,7 +142,7 @@ class Connector(SessionHost):
     async def _continue(self, continuation: Continuation) -> None:
         while True:
             answers = [session.is_last_worker for session in self._sessions if session.peer_is_draining]
-            attempts = [attempt for session in self._sessions for attempt in session.attempts]
+            attempts = [attempt for session in self._sessions for attempt in session]
             if not continuation.review(attempts, is_last_worker=any(answers) or not answers):
                 return
             await asyncio.sleep(IDLE_POLL_SECONDS)

@@ -6,7 +6,7 @@ immediately, except that a long journal is loaded in time slices.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import lru_cache
 from time import monotonic
 from typing import cast
@@ -138,14 +138,17 @@ class Session(sessions.Session):
         cast(AttemptStream, stream.user).advance()
 
     @property
-    def attempts(self) -> list[Attempt]:
+    def _attempts(self) -> list[Attempt]:
         users = [cast(AttemptStream, stream.user) for stream in self.streams.values()]
         return [user.attempt for user in users if user.attempt is not None]
+
+    def __iter__(self) -> Iterator[Attempt]:
+        return iter(self._attempts)
 
     @property
     def is_blocked(self) -> bool:
         """Whether no handler is running or ready to run."""
-        return not self.pipelines.ready and all(attempt.is_blocked for attempt in self.attempts)
+        return not self.pipelines.ready and all(attempt.is_blocked for attempt in self._attempts)
 
     @property
     def calls(self) -> int:
@@ -154,11 +157,11 @@ class Session(sessions.Session):
 
     def send_heartbeat(self) -> None:
         """Send the node a heartbeat for each attempt that has running steps."""
-        for attempt in self.attempts:
+        for attempt in self._attempts:
             attempt.send_heartbeat()
 
     def withhold_steps(self) -> None:
-        for attempt in self.attempts:
+        for attempt in self._attempts:
             attempt.withhold_steps()
 
     def report_capacity(self) -> None:
@@ -179,7 +182,7 @@ class Session(sessions.Session):
             if user.attempt is not None and user.attempt.is_queued:
                 user.refuse(503, SHUTTING_DOWN)
         if self.environment.steps.finish_by is None:
-            for attempt in self.attempts:
+            for attempt in self._attempts:
                 attempt.half_close()
                 attempt.advance()
 

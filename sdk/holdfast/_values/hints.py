@@ -9,7 +9,7 @@ from __future__ import annotations
 import collections.abc
 import functools
 from collections.abc import Callable
-from typing import Any, get_args, get_origin
+from typing import Any, cast, get_args, get_origin
 from weakref import WeakKeyDictionary
 
 from holdfast._values.annotations import annotations_of
@@ -28,14 +28,16 @@ class _Undeclared(JsonSerde[Any]):
     """The serde for functions without a return type hint, which accepts plain JSON types only."""
 
     def serialize(self, value: Any) -> bytes:
-        if value is not None and not (isinstance(value, str | int | float | list | tuple | dict) or is_scalar(value)):
+        kind = cast("Any", type(value))
+        if kind in SCALARS:
+            return super().serialize(value)
+        if not (issubclass(kind, str | int | float | list | tuple | dict) or is_scalar(value)):
             raise InvalidValue(
                 f"it is of type {format_type(type(value))}, but the function has no return type hint: add one, or "
                 "pass ctx.step(type=...). In a test, a stub needs the hint too, and a mock a return_value of plain JSON"
             )
         data = super().serialize(value)
-        if value.__class__ not in SCALARS:
-            check_kept(Kept.VALUES, value, data, self.deserialize)
+        check_kept(Kept.VALUES, value, data, self.deserialize)
         return data
 
 

@@ -146,15 +146,15 @@ LOG_MUTANTS = (
         "joint-counts-one-half",
         "in a joint configuration, only the new majority decides what is committed",
         f"{LOG}.raft.quorum",
-        "return min(index, _majority_index(self.outgoing, acknowledged, forgetful & self.incoming))",
+        "return min(index, _majority_index(self.outgoing, acknowledged, uncounted), *map(acknowledged, needed))",
         "return index",
     ),
     mutant(
         "joint-vote-of-one-half",
         "in a joint configuration, only the new majority elects",
         f"{LOG}.raft.quorum",
-        "        if not self.outgoing:\n            return result\n        other",
-        "        if True:\n            return result\n        other",
+        "        if not self.outgoing:\n            return result\n        uncounted",
+        "        if True:\n            return result\n        uncounted",
         Transcripts(),
     ),
     mutant(

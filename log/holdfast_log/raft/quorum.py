@@ -4,9 +4,10 @@ A group has one set of voters, or two while its membership changes (joint consen
 With two sets, a majority of each is needed.
 
 A *forgetful* voter, whose disk has lost votes or acknowledged entries (see `trust`), does not count. The exception is a
-pair of voters of which the other is intact: that one knows every decision, and none is made without it. A forgetful
-voter that is being removed counts until it has left, since it only agrees that the remaining voters may continue
-without it.
+pair of voters of which the other is intact: that one knows every decision, and none is made without it.
+
+If too few outgoing voters are intact for a majority, forgetful ones that are being removed may complete it, or they
+could never leave. But then *every* intact one must agree, because any of them may be the last that knows a decision.
 """
 
 from __future__ import annotations
@@ -48,17 +49,27 @@ class VoterSet(msgspec.Struct, frozen=True):
         index = _majority_index(self.incoming, acknowledged, forgetful)
         if not self.outgoing:
             return index
-        return min(index, _majority_index(self.outgoing, acknowledged, forgetful & self.incoming))
+        uncounted, needed = self._outgoing_quorum(forgetful)
+        return min(index, _majority_index(self.outgoing, acknowledged, uncounted), *map(acknowledged, needed))
 
     def result(self, votes: Mapping[str, bool], forgetful: Set[str] = NO_NODES) -> Vote:
         """Return the outcome, given the ``votes`` of the voters that have replied."""
         result = _majority_vote(self.incoming, votes, forgetful)
         if not self.outgoing:
             return result
-        other = _majority_vote(self.outgoing, votes, forgetful & self.incoming)
-        if result is other:
-            return result
-        return Vote.LOST if Vote.LOST in (result, other) else Vote.PENDING
+        uncounted, needed = self._outgoing_quorum(forgetful)
+        results = {result, _majority_vote(self.outgoing, votes, uncounted)}
+        results.update(_majority_vote(frozenset({voter}), votes, NO_NODES) for voter in needed)
+        if results == {Vote.WON}:
+            return Vote.WON
+        return Vote.LOST if Vote.LOST in results else Vote.PENDING
+
+    def _outgoing_quorum(self, forgetful: Set[str]) -> tuple[Set[str], Set[str]]:
+        """Return the outgoing voters that are treated as forgetful, and those without which nothing is decided."""
+        intact = self.outgoing - forgetful
+        if len(intact) >= _majority(self.outgoing):
+            return forgetful, NO_NODES
+        return forgetful & self.incoming, intact
 
 
 def _majority(voters: frozenset[str]) -> int:

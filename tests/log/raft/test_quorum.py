@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from itertools import combinations
+from itertools import combinations, product
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -19,19 +19,19 @@ def quorums(group: frozenset[str]) -> list[set[str]]:
     return [set(some) for size in range(len(group) + 1) for some in combinations(group, size) if size * 2 > len(group)]
 
 
-def decides(group: VoterSet, agreeing: set[str], forgetful: set[str]) -> bool:
-    """Return whether a quorum of each voter set agrees.
+def has_quorum(voters: frozenset[str], agreeing: set[str], forgetful: set[str]) -> bool:
+    """Forgetful voters count only as one of a pair whose other voter is intact."""
+    return any(
+        quorum <= agreeing and (quorum.isdisjoint(forgetful) or (len(voters) == 2 and not quorum <= forgetful))
+        for quorum in quorums(voters)
+    )
 
-    Forgetful voters count only if they are leaving, or are one of a pair whose other voter is intact.
-    """
-    sets = [group.incoming, *([group.outgoing] if group.outgoing else [])]
-    forgetful = forgetful & group.incoming
-    return all(
-        any(
-            quorum <= agreeing and (quorum.isdisjoint(forgetful) or (len(each) == 2 and not quorum <= forgetful))
-            for quorum in quorums(each)
-        )
-        for each in sets
+
+def decides(group: VoterSet, agreeing: set[str], forgetful: set[str]) -> bool:
+    """Return whether a quorum of each voter set agrees. Those that leave count if all intact outgoing voters agree."""
+    uncounted = forgetful & group.incoming if group.outgoing - forgetful <= agreeing else forgetful
+    return has_quorum(group.incoming, agreeing, forgetful) and (
+        not group.outgoing or has_quorum(group.outgoing, agreeing, uncounted)
     )
 
 
@@ -62,6 +62,20 @@ def test_a_vote_is_decided_as_soon_as_further_votes_cannot_change_it(
     else:
         expected = Vote.LOST
     assert group.result(votes, forgetful) is expected
+
+
+def test_each_decision_of_a_changing_group_involves_a_voter_that_remembers_each_earlier_one() -> None:
+    """This holds unless all voters that made the earlier decision have forgotten it."""
+    subsets = [set(some) for size in range(len(NAMES) + 1) for some in combinations(NAMES, size)]
+    for size in range(1, len(NAMES) + 1):
+        outgoing = frozenset(NAMES[:size])
+        for incoming, forgetful, agreeing in product(("a", "ab", "ae", "abe", "cde"), subsets, subsets):
+            group = VoterSet(frozenset(incoming), outgoing)
+            is_elected = group.result(dict.fromkeys(agreeing, True), forgetful) is Vote.WON
+            assert group.committed(lambda name, some=agreeing: int(name in some), forgetful) == is_elected
+            if is_elected:
+                witnesses = [earlier - forgetful for earlier in quorums(outgoing)]
+                assert all(some & agreeing for some in witnesses if some), (group, forgetful, agreeing)
 
 
 def test_all_is_the_union_of_both_sets() -> None:

@@ -102,9 +102,10 @@ def check_nothing_is_decided(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("empty", [True, False])
-def test_an_uncommitted_change_to_two_voters_does_not_enable_the_pair_rule(empty: bool) -> None:
-    """An isolated leader starts reducing three voters to two, and the other two continue without it. If the one that it
-    would retain loses its disk, its vote must not re-elect the old leader, which lacks acknowledged entries.
+@pytest.mark.parametrize("is_retained", [True, False])
+def test_an_uncommitted_change_does_not_let_a_voter_that_lost_its_disk_decide(is_retained: bool, empty: bool) -> None:
+    """An isolated leader starts reducing three voters to two or one, and the other two continue without it. If one of
+    them loses its disk, its vote must not re-elect the old leader, which lacks acknowledged entries.
     """
     cluster = settled()
     old = cluster.elect()
@@ -112,7 +113,7 @@ def test_an_uncommitted_change_to_two_voters_does_not_enable_the_pair_rule(empty
     replacement = SimulatedDisk() if empty else older_copy(cluster, lost)
     keeper = other_than(cluster, old, lost)
     cluster.network.isolate(old)
-    cluster.nodes[old].group().change_members({old, lost})
+    cluster.nodes[old].group().change_members({old, lost} if is_retained else {old})
     cluster.until(lambda: cluster.leader() in (lost, keeper))
     cluster.propose(b"acknowledged")
     cluster.crash(keeper)

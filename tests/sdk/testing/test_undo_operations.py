@@ -1,6 +1,7 @@
 """The operations of the context as a saga's undos: state, lists, sends, signals, and steps and calls with options."""
 
 import asyncio
+import inspect
 from functools import partial
 
 import pytest
@@ -17,6 +18,8 @@ from holdfast import (
     WorkflowContext,
     saga,
 )
+from holdfast._handler.context import HandlerContext
+from holdfast._handler.features.sagas.actions import _KINDS
 from holdfast.testing import Engine, HandlerFailed
 from tests.sdk.testing.test_commit import REPLAYS, _new_world, do, outcome, outcome_of, ship, world
 
@@ -227,3 +230,14 @@ async def test_an_invocation_that_the_previous_release_paused_in_such_an_undo_co
         await run.resume()
         assert (await asyncio.wait_for(outcome_of(run), 30)).message == "refused"
         assert (await engine.call_by_name("account", "read", key="a"))["items"] == ["hat"]
+
+
+def test_each_operation_of_the_context_has_been_given_its_kind_as_an_undo():
+    """One that writes state, sends or calls belongs in `_KINDS`, or a reset would misjudge it. List others here."""
+    others = {
+        *("uuid", "now", "patched", "get", "keys", "attach", "output", "sleep", "emit", "checkpoint"),
+        *("step", "options", "hold", "state_list", "promise", "handle_updates", "wait_for", "cancel", "cancel_on"),
+        *("awakeable", "ask", "resolve_awakeable", "reject_awakeable", "signal", "send_signal", "reject_signal"),
+    }
+    methods = {name for name, value in vars(HandlerContext).items() if inspect.isfunction(value) and name[0] != "_"}
+    assert methods - _KINDS.keys() == others

@@ -42,7 +42,7 @@ PROCESSOR_MUTANTS = (
         f"{PROCESSOR}.machine.objects.locks",
         "        return lock.holder_interruptions == interruptions\n",
         "        return True\n",
-        HOT_KEY,
+        PIPELINING,
     ),
     mutant(
         "edit-does-not-interrupt",
@@ -162,7 +162,7 @@ PROCESSOR_MUTANTS = (
         f"{PROCESSOR}.leader.leadership",
         "        self._outbox.start()\n",
         "",
-        World(nodes=(1,), seed=7015),
+        Tests("tests/partition_processor/leader/test_recovery.py"),
     ),
     mutant(
         "timers-forgotten",

@@ -11,9 +11,27 @@ from pathlib import Path
 
 import pytest
 
+from holdfast_partition_processor.leader.outbox import Outbox
 from holdfast_partition_processor.model.tables import DEDUP, OUTBOX
 from tests.partition_processor.leader.world import PARTITIONS, World
 from tests.waiting import until
+
+
+async def test_a_new_leader_empties_the_outbox_without_new_work(tmp_path: Path, monkeypatch) -> None:
+    def has_rows() -> bool:
+        return any(list(store.scan_groups(OUTBOX, b"")) for store in world.stores)
+
+    world = World(tmp_path, seed=0)
+    with monkeypatch.context() as first_term:
+        first_term.setattr(Outbox, "_report", lambda self: None)  # The rows stay, as if they had not been shipped.
+        world.start()
+        await world.load(100)
+        await until(lambda: not world.unfinished())
+        await world.kill()
+    world.start()
+    assert has_rows()
+    await until(lambda: not has_rows())
+    await world.close()
 
 
 @pytest.mark.parametrize("seed", range(4))

@@ -7,7 +7,8 @@ import sys
 from collections.abc import Generator, Hashable
 from contextlib import contextmanager
 from types import ModuleType
-from typing import Any
+from typing import Any, cast
+from uuid import UUID
 
 from holdfast._handler.attempt.invocation import CURRENT, current
 from holdfast._handler.diagnostics.location import skip_paths
@@ -20,6 +21,7 @@ __all__ = [
     "began_on_earlier_sdk",
     "current_context",
     "current_step",
+    "draw_id",
     "handler_module",
     "inline_executor",
     "is_in_step",
@@ -49,6 +51,16 @@ def current_step() -> Hashable | None:
     """
     invocation, is_handler, step = CURRENT.get()
     return None if invocation is None or is_handler else step
+
+
+def draw_id(ctx: Context) -> UUID:
+    """Return an id that is the same on replay, for something by which nobody recognizes duplicates, such as a message.
+
+    It is the value that ``ctx.uuid()`` would return, but is also allowed in a batch and in a loop over events, where
+    a restore may give it to other work. So never use it as an idempotency key.
+    """
+    drawn: UUID = cast("Any", ctx).draw_id()
+    return drawn
 
 
 def handler_module() -> str:

@@ -1,11 +1,13 @@
 """References that a restore would give to other items are refused, and those of other events get a warning."""
 
 import asyncio
+from types import FunctionType
 
 import pytest
 
 from holdfast import Context, Event, Service, Workflow, WorkflowContext
 from holdfast._handler.journal.rules import TASK_RULES
+from holdfast.adapters import draw_id
 from holdfast.testing import Engine, HandlerFailed
 from holdfast_proto.protocol_pb2 import IssuedAt
 from tests.sdk.testing.test_replaying import app
@@ -170,3 +172,30 @@ async def test_work_that_is_tied_to_an_item_keeps_its_references_in_another_batc
 async def test_invocations_that_began_before_the_refusals_finish(monkeypatch):
     monkeypatch.setattr("holdfast._handler.journal.journal.RULES_FIELD", IssuedAt(rules=TASK_RULES).SerializeToString())
     assert len(await charges_of_batch(UNTIED["call"], "ab")) == 2
+
+
+async def test_an_id_that_an_adapter_declares_is_allowed_in_a_batch():
+    charges = await charges_of_batch(lambda ctx, name, key: charge(name, draw_id(ctx)), "ab")
+    assert len(set(charges.values())) == 2
+
+
+async def test_the_name_of_its_module_does_not_allow_a_plain_reference_in_a_batch():
+    draw = FunctionType((lambda ctx, name, key: ctx.uuid()).__code__, {"__name__": "holdfast.extension"})
+    with pytest.raises(HandlerFailed, match="index of an item"):
+        await charges_of_batch(draw, "ab")
+
+
+async def test_an_id_is_the_value_that_a_reference_would_be_and_gets_no_warning_in_a_loop(caplog, monkeypatch):
+    """Adapters of earlier releases have drawn their ids with ctx.uuid(), and their journals must replay."""
+    monkeypatch.setattr("holdfast._handler.diagnostics.warnings._warned_places", set())
+
+    def drawing(draw):
+        async def code(ctx: Context) -> None:
+            for _ in range(2):
+                await ctx.run(charge, await ctx.wait_for(due["k"]), draw(ctx))
+
+        return code
+
+    ids = await charges_of(drawing(draw_id), "ab")
+    assert "loop over events" not in caplog.text
+    assert ids == await charges_of(drawing(lambda ctx: ctx.uuid()), "ab")

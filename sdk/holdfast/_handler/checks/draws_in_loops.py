@@ -7,9 +7,7 @@ timeout would charge twice.
 
 from __future__ import annotations
 
-from types import FrameType
-
-from holdfast._handler.diagnostics.location import is_adapter
+from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.diagnostics.warnings import warn_once
 
 _DRAWN_IN_LOOP = (
@@ -23,12 +21,9 @@ class DrawsInLoops:
 
     def __init__(self, *, follows_checkpoint: bool) -> None:
         self._follows_checkpoint = follows_checkpoint
-        self._waits_by_line: dict[tuple[str, int], int] = {}
+        self._waits_by_line: dict[str, int] = {}
 
-    def check(self, frame: FrameType, waits: int) -> None:
-        """Check a draw in ``frame``, after so many ``waits``."""
-        if is_adapter(frame):
-            return  # The agent adapters draw the ids of messages, by which nobody recognizes duplicates.
-        line = frame.f_code.co_filename, frame.f_lineno
-        if self._waits_by_line.setdefault(line, waits) != waits or self._follows_checkpoint:
+    def check(self, waits: int) -> None:
+        """Check a draw after so many ``waits``."""
+        if self._waits_by_line.setdefault(caller(), waits) != waits or self._follows_checkpoint:
             warn_once(_DRAWN_IN_LOOP)

@@ -52,11 +52,6 @@ def is_installed(frame: FrameType) -> bool:
     return OWNERS[frame.f_code.co_filename] is False
 
 
-def is_adapter(frame: FrameType) -> bool:
-    """Return whether a frame that has called the context belongs to the SDK itself, as those of its adapters do."""
-    return bool(frame.f_globals.get("__name__", "").startswith("holdfast."))
-
-
 def caller() -> str:
     """Return ``file:line, in function`` for the user's innermost frame on the current stack."""
     found = issuing_frame(sys._getframe(1))  # pyright: ignore[reportPrivateUsage]

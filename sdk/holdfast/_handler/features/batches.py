@@ -12,15 +12,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from types import FrameType
-from typing import Any, cast
+from typing import Any, NoReturn, cast
 from uuid import UUID
 
 from holdfast._handler.attempt.core import Arguments, Core
 from holdfast._handler.attempt.input_output import decode_arguments, fields_for_input, write_result
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.attempt.newer_fields import check_fields
-from holdfast._handler.diagnostics.location import caller, is_adapter
+from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.diagnostics.warnings import warn_once
 from holdfast._handler.journal.journal import CheckpointTaken
 from holdfast._handler.journal.rules import REFERENCE_RULES
@@ -78,10 +77,9 @@ class Batch:
     def add_reference(self, reference: UUID, item: int) -> None:
         self._item_of[reference.hex.encode()] = item
 
-    def refuse_unnamed(self, frame: FrameType) -> None:
-        """Raise UsageError for a plain ``ctx.uuid()`` in ``frame``."""
-        if not is_adapter(frame):  # Those draw the ids of messages, by which nobody recognizes duplicates.
-            raise _item_needed()
+    def refuse_unnamed(self) -> NoReturn:
+        """Raise UsageError for a plain ``ctx.uuid()``."""
+        raise _item_needed()
 
     def check_work(self, idempotency_key: str | None, content: bytes, *, may_be_workflow: bool = False) -> None:
         """Raise UsageError for a call or an event that has no key, and no item's reference in its ``content``.

@@ -21,7 +21,7 @@ from pydantic_core import to_jsonable_python
 
 import holdfast.agents.langgraph._internals as private
 from holdfast import Context, DefinitionError, InvalidValue, NotDurable, RetryableError, UsageError
-from holdfast.adapters import began_on_earlier_sdk, current_context, inline_executor, skip_frames
+from holdfast.adapters import began_on_earlier_sdk, current_context, draw_id, inline_executor, skip_frames
 from holdfast.agents._errors import terminal_errors
 from holdfast.agents._nesting import check_nesting
 from holdfast.agents._options import check_tool_names
@@ -157,7 +157,7 @@ class DurableGraph:
                 f"a conversation can't keep the state of a subgraph with checkpointer=True, which {self.graph.name} "
                 "has: move that state into the outer graph"
             )
-        question = HumanMessage(message, id=str(ctx.uuid()))
+        question = HumanMessage(message, id=str(draw_id(ctx)))
         given = [*messages_from_dict(history), question]
         steps = AgentSteps(ctx, self._options, approve)
         config = arguments.pop("config", None)

@@ -23,6 +23,7 @@ from langgraph.store.base import Item, SearchItem
 from langgraph.types import Command, Send
 
 from holdfast import Context
+from holdfast.adapters import draw_id
 from holdfast.agents._values import CLASSES_MAX, register
 from holdfast.agents.langgraph._internals import ensure_message_ids
 
@@ -44,7 +45,7 @@ def with_stable_ids(ctx: Context, value: Any) -> Any:
         if type(field) is list:
             return [renamed(item) if isinstance(item, BaseMessage) else item for item in field]
         is_generated = isinstance(field, BaseMessage) and (field.id is None or "id" not in field.model_fields_set)
-        return field.model_copy(update={"id": str(ctx.uuid())}) if is_generated else field
+        return field.model_copy(update={"id": str(draw_id(ctx))}) if is_generated else field
 
     if not any(messages_in(value)):
         return value
@@ -67,7 +68,7 @@ def name_input(ctx: Context, channels: Mapping[str, Any], value: Any) -> Any:
 
 def name_updates(ctx: Context, channels: Mapping[str, Any], writes: list[tuple[str, Any]]) -> None:
     """In the handler: give ids to the messages in a node's updates, including those written as tuples or dicts."""
-    ensure_message_ids(channels, writes, input_run_id=ctx.uuid())
+    ensure_message_ids(channels, writes, input_run_id=draw_id(ctx))
     for _, value in writes:
         for message in messages_in(value):
             message.model_fields_set.add("id")  # If it is the input of another run, `with_stable_ids` keeps its id.

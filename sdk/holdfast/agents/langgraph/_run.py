@@ -24,7 +24,7 @@ from langgraph.store.base import BaseStore
 
 import holdfast.agents.langgraph._internals as private
 from holdfast import ExceptionType, UsageError
-from holdfast.adapters import began_on_earlier_sdk
+from holdfast.adapters import began_on_earlier_sdk, draw_id
 from holdfast.agents._failures import FailureLatch
 from holdfast.agents._options import AgentOptions, is_handler_code, tool_options
 from holdfast.agents._shared import Shared
@@ -78,7 +78,7 @@ class GraphRun:
         self._records_custom = records_custom
         self._context: Shared | None = None
         self.failures = FailureLatch()
-        self._id = None if began_on_earlier_sdk() else steps.ctx.uuid().bytes
+        self._id = None if began_on_earlier_sdk() else draw_id(steps.ctx).bytes
         self._places: Counter[str] = Counter()  # how many steps have had each place
 
     def is_handler_code(self, node: str) -> bool:
@@ -202,7 +202,7 @@ class GraphRun:
         for each task. In a subgraph, the place does not tell parallel runs apart."""
         metadata = config.get("metadata", {})
         if self._id is None or "|" in config.get("configurable", {})["checkpoint_ns"]:
-            return str(self.steps.ctx.uuid())
+            return str(draw_id(self.steps.ctx))
         place = ascii([metadata["langgraph_step"], metadata["langgraph_path"], name, identity])
         self._places[place] += 1
         digest = sha1(self._id + f"{place} {self._places[place]}".encode(), usedforsecurity=False).digest()

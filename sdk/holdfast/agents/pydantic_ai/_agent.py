@@ -31,7 +31,7 @@ from pydantic_ai.toolsets import FunctionToolset
 from pydantic_core import from_json, to_json, to_jsonable_python
 
 from holdfast import Context, DefinitionError, UsageError
-from holdfast.adapters import current_context, inline_executor
+from holdfast.adapters import current_context, draw_id, inline_executor
 from holdfast.agents._errors import as_terminal, terminal_errors
 from holdfast.agents._nesting import check_nesting
 from holdfast.agents._options import AgentOptions, check_options
@@ -125,7 +125,7 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
         durability = Durability(steps, kwargs.get("toolsets") or (), kwargs.get("model"))
         kwargs |= {"capabilities": [*(kwargs.get("capabilities") or ()), durability], "infer_name": False}
         if kwargs.get("conversation_id") == "new":
-            kwargs["conversation_id"] = str(ctx.uuid())
+            kwargs["conversation_id"] = str(draw_id(ctx))
         started: AgentRun[AgentDepsT, Any] | None = None
         with (
             terminal_errors(AgentRunError, FallbackExceptionGroup, *NON_RETRYABLE_ERRORS),

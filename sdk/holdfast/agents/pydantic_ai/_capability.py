@@ -27,7 +27,7 @@ from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, FunctionToolse
 from pydantic_core import from_json, to_json
 
 from holdfast import Cancelled, Context, DefinitionError, TerminalError
-from holdfast.adapters import began_on_earlier_sdk, current_context
+from holdfast.adapters import began_on_earlier_sdk, current_context, draw_id
 from holdfast.agents._options import check_tool_names, is_handler_code
 from holdfast.agents._steps import AgentSteps, call_identity, emit_text
 from holdfast.agents._turn import ApprovalRequest, Decision
@@ -100,7 +100,7 @@ class Durability(CapabilityWithoutOperations):
     # ---------------------------------------------------------------- ids, time and waiting
 
     def get_default_run_id(self) -> str:
-        return str(self._steps.ctx.uuid())
+        return str(draw_id(self._steps.ctx))
 
     def get_default_conversation_id(self, run_id: str) -> str:
         return conversation_id_from_run_id(run_id)

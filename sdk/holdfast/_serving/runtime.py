@@ -13,9 +13,13 @@ from holdfast._handler.capacity.capacity import Capacity
 from holdfast._handler.capacity.threads import WorkerThreads
 from holdfast._handler.diagnostics.telemetry import Telemetry
 from holdfast._handler.steps.executor import StepExecutor
+from holdfast._sdk_logger import SdkLogger
 from holdfast._serving.process.options import concurrency_option
 from holdfast.codec import Codec
 from holdfast.errors import DefinitionError
+from holdfast_proto.framing import FRAME_BYTES_MAX
+
+logger = SdkLogger()
 
 # `holdfast` imports a name when it is first used, which for `holdfast.saga` may be in a handler. That would block the
 # event loop, and a step that forks meanwhile would inherit the lock of the import. So the rest is loaded here.
@@ -47,12 +51,24 @@ def runtime_options(
 ) -> RuntimeOptions:
     """Validate the options. ``variables`` are those of the environment. Raises DefinitionError."""
     concurrency = concurrency_option(concurrency, variables)
+    _warn_if_above_frame_limit(step_result_bytes_max)
     return RuntimeOptions(
         concurrency=concurrency,
         handler_threads=_threads(handler_threads, "handler_threads") or max(HANDLER_THREADS_MAX, concurrency or 0),
         step_threads=_threads(step_threads, "step_threads") or max(STEP_THREADS_MAX, concurrency or 0),
         step_result_bytes_max=step_result_bytes_max,
     )
+
+
+def _warn_if_above_frame_limit(bytes_max: object) -> None:
+    """A result must fit into one frame. A higher limit is not refused, because released programs may set one."""
+    if isinstance(bytes_max, int | float) and bytes_max > FRAME_BYTES_MAX:
+        logger.warning(
+            "step_result_bytes_max=%s has no effect: it can only lower the limit of %d MiB. Store larger results "
+            "elsewhere, and return a reference",
+            bytes_max,
+            FRAME_BYTES_MAX // 2**20,
+        )
 
 
 def _threads(given: object, name: str) -> int:

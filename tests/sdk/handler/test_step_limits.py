@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from holdfast import Context, Limit, RetryPolicy, Service, StepLimit, TerminalError, needs
+from holdfast import Context, Endpoint, Limit, RetryPolicy, Service, StepLimit, TerminalError, asgi, needs
 from holdfast._handler.steps import retry_rules
 from holdfast._handler.steps.attempt_steps import AttemptSteps
 from holdfast._handler.steps.step import Step, StepPolicy
@@ -202,3 +202,11 @@ def test_step_abandoned_while_waiting_for_a_permit_releases_it() -> None:
     steps.start([undo])
     assert owner.send_limit_request.call_args.kwargs == {"acquire": False}
     assert executor.start.call_args.args[0] is undo
+
+
+@pytest.mark.parametrize("serving", [Endpoint, asgi.app])
+@pytest.mark.parametrize(("mebibytes", "warns"), [(32, False), (33, True)])
+def test_a_limit_on_results_that_no_node_would_take_is_reported(serving, mebibytes, warns, caplog) -> None:
+    made, _ = handler(lambda ctx: None)
+    serving([made], step_result_bytes_max=mebibytes * 2**20)
+    assert ("step_result_bytes_max" in caplog.text) == warns

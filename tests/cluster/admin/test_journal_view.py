@@ -94,3 +94,31 @@ def test_an_entry_names_its_subject_and_a_restricted_token_sees_no_more_of_it_th
     redact(shown)
     assert shown.detail.startswith(shown.subject)
     assert "secret" not in shown.detail
+
+
+FAILURE = pb.Failure(code=418, message="secret")
+
+
+@pytest.mark.parametrize(
+    ("code", "message", "visible"),
+    [
+        (M.OUTPUT, pb.OutputCommandMessage(failure=FAILURE), "failed with 418: (hidden)"),
+        (M.OUTPUT, pb.OutputCommandMessage(value=value("failed with 4111: x")), "(hidden)"),
+        (M.RUN_COMPLETION, pb.Notification(completion_id=1, failure=FAILURE), "failed with 418: (hidden)"),
+        (M.RUN_COMPLETION, pb.Notification(completion_id=1, value=value("signal 4111: x")), "(hidden)"),
+        (M.SIGNAL, pb.Notification(signal_id=1), "cancelled by an operator or a caller"),
+        (M.SIGNAL, pb.Notification(signal_id=1, failure=FAILURE), "cancelled: failed with 418: (hidden)"),
+        (M.SIGNAL, pb.Notification(signal_id=2, value=value("secret")), "signal 2: (hidden)"),
+        (M.SIGNAL, pb.Notification(signal_id=17, failure=FAILURE), "awakeable 17 completed: failed with 418: (hidden)"),
+        (M.SIGNAL, pb.Notification(signal_name="go", value=value("cancelled by an operator or a caller")), "(hidden)"),
+        (M.CALL, pb.CallCommandMessage(service_name="s", handler_name="h", key="a b"), "s/a b/h (hidden)"),
+        (M.ONE_WAY_CALL, pb.OneWayCallCommandMessage(service_name="s", handler_name="h"), "s/h (hidden)"),
+        (M.PUBLISH_EVENT, pb.PublishEventCommandMessage(event="paid", key="k"), "paid['k'] (hidden)"),
+        (M.SET_STATE, pb.SetStateCommandMessage(key=b"secret", value=value("1")), "(hidden)"),
+        (M.GET_PROMISE, pb.GetPromiseCommandMessage(key="approved"), "approved"),
+    ],
+)
+def test_what_a_restricted_token_sees_follows_from_the_fields_of_an_entry(code, message, visible):
+    shown = entry(1, encode_frame(code, message.SerializeToString()), 0, lambda number: True)
+    redact(shown)
+    assert (shown.detail, "secret" in str(shown)) == (visible, False)

@@ -9,7 +9,7 @@ steps, and the names of steps, signals and limits. Failure messages are hidden, 
 codes are visible.
 
 The text of a cause is made again from its redacted fields. The summaries of journal entries and ``waiting_for`` mix
-status with values, and arrive as text, so only a beginning that matches a known sentence is kept.
+status with values, so only their beginning is kept: as far as an entry's fields account for it, or a wait is known.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from typing import Any
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
+from holdfast_cluster.admin.invocations.journal_view import result_status
 from holdfast_cluster.admin.waits.cause_text import put_into_words
 from holdfast_cluster.core.security.caller import HIDDEN
 from holdfast_cluster.core.troubles.kinds import KINDS, describe
@@ -106,53 +107,39 @@ VISIBLE_FIELDS = {message: frozenset(fields.split()) for message, fields in _VIS
 """The text and bytes fields that hold no payloads, by the name of their message."""
 
 _QUOTED = r"""(?:'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")"""
-_TARGET = r"\S+ "
-"""The beginning of the description of a call. A blank precedes its input."""
-_EVENT = rf"[^\[]+\[{_QUOTED}\] "
-"""The name and the key of an event, which precede its value."""
-_FAILED = r"failed with \d+: "
+_WAIT = re.compile(
+    "|".join([
+        r"(?:its start at|its object:|its next attempt at|a permit of|a step's permit of|an operator to) .*",
+        r"(?:sleep|step|promise|result of|completion|awakeable|signal|event)\b.*",
+        r"(?:id of the )?call of \S+ ",
+        rf"updates$|the answer of the run of .*|receipt of the event [^\[]+\[{_QUOTED}\] ",
+        r"its batch|the end of (?:its debounce|the call that it has cancelled)",
+    ]),
+    re.DOTALL,
+)  # fmt: skip
+"""The visible beginning of a text in ``waiting_for``, which nodes send each other without any fields.
 
+A text that is reworded is hidden whole until it is listed here."""
 
-def _any_of(*patterns: str) -> re.Pattern[str]:
-    return re.compile("|".join(patterns), re.DOTALL)
-
-
-_WAIT = _any_of(
-    r"(?:its start at|its object:|its next attempt at|a permit of|a step's permit of|an operator to) .*",
-    r"(?:sleep|step|promise|result of|completion|awakeable|signal|event)\b.*",
-    rf"(?:id of the )?call of {_TARGET}",
-    rf"updates$|the answer of the run of .*|receipt of the event {_EVENT}",
-    r"its batch|the end of (?:its debounce|the call that it has cancelled)",
+_PAYLOAD_FOLLOWS_SUBJECT = frozenset({MessageType.CALL, MessageType.ONE_WAY_CALL, MessageType.PUBLISH_EVENT})
+_WITHOUT_PAYLOAD = frozenset(
+    {
+        MessageType.SLEEP,
+        MessageType.SLEEP_COMPLETION,
+        MessageType.CALL_INVOCATION_ID_COMPLETION,
+        MessageType.GET_PROMISE,
+        MessageType.PEEK_PROMISE,
+        MessageType.ATTACH_INVOCATION,
+        MessageType.GET_INVOCATION_OUTPUT,
+        MessageType.PUBLISH_EVENT_COMPLETION,
+        MessageType.AWAIT_EVENT,
+        MessageType.WITHDRAW_EVENT_WAIT,
+        MessageType.SET_ATTRIBUTES,
+        MessageType.ACQUIRE_PERMIT,
+        MessageType.ACQUIRE_PERMIT_COMPLETION,
+    }
 )
-_RESULT = _any_of(
-    r"cancelled by an operator or a caller$", rf"(?:awakeable \d+ completed: |cancelled: |signal \d+: )?(?:{_FAILED})?"
-)
-_WHOLE = _any_of(".*")
-_DETAILS: Mapping[int, re.Pattern[str]] = {
-    MessageType.OUTPUT: _RESULT,
-    MessageType.PUBLISH_EVENT: _any_of(_EVENT),
-    MessageType.CALL: _any_of(_TARGET),
-    MessageType.ONE_WAY_CALL: _any_of(_TARGET),
-    **dict.fromkeys(
-        (
-            MessageType.SLEEP,
-            MessageType.SLEEP_COMPLETION,
-            MessageType.CALL_INVOCATION_ID_COMPLETION,
-            MessageType.GET_PROMISE,
-            MessageType.PEEK_PROMISE,
-            MessageType.ATTACH_INVOCATION,
-            MessageType.GET_INVOCATION_OUTPUT,
-            MessageType.PUBLISH_EVENT_COMPLETION,
-            MessageType.AWAIT_EVENT,
-            MessageType.WITHDRAW_EVENT_WAIT,
-            MessageType.SET_ATTRIBUTES,
-            MessageType.ACQUIRE_PERMIT,
-            MessageType.ACQUIRE_PERMIT_COMPLETION,
-        ),
-        _WHOLE,
-    ),
-}
-"""The visible beginning of a journal entry's summary, by the entry's type."""
+"""The types of the journal entries whose whole summary is visible."""
 
 
 def can_redact(response_type: type[Message]) -> bool:
@@ -206,25 +193,27 @@ def redact(message: Message, is_spared: Callable[[Message], bool] = lambda part:
 
 def redact_wait(text: str) -> str:
     """Hide the payloads in the description of something that an invocation waits for."""
-    return _beginning(_WAIT, text)
+    match = _WAIT.match(text)
+    return _beginning("" if match is None else match[0], text)
 
 
-def _beginning(visible: re.Pattern[str] | None, text: str) -> str:
-    match = None if visible is None else visible.match(text)
-    kept = "" if match is None else match[0]
+def _beginning(visible: str, text: str) -> str:
+    kept = visible if text.startswith(visible) else ""
     return kept if kept == text else kept + HIDDEN
 
 
 def _detail(entry: pb.JournalEntry, text: str) -> str:
-    if entry.cancels and not entry.failed:
+    if entry.type in _WITHOUT_PAYLOAD or (entry.cancels and not entry.failed):
         return text
-    return _beginning(_DETAILS.get(entry.type, _RESULT if is_notification(entry.type) else None), text)
+    if entry.type in _PAYLOAD_FOLLOWS_SUBJECT and entry.subject:  # A node before 0.5.0 sends no subject.
+        return _beginning(f"{entry.subject} ", text)
+    if entry.type == MessageType.OUTPUT or is_notification(entry.type):
+        return _beginning(result_status(entry.type, entry.raw), text)  # `raw` is a later field, so it is still there.
+    return HIDDEN
 
 
 def _subject(entry: pb.JournalEntry, text: str) -> str:
-    """Show no more of a subject than of the detail, which begins with it."""
-    visible = _detail(entry, entry.detail)
-    return text if visible.startswith(text) else visible
+    return text if entry.type in _WITHOUT_PAYLOAD or entry.type in _PAYLOAD_FOLLOWS_SUBJECT else HIDDEN
 
 
 _PARTLY_VISIBLE: Mapping[tuple[str, str], Callable[[Any, Any], str | bytes]] = {

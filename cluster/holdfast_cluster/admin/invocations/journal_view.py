@@ -148,14 +148,10 @@ def format_signal(invocation_id: bytes, index: int) -> str:
 def _notification(code: int, message: pb.Notification) -> FrameSummary:
     outcome = _result(message)
     match message.WhichOneof("id"):
-        case "signal_id" if message.signal_id == SIGNAL_CANCEL and message.HasField("failure"):
-            return FrameSummary("", f"cancelled: {outcome}")
-        case "signal_id" if message.signal_id == SIGNAL_CANCEL:
-            return FrameSummary("", "cancelled by an operator or a caller")
-        case "signal_id" if message.signal_id >= SIGNAL_FIRST_AWAKEABLE:
-            return FrameSummary("", f"awakeable {message.signal_id} completed: {outcome}")
+        case "signal_id" if message.signal_id == SIGNAL_CANCEL and not message.HasField("failure"):
+            return FrameSummary("", _signal_label(message))
         case "signal_id":
-            return FrameSummary("", f"signal {message.signal_id}: {outcome}")
+            return FrameSummary("", _signal_label(message) + outcome)
         case "signal_name" if message.update.withdraws:
             return FrameSummary("", f"update {encode_invocation_id(message.update.id)} was killed")
         case "signal_name" if message.HasField("update"):
@@ -164,6 +160,24 @@ def _notification(code: int, message: pb.Notification) -> FrameSummary:
             return FrameSummary(message.signal_name, outcome)
         case _:
             return FrameSummary("", outcome, message.completion_id)
+
+
+def _signal_label(message: pb.Notification) -> str:
+    if message.signal_id == SIGNAL_CANCEL:
+        return "cancelled: " if message.HasField("failure") else "cancelled by an operator or a caller"
+    if message.signal_id >= SIGNAL_FIRST_AWAKEABLE:
+        return f"awakeable {message.signal_id} completed: "
+    return f"signal {message.signal_id}: "
+
+
+def result_status(code: int, body: bytes) -> str:
+    """Return what the summary of a notification or an output says before its value or its failure's message."""
+    try:
+        message = pb.OutputCommandMessage.FromString(body) if code == M.OUTPUT else pb.Notification.FromString(body)
+    except DecodeError:
+        return ""
+    label = _signal_label(message) if isinstance(message, pb.Notification) and message.HasField("signal_id") else ""
+    return label + (format_failure(pb.Failure(code=message.failure.code)) if message.HasField("failure") else "")
 
 
 def _result(message: Any) -> str:

@@ -16,6 +16,11 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.framing import is_command
 
+WAIT_STEP_PREFIX = "(wait for "
+"""Begins the name of each step with which the SDK only waits, and which a reset therefore does not count as work.
+
+Journals record nothing else about that, and replay compares names, so the wording is fixed."""
+
 COMMAND_MESSAGES: Mapping[int, type[Message]] = {
     M.INPUT: pb.InputCommandMessage,
     M.OUTPUT: pb.OutputCommandMessage,

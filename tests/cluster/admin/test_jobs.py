@@ -112,6 +112,7 @@ async def test_each_invocation_is_restarted_once_although_every_answer_is_lost_o
     assert counts(job) == ("completed", 8, 7, 0, 1)
     [failure] = job["failures"]
     assert (failure["id"], "runs once per key" in failure["message"]) == (workflow, True)
+    assert (await live.request("PATCH", f"/invocations/{workflow}/restart-as-new"))[0] == 422
     assert await items(live, job, "&result=failed") == [failure]
     await live.until_completed(15)
     assert live.runs == dict.fromkeys(labels, 2)

@@ -11,7 +11,9 @@ import click
 import pytest
 from click.testing import CliRunner
 
+from holdfast_cluster.admin.cluster.findings import finding_of
 from holdfast_cluster.admin.documents import document_of, value_of
+from holdfast_cluster.cli.cluster.status import _print_status
 from holdfast_cluster.cli.cluster.tables import NODE_COLUMNS, node_rows
 from holdfast_cluster.cli.cluster.top import LiveCluster
 from holdfast_cluster.cli.common import output
@@ -20,6 +22,7 @@ from holdfast_cluster.cli.common.failure import CommandFailed
 from holdfast_cluster.cli.common.options import client_options
 from holdfast_cluster.cli.common.output import Progress, advice, one_line, print_fields, print_table
 from holdfast_cluster.cli.services.commands import format_payload
+from holdfast_cluster.core.troubles import kinds
 from holdfast_cluster.core.troubles.work_wording import summary
 from holdfast_proto import admin_pb2
 from holdfast_proto import endpoint_pb2 as ep
@@ -245,3 +248,12 @@ def test_an_error_with_a_subject_suggests_the_address_once() -> None:
 
     shown = CliRunner().invoke(fail, ["--address", "127.0.0.1:1"]).stderr
     assert "inv_1: see `holdfast status --address 127.0.0.1:1`" in shown
+
+
+@pytest.mark.parametrize("lists_troubles", [True, False], ids=["current node", "earlier node"])
+def test_status_shows_a_trouble_of_a_node_once(lists_troubles: bool, capsys: pytest.CaptureFixture[str]) -> None:
+    full = kinds.describe(admin_pb2.Trouble(kind=admin_pb2.Trouble.DISK_FULL, subject="node-7", reason="it is full"))
+    paused = kinds.describe(admin_pb2.Trouble(kind=admin_pb2.Trouble.PAUSED, service="shop", handler="pay"))
+    troubles = [paused, full] if lists_troubles else [paused]
+    _print_status(admin_pb2.StatusResponse(findings=[finding_of(full)], troubles=troubles))
+    assert capsys.readouterr().out.count(full.summary) == 1

@@ -167,6 +167,8 @@ def test_awaited_futures_form_a_tree() -> None:
     [
         (500, "boom", "RT0007"), (570, "another command", "RT0016"), (503, "out of order", "RT0007"),
         (503, f"http://a {REFUSED} 503: full", "RT0023"), (404, f"http://a {REFUSED} 404", "RT0012"),
+        (500, f"RuntimeError: the bank {REFUSED} 503", "RT0007"), (571, f"http://a {REFUSED} 302", "RT0012"),
+        (502, f"the app crashed or was cut off while its handler ran: http://a {REFUSED} 502", "RT0010"),
     ],
 )  # fmt: skip
 def test_failures_map_to_restates_error_codes(code: int, message: str, documented_as: str) -> None:

@@ -21,8 +21,9 @@ from holdfast_cluster.programs.mcp.blocking_call import parse_request_state
 from holdfast_cluster.programs.mcp.catalog import page_of
 from holdfast_cluster.programs.mcp.forms import Form
 from holdfast_cluster.programs.mcp.schemas import InvalidInput
-from holdfast_cluster.programs.mcp.tasks import UnknownTask
+from holdfast_cluster.programs.mcp.tasks import UnknownTask, was_cancelled
 from holdfast_cluster.programs.mcp.tools import Output, Tool, offered_name, service_of
+from holdfast_proto import admin_pb2
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.questions import Question
 
@@ -262,3 +263,19 @@ def test_the_command_refuses_unsafe_or_wrong_options(options, message, tmp_path,
     ended = CliRunner().invoke(cli, ["mcp", *options.split()])
     assert (ended.exit_code, ended.stdout) == (2, ""), ended.exception
     assert message in ended.stderr
+
+
+@pytest.mark.parametrize(
+    ("code", "message", "recorded", "is_cancelled"),
+    [
+        (409, "cancelled", {}, True),  # before it started
+        (409, "killed", {"standing_work": "a handler was ended"}, True),
+        (409, "Cancelled by the caller", {"cancelled_at_ms": 1}, True),
+        (409, "too late for ship", {"cancelled_at_ms": 1, "standing_work": "a saga has committed"}, False),
+        (409, "the seat is taken", {}, False),
+        (500, "the cleanup has failed", {"cancelled_at_ms": 1}, False),
+    ],
+)
+def test_a_recorded_cancellation_counts_however_the_handler_words_it(code, message, recorded, is_cancelled):
+    invocation = admin_pb2.Invocation(failure={"code": code, "message": message}, **recorded)
+    assert was_cancelled(invocation) == is_cancelled

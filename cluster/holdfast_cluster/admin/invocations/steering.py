@@ -29,7 +29,7 @@ from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.reset.plan import ResetRefused, check_restart
-from holdfast_partition_processor.machine.reset.restart import WORKFLOW_REFUSED, lost_calls
+from holdfast_partition_processor.machine.reset.restart import WORKFLOW_TYPES, lost_calls
 from holdfast_partition_processor.model.action import Outcome, Reply
 from holdfast_partition_processor.model.command import (
     Cancel,
@@ -119,7 +119,12 @@ async def restart(
     command = restart_command(
         storage, catalog, row=row, fresh_id=fresh_id, deployment=request.deployment, keep_through=request.keep_through
     )
-    await steer(partition, request.id, lambda number: replace(command, request=number), TOO_EARLY)
+    try:
+        await steer(partition, request.id, lambda number: replace(command, request=number), TOO_EARLY)
+    except InvalidRequest as error:
+        if row.target.type in WORKFLOW_TYPES:
+            error.http_status = 422  # As in Restate's admin API.
+        raise
     warnings = [NEW_IDENTITY] if request.keep_through else []
     return pb.RestartInvocationResponse(invocation_id=encode_invocation_id(command.new_id), warnings=warnings)
 
@@ -361,9 +366,7 @@ def refusal_of(reply: Reply, text: str, early: int = 0) -> AdminError:
             refused.http_status = 410
             return refused
         case Outcome.INVALID:
-            invalid = InvalidRequest(f"invocation {text}: {reply.detail}")
-            invalid.http_status = 422 if reply.detail == WORKFLOW_REFUSED else 0
-            return invalid
+            return InvalidRequest(f"invocation {text}: {reply.detail}")
         case Outcome.CONFLICT:  # The detail says why a reset, or the leader of a job, has refused.
             return Refused(reply.detail)
         case _:

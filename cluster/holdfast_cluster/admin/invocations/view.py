@@ -326,7 +326,10 @@ def _awaited(storage: TableReader, row: Invocation, reported: pb.Future | None) 
 
 
 def _stacktrace(storage: TableReader, row: Invocation) -> str:
-    """Return the traceback of the final failure or of the last attempt. Callers don't receive it."""
+    """Return the traceback of the final failure or of the last attempt. Callers don't receive it.
+
+    Nothing records which earlier failure led to the final one, so this takes one whose message the final one quotes.
+    """
     last = None if row.last_failure is None else row.last_failure.failure
     of_attempt = "" if last is None else dict(last.metadata).get("stacktrace", "")
     if row.status is not Status.COMPLETED:

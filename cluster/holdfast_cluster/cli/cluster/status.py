@@ -53,6 +53,7 @@ def status(address: str, as_json: bool) -> None:
 
 
 def _print_status(response: admin_pb2.StatusResponse) -> None:
+    from holdfast_cluster.core.troubles.kinds import is_of_work
     from holdfast_proto import admin_pb2
 
     troubles = [each for each in _described(response.troubles) if each.kind != admin_pb2.Trouble.CLUSTER_PAUSED]
@@ -75,8 +76,9 @@ def _print_status(response: admin_pb2.StatusResponse) -> None:
     print_queues(response.queues)
     if response.findings or troubles:
         click.echo("\nneeds attention:")
-    for finding in response.findings:  # An earlier release reports the troubles of nodes only as findings.
-        if not any(finding.message.endswith(each.remedy) for each in troubles):
+    # The findings repeat the troubles of the cluster and its nodes. A node before 0.5.0 sends those only as findings.
+    if all(map(is_of_work, troubles)):
+        for finding in response.findings:
             click.echo(printable(f"  {advice(finding.message)}"))
     _print_troubles(troubles)
 

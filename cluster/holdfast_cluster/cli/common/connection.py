@@ -348,6 +348,9 @@ def failure_of_status(code: Any, details: str, address: str, *, names_invocation
             return CommandFailed(details or str(code), FAILED)
 
 
+# These phrases are gRPC core's, which gives all such errors the code UNAVAILABLE and no other field.
+_NOT_SENT_MARKERS = ("failed to connect", "DNS resolution", "errors resolving")
+_CONNECTION_ERROR_MARKERS = (*_NOT_SENT_MARKERS, "Connection refused", "Socket closed")
 _TLS_ERROR_MARKERS = ("handshake", "Ssl", "SSL", "Peer name", "Hostname Verification", "certificate")
 
 
@@ -355,13 +358,9 @@ def _is_tls_error(details: str) -> bool:
     return any(marker in details for marker in _TLS_ERROR_MARKERS)
 
 
-_CONNECTION_ERROR_MARKERS = (
-    "failed to connect",
-    "Connection refused",
-    "DNS resolution",
-    "errors resolving",
-    "Socket closed",
-)
+def was_not_sent(details: str) -> bool:
+    """Return whether the details of a gRPC error say that the request never left this process."""
+    return any(marker in details for marker in _NOT_SENT_MARKERS)
 
 
 def _is_connection_error(details: str) -> bool:

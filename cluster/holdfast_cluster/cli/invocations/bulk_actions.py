@@ -26,6 +26,7 @@ from holdfast_cluster.cli.common.connection import (
     failure_of,
     failure_of_status,
     is_refused_as,
+    was_not_sent,
 )
 from holdfast_cluster.cli.common.failure import FAILED, NOT_FOUND, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import F, is_dry_run
@@ -51,8 +52,6 @@ SELECTION_HELP = (
     "Give IDs or filters. With filters, the command shows the count and asks for confirmation, unless --yes is given."
 )
 """The end of the help of each command that calls `run`."""
-_NOT_SENT_MARKERS = ("failed to connect", "DNS resolution", "errors resolving")
-"""Parts of gRPC's messages for a request that never left this process."""
 
 
 @dataclass(frozen=True)
@@ -242,13 +241,12 @@ def _create_job(node: Connection, request: admin_pb2.CreateJobRequest, is_requir
         job: admin_pb2.Job = node.admin.CreateJob(request, timeout=REQUEST_SECONDS_MAX)
     except grpc.RpcError as error:
         failure, details = failure_of(error, node.address), error.details() or ""
+        without_answer = grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED
         if is_refused_as(Reason.NOTHING_CHANGED, error):
             # A job needs all partitions, but a key's invocations or named ones may be in those that work.
             if not is_required and (request.ids or (request.filter.service and request.filter.key)):
                 return None
-        elif error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED) and not any(
-            marker in details for marker in _NOT_SENT_MARKERS
-        ):
+        elif error.code() in without_answer and not was_not_sent(details):
             warning = advice("the job may have been created, so check `holdfast jobs list` first")
             raise CommandFailed(f"{failure.message}; {warning}", failure.exit_code) from error
         raise failure from error

@@ -31,6 +31,7 @@ from holdfast_cluster.programs.mcp.schemas import InvalidInput
 from holdfast_cluster.programs.mcp.tools import Output, Tool, tool_error
 from holdfast_proto import admin_pb2 as admin
 from holdfast_proto import ingress_pb2 as ingress
+from holdfast_proto.endings import CANCELLED_MESSAGE, KILLED_MESSAGE
 from holdfast_proto.framing import MessageType
 from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
 from holdfast_proto.questions import Question
@@ -49,8 +50,6 @@ OUTAGE_SECONDS_MAX = 600.0
 """How long a call that has started waits while no node responds."""
 CONFLICT = 409
 DECLINED = "the user declined"
-_ENDED_FROM_OUTSIDE = ("cancelled", "killed")
-"""The messages of the failure with which an invocation ends when it is cancelled or killed."""
 IDLE_ENTRIES_MAX = 32
 _IDLE_ENTRIES = frozenset({MessageType.INPUT, MessageType.SET_ATTRIBUTES, MessageType.SLEEP})
 """The journal entries of a handler that has only waited. A journal of more than `IDLE_ENTRIES_MAX` counts as work."""
@@ -245,7 +244,10 @@ _STATUS_MESSAGES = {
 
 
 def was_cancelled(invocation: admin.Invocation) -> bool:
-    return invocation.failure.code == CONFLICT and invocation.failure.message in _ENDED_FROM_OUTSIDE
+    """Return whether a kill or a cancellation has ended it. One that came too late to undo the work does not count."""
+    has_given_way = invocation.cancelled_at_ms > 0 and not invocation.standing_work
+    failure = invocation.failure
+    return failure.code == CONFLICT and (has_given_way or failure.message in (CANCELLED_MESSAGE, KILLED_MESSAGE))
 
 
 def status_message(invocation: admin.Invocation) -> str:

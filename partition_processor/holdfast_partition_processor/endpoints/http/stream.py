@@ -49,7 +49,7 @@ REOPENED_PAUSE_SECONDS = 0.05
 FRAMES_AT_ONCE = 100
 """Most frames of one attempt that wait to be stored. Further ones are held back, so that other attempts can proceed."""
 REFUSED = "refused the invocation with HTTP status"
-"""The phrase that precedes the status in a failure message."""
+"""Precedes the status in a failure's message. Stored failures have no other mark of this, so the wording is fixed."""
 _HALF_CLOSE = MessageType.HALF_CLOSE.to_bytes(2, "big")
 _ADVICE = {
     401: "does it expect another identity of this node (security.identity_key)?",

@@ -74,11 +74,12 @@ from holdfast_partition_processor.model.release import (
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_partition_processor.model.trace import context_of
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.endings import CANCELLED_MESSAGE, KILLED_MESSAGE
 from holdfast_proto.framing import DETACHED_STEP_MS, HEADER_BYTES, MessageType, pack_header
 from holdfast_proto.namespaces import local_name
 
-CANCELLED = Failure(409, "cancelled")
-KILLED = Failure(409, "killed")
+CANCELLED = Failure(409, CANCELLED_MESSAGE)
+KILLED = Failure(409, KILLED_MESSAGE)
 EXPIRED = Failure(408, "expired: the invocation did not start within its time limit")
 _BEFORE_LOCK = frozenset({Status.SCHEDULED, Status.INBOXED})
 _IDLE = frozenset({Status.SUSPENDED, Status.PAUSED})

@@ -303,7 +303,11 @@ def _default_cut(storage: t.Storage, run: RecordedRun) -> int:
 
 
 def _cause_of_failure(run: RecordedRun) -> Entry | None:
-    """Return the failed result or the cancellation that has ended the run, as far as its journal tells."""
+    """Return the failed result or the cancellation that has ended the run, as far as its journal tells.
+
+    No SDK records which failure a handler has let through. So this looks for the messages of failed results, which are
+    the application's, in that of the run.
+    """
     cancellation, cancelled = run.cancellation, run.cancelled_callees(run.end)
     failed = [
         (each, command)

@@ -19,6 +19,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL, is_notification
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import encode_invocation_id, step_key
+from holdfast_proto.journal_commands import WAIT_STEP_PREFIX
 from holdfast_proto.namespaces import resolve_reference
 
 CALLS = frozenset({M.CALL, M.ONE_WAY_CALL})
@@ -57,7 +58,7 @@ class Entry:
     @property
     def is_wait(self) -> bool:
         """Whether it is a step with which the SDK itself waits, and which therefore has no effect."""
-        return self.code == M.RUN and self.message.name.startswith("(wait for ")
+        return self.code == M.RUN and self.message.name.startswith(WAIT_STEP_PREFIX)
 
     @property
     def is_failure(self) -> bool:

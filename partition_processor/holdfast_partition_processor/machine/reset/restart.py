@@ -56,12 +56,12 @@ from holdfast_proto.identifiers import encode_invocation_id, seed_of
 
 COPIED_ENTRIES_MAX = 10_000
 """Maximum number of entries that a restart copies. One command copies them all, which blocks the partition."""
-WORKFLOW_REFUSED = (
+_WORKFLOW_REFUSED = (
     "a workflow runs once per key, so its handlers can't be restarted; reset it, or purge its run, which also deletes "
     "its state and promises, and then start it again"
 )
 _INDEX_0, _INDEX_1 = bytes(4), (1).to_bytes(4, "big")
-_WORKFLOW = frozenset({c.HandlerType.WORKFLOW_RUN, c.HandlerType.WORKFLOW_SHARED, c.HandlerType.WORKFLOW_UPDATE})
+WORKFLOW_TYPES = frozenset({c.HandlerType.WORKFLOW_RUN, c.HandlerType.WORKFLOW_SHARED, c.HandlerType.WORKFLOW_UPDATE})
 
 
 def lost_calls(storage: Storage, row: Invocation, keep_through: int) -> Iterator[pb.CallCommandMessage]:
@@ -107,8 +107,8 @@ def _refusal(context: ApplyContext, old: InvocationUpdate, command: c.RestartInv
         return Outcome.SUPERSEDED, encode_invocation_id(row.earlier_run_of)
     if row.status is not Status.COMPLETED:
         return (Outcome.NOT_COMPLETED if row.has_started else Outcome.NOT_STARTED), ""
-    if row.target.type in _WORKFLOW:
-        return Outcome.INVALID, WORKFLOW_REFUSED
+    if row.target.type in WORKFLOW_TYPES:
+        return Outcome.INVALID, _WORKFLOW_REFUSED
     if problem := gathered_work.restart_refusal(row):
         return Outcome.INVALID, problem
     if row.journal_purged:

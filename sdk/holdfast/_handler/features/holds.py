@@ -28,11 +28,12 @@ from holdfast.hold import Hold
 from holdfast.limit import Limit, limit_metadata
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType
+from holdfast_proto.journal_commands import WAIT_STEP_PREFIX
 
 NAME_BYTES_MAX = 256
 """Nodes truncate longer names, which would make two keys share their permits."""
 TIMED_OUT = 408
-WAIT_STEP = "(wait for abandoned steps)"
+WAIT_STEP = f"{WAIT_STEP_PREFIX}abandoned steps)"
 _PLACEHOLDER = re.compile(r"\{(key|input|(input|headers)\.[^{}]*)\}")
 
 

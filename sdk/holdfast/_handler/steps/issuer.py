@@ -37,6 +37,7 @@ from holdfast.retry_policy import RetryPolicy
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType
+from holdfast_proto.journal_commands import WAIT_STEP_PREFIX
 
 _AT_MOST_ONCE = pb.IssuedAt(at_most_once=True).SerializeToString()
 _RUN = MessageType.RUN
@@ -188,7 +189,7 @@ class StepIssuer(msgspec.Struct, eq=False):
             return None
         for waiter in waiters.values():
             cast("Future[Any]", waiter).cancel()
-        return self.start_empty("(wait for other steps)", after=frozenset(waiters))
+        return self.start_empty(f"{WAIT_STEP_PREFIX}other steps)", after=frozenset(waiters))
 
 
 async def _no_op() -> None:

@@ -335,6 +335,7 @@ _REFUSALS = {413: "RT0019", 415: "RT0015", 429: "RT0023", 502: "RT0010", 503: "R
 
 
 def restate_error_code(failure: Failure) -> str:
-    if f" {REFUSED} " in failure.message:
+    """A stored failure's code is a handler's or an endpoint's HTTP status, and only the message tells which."""
+    if f" {REFUSED} {failure.code}" in failure.message:
         return _REFUSALS.get(failure.code, "RT0012")
     return _DOCUMENTED.get(failure.code, "RT0007")

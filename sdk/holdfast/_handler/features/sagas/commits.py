@@ -110,7 +110,10 @@ class Commits:
 
 
 def extend_message(error: Cancelled, note: str) -> None:
-    """Add a note in place. Another error in its place would get past ``except Cancelled``."""
+    """Add a note in place. Another error in its place would get past ``except Cancelled``.
+
+    The message may have the note already, from a callee or an inner saga. Recorded commands may contain the result.
+    """
     if note not in error.message:
         error.message = f"{error.message}; {note}"
         error.args = (error.message, *error.args[1:])

@@ -19,6 +19,7 @@ from holdfast._handler.runners.runner import DurableFuture
 from holdfast._handler.steps.abandoned_threads import THREAD_WAIT_SECONDS_MAX, AbandonedThreads
 from holdfast._values.wire import decode_none
 from holdfast.context import Future
+from holdfast_proto.journal_commands import WAIT_STEP_PREFIX
 from holdfast_proto.protocol_pb2 import Failure, Notification
 
 GRACE_MS = 5 * 60_000
@@ -106,7 +107,8 @@ class BlockStopper:
         if not (journal.has_marker(marker) or (has_threads and journal.patched(marker))):
             return None
         wait = partial(_have_threads_ended, threads, journal.invocation_id, numbers)
-        return self._core.steps.start({"name": "(wait for timed-out steps)", "type": bool}, wait, (), {}, after=numbers)
+        name = f"{WAIT_STEP_PREFIX}timed-out steps)"
+        return self._core.steps.start({"name": name, "type": bool}, wait, (), {}, after=numbers)
 
     def _until_done_or_cancelled(self, future: Future[Any] | None, cancels_max: int) -> Iterator[Future[Any]]:
         if future is None:

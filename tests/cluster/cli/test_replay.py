@@ -172,6 +172,23 @@ def test_check_reads_all_invocations_unless_it_is_limited(real: RealNode, key: s
     real.done("invocations", "kill", *ids)
 
 
+def test_check_includes_an_invocation_that_waits_for_a_permit_to_continue(real: RealNode, key: str) -> None:
+    begun = waiting(real, key)
+    queued = real.done("send", f"desk/{key}/wait", '"x"')
+    real.done("invocations", "pause", begun)
+    eventually(lambda: real.json("invocations", "list", "--key", key, "--status", "paused")["invocations"], "paused")
+    real.done("services", "pause", "desk")
+    try:
+        real.done("invocations", "resume", begun)
+        assert len(real.json("invocations", "list", "--key", key, "--status", "pending")["invocations"]) == 2
+        for limit in ((), ("--limit", "1")):
+            checked = real.json("invocations", "check", APP, "--key", key, *limit)["checked"]
+            assert [each["id"] for each in checked] == [begun]
+    finally:
+        real.done("invocations", "kill", queued, begun)
+        real.done("services", "resume", "desk")
+
+
 def test_an_invocation_that_is_purged_after_its_selection_is_left_out(real: RealNode, key: str) -> None:
     gone, stays = waiting(real, f"{key}-1"), waiting(real, f"{key}-2")
     with click.Context(click.Command("check")), connect(real.address) as node:

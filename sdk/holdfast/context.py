@@ -367,7 +367,7 @@ class Context(ABC):
 
     @abstractmethod
     def patched(self, change: str) -> bool:
-        """Return whether to take a new code path: False for an invocation that passed this point before the change::
+        """Return whether to take a new code path: False if the old code has recorded an operation after this point::
 
             if ctx.patched("charge after packing"):
                 ...  # the new code

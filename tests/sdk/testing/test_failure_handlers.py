@@ -176,6 +176,19 @@ async def test_one_that_cannot_take_the_input_is_refused_before_it_is_served() -
             service_with(given)
 
 
+async def test_the_refusal_advises_a_type_that_takes_an_input_which_is_not_json() -> None:
+    uploads = Service("uploads", on_failure="report")
+
+    @uploads.handler
+    async def store(ctx: Context, content: bytes) -> None: ...
+
+    @uploads.handler
+    async def report(ctx: Context, input: Any = None, *, error: TerminalError) -> None: ...
+
+    with pytest.raises(DefinitionError, match="`input: bytes` for any handler"):
+        Engine([uploads])
+
+
 flow = Workflow("flow")
 
 

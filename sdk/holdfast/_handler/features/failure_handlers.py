@@ -27,7 +27,8 @@ def check_failure_handlers(services: Mapping[str, ServiceBase]) -> None:
                 wanted = "".join(f"{each}, " for each in handler.parameters.signature.parameters.values())
                 raise DefinitionError(
                     f"{called.path} is the on_failure of {handler.path}, but can't take its input: declare it as "
-                    f"{called.name}(ctx, {wanted}error: TerminalError), or with `input: Any = None` for any handler"
+                    f"{called.name}(ctx, {wanted}error: TerminalError), with `input: Any = None` for any JSON, or with "
+                    "`input: bytes` for any handler"
                 )
 
 

@@ -25,7 +25,8 @@ class Limit:
 
         await ctx.step(limit=openai)(ask, question)
 
-    An unnamed limit on a step is per process, and needs no round trip to a node.
+    An unnamed limit on a step is per process, and needs no round trip to a node. It counts the steps that get the same
+    object, so create it outside the handler.
     """
 
     __slots__ = ("__weakref__", "at_once", "burst", "name", "rate")

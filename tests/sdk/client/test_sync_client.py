@@ -57,6 +57,20 @@ def test_idempotency_keys_and_workflows(sync_client: SyncClient, unique: str) ->
     assert sync_client.attach(run[unique]) == sync_client.output(run[unique]) == "tea, approved by Ada"
 
 
+def test_value_of_an_unconsumed_message_is_read(sync_client: SyncClient, unique: str) -> None:
+    handle = sync_client.send(wait_for_news)
+    sync_client.signal(handle.id, unique, "nobody reads this")
+    sync_client.signal(handle.id, "news", "good")
+    handle.result()
+
+    def listed() -> list[str]:
+        failed = sync_client.invocations(status="failed")
+        return [info.id for info in failed if info.unconsumed and info.unconsumed.name == unique]
+
+    eventually(listed, "the signal is listed")
+    assert sync_client.unconsumed_value(listed()[0], str) == "nobody reads this"
+
+
 def test_awakeables_are_completed(sync_client: SyncClient, site: Site, unique: str) -> None:
     for outcome in ("yes", "no"):
         file = site.directory / f"{unique}-{outcome}"

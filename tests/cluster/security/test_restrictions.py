@@ -184,3 +184,4 @@ def test_only_allowed_origins_reach_the_ingress(headers, status, allowed):
     AllowedOrigins(succeed, ["https://shop.example"])(Request(b"GET", b"/s/h", headers, b""), responder)
     sent = dict(line.split(b": ") for line in responder.headers.splitlines())
     assert (responder.status, sent.get(b"access-control-allow-origin")) == (status, allowed)
+    assert sent.get(b"x-restate-error-source") == (b"ingress" if status == 403 else None)

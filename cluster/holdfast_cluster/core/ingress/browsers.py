@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from holdfast_cluster.core.http.message import (
+    ERROR_FROM_INGRESS,
     JSON_TYPE,
     Request,
     Responder,
@@ -45,7 +46,7 @@ class AllowedOrigins(Screening):
         if self._is_refused(request):
             sender = "a link or page of another site" if origin is None else origin[:200].decode("latin-1")
             message = f"{sender} is not among the origins that may use this ingress (ingress.allowed_origins)"
-            responder.respond(403, JSON_TYPE + b"vary: origin\r\n", error_body(403, message))
+            responder.respond(403, JSON_TYPE + ERROR_FROM_INGRESS + b"vary: origin\r\n", error_body(403, message))
         else:
             self._handler(request, responder if origin is None else OriginResponder(responder, origin))
 

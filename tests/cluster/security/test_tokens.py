@@ -1,6 +1,7 @@
 """The file of tokens: which tokens are valid, including while the file has an error."""
 
 import logging
+import textwrap
 
 import pytest
 
@@ -36,9 +37,10 @@ def refusal(tokens, token):
     return verdict if isinstance(verdict, Refusal) else None
 
 
-def test_a_removed_token_is_revoked_even_if_the_file_is_invalid(file):
+@pytest.mark.parametrize("remains", ["", textwrap.indent(entry(BOB), "# ")], ids=["deleted", "commented out"])
+def test_a_removed_token_is_revoked_even_if_the_file_is_invalid(file, remains):
     tokens = Tokens(str(file))
-    file.write_text(entry(ADA) + "[carl\n")
+    file.write_text("# The team\n" + entry(ADA).rstrip() + " # hers\n" + remains + "[carl\n")
     assert refusal(tokens, ADA) is None, "no outage because of a typing error"
     assert refusal(tokens, BOB) is Refusal.UNKNOWN
 

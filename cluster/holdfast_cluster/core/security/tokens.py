@@ -457,14 +457,15 @@ class _TokenFile:
             self._entries = self._entries_still_in_file()
 
     def _entries_still_in_file(self) -> dict[str, Access]:
-        """Return the earlier entries whose hashes the file still contains, so that revoking works even if it is
-        invalid.
+        """Return the earlier entries whose hashes the file still contains outside of comments, so that revoking works
+        even if it is invalid.
         """
         try:
             # Removing zero bytes also handles UTF-16.
             content = Path(self._path).read_bytes().replace(b"\0", b"").lower()
         except OSError:
             return self._entries  # The file may be in the middle of being replaced.
+        content = re.sub(rb"#[^\r\n]*", b"", content)
         return {name: each for name, each in self._entries.items() if each.entry.sha256.encode() in content}
 
     def _read(self) -> dict[str, Access]:

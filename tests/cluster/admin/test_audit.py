@@ -22,6 +22,7 @@ from holdfast_proto import ingress_pb2, ingress_pb2_grpc
 from holdfast_proto.identifiers import decode_invocation_id, encode_awakeable_id
 from tests.cluster.admin.live_node import ENTRIES, TOKENS, live_node
 from tests.cluster.backup.site import Site, flush
+from tests.cluster.security.tenants import http
 from tests.waiting import SECONDS_MAX, until
 
 
@@ -219,6 +220,18 @@ async def test_denials_are_recorded_at_a_bounded_rate_for_each_caller(tmp_path, 
         found = await records(live, "operation=AccessDenied")
         assert [each["caller"] for each in found] == [*["eve"] * 5, *["bob"] * 5, "eve"]
         assert (found[5]["service"], "s3cret" in str(found)) == ("orders", False)
+
+
+async def test_a_token_that_the_sign_in_form_refuses_is_recorded(tmp_path, monkeypatch):
+    monkeypatch.setitem(ENTRIES, "eve", 'role = "admin"\nexpires = 2020-01-31')
+    async with live_node(tmp_path, has_app=False) as live:
+        for token, status in ((TOKENS["bob"], 200), (TOKENS["bob"] + "x", 401), (TOKENS["eve"], 401)):
+            response = await asyncio.to_thread(http, live.node.admin.port, "POST", "/ui/session", token.encode())
+            assert response.status == status
+        await live.ok("PUT", "/limits/rules/api", {"at_once": 2})  # Its response waits for all earlier records.
+        found = await records(live, "operation=AccessDenied")
+        assert [each["caller"] for each in found] == [denials.UNIDENTIFIED.name, "eve"]
+        assert TOKENS["bob"] not in str(found)
 
 
 async def test_changes_of_the_tokens_are_recorded_also_across_a_restart(tmp_path, monkeypatch):

@@ -42,6 +42,7 @@ FLOW_SECONDS = 15 * 60
 """The time that a user has on the provider's pages."""
 PRIVATE_HEADERS = JSON_TYPE + b"cache-control: no-store\r\nx-content-type-options: nosniff\r\n"
 _PROGRAM = "the web UI"
+_SIGN_IN = f"sign-in to {_PROGRAM}"
 _METHODS = {SESSION_PATH: (b"GET", b"POST", b"PATCH", b"DELETE"), SIGN_ON_PATH: (b"POST", b"PUT")}
 
 
@@ -150,7 +151,7 @@ class SignIn:
             raise Refused(400, str(error)) from None
         except SignOnFailed as error:
             if isinstance(error, UserRefused):
-                sessions.tokens.denied.notify(error.denial(f"sign-in to {_PROGRAM}"))
+                sessions.tokens.denied.notify(error.denial(_SIGN_IN))
             raise Refused(503 if isinstance(error, ProviderUnavailable) else 401, str(error)) from None
         sessions.tokens.signed_in.notify(access.caller, _PROGRAM)
         cookies = self._set_cookie(request, COOKIE, sessions.start(access), sessions.idle_seconds)
@@ -203,14 +204,16 @@ class SignIn:
 
 
 async def _check_token(sessions: Sessions, token: str) -> Access:
-    """Return the access of a token from the sign-in form. Raises Refused."""
+    """Return the access of a token from the sign-in form. Raises Refused, after reporting the denial."""
     given = await sessions.tokens.complete(f"Bearer {token}")
     found = sessions.tokens.authenticate(given)
-    if found is Refusal.UNKNOWN:
-        raise Refused(401, "unknown token; create one with `holdfast token`")
     if isinstance(found, Refusal):
+        sessions.tokens.report(given, None, _SIGN_IN, found.value[1])
+        if found is Refusal.UNKNOWN:
+            raise Refused(401, "unknown token; create one with `holdfast token`")
         raise Refused(found.value[0], sessions.tokens.explain(given).told(found.value[1]))
     if found.entry.has_expired:
+        sessions.tokens.report(given, None, _SIGN_IN, Refusal.EXPIRED.value[1])
         raise Refused(401, f"{Refusal.EXPIRED.value[1]} (it was valid until {found.entry.expires:%Y-%m-%d %H:%M %Z})")
     return found
 

@@ -672,6 +672,27 @@ async def test_a_call_of_a_wrong_type_supersedes_nothing() -> None:
         assert sorted(done) == ["call", "event"]
 
 
+async def test_a_call_without_a_body_supersedes_only_if_the_handler_needs_none() -> None:
+    editor = Service("editor")
+
+    @editor.handler(debounce="5s", per="all")
+    async def save(ctx: Context, text: str) -> str:
+        return text
+
+    @editor.handler(debounce="5s", per="all")
+    async def refresh(ctx: Context, text: str = "default") -> str:
+        return text
+
+    @editor.handler
+    async def relay(ctx: Context, name: str) -> str:
+        return await ctx.call_by_name("editor", name, type=str)
+
+    async with Engine([editor]) as engine:
+        saved, refreshed = await engine.send(save, "valid"), await engine.send(refresh, "valid")
+        relays = [await engine.send(relay, name) for name in ("save", "refresh")]
+        assert await outcomes([saved, refreshed, *relays]) == ["valid", "error 409", "error 400", "default"]
+
+
 async def test_a_failed_call_that_is_reset_is_gathered_again() -> None:
     async with Engine(SERVICES) as engine:
         ended, item = await engine.send(index, "a", "ended", 600), await engine.send(double, 1)

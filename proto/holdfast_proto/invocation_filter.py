@@ -128,7 +128,18 @@ class HasAttribute:
         return bool(read("attributes").get(self.name) == self.value)
 
 
-Condition = OneOf | IsNull | AnyOf | Created | HasAttribute
+@dataclass(frozen=True)
+class StartedIfPending:
+    """The invocation is not pending, or it has started and waits for a permit to continue."""
+
+    def sql(self) -> str:
+        return "(status <> 'pending' OR attempt > 0)"
+
+    def holds(self, read: Read) -> bool:
+        return bool(read("status") != "pending" or read("attempt") > 0)
+
+
+Condition = OneOf | IsNull | AnyOf | Created | HasAttribute | StartedIfPending
 
 
 @dataclass(frozen=True)
@@ -151,6 +162,8 @@ class InvocationFilter:
     """Text to find in the target, id, idempotency key or failure. Only SQL evaluates it."""
     where: tuple[str, ...] = ()
     """Conditions on sys_invocation. Only SQL evaluates them."""
+    needs_start: bool = False
+    """Whether to leave out the pending invocations that have not started."""
 
     def __post_init__(self) -> None:
         for name in ("service", "handler", "key", "scope", "deployment", "search"):
@@ -217,6 +230,8 @@ class InvocationFilter:
             results = tuple(RESULTS[name] for name in self.statuses if name in RESULTS)
             options = (OneOf("status", states), OneOf("completion_result", results))
             found.append(AnyOf(tuple(option for option in options if option.values)))
+        if self.needs_start:
+            found.append(StartedIfPending())
         if self.created_after_ms is not None:
             found.append(Created(self.created_after_ms, before=False))
         if self.created_before_ms is not None:

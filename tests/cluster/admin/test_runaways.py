@@ -110,3 +110,21 @@ async def test_a_resumed_service_runs_its_calls_under_the_rule_that_it_had(live,
         assert await live.ok("POST", "/services/mail/resume", who="bob") == {"changed": changed}
     await live.until_completed(1)
     assert await live.sql(rules) == before
+
+
+@pytest.mark.parametrize("asks", [True, False], ids=["selected by the command", "selected by the job"])
+async def test_a_filter_pauses_what_waits_for_a_permit_to_continue(live, asks):
+    begun = await live.send("/mail/nap/send")
+    await until(lambda: live.statuses() == {"SUSPENDED": 1})
+    await live.ok("POST", "/services/mail/pause")
+    await live.ok("PATCH", f"/invocations/{begun}/resume")
+    queued = await live.send("/mail/nap/send")
+    await until(lambda: live.statuses() == {"LIMITED": 2})
+    if asks:
+        previews = [await live.cli("invocations", "pause", each, "--dry-run") for each in (begun, queued)]
+        assert [each.code for each in previews] == [0, 1]
+    preview = await live.ok("POST", "/jobs/preview", {"action": "pause", "filter": {"service": "mail"}})
+    assert preview["count"] == 1
+    result = await live.cli("invocations", "pause", "--service", "mail", *([] if asks else ["--yes"]), input="y\n")
+    assert (result.code, "still match" in result.err) == (0, False)
+    assert await live.sql("SELECT id FROM sys_invocation WHERE status = 'paused'") == [{"id": begun}]

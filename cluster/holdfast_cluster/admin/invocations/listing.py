@@ -229,6 +229,7 @@ _COLUMNS: dict[str, Callable[[Invocation, Attempt | None], Any]] = {
     "pinned_deployment_id": lambda row, _: row.deployment or None,
     "status": lambda row, attempt: _STATUS_NAMES[status_of(row, attempt)].replace("_", "-"),
     "completion_result": lambda row, _: completion_result(row),
+    "attempt": lambda row, _: row.attempt,
     "created_at": lambda row, _: row.created_ms,
     "attributes": lambda row, _: {name: attribute_text(value) for name, value in row.attributes},
 }

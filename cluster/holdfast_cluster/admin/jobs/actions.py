@@ -27,12 +27,19 @@ class Action(NamedTuple):
     """The statuses that a filter without a status selects."""
     stops_work: bool = False
     """Whether the action is meant to leave nothing running, so that a job may repeat it."""
+    needs_start: bool = False
+    """Whether the action applies to a pending invocation only if that has started."""
 
 
 ACTIONS = {
     "CANCEL": Action("CancelInvocation", UNFINISHED, stops_work=True),
     "KILL": Action("KillInvocation", UNFINISHED, stops_work=True),
-    "PAUSE": Action("PauseInvocation", ("ready", "running", "backing_off", "suspended"), stops_work=True),
+    "PAUSE": Action(
+        "PauseInvocation",
+        ("pending", "ready", "running", "backing_off", "suspended"),
+        stops_work=True,
+        needs_start=True,
+    ),
     "RESUME": Action("ResumeInvocation", ("paused",)),
     "RESTART": Action("RestartInvocation", ("failed",)),
     "RESET": Action("ResetInvocation", ("failed",)),

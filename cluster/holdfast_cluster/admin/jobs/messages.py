@@ -74,8 +74,10 @@ def filter_of(request: pb.CreateJobRequest, now_ms: int) -> InvocationFilter:
     except InvalidFilter as error:
         raise InvalidRequest(str(error)) from None
     bounds = [each for each in (found.created_before_ms, request.created_before_ms or None) if each is not None]
-    statuses = found.statuses or (action_of(request).statuses if request.filter.ListFields() else ())
-    return replace(found, statuses=statuses, created_before_ms=min(bounds, default=None))
+    if not found.statuses and request.filter.ListFields():
+        action = action_of(request)
+        found = replace(found, statuses=action.statuses, needs_start=action.needs_start)
+    return replace(found, created_before_ms=min(bounds, default=None))
 
 
 def filter_parameters(message: pb.JobFilter) -> list[tuple[str, str]]:

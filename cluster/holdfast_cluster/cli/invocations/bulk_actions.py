@@ -62,6 +62,7 @@ class Operation:
     statuses: tuple[str, ...]
     """The statuses that a filter without --status selects."""
     stops_work: bool
+    needs_start: bool
     verb: str
     done: str
     """The past tense of `verb`."""
@@ -72,12 +73,17 @@ class Operation:
     fields: Mapping[str, Any] = field(default_factory=dict)
     """Fields of the request other than the id."""
 
+    def with_default_statuses(self, selection: InvocationFilter) -> InvocationFilter:
+        if selection.statuses:
+            return selection
+        return replace(selection, statuses=self.statuses, needs_start=self.needs_start)
+
 
 CANCEL = Operation(*ACTIONS["CANCEL"], "cancel", "cancelled")
 KILL = Operation(*ACTIONS["KILL"], "kill", "killed")
 PURGE = Operation(*ACTIONS["PURGE"], "purge", "purged")
 PURGE_JOURNAL = Operation(*ACTIONS["PURGE_JOURNAL"], "purge the journal of", "purged the journal of")
-PAUSE = Operation(*ACTIONS["PAUSE"], "pause", "paused", pending_effect="pauses when it has to wait")
+PAUSE = Operation(*ACTIONS["PAUSE"], "pause", "paused", ("paused",), pending_effect="pauses when it has to wait")
 RESUME = Operation(*ACTIONS["RESUME"], "resume", "resumed", ("backing_off", "suspended"))
 RESTART = Operation(*ACTIONS["RESTART"], "restart", "restarted", ("completed",))
 RESET = Operation(*ACTIONS["RESET"], "reset", "reset", ("completed", "paused"))
@@ -159,7 +165,7 @@ def run(
 
 
 def _count(node: Connection, operation: Operation, selection: InvocationFilter) -> int:
-    matching = replace(selection, statuses=selection.statuses or operation.statuses)
+    matching = operation.with_default_statuses(selection)
     return int(node.query(f"SELECT count(*) FROM sys_invocation{matching.where_clause()}")[1][0][0])
 
 
@@ -313,25 +319,25 @@ def _print_dry_run(operation: Operation, selected: list[str], as_json: bool) -> 
 
 def _refusals(node: Connection, operation: Operation, ids: tuple[str, ...]) -> dict[str, CommandFailed]:
     """Return the error that the node would report for each named invocation that the operation does not apply to."""
-    rows: list[list[str]] = []
+    rows: list[list[Any]] = []
     for start in range(0, len(ids), QUERY_IDS_MAX):
         named = InvocationFilter(ids=ids[start : start + QUERY_IDS_MAX])
-        rows += node.query(f"SELECT id, status FROM sys_invocation{named.where_clause()}")[1]
+        rows += node.query(f"SELECT id, status, attempt FROM sys_invocation{named.where_clause()}")[1]
     accepted = {*operation.statuses, *operation.statuses_by_id}
-    statuses = {invocation_id: status.replace("-", "_") for invocation_id, status in rows}
+    statuses = {invocation_id: status.replace("-", "_") for invocation_id, status, _ in rows}
+    unstarted = {invocation_id for invocation_id, status, attempt in rows if status == "pending" and not attempt}
     refused = {}
     for each in ids:
         if each not in statuses:
             refused[each] = CommandFailed(f"there is no invocation {each[:80]!r}", NOT_FOUND)
-        elif statuses[each] not in accepted:
+        elif statuses[each] not in accepted or (operation.needs_start and each in unstarted):
             status_text = statuses[each].replace("_", " ")
             refused[each] = CommandFailed(f"would be refused: invocation {each} is {status_text}", FAILED)
     return refused
 
 
 def _select(node: Connection, operation: Operation, selection: InvocationFilter, yes: bool, as_json: bool) -> list[str]:
-    if not selection.statuses:
-        selection = replace(selection, statuses=operation.statuses)
+    selection = operation.with_default_statuses(selection)
     if operation.rpc == RESET.rpc:
         selection = replace(selection, where=(*selection.where, "earlier_run_of IS NULL"))
     if operation.rpc in (RESET.rpc, RESTART.rpc):

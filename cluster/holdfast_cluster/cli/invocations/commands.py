@@ -193,7 +193,7 @@ def check(app: str, limit: int | None, address: str, as_json: bool, **filters: o
     selection = filter_of(filters)
     conditions: tuple[str, ...] = ()
     if not selection.statuses:
-        statuses = (*bulk_actions.PAUSE.statuses, *bulk_actions.RESUME.statuses, "pending")
+        statuses = (*bulk_actions.PAUSE.statuses, *bulk_actions.RESUME.statuses)
         selection = replace(selection, statuses=statuses)
         # A pending invocation may have begun, and wait for a permit to continue. The others have nothing to replay.
         conditions = ("status <> 'pending' OR journal_commands_size > 1",)

@@ -96,8 +96,9 @@ class ServiceBase:
         """Run one of the service's handlers on a schedule: a cron expression (``"0 7 * * 1-5"``, ``"@daily"``), or an
         interval (``every="5 min"``).
 
-        Clock changes neither lose nor duplicate runs: a run due in the skipped hour starts right after it, and one in
-        the repeated hour runs once. A workflow runs with the due time as its key. Raises DefinitionError."""
+        A run at a fixed time starts right after an hour that the clocks skip, and once in an hour that they repeat. By
+        default, a workflow's key contains the due time. Raises DefinitionError.
+        """
         definition = ScheduleDefinition(self.name, handler, cron, every, options)
         if definition.name in self._schedules:
             raise DefinitionError(f"{self.name} has a schedule {definition.name!r} already: give one of them a name")

@@ -41,7 +41,7 @@ def app(
     """Return an ASGI application that serves handlers on the server's asyncio loop.
 
     ``identity_keys`` are the public keys that ``holdfast identity`` prints, by default those in
-    ``HOLDFAST_IDENTITY_KEYS``. With keys, only requests that a node has signed are served; without, all are.
+    ``HOLDFAST_IDENTITY_KEYS``. With keys, handlers run only for requests that a node has signed.
 
     Over HTTP/2, handlers receive results while they run. Pass ``bidirectional=False`` if a proxy or middleware buffers
     requests or responses. ``request_bytes_max`` limits a request, which holds the invocation's journal and state.

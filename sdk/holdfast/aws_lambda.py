@@ -48,8 +48,8 @@ def handler(
 ) -> Callable[[Any, Any], dict[str, Any]]:
     """Return the entry point of a Lambda function. The options are those of `holdfast.asgi.app`.
 
-    Warm invocations share one event loop, so the resources of steps stay open between them.
-    Raises DefinitionError for services that can't be served and for malformed keys.
+    Warm invocations share one event loop, so resources stay open. A step's result or a command may have 4 MiB. Raises
+    DefinitionError for services that can't be served and for malformed keys.
     """
     root = logging.getLogger()
     if log_level is not None and root.level == logging.WARNING and "AWS_LAMBDA_LOG_LEVEL" not in os.environ:

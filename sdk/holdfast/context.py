@@ -81,7 +81,7 @@ class Future(_Awaitable[T_co]):
 
     @abstractmethod
     def cancel(self, msg: Any = None) -> bool:
-        """Stop waiting for the result. The operation continues; to end a call, cancel its invocation id."""
+        """Stop waiting for the result. Work that has begun continues; for calls, see ``cancel_abandoned``."""
 
 
 class CallFuture(Future[T_co]):
@@ -123,7 +123,7 @@ class Promise(ABC, Generic[T]):
 
     @abstractmethod
     def peek(self) -> Future[T | None]:
-        """Return the value if the promise is already resolved, otherwise None."""
+        """Like `wait`, but return None if the promise is not completed yet."""
 
     @abstractmethod
     def resolve(self, value: T) -> Future[None]:
@@ -149,7 +149,8 @@ class SharedStateList(ABC, Generic[T]):
     @abstractmethod
     def read(self, start: int = 0, stop: int | None = None) -> Future[list[T]]:
         """Return the items that the slice ``[start:stop]`` selects; by default all. Index 0 is the oldest item that the
-        list still has. Raises TerminalError (413) if the invocation would have read more than 128 MiB from lists.
+        list still has. Raises TerminalError (413) if the reads of lists in its journal would exceed 128 MiB, with 128
+        more bytes for each item.
         """
 
     @abstractmethod
@@ -197,10 +198,10 @@ class StepOptions(TypedDict, total=False):
     timeout: Duration | None
     """The time limit for each execution of the step. An execution that takes longer fails with a TimeoutError and is
     retried like any other failure. An ``async def`` is cancelled; a ``def`` continues in its thread, and its result is
-    discarded. The retry waits for that thread, for ten times the timeout, but at least 5 s and at most 5 minutes.
+    discarded. The retry waits for that thread, for up to ten times the timeout, kept between 5 s and 5 minutes.
     """
     limit: Limit | str | None
-    """A concurrency limit for the step. It is cluster-wide if it has a name, otherwise per process."""
+    """A limit for the step. It is cluster-wide if it has a name, otherwise per process."""
     type: Any
     """The result type or a `Serde`, for functions without a return type hint."""
     identity: Any
@@ -209,7 +210,8 @@ class StepOptions(TypedDict, total=False):
     """
     raises: _Raised | Sequence[_Raised] | None
     """The exceptions that are recorded, and raised in the handler with their type and as TerminalErrors: classes, or
-    `ExceptionType` objects. They are retried first only if ``retry`` has ``max_attempts`` or ``max_duration``.
+    `ExceptionType` objects. By default they are retried first only if they are a `RetryableError`, or ``retry`` has
+    ``max_attempts`` or ``max_duration``.
     """
     retry_if: Callable[[Any], bool] | None
     """A function that takes an exception of ``raises`` and returns whether to retry it, within the policy's limits."""
@@ -250,14 +252,15 @@ class CalledWith(TypedDict, total=False):
     """The options of `Context.call`; see also `Context.options`."""
 
     idempotency_key: str
-    """Calls with the same key run the handler once and share its result."""
+    """Calls with the same key run the handler once and share its result, for its ``idempotency_retention``."""
     headers: Mapping[str, str]
     """Headers for the called handler, which reads them as ``ctx.headers``."""
     deadline: When
-    """Cancel the called handler if it has not ended after this long, or by this datetime. The call raises TerminalError
-    (408) once that handler has undone its work."""
+    """Cancel the called handler if it has not ended after this long, or by this datetime. Unless it catches that, the
+    call raises TerminalError (408) after the undos.
+    """
     rerun_failed: bool
-    """For a workflow: if the key's run has failed, start a new one."""
+    """For a workflow: if the key's run has failed and no work stands, start a new one."""
 
 
 class SentWith(CalledWith, total=False):
@@ -317,7 +320,7 @@ class Context(ABC):
     @property
     @abstractmethod
     def headers(self) -> Mapping[str, str]:
-        """The headers of the request that started this invocation."""
+        """The headers of the request that started this invocation or update, by default without credentials."""
 
     @property
     @abstractmethod
@@ -336,7 +339,7 @@ class Context(ABC):
             ctx.set_attributes(customer=order.customer, amount=order.cents)
 
         Earlier ones remain, and None removes one. An invocation can have up to 32 attributes: strings of up to 1 KiB,
-        numbers and booleans. They are stored unencoded, even with a codec.
+        numbers and booleans. `ask` needs two of them. No codec encodes attributes.
         """
 
     # ---------------------------------------------------------------- values that stay the same on replay
@@ -374,7 +377,7 @@ class Context(ABC):
             else:
                 ...  # the old code, for invocations that started with it
 
-        The result for ``change`` is the same throughout an invocation. When no invocations from before the change are
+        The result for ``change`` stays the same until a checkpoint. When no invocations from before the change are
         left, keep the new path and remove the check.
         """
 
@@ -390,9 +393,9 @@ class Context(ABC):
     def run(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Run a function once and record its result: a *durable step*, the place for all side effects.
 
-        An ``async def`` function runs on the process's event loop, a ``def`` function in a thread. It may run again if
-        the process dies before its result is stored, but never after that. When it raises, the invocation is retried
-        with backoff (see `step` for a per-step policy); a TerminalError is recorded and raised here.
+        An ``async def`` function runs on the process's event loop, a ``def`` function in a thread. It may run again
+        until its result is stored, as after a crash, but no replay repeats it. When it raises, the invocation is
+        retried with backoff (see `step` for a per-step policy); a TerminalError is recorded and raised here.
         """
 
     @abstractmethod
@@ -405,7 +408,7 @@ class Context(ABC):
         """
 
     def emit(self, item: Any, /, *, serde: Serde[Any] | None = None) -> Future[None]:
-        """Send ``item`` to all current and future readers of this invocation's stream, while the handler continues::
+        """Send ``item`` to current and future readers of this invocation's stream::
 
             await ctx.emit({"progress": 0.5})
 
@@ -445,9 +448,9 @@ class Context(ABC):
                 await ctx.run(print_on, index)
                 await ctx.sleep("5m")
 
-        The permit is kept across sleeps, calls and retries. It passes on when the block is left or the invocation ends
-        in any way, and the steps and calls of the block have ended. With ``one_of``, the block gets one of those items
-        instead of the index. Raises `PermitTimeout` if no permit is free within ``timeout``.
+        The permit is kept across sleeps, calls and retries. It passes on when the block is left in any way, and its
+        steps and calls have ended. With ``one_of``, the block gets one of those items instead of the index. Raises
+        `PermitTimeout` if no permit is free within ``timeout``.
         """
         raise NotImplementedError
 
@@ -463,9 +466,9 @@ class Context(ABC):
     def call(self, handler: Handler[Any, Any], /, *args: Any, **kwargs: Any) -> CallFuture[Any]:
         """Call a handler and wait for its result.
 
-        The handler runs exactly once, whichever app serves it. Its TerminalError is raised here, and cancelling this
-        invocation cancels the call. An exclusive handler that calls an exclusive handler of its own key would deadlock,
-        so that raises TerminalError (508).
+        It is invoked exactly once, in any app. Its TerminalError is raised here, and cancelling this invocation cancels
+        the call, unless others share it. An exclusive handler's direct call of an exclusive handler of its own key
+        raises TerminalError (508); an indirect one deadlocks.
         """
 
     @overload
@@ -550,7 +553,7 @@ class Context(ABC):
 
     @abstractmethod
     def cancel(self, invocation_id: str) -> None:
-        """Cancel another invocation; `Cancelled` is raised in it."""
+        """Cancel another invocation, like `Client.cancel`."""
 
     # ---------------------------------------------------------------- awakeables
 
@@ -592,7 +595,7 @@ class Context(ABC):
     def publish(self, event: Any, value: Any = None, /, *, idempotency_key: str | None = None) -> Future[Published]:
         """Publish an event, exactly once, as in ``ctx.publish(paid[order], payment)``; see `holdfast.event`.
 
-        The future tells who has received it, and need not be awaited. Events with the same name, key and
+        The future tells who has received it, and need not be awaited. For a day, events with the same name, key and
         ``idempotency_key`` count as one.
         """
         raise NotImplementedError
@@ -604,8 +607,8 @@ class Context(ABC):
 
             payment = await ctx.wait_for(paid[order], timeout="3d")
 
-        It gets the oldest event with this key that was published since the invocation was accepted, or since ``since``,
-        and that the invocation has not received yet. The future raises `EventTimeout` after ``timeout``.
+        It gets the oldest retained event with this key that was published since the invocation was accepted, or since
+        ``since``, and that the invocation has not received yet. The future raises `EventTimeout` after ``timeout``.
         """
         raise NotImplementedError
 
@@ -642,7 +645,7 @@ class Context(ABC):
             await ctx.send_signal(publish["episode-7"], "approved", "Ada")
 
         For a run, the future raises TerminalError if the key has none (404) or it has ended (409); see also
-        `Handler.or_start`. A signal to an id has no future, and is dropped if that invocation has ended.
+        `Handler.or_start`. A signal to an id has no future, and is listed as unconsumed if that invocation has ended.
         """
 
     @overload

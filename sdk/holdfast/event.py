@@ -115,7 +115,7 @@ class Published:
 
     @property
     def received(self) -> bool:
-        """Whether anybody has received the event so far. If not, it is kept for a wait that begins later."""
+        """Whether anybody has received the event so far. It is kept for later waits anyway."""
         return len(self.handlers) > len(self.failed) or self.waiters > 0
 
 

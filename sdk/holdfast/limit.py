@@ -18,8 +18,9 @@ class Limit:
         @agent.handler(limit=openai)
         async def research(ctx: Context, topic: str) -> str: ...
 
-    The name may include values from the call: ``Limit(2, "tenant:{input.tenant}")`` gives each tenant its own limit.
-    ``{key}`` and ``{headers.x-tenant}`` work too. An unnamed limit on a handler applies to that handler alone.
+    On a handler, the name may include values from the call: ``Limit(2, "tenant:{input.tenant}")`` gives each tenant its
+    own limit. ``{key}`` and ``{headers.x-tenant}`` work too. An unnamed limit on a handler applies to that handler
+    alone.
 
     It also works for steps::
 

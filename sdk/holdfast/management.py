@@ -45,8 +45,8 @@ class InvocationInfo:
     """The scope of that key."""
     idempotency_key: str | None
     status: InvocationStatus
-    """One of scheduled, pending, ready, running, backing_off, suspended, paused, succeeded and failed. An invocation
-    that was cancelled or killed has failed.
+    """One of scheduled, pending, ready, running, backing_off, suspended, paused, succeeded and failed. A kill or an
+    uncaught cancellation counts as failed.
     """
     waiting_for: tuple[str, ...]
     """What it waits for, in words for people."""

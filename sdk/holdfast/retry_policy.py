@@ -98,11 +98,12 @@ class RetryPolicy:
     to ``max_interval``. That defaults to 60 seconds, or to ``initial_interval`` if that is longer.
 
     It ends after ``max_attempts`` executions (the first one counts) or when ``max_duration`` has passed, whichever
-    comes first; None means no limit. Then a step fails with a TerminalError, and an invocation is paused or killed,
-    according to its handler's ``on_max_attempts``. The last interval is shortened so that it ends with
+    comes first; a step that sets neither has its handler's limit. Then a step fails with a TerminalError, and an
+    invocation follows its handler's ``on_max_attempts``. The last interval is shortened so that it ends with
     ``max_duration``.
 
-    For a handler, None leaves ``max_attempts`` to the node, whose default is 70; ``math.inf`` retries forever.
+    A handler's intervals get jitter, and its ``max_attempts`` defaults to its service's, or the node's 70; ``math.inf``
+    retries forever.
     """
 
     initial_interval: Duration = 0.5

@@ -36,8 +36,8 @@ class ScheduleOptions(TypedDict, total=False):
     """Options of a schedule, besides its handler and when it is due."""
 
     name: str
-    """The name that operators see after the service's, as in ``reports/daily``. Default: the handler's name. Changing
-    it creates a different schedule.
+    """For `Service.schedule`: the name after the service's, as in ``reports/daily``. Default: the handler's name.
+    Changing it creates a different schedule.
     """
     input: Any
     """The handler's argument; for several, a dict by name."""

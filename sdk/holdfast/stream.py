@@ -70,7 +70,7 @@ class ItemStream(AsyncIterator[T | Rewind], Generic[T]):
         return item
 
     async def more(self) -> bool:
-        """Wait until items are available. Return False if the invocation has ended and all its items were returned."""
+        """Wait until items are available. After the last one, return False, or raise the invocation's TerminalError."""
         while not self._ready and not self._ended:
             try:
                 batch = await anext(self._batches)

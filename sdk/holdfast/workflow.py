@@ -18,7 +18,7 @@ V = TypeVar("V")
 
 
 class Workflow(ServiceBase):
-    """A process whose main handler runs once for each key, however often it is called::
+    """A process whose main handler runs once for each key, until its retention ends::
 
         publish = Workflow("publish")
 
@@ -141,8 +141,9 @@ class Workflow(ServiceBase):
                 return len(cart.items)
 
         It is called like any handler, with the parameters that follow the variables: ``client.call(add[key], "tea")``.
-        An error fails the update, and the run goes on and may keep its changes; use `Update.validator` to reject it
-        before any. It fails with code 404 if the key has no run, and with 409 if the run ends without an answer.
+        An error other than `RetryableError` or `UsageError` fails the update, and the run goes on and may keep its
+        changes; use `Update.validator` to reject it before any. It fails with code 404 if the key has no run, and with
+        409 if the run ends without an answer.
         """
         if unknown := options.keys() - UpdateOptions.__annotations__.keys():
             known = ", ".join(sorted(UpdateOptions.__annotations__))

@@ -86,8 +86,8 @@ class Conversation(VirtualObject):
 
         answer = await client.call(chat.say["ada"], "Where is my order?")
 
-    With ``window``, the agent receives only that many of the latest turns; all are stored. The options ``private`` and
-    ``interceptors`` apply to all handlers that clients call, and the other options to `say`.
+    With ``window``, the agent receives only that many of the latest turns; all are stored. ``private`` and
+    ``interceptors`` apply to all these handlers, and other options to `say`.
     """
 
     say: Keyed[[str], Any]

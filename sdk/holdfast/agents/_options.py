@@ -27,8 +27,8 @@ class AgentOptions(TypedDict, total=False):
     """The options of an adapter's ``durable``."""
 
     model_retry: RetryPolicy | None
-    """The retry policy of model calls. Default: the handler's policy, which pauses the invocation in the end. Unless
-    it has a limit of its own, an error that is not known to pass gets three attempts.
+    """The retry policy of model calls. Default: the handler's policy, or three attempts before a fallback. Without a
+    limit here, an error that is not known to pass gets three attempts.
     """
     model_timeout: Duration | None
     """The time limit for each execution of a model call."""

@@ -65,7 +65,7 @@ class EngineFailed(Exception):
 
 
 class HandlerFailed(AssertionError):
-    """A handler did not complete: it can't be replayed, or it used up its attempts. The cause is its last error."""
+    """A test waits for a result, but a handler is paused, can't be replayed, or keeps raising one error."""
 
 
 class EngineDriver:

@@ -88,16 +88,14 @@ class Engine(Client):
         await self._driver.settle()
 
     async def deploy(self, services: Iterable[ServiceBase], *, take_over: bool = False) -> None:
-        """Serve new code from now on. In-flight invocations continue on the code that they started with; with
-        ``take_over`` they move to the new code, which must then match their journals: see `Context.patched`. Raises
-        DefinitionError."""
+        """Serve new code from now on. In-flight invocations keep their code until a checkpoint; with ``take_over`` they
+        move to the new code, which must then match their journals: see `Context.patched`. Raises DefinitionError.
+        """
         self._driver.deploy(services, take_over)
         await self._unwind()
 
     async def crash(self, part: Literal["app", "node"] = "app") -> None:
-        """Kill the app or the node as kill -9 does, and restart it. An app's crash loses the running steps, which run
-        again; they survive a node's crash. Recorded data is preserved.
-        """
+        """Kill the app or the node as kill -9 does, and restart it. Only the app's crash loses the running steps."""
         if part == "app":
             self._driver.app.crash()
         else:

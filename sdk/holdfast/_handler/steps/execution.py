@@ -71,7 +71,7 @@ RETURNED_GRACE_SECONDS = 1.0
 
 def step_cancelled() -> bool:
     """For long-running plain ``def`` steps: whether the result is no longer needed, because the step timed out, or its
-    invocation was cancelled or continues in another process. A thread can't be stopped from outside::
+    invocation was cancelled outside a commit, or continues in another process::
 
         def export(rows: list[Row]) -> None:
             for row in rows:
@@ -79,7 +79,8 @@ def step_cancelled() -> bool:
                     return
                 ...
 
-    An ``async def`` step is cancelled like any asyncio task."""
+    An ``async def`` step is cancelled like any asyncio task, unless a saga waits for it.
+    """
     step: Step | None = getattr(_thread_state, "step", None)
     if step is not None and (step.is_in_doubt or step.is_settled):
         step.tell_to_stop()

@@ -23,8 +23,9 @@ def set_step_details(**details: str | int | float | bool | None) -> None:
 
         set_step_details(model=answer.model, input_tokens=usage.input, output_tokens=usage.output)
 
-    Calls add up to at most 16 details, None removes one, and texts are cut to 200 characters. They are stored with the
-    step's result or final failure, and replay ignores them. Like attributes, they are not encoded by a codec."""
+    A step may have 16 details, None removes one, and texts are cut to 200 characters. They are stored with the step's
+    result or final failure, and replay ignores them. Like attributes, they are not encoded by a codec.
+    """
     notes = notes_of(*running_step("set_step_details"))
     values = {name: _shortened(value) if isinstance(value, str) else value for name, value in details.items()}
     try:

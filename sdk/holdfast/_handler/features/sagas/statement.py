@@ -94,10 +94,11 @@ class SagaBase:
     def commit(self, action: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Run what can't be undone: a function as with ``ctx.run``, a handler as with ``ctx.call``, with their options.
 
-        It is not interrupted, and is retried as usual. A cancellation, a deadline or a timeout takes effect at the next
-        wait after it. If it succeeds, or raises `OutcomeUnknown`, the undos registered so far are discarded. So are
-        those of the sagas around this one, unless it has ``undo_with_outer=False``. If a cancellation has already
-        reached one of these sagas, or is waiting in the journal, it raises `Cancelled` instead of beginning.
+        It is not interrupted, and is retried as usual. A cancellation, a deadline or an ``asyncio.timeout`` takes
+        effect at the next wait after it. If it succeeds, or raises `OutcomeUnknown`, the undos registered so far are
+        discarded. So are those of the sagas around this one, unless it has ``undo_with_outer=False``. If a cancellation
+        has already reached one of these sagas, or is waiting in the journal, it raises `Cancelled` instead of
+        beginning.
         """
         work = action_of(self._ctx, action, args, kwargs)
         if work.kind is not ActionKind.WORK:

@@ -3,8 +3,8 @@
 The peak is the rate with 256 checkouts in flight. Finished runs and old backups are deleted after two minutes, so after
 a warm-up the cluster holds the same amount at all times. A line is printed for each minute: the anonymous memory of
 each node and of the worker, the disk of the nodes' WALs, of their tables and of the backup, the p99, and the errors.
-The WALs grow until they hold 64 MiB of each partition, about 35,000 checkouts, which the warm-up must cover. Only the record
-of used keys grows for longer, by 24 to 44 bytes for each checkout. That can exceed the tolerance of the small backup.
+The WALs grow until they hold 64 MiB of each partition, about 35,000 checkouts, which the warm-up must cover. Only the
+record of used keys grows for longer, by 24 to 44 bytes for each checkout. That can exceed the small backup's tolerance.
 
 The verdict compares the second half of the time after the warm-up with the first. The exit status is 1 if a figure has
 grown by more than its tolerance, or if a call has failed. Linux only.

@@ -10,10 +10,10 @@ import sqlite3
 import sys
 import threading
 import weakref
-from collections import deque
+from collections import OrderedDict, deque
 from contextlib import AbstractContextManager, closing
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from typing import NamedTuple, Optional
 
 import attrs
@@ -160,6 +160,62 @@ async def test_steps_that_interleave_leave_what_they_saw_and_a_replay_leaves_the
         assert contents(shared.value) == contents(expected)
         assert repr(vars(replayed(Trip(), journal)) | {"tags": 0}) == repr(vars(shared.value) | {"tags": 0})
         assert await step(shared, lambda trip: trip.visited) == shared.value.visited
+
+
+@pytest.mark.parametrize("kind", [dict, OrderedDict])
+@pytest.mark.parametrize("values", [[None], range(100)], ids=["equal values", "different values"])
+async def test_a_dict_keeps_the_order_that_a_step_or_the_handler_gives_it(kind, values):
+    rng = random.Random(3)
+    shared, expected = Shared({"offers": kind()}, ()), kind()
+    for _ in range(200):
+        who, key, value = rng.choice(["step", "step", "failing step", "handler"]), rng.randrange(6), rng.choice(values)
+        how, before = rng.choice(["set", "delete", "move", "reverse"]), list(expected.items())
+
+        def edit(deps, who=who, key=key, value=value, how=how, before=before):
+            offers = deps["offers"]
+            assert list(offers.items()) == before
+            if how == "set":
+                offers[key] = value
+            elif how == "delete":
+                offers.pop(key, None)
+            elif how == "reverse":
+                offers.clear()
+                offers.update([*reversed(before), (key, value)])
+            elif kind is OrderedDict and key in offers:
+                offers.move_to_end(key)
+            else:
+                offers[key] = offers.pop(key, value)
+            if who == "failing step":
+                raise ConnectionError
+
+        if who == "failing step":
+            with pytest.raises(ConnectionError):
+                await step(shared, edit)
+        else:
+            await step(shared, edit) if who == "step" else edit(shared.value)
+            edit({"offers": expected})
+        assert list(shared.value["offers"].items()) == list(expected.items())
+
+
+async def test_parallel_steps_record_only_the_keys_that_each_has_moved():
+    async def touch(key, recent):
+        recent.move_to_end(key)
+        await asyncio.sleep(0.01 if key == "a" else 0)
+
+    async def drop(recent):
+        await asyncio.sleep(0)
+        del recent["a"]
+
+    shared, journal = Shared(OrderedDict.fromkeys("abcd"), ()), []
+    await asyncio.gather(*(step(shared, each, journal) for each in (partial(touch, "a"), partial(touch, "b"), drop)))
+    assert list(shared.value) == list(replayed(OrderedDict.fromkeys("abcd"), journal)) == ["c", "d", "b"]
+    assert sorted(decode(record)[1][2] for record in journal if b"move" in record) == [["a"], ["b"]]
+
+
+async def test_a_run_of_an_earlier_release_records_no_order_because_that_release_could_not_read_it(monkeypatch):
+    monkeypatch.setattr(_working_copy, "began_on_earlier_sdk", lambda _: True)
+    await step(Shared(OrderedDict(a=1, b=2), ()), lambda recent: recent.move_to_end("a"), journal := [])
+    assert journal == [b"[]"]
 
 
 @pytest.mark.parametrize("when", ["midway in a coroutine", "at the start of a thread"])

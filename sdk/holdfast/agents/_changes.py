@@ -13,6 +13,7 @@ from __future__ import annotations
 import sys
 from collections import OrderedDict
 from collections.abc import Iterator
+from itertools import dropwhile, filterfalse
 from operator import is_
 from typing import Any, TypeAlias
 
@@ -47,6 +48,12 @@ def differences(before: Any, after: Any) -> Iterator[Change]:
         yield ["replace", [], list(after)]
 
 
+def moved_keys(before: dict[Any, Any], after: dict[Any, Any]) -> list[Any]:
+    """Return the fewest keys that must move to the end, after the `differences`, to give the order of ``after``."""
+    applied = iter([*filter(after.__contains__, before), *filterfalse(before.__contains__, after)])
+    return list(dropwhile(lambda key: key in applied, after))  # Each search continues where the last one has ended.
+
+
 def target_of(root: Any, change: Change) -> Any:
     """Return the part that a change applies to. Raises LookupError and TypeError."""
     operation, path, _ = change
@@ -64,6 +71,12 @@ def perform(part: Any, change: Change) -> None:
     elif operation == "members":
         part.update(value[0])
         part.difference_update(value[1])
+    elif operation == "move":
+        for key in filter(part.__contains__, value):  # A parallel step may have deleted one.
+            if isinstance(part, OrderedDict):
+                part.move_to_end(key)
+            else:  # The methods of a subclass may change the value, or count the access.
+                dict.__setitem__(part, key, dict.pop(part, key))  # pyright: ignore[reportUnknownMemberType]
     elif operation == "delete":
         remove(part, path[-1])
     else:

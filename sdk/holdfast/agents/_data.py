@@ -205,9 +205,10 @@ class Snapshot:
         """Return the parts whose contents differ now."""
         found: list[Any] = []
         for parts, contents, _ in self._batches:
-            if not _are_same(views := _views(parts), contents):
+            is_dict = isinstance(parts[0], dict)
+            if not _are_same(views := _views(parts), contents, is_dict):
                 triples = zip(parts, views, contents, strict=True)
-                found += [part for part, now, before in triples if not _are_same([now], [before])]
+                found += [part for part, now, before in triples if not _are_same([now], [before], is_dict)]
         return found
 
     def update(self, part: Any, content: Any) -> None:
@@ -334,11 +335,15 @@ def _has_identity(value: Any) -> bool:
     return kind.__hash__ is object.__hash__
 
 
-def _are_same(views: list[Any], contents: list[Any]) -> bool:
-    """Compare members by identity, because an equal part that replaces another one must be watched too."""
+def _are_same(views: list[Any], contents: list[Any], is_dict: bool) -> bool:
+    """Compare members by identity, because an equal part that replaces another one must be watched too.
+
+    ``is_dict`` is whether the parts are dicts, whose order counts, unlike that of an object's attributes."""
     if type(contents[0]) is set:
         return views == contents
     try:
+        if is_dict and list(chain.from_iterable(views)) != list(chain.from_iterable(contents)):
+            return False
         return all(map(is_, _values(views), _values(contents))) and views == contents
     except (RuntimeError, TypeError, ValueError):  # A thread is changing a dict, or renamed keys have odd values.
         return False

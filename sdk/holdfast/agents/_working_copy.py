@@ -36,7 +36,7 @@ from pydantic import Secret, SecretBytes, SecretStr
 from holdfast import InvalidValue
 from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._aliases import AliasWriter, occurrences
-from holdfast.agents._changes import Change, Changes, differences, perform, target_of
+from holdfast.agents._changes import Change, Changes, differences, moved_keys, perform, target_of
 from holdfast.agents._data import (
     Copier,
     Snapshot,
@@ -70,7 +70,7 @@ class _Edit:
     is_committed: bool = False
 
     def replaces(self, earlier: _Edit) -> bool:
-        if earlier.part is not self.part or self.change[0] in ("extend", "members"):
+        if earlier.part is not self.part or self.change[0] in ("extend", "members", "move"):
             return False
         if self.previous is not None and earlier.previous is not None:
             return False
@@ -135,6 +135,9 @@ class WorkingCopy:
                     found: list[Any] = list(differences(before, after))
                     if type(after) is list and found and found[0][0] == "set" and self._is_ahead(part):
                         found = [["replace", [], list(after)]]  # Its indexes may differ in the committed content.
+                    keeps_order = isinstance(part, dict) and not began_on_earlier_sdk(AGENT_RULES)
+                    if keeps_order and (keys := moved_keys(before, after)):
+                        found.append(["move", [], keys])
                     for change in found:
                         self._pending.append(edit := _Edit(part, change, set(writers), _previous(before, change)))
                         self._watch(_values_of(change), edit)

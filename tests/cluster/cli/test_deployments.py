@@ -274,6 +274,7 @@ def test_services_are_listed_and_described(real: RealNode) -> None:
         (("deployments", "remove", "dp_1"), 3, "deployment 'dp_1' is not registered"),
         (("deployments", "remove"), 2, "pass either a deployment ID, or --drained"),
         (("services", "describe", "shop"), 3, "service 'shop' is not registered"),
+        (("services", "configure", "greeter/nope"), 3, "has no handler 'nope'"),
         (("services", "configure", "greeter", "speed=1"), 2, "'speed=1' is not NAME=VALUE with one of the names"),
         (("services", "configure", "greeter", "private=maybe"), 2, "private: 'maybe' is not true or false"),
         (("services", "configure", "counter", "eager_state=" + 1025 * "x"), 2, "has 1025 bytes, the limit is 1024"),

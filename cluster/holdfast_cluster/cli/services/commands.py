@@ -171,9 +171,9 @@ def _change_pause(verb: str, name: str, address: str, as_json: bool) -> None:
 def configure(target: str, settings: tuple[str, ...], address: str, as_json: bool) -> None:
     """Override the settings in the code, for a service or one of its handlers; with no settings given, show them.
 
-    The names are those of the node's section [services], plus lazy_state and private (true or false), and eager_state
-    (NAME,NAME...). retry_max_attempts may be "unlimited". NAME= removes the override. A new setting applies from an
-    invocation's next attempt; retentions from the next invocation, within the limits of the node's configuration.
+    The names are those of the node's section [services] without the caps, plus lazy_state and private (true or false),
+    and eager_state (NAME,NAME...). retry_max_attempts may be "unlimited". NAME= removes the override. A new setting
+    applies from an invocation's next attempt; retentions from the next invocation, within the caps.
 
     \b
     Examples:
@@ -195,23 +195,19 @@ def configure(target: str, settings: tuple[str, ...], address: str, as_json: boo
             found = node.rpc(node.admin.ConfigureService, request)
         else:
             found = node.rpc(node.admin.GetService, admin_pb2.GetServiceRequest(name=service))
+    if handler and all(each.name != handler for each in found.manifest.handlers):
+        raise CommandFailed(f"service {service!r} has no handler {handler!r}", NOT_FOUND)
     if settings and is_dry_run():
         changes = [
             f"{name} of {each} from {old} to {new}"
             for each, name, old, new in service_options.changes(found, handler, given, reset)
         ]
-        if not changes:
-            raise CommandFailed(f"service {service!r} has no handler {handler!r}", NOT_FOUND)
         print_dry_run(f"set {', '.join(changes)}", as_json, target=target, changes=changes)
         return
     if as_json:
         print_json(document_of(found))
         return
-    print_table(
-        ["handler", "setting", "value", "set by"],
-        service_options.rows(found, handler),
-        empty=f"service {service!r} has no handler {handler!r}",
-    )
+    print_table(["handler", "setting", "value", "set by"], service_options.rows(found, handler), empty="no handlers")
 
 
 def _format_service_type(number: int) -> str:

@@ -47,9 +47,9 @@ def limits() -> str:
         ("name of a service or handler", f"{handler.NAME_CHARACTERS_MAX} characters"),
         ("name of a producer", f"1 to {ingestion.PRODUCER_NAME_BYTES_MAX} bytes"),
         ("input, result, value of state, result of a step", f"{largest} with headers or name; see `ingress.body_max`"),
-        ("headers of a request", f"{ingress.header_count_max}; {head} with the URL; see `ingress.header_max`"),
-        ("JSON", "nested up to 900 levels"),
-        ("journal of an invocation", "`invoker.journal_max`"),
+        ("HTTP headers", f"{ingress.header_count_max}; {head} with the URL; see `ingress.header_max`"),
+        ("JSON", "900 levels of nesting; a deeper input may fail its invocation"),
+        ("journal of an invocation", "`invoker.journal_max`; then it is paused"),
     ]  # fmt: skip
     return "\n".join(["| what | limit |", "|---|---|", *(f"| {what} | {limit} |" for what, limit in rows)]) + "\n"
 

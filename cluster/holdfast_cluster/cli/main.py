@@ -62,7 +62,7 @@ COMMANDS = {
     "restore": Entry("node.restore", "Restore a backup into a new data directory."),
     "nodes": Entry("cluster.nodes", "List the nodes of the cluster."),
     "partitions": Entry("cluster.nodes", "List the partitions, their leaders and replicas."),
-    "top": Entry("cluster.top", "Watch nodes and partitions, the busiest first."),
+    "top": Entry("cluster.top", "Watch the nodes and the busiest partitions."),
     "config": Entry("node.config", "List the settings of a node."),
     "login": Entry("node.login", "Sign in at the cluster's OpenID Connect provider."),
     "logout": Entry("node.login", "Delete and revoke the login for an address."),

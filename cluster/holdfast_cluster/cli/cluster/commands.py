@@ -261,7 +261,7 @@ def transfer(partition: int, node: str | None, address: str, as_json: bool, time
 def move(partition: int, source: str, target: str, address: str, as_json: bool, timeout_s: float | None) -> None:
     """Move a partition's replica from node FROM to node TO.
 
-    FROM drops its replica only after TO has caught up.
+    FROM drops its replica only after TO has caught up. Balancing may move it again.
 
     \b
     Example:

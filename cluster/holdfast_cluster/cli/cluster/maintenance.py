@@ -82,7 +82,7 @@ def trim(partitions: tuple[int, ...], name: str | None, address: str, as_json: b
 
     Nodes do this automatically, but keep the last 64 MiB for lagging replicas. This command keeps only what the newest
     snapshot, a live node or the backup lacks; a node that is down gets a snapshot when it returns. Disk space is freed
-    when no partition needs a 64 MiB segment any more. Exit code 1 when it fails on a node.
+    when no partition needs a segment any more. Exit code 1 when it fails on a node.
 
     \b
     Examples:

@@ -17,8 +17,8 @@ from holdfast_cluster.cli.common.output import advice, print_json
 def pause(address: str, as_json: bool) -> None:
     """Stop starting handlers and firing timers in the whole cluster, until `holdfast cluster resume`.
 
-    A handler that is running continues until it has to wait. Calls are still accepted, and start after the pause. The
-    pause survives restarts.
+    A running handler may begin steps for 5 s more. Calls are still accepted, and start after the pause. The pause
+    survives restarts.
 
     \b
     Example:

@@ -59,8 +59,8 @@ def recover(
 
     Stop all nodes, bring the surviving directories to one machine, and run this there with the settings of the node
     whose name sorts first, and a new node.cluster. The other nodes start empty. The command takes the most recent
-    replica of each partition, shows what may be lost, and asks before it finishes. The surviving data is not changed,
-    and an interrupted recovery can be run again. The cluster starts paused. --dry-run recovers into a temporary
+    replica of each partition, shows what may be lost, and asks before it finishes. The surviving directories are only
+    marked, and an interrupted recovery can be run again. The cluster starts paused. --dry-run recovers into a temporary
     directory (TMPDIR) and deletes it.
 
     With --partitions it multiplies the number of partitions of a stopped cluster or a single node. Pass the directories

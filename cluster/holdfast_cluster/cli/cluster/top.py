@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 @click.option("--every", type=DurationType(), default="1s", show_default=True, help="Refresh interval.")
 @click.option("--count", type=click.IntRange(min=1), help="Stop after this many refreshes.")
 def top(address: str, as_json: bool, every: float, count: int | None) -> None:
-    """Watch nodes and partitions, the busiest first, until Ctrl-C.
+    """Watch the nodes and the busiest partitions, until Ctrl-C.
 
     With --json, each refresh prints the state as one line of JSON.
 

@@ -149,7 +149,7 @@ def request_options(function: F) -> F:
         "--header", "-H", "headers", multiple=True, metavar="NAME=VALUE", help="A header for the handler; repeatable."
     )(function)
     return click.option(
-        "--idempotency-key", metavar="TEXT", help="Repeating a key returns the same result, without another run."
+        "--idempotency-key", metavar="TEXT", help="Repeating a key and body returns the result without another run."
     )(function)
 
 

@@ -42,7 +42,7 @@ scope_option = click.option("--scope", metavar="NAME", callback=_check_scope, he
 def state() -> None:
     """Read and edit the state of virtual objects and workflows.
 
-    An edit is applied at once, even while a handler runs: that handler continues with the state that it started with.
+    An edit is applied at once, even while a handler runs, which may miss or overwrite it.
 
     \b
     Examples:

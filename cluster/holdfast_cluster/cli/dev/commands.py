@@ -40,8 +40,8 @@ def dev(
     PORT (9080).
 
     The app runs in its own process, is registered automatically, and is restarted when one of its files changes or it
-    crashes. Invocations survive that, and a restart of this command. breakpoint() opens the debugger in this terminal,
-    and the node waits for it; a step's own timeout still applies.
+    crashes while serving. Invocations survive that, and a restart of this command. breakpoint() opens the debugger in
+    this terminal, and the node waits for it; a step's own timeout still applies.
 
     A file .env in the current directory adds variables for the node and the app; those that are set already win.
     ${NAME} in a value is expanded, except in single quotes.

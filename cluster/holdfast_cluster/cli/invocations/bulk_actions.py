@@ -113,7 +113,7 @@ def job_options(function: F) -> F:
 def repeat_option(function: F) -> F:
     """Add ``--repeat``, which `run` reads."""
     return click.option(
-        "--repeat", is_flag=True, help="Keep going, also with newer invocations, until no more match the filters."
+        "--repeat", is_flag=True, help="Go on with newer invocations until none match, for up to 100 rounds."
     )(function)
 
 

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 @click.option("--stream", "streams", is_flag=True, help="Print emitted items, one per line, before the result.")
 @request_options
 @dry_run_option
-@timeout_option("Stop waiting after this time, like 90s; the invocation continues.")
+@timeout_option("Stop waiting after this time, like 90s, or ingress.request_timeout; the invocation continues.")
 @client_options
 def call(
     target: str,

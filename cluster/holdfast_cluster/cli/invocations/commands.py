@@ -180,7 +180,7 @@ def replay(invocation_id: str, app: str, debug: bool, address: str, as_json: boo
 @_journals_limit_option
 @client_options
 def check(app: str, limit: int | None, address: str, as_json: bool, **filters: object) -> None:
-    """Find all in-flight invocations that are incompatible with the code of APP, before it takes them over.
+    """Find in-flight invocations that are incompatible with the code of APP, before it takes them over.
 
     Replays their journals against it, locally and without side effects. Do this before `deployments register --force`,
     `deployments move` and `invocations resume --on`. Exit code 1 when some are incompatible. APP is as for `replay`.
@@ -209,7 +209,7 @@ def check(app: str, limit: int | None, address: str, as_json: bool, **filters: o
 @_journals_limit_option
 @client_options
 def export(directory: Path, limit: int | None, address: str, as_json: bool, **filters: object) -> None:
-    """Save the journal of each matching invocation in DIRECTORY, where `holdfast.replaying.check_journals` reads it.
+    """Save the matching invocations' journals in DIRECTORY, where `holdfast.replaying.check_journals` reads them.
 
     The files contain the invocations' inputs and results, as the cluster stores them.
 
@@ -228,7 +228,7 @@ def export(directory: Path, limit: int | None, address: str, as_json: bool, **fi
 
 @invocations.command()
 @click.argument("invocation_id", metavar="ID")
-@timeout_option("Stop waiting after this time, like 90s; the invocation continues.")
+@timeout_option("Stop waiting after this time, like 90s, or ingress.request_timeout; the invocation continues.")
 @client_options
 def attach(invocation_id: str, timeout_s: float | None, address: str, as_json: bool) -> None:
     """Wait for the result of an invocation and print it.
@@ -327,7 +327,7 @@ def cancel(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filte
 @dry_run_option
 @client_options
 def kill(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filters: object) -> None:
-    """End invocations at once, with all calls that they made. Their handlers are not notified and can't clean up.
+    """End invocations at once, with their unshared calls and sends. Their handlers can't clean up.
 
     Prefer `cancel`.
 
@@ -371,10 +371,10 @@ def purge(ids: tuple[str, ...], journal_only: bool, yes: bool, address: str, as_
 @dry_run_option
 @client_options
 def pause(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filters: object) -> None:
-    """Pause invocations until they are resumed.
+    """Pause invocations that have started, until they are resumed.
 
-    A running handler is not interrupted: it is paused as soon as it has to wait, and may complete before that. Results
-    that it waits for still arrive.
+    A running handler may begin steps for 5 s more, and pauses when they have ended, unless it completes. Results that
+    it waits for still arrive.
 
     \b
     Examples:
@@ -434,11 +434,11 @@ def restart(
     as_json: bool,
     **filters: object,
 ) -> None:
-    """Run completed invocations again with the same input, as new ones; prints the new ID.
+    """Run completed invocations again with the same input, as new ones; for one, prints the new ID.
 
     Their journals must still be retained. State is not rolled back: what the first run wrote stays. Filters select
-    failed invocations unless --status is given. To continue from a step under the same ID, use `reset`; for a workflow,
-    --keep-through does that.
+    failed invocations unless --status is given. To continue from a step under the same ID, use `reset`. A workflow
+    needs --keep-through, which resets it.
 
     \b
     Examples:

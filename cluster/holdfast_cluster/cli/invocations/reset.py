@@ -55,8 +55,8 @@ def reset(
 ) -> None:
     """Run failed, killed, cancelled or paused invocations again from a step, keeping the results of earlier steps.
 
-    An invocation keeps its ID, its references, its signals and its calls, and the earlier run stays visible under
-    another ID. Filters select failed invocations unless --status is given.
+    An invocation keeps its ID, its signals and, unless work was undone, its references. The earlier run stays
+    visible under another ID. Filters select failed invocations unless --status is given.
 
     \b
     Examples:

@@ -90,7 +90,7 @@ def login(no_browser: bool, port: int | None, print_token: bool, timeout_s: floa
 @dry_run_option
 @client_options
 def logout(address: str, as_json: bool) -> None:
-    """Delete the login for an address, and revoke its refresh token at the provider.
+    """Delete the login for an address, and revoke its refresh token if the provider can.
 
     \b
     Example:

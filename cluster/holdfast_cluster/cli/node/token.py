@@ -51,7 +51,7 @@ def token(
     \b
     Roles:
       status-only  read status and metrics, but no inputs, results or state
-      read-only    read everything, including metrics
+      read-only    read everything but public logs
       ingress      call services, use public logs
       worker       serve the services that --service names, and nothing else
       operator     all of these, and manage invocations and deployments

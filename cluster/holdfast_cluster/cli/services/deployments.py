@@ -27,7 +27,7 @@ def deployments() -> None:
     """Register, list, describe, move and remove deployments.
 
     A deployment is an app and the services discovered there. New invocations go to the latest revision of a service;
-    in-flight ones stay on their deployment.
+    in-flight ones stay on their deployment, but those of workers may move.
 
     \b
     Examples:
@@ -70,7 +70,7 @@ def register(
     ENDPOINT is host:port of an app that calls holdfast.serve, the URI (http://... or https://...) of holdfast.asgi or
     of a Restate SDK, or the versioned ARN of a function on AWS Lambda. The node must be able to reach it. For an
     address that is already registered, the command reports what changed; the deployment keeps its id, and in-flight
-    invocations continue on the new code. Apps can also register themselves.
+    invocations continue on the new code. If nothing changed, only --force makes it the latest again.
 
     \b
     Examples:

@@ -25,8 +25,8 @@ def workers() -> None:
     """List workers and their versions, and choose the version that gets new invocations.
 
     A worker is a process that runs handlers and connects to the cluster (HOLDFAST_CONNECT). All workers of one version
-    are one deployment. New invocations go to the newest version that has workers, so a deployment or a rollback needs
-    no command.
+    are one deployment. By default, new invocations go to the newest version that has workers, so a deployment or a
+    rollback needs no command.
 
     \b
     Examples:

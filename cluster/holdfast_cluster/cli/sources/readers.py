@@ -75,7 +75,7 @@ def kafka(config_file: str | None, address: str, metrics: str | None, log_level:
     """Read Kafka topics and start one invocation for each record, exactly once.
 
     Runs until it is stopped. Several such processes share the partitions of a topic. Subscriptions come from the file,
-    or are created on the cluster's admin port, see docs/kafka.md.
+    or are created on the cluster's admin port, see docs/source-rules.md.
 
     \b
     Examples:

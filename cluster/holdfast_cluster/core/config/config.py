@@ -49,7 +49,7 @@ class NodeConfig(Section, frozen=True):
         str,
         Meta(
             pattern=r"^[a-zA-Z0-9][a-zA-Z0-9._-]{0,62}$",
-            title="a name: up to 63 letters, digits, '.', '_' or '-'",
+            title="a name: up to 63 letters, digits, '.', '_' or '-'; first a letter or digit",
             description="Name of this node in its cluster. Its data directory is permanently tied to this name.",
         ),
     ] = "node-1"
@@ -57,7 +57,7 @@ class NodeConfig(Section, frozen=True):
         str,
         Meta(
             pattern=r"^[a-zA-Z0-9][a-zA-Z0-9._-]{0,62}$",
-            title="a name: up to 63 letters, digits, '.', '_' or '-'",
+            title="a name: up to 63 letters, digits, '.', '_' or '-'; first a letter or digit",
             description="Name of the cluster. Nodes and data of another cluster are refused.",
         ),
     ] = "holdfast"
@@ -96,7 +96,7 @@ class ListenConfig(Section, frozen=True):
     ] = "127.0.0.1"
     port_base: Annotated[
         Port | None,
-        Meta(description="Sets all ports: HTTP ingress N, gRPC N+1, admin N+2, node-to-node N+3. 0 picks free ports."),
+        Meta(description="Sets unset ports: HTTP N, gRPC N+1, admin N+2, node-to-node N+3. 0 picks free ports."),
     ] = None
     http_port: Annotated[Port | None, Meta(description="Port of the HTTP ingress; 8080 unless port_base is set.")] = (
         None
@@ -162,7 +162,7 @@ class IngressConfig(Section, frozen=True):
         Meta(
             ge=1,
             le=1_000_000_000,
-            description="New invocations of one service that may be queued in one partition; more get a 429.",
+            description="Calls from clients that may wait for one busy service in one partition; more get a 429.",
         ),
     ] = 100_000
     body_max_bytes: Annotated[
@@ -170,13 +170,13 @@ class IngressConfig(Section, frozen=True):
         Meta(ge=1, le=32 * MIB, description="Largest body of a request (413). The protocol carries 32MiB at most."),
     ] = HTTP.body_bytes_max
     header_max_bytes: Annotated[
-        int, Meta(ge=1_024, le=MIB, description="Largest total size of a request's URL and headers (431).")
+        int, Meta(ge=1_024, le=MIB, description="Largest total size of an HTTP request's URL and headers (431).")
     ] = HTTP.header_bytes_max
-    header_count_max: Annotated[int, Meta(ge=10, le=10_000, description="Most headers in one request (431).")] = (
+    header_count_max: Annotated[int, Meta(ge=10, le=10_000, description="Most headers in an HTTP request (431).")] = (
         HTTP.header_count_max
     )
     connections_max: Annotated[
-        int, Meta(ge=1, le=1_000_000, description="Limit on concurrent HTTP connections; more get a 503.")
+        int, Meta(ge=1, le=1_000_000, description="Limit on connections to the HTTP ingress; more get a 503.")
     ] = HTTP.connections_max
     head_timeout_ms: Annotated[
         int, Meta(ge=100, le=HOUR, description="Time allowed from a request's first byte to its last header (408).")
@@ -185,7 +185,7 @@ class IngressConfig(Section, frozen=True):
         int, Meta(ge=100, le=HOUR, description="Time allowed for a body, plus its size at 16 KiB/s (408).")
     ] = round(HTTP.body_seconds_max * SECOND)
     idle_timeout_ms: Annotated[
-        int, Meta(ge=100, le=DAY, description="Time after which an idle connection is closed.")
+        int, Meta(ge=100, le=DAY, description="Time after which an idle HTTP connection is closed.")
     ] = round(HTTP.idle_seconds_max * SECOND)
     stream_requests_max: Annotated[
         int,
@@ -240,7 +240,7 @@ class ClusterConfig(Section, frozen=True):
         Meta(
             ge=SECOND,
             le=24 * HOUR,
-            description="A node that is silent for this long counts as lost: its replicas are rebuilt on other nodes.",
+            description="A node that is silent for this long is lost: other nodes rebuild its replicas if they can.",
         ),
     ] = 5 * MINUTE
     zone: Annotated[
@@ -328,7 +328,7 @@ class InvokerConfig(Section, frozen=True):
     ] = 512 * MIB
     log_level: Annotated[
         Literal["off", "debug", "info", "warning", "error"],
-        Meta(description="Logs of Python handlers at this level or above are kept with the invocation."),
+        Meta(description="Logs of Python handlers without a codec are kept with the invocation from this level up."),
     ] = "info"
     memory_max_bytes: Annotated[
         int,
@@ -361,7 +361,7 @@ class InvokerConfig(Section, frozen=True):
         Meta(
             ge=SECOND,
             le=YEAR,
-            description="A full limit with a queue is reported if it grants no permit for this long.",
+            description="Time without progress after which a queue or a full limit is reported.",
         ),
     ] = 30 * SECOND
     blocks: Annotated[
@@ -385,7 +385,7 @@ class ServicesConfig(Section, frozen=True):
     ] = SERVICES.abort_timeout_ms
     journal_retention_ms: Annotated[
         Retention | None,
-        Meta(description="How long a completed invocation's journal is kept. If unset: 1d, and 30d if it has failed."),
+        Meta(description="How long a completed invocation's journal is kept. If unset: 1d; up to 30d after a failure."),
     ] = None
     idempotency_retention_ms: Annotated[
         Retention | None,
@@ -405,11 +405,11 @@ class ServicesConfig(Section, frozen=True):
         Meta(ge=0, le=DECADE, description="Cap on the workflow_completion_retention set by code or operators."),
     ] = SERVICES.workflow_completion_retention_max_ms
     retry_initial_interval_ms: Annotated[
-        int, Meta(ge=1, le=DAY, description="Wait before the first retry of a failed attempt.")
+        int, Meta(ge=1, le=DAY, description="Wait before the first retry, plus jitter.")
     ] = SERVICES.retry_initial_interval_ms
-    retry_max_interval_ms: Annotated[int, Meta(ge=1, le=YEAR, description="Longest wait between retries.")] = (
-        SERVICES.retry_max_interval_ms
-    )
+    retry_max_interval_ms: Annotated[
+        int, Meta(ge=1, le=YEAR, description="Cap on that growing wait, before jitter.")
+    ] = SERVICES.retry_max_interval_ms
     retry_factor: Annotated[
         float, Meta(ge=1, le=1_000, description="Factor by which the wait grows with each retry.")
     ] = SERVICES.retry_factor
@@ -438,7 +438,7 @@ class WorkersConfig(Section, frozen=True):
         Meta(
             ge=SECOND,
             le=DECADE,
-            description="Time without workers after which a replaced version that has no invocations is removed.",
+            description="Time without workers after which a replaced version that nothing needs is removed.",
         ),
     ] = 5 * MINUTE
 
@@ -511,7 +511,10 @@ class BackupConfig(Section, frozen=True):
         Meta(extra=BACKUP_URL, description="Where to back up continuously, the same on all nodes; empty: no backup."),
     ] = ""
     retention_ms: Annotated[
-        int, Meta(ge=SECOND, le=DECADE, description="How far back a restore can go. Older objects are deleted.")
+        int,
+        Meta(
+            ge=SECOND, le=DECADE, description="How far back a restore can go. What only earlier times need is deleted."
+        ),
     ] = 7 * DAY
     interval_ms: Annotated[
         int,
@@ -534,7 +537,7 @@ class BackupConfig(Section, frozen=True):
 
 class JobsConfig(Section, frozen=True):
     retention_ms: Annotated[
-        int, Meta(ge=SECOND, le=YEAR, description="How long a bulk job and its results are kept after it has ended.")
+        int, Meta(ge=SECOND, le=YEAR, description="Longest time that an ended bulk job and its results are kept.")
     ] = 7 * DAY
 
 

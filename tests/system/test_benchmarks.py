@@ -14,6 +14,9 @@ from examples.demo.processes import ROOT
 
 pytestmark = [pytest.mark.long, pytest.mark.slow(15)]
 
+SECONDS_MAX = 280
+"""For one benchmark, which shares the cores with three other long tests. Pytest ends a test after 300 s."""
+
 KEYS = {
     "workload", "transport", "nodes", "in_flight", "calls_per_s", "p50_ms", "p95_ms", "p99_ms",
     "node_cpu_us", "app_cpu_us", "node_rss_mib", "processes", "calls",
@@ -30,7 +33,7 @@ def run_benchmark(benchmark: str) -> tuple[list[dict[str, Any]], str]:
     """Run ``benchmarks/NAME.py --json OPTIONS``, and return the rows and the standard error output."""
     name, *options = benchmark.split()
     command = [sys.executable, f"benchmarks/{name}.py", "--json", *options]
-    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=110, check=False)
+    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX, check=False)
     assert ended.returncode == 0, ended.stderr
     return [json.loads(line) for line in ended.stdout.splitlines()], ended.stderr
 
@@ -223,7 +226,7 @@ def test_peers_runs_the_production_shape_on_a_slower_disk_or_network(slower: str
 
 def test_soak_prints_a_line_for_each_interval_and_judges_each_figure() -> None:
     command = [sys.executable, "benchmarks/soak.py", "--json", "--minutes=0.1", "--interval=2", "--peak-seconds=0.3"]
-    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=110, check=False)
+    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX, check=False)
     rows = [json.loads(line) for line in ended.stdout.splitlines()]
     lines, verdicts = rows[:3], {row["figure"]: row["is_level"] for row in rows[3:]}
     assert [(line["errors"], min(line["figures"].values()) > 0) for line in lines] == [(0, True)] * 3, ended.stderr
@@ -275,7 +278,7 @@ def test_backlog_prints_how_busy_each_worker_is() -> None:
 def test_workers_compares_a_worker_with_a_dialled_endpoint() -> None:
     options = ["--rounds", "1", "--seconds", "0.3", "--in-flight", "16", "--workloads", "greet"]
     command = [sys.executable, "benchmarks/workers.py", *options]
-    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=110, check=False)
+    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX, check=False)
     assert ended.returncode == 0, ended.stderr
     assert "greet" in ended.stdout
     assert "%" in ended.stdout

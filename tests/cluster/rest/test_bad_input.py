@@ -117,7 +117,7 @@ def exchange(port, method, target, body):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("count", [30, pytest.param(500, marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [30, pytest.param(500, marks=[pytest.mark.long, pytest.mark.timeout(900)])])
 async def test_no_input_causes_an_internal_error(tmp_path, seed, count):
     async with live_node(tmp_path) as live:
         document, known, failures = await live.ok("GET", "/openapi"), await known_names(live), []

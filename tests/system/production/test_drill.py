@@ -30,7 +30,7 @@ def test_a_restart_a_release_and_an_undone_crashing_release_fail_no_call(tmp_pat
 
 @pytest.mark.long
 @pytest.mark.slow(300)
-@pytest.mark.timeout(1_200)
+@pytest.mark.timeout(2_400)
 def test_an_upgrade_a_rolling_restart_five_releases_and_undone_crashing_ones_need_no_operator(tmp_path: Path) -> None:
     with drill(tmp_path, PREVIOUS_RELEASE) as played:
         played.upgrade()

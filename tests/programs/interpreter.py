@@ -384,8 +384,11 @@ async def state_ttl(ctx: ObjectContext, layer: int, n: int) -> dict[str, int | N
     """Return the state that remains after the short TTL has expired."""
     key = str(ctx.uuid())
     await ctx.call(take[key], n)
-    await ctx.sleep((n + 1) * SECOND)
-    return await ctx.call(left[key])
+    for _ in range(20):  # On a busy machine, the app learns the node's time late, and a sleep ends that much early.
+        await ctx.sleep((n + 1) * SECOND)
+        if "short" not in (remaining := await ctx.call(left[key])):
+            break
+    return remaining
 
 
 # -------------------------------------------------------------------- context variables

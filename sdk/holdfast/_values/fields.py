@@ -42,8 +42,8 @@ def adds_only_defaults(recorded: bytes, encoded: bytes, value: Any) -> bool:
     try:
         old, new = (msgspec.json.decode(each) if each else _NO_DEFAULT for each in (recorded, encoded))
         return _extends_call(old, new, value) if isinstance(value, Arguments) else _extends(old, new, value)
-    except (ValueError, TypeError, RecursionError):  # It is not JSON, or a default depends on other fields.
-        return False
+    except (msgspec.DecodeError, ValueError, TypeError, RecursionError):
+        return False  # It is not JSON, or a default depends on other fields.
 
 
 def _extends_call(old: Any, new: Any, call: Arguments) -> bool:

@@ -68,15 +68,12 @@ def filter_of(options: Mapping[str, Any]) -> InvocationFilter:
         raise CommandFailed(str(error), USAGE) from None
 
 
-def matching_ids(node: Connection, selection: InvocationFilter, conditions: tuple[str, ...] = ()) -> Iterator[str]:
+def matching_ids(node: Connection, selection: InvocationFilter) -> Iterator[str]:
     """Yield the ids of all matching invocations. Raises CommandFailed, also if a partition does not answer.
 
     One query is limited in rows and time, and a backlog is not. So the node lists candidates a page at a time, and a
-    query applies the filter to each page. ListInvocations can't narrow by an SQL condition, so that takes one query.
-    ``conditions`` are further ones that don't prevent paging: they are applied to each page."""
-    needs_one_query = bool(selection.where)
-    selection = replace(selection, where=(*selection.where, *conditions))
-    if needs_one_query:
+    query applies the filter to each page. ListInvocations can't narrow by an SQL condition, so that takes one query."""
+    if selection.where:
         yield from _query_ids(node, selection)
         return
     request = _candidates(selection)

@@ -191,14 +191,11 @@ def check(app: str, limit: int | None, address: str, as_json: bool, **filters: o
       holdfast invocations check shop.app:services --service orders --status paused
     """
     selection = filter_of(filters)
-    conditions: tuple[str, ...] = ()
     if not selection.statuses:
         statuses = (*bulk_actions.PAUSE.statuses, *bulk_actions.RESUME.statuses)
-        selection = replace(selection, statuses=statuses)
-        # A pending invocation may have begun, and wait for a permit to continue. The others have nothing to replay.
-        conditions = ("status <> 'pending' OR journal_commands_size > 1",)
+        selection = replace(selection, statuses=statuses, needs_start=True)
     with connect(address) as node:
-        details, more = read_journals(node, selection, limit, conditions)
+        details, more = read_journals(node, selection, limit)
         checked = list(check_in_app(details, app))
     show_check(checked, more, as_json)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -20,15 +19,13 @@ if TYPE_CHECKING:
 
 
 def read_journals(
-    node: Connection, selection: InvocationFilter, limit: int | None, conditions: tuple[str, ...] = ()
+    node: Connection, selection: InvocationFilter, limit: int | None
 ) -> tuple[Iterator[admin_pb2.InvocationDetail], bool]:
-    """Return the matching invocations with their journals, and whether ``limit`` has left any out.
-
-    ``conditions`` are as in `matching_ids`."""
+    """Return the matching invocations with their journals, and whether ``limit`` has left any out."""
     if limit is None:
-        ids, more = list(matching_ids(node, selection, conditions)), False
+        ids, more = list(matching_ids(node, selection)), False
     else:
-        found, more = newest(node, replace(selection, where=(*selection.where, *conditions)), limit)
+        found, more = newest(node, selection, limit)
         ids = [each.id for each in found]
     if not ids:
         check_names(node, selection)

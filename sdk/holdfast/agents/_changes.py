@@ -48,7 +48,7 @@ def differences(before: Any, after: Any) -> Iterator[Change]:
         yield ["replace", [], list(after)]
 
 
-def moved_keys(before: dict[Any, Any], after: dict[Any, Any]) -> list[Any]:
+def moved_keys(before: Any, after: Any) -> list[Any]:
     """Return the fewest keys that must move to the end, after the `differences`, to give the order of ``after``."""
     applied = iter([*filter(after.__contains__, before), *filterfalse(before.__contains__, after)])
     return list(dropwhile(lambda key: key in applied, after))  # Each search continues where the last one has ended.
@@ -73,16 +73,20 @@ def perform(part: Any, change: Change) -> None:
         part.difference_update(value[1])
     elif operation == "move":
         for key in filter(part.__contains__, value):  # A parallel step may have deleted one.
-            if isinstance(part, OrderedDict):
-                part.move_to_end(key)
-            else:  # The methods of a subclass may change the value, or count the access.
-                dict.__setitem__(part, key, dict.pop(part, key))  # pyright: ignore[reportUnknownMemberType]
+            _move_to_end(part, key)
     elif operation == "delete":
         remove(part, path[-1])
     else:
         store(part, path[-1], value)
         if isinstance(part, BaseModel) and path[-1] in type(part).model_fields:
             part.model_fields_set.add(path[-1])
+
+
+def _move_to_end(part: dict[Any, Any], key: Any) -> None:
+    if isinstance(part, OrderedDict):
+        part.move_to_end(key)
+    else:  # The methods of a subclass may change the value, or count the access.
+        dict[Any, Any].__setitem__(part, key, dict[Any, Any].pop(part, key))
 
 
 def apply_changes(root: Any, changes: Changes, name: str, step: str) -> None:

@@ -79,7 +79,8 @@ def _misfit(schema: Any, value: Any, definitions: Any, path: str, check: Check |
     names: list[str] = [declared] if declared.__class__ is str else declared
     if schema.get("format") == "decimal":  # It is written as a string, but read from a number too.
         names = [*names, "number"]
-    if not any(value.__class__ in _CLASSES.get(name, ()) for name in names):
+    is_fraction = value.__class__ is float and not value.is_integer()  # JSON Schema counts 2.0 as an integer.
+    if not any(value.__class__ in _CLASSES.get(name, ()) for name in names) or (is_fraction and "number" not in names):
         return f"{path} must be of type {' or '.join(names)}"
     parts: Iterable[tuple[Any, Any, str]] = ()
     if value.__class__ is list and "prefixItems" not in schema:

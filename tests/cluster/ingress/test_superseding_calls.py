@@ -9,8 +9,9 @@ from functools import partial
 from typing import Any
 
 import pytest
+from pydantic import BaseModel
 
-from holdfast import Context, Service
+from holdfast import Context, IngressError, Service
 from holdfast.testing import Engine
 from holdfast_cluster.core.http.message import Request
 from holdfast_cluster.core.ingress.http_api import IngressHttp
@@ -25,6 +26,7 @@ VALID = '{"owner": "ada", "lines": [{"price": "1.50"}]}'
 class Line:
     price: Decimal
     note: str | None = None
+    count: int = 1
 
 
 async def total(ctx: Context, owner: str, lines: list[Line]) -> str:
@@ -52,6 +54,7 @@ async def test_a_wrong_input_is_refused_with_its_cause_and_the_earlier_call_runs
         ('{"owner": "ada"}', "$.lines is missing"),
         ('{"owner": "ada", "lines": [{"price": "1"}, {"price": []}]}', "$.lines[1].price must be"),
         ('{"owner": "ada", "lines": [{"price": "1", "note": 1}]}', "$.lines[0].note has none of"),
+        ('{"owner": "ada", "lines": [{"price": "1", "count": 1.5}]}', "$.lines[0].count must be of type integer"),
         ('"ada"', "$ must be of type object"),
         ('{"owner": "ada",', "not JSON"),
     ]:
@@ -97,3 +100,20 @@ async def test_a_repeated_request_does_not_take_the_path_without_the_check(engin
         node.process.run(partial(IngressHttp(node._ingress), request, connection))
         await engine.settle()
     assert remembered == ["plain"]
+
+
+async def test_a_fraction_for_an_integer_supersedes_nothing_but_a_whole_float_is_left_to_the_handler() -> None:
+    counters = Service("counters")
+
+    class Count(BaseModel):
+        number: int | None
+
+    @counters.handler(debounce=5, per="all")
+    async def save(ctx: Context, count: Count) -> int | None:
+        return count.number
+
+    async with Engine([counters]) as engine:
+        _, sent = await post(engine, "/counters/save/send", '{"number": 2.0}')
+        with pytest.raises(IngressError, match="number"):
+            await engine.call_by_name("counters", "save", {"number": 1.5})
+        assert await engine.attach(sent["invocationId"]) == 2

@@ -130,8 +130,6 @@ def _broken_constraint(schema: dict[str, Any], value: Any) -> str | None:
         each == value and isinstance(each, bool) == isinstance(value, bool) for each in allowed
     ):
         return f"must be one of {json.dumps(allowed):.200}"
-    if schema.get("type") == "integer" and isinstance(value, float) and not value.is_integer():
-        return "must be of type integer"
     for keyword, holds, text in _BOUNDS.get(float if type(value) is int else type(value), ()):
         if keyword in schema and not holds(
             len(value) if isinstance(value, str | list | dict) else value, schema[keyword]

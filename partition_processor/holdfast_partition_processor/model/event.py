@@ -140,12 +140,21 @@ class Publication(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     receipt: str  # A `Receipt`, as JSON.
     token: bytes  # As in `PublishEvent`.
-    digest: bytes  # As in `PublishEvent`.
+    digest: bytes  # Of the value; empty if it can't be compared.
     position: int = 0
     unanswered: tuple[tuple[int, str], ...] = ()  # The number and name of each workflow that has yet to answer.
     publisher: tuple[bytes, int, int] | None = None  # The id, completion id and incarnation that await the receipt.
     namespace: str = ""
     topic: bytes = b""  # Set if there are unanswered workflows, and the event has a record.
+
+
+class UnpublishedEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A handler's event whose idempotency key was used before, with another value."""
+
+    name: str
+    key: str
+    event_id: bytes
+    value: bytes
 
 
 def position_at(time_ms: int) -> int:

@@ -144,6 +144,8 @@ GONE_CALLEES_FORMAT = 5
 """From this format on, a run that was reset pauses if it waits for a callee that is no longer retained."""
 UNCONSUMED_MESSAGES_FORMAT = 5
 """From this format on, an accepted message that nothing has consumed gets a row."""
+COMPARED_EVENTS_FORMAT = 5
+"""From this format on, the values of handlers' events are compared if an idempotency key is repeated."""
 UNLIMITED_CANCEL_ON_FORMAT = 5
 """From this format on, waits that cancel don't count toward the limit of a topic's waits."""
 EVENT_RECORDS_FORMAT = 5
@@ -169,6 +171,8 @@ def required_format(command: c.Command) -> int:
             return SHARED_WORK_FORMAT
         case c.InvocationResponse(standing_work=flags) if flags:
             return STANDING_WORK_FORMAT
+        case c.InvocationResponse(unpublished=event) if event is not None:
+            return COMPARED_EVENTS_FORMAT
         case c.GatheringVerdict(standing_work=int()):
             return STANDING_WORK_FORMAT
         case EraseKey(rows=rows) if rows:

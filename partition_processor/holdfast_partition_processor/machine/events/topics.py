@@ -42,15 +42,17 @@ from holdfast_partition_processor.model.event import (
     ReachedRun,
     Sweep,
     Topic,
+    UnpublishedEvent,
     position_at,
     position_key,
 )
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES, invocation_id_of, publication_id
-from holdfast_partition_processor.model.release import UNLIMITED_CANCEL_ON_FORMAT
+from holdfast_partition_processor.model.release import COMPARED_EVENTS_FORMAT, UNLIMITED_CANCEL_ON_FORMAT
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_proto import events
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType, value_prefix
+from holdfast_proto.bodies import digest_of, sorted_json
+from holdfast_proto.framing import CODEC_MARK, MessageType, value_prefix
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES, encode_invocation_id
 from holdfast_proto.namespaces import local_name, namespace_of
 
@@ -96,7 +98,7 @@ def apply_publish(context: ApplyContext, command: c.PublishEvent) -> None:
         publication = Publication(
             receipt,
             command.token,
-            command.digest,
+            _digest(context, command),
             position=position,
             unanswered=unanswered,
             namespace=namespace_of(command.name),
@@ -146,14 +148,44 @@ def _answer_publisher(context: ApplyContext, row: Publication) -> None:
 
 
 def _answer_repetition(context: ApplyContext, command: c.PublishEvent, earlier: Publication) -> None:
-    if command.digest and earlier.digest and command.digest != earlier.digest:
+    """Refuse a client's other value. A handler's is listed, since failing its command would break released programs."""
+    differs, sink = _differs(context, command, earlier), command.sink
+    if differs and sink is None:
         context.reply(command.request, Outcome.CONFLICT)
     elif command.token and command.token == earlier.token:
         _answer(context, command, earlier.receipt)
     else:
         _repeat_for_reruns(context, command.id, earlier.position)
-        receipt = replace(msgspec.json.decode(earlier.receipt, type=events.Receipt), previously_accepted=True)
-        _answer(context, command, msgspec.json.encode(receipt).decode())
+        first = msgspec.json.decode(earlier.receipt, type=events.Receipt)
+        receipt = msgspec.json.encode(replace(first, previously_accepted=True))
+        if differs and sink is not None and is_well_formed(sink):
+            event = UnpublishedEvent(local_name(command.name), command.key, command.event_id, command.value)
+            result = completion(sink.completion_id, receipt, failure=None)
+            context.send(c.InvocationResponse(sink, result, unpublished=event))
+        else:
+            _answer(context, command, receipt.decode())
+
+
+def _digest(context: ApplyContext, command: c.PublishEvent) -> bytes:
+    """Return the digest of a value that may be repeated. A codec may encode equal values differently."""
+    if command.sink is None or context.format < COMPARED_EVENTS_FORMAT:
+        return command.digest
+    is_comparable = command.may_repeat and not command.value.startswith(CODEC_MARK)
+    return digest_of(sorted_json(command.value)) if is_comparable else b""
+
+
+def _differs(context: ApplyContext, command: c.PublishEvent, earlier: Publication) -> bool:
+    """Return whether a repetition is known to have another value, regardless of the order of its dicts."""
+    digest = _digest(context, command)
+    if not (digest and earlier.digest) or digest == earlier.digest:
+        return False
+    if context.format < COMPARED_EVENTS_FORMAT:
+        return True
+    in_order = sorted_json(command.value)
+    first = context.storage.get(t.EVENTS_KEPT, command.id, position_key(earlier.position))
+    if earlier.digest in (digest_of(command.value), digest_of(in_order)):
+        return False
+    return first is None or sorted_json(first.value) != in_order
 
 
 def _repeat_for_reruns(context: ApplyContext, topic_id: bytes, position: int) -> None:

@@ -212,6 +212,11 @@ def confirm_copied(context: ApplyContext, new: InvocationUpdate, message: pb.Pub
     new.complete(context, M.PUBLISH_EVENT_COMPLETION, number, completion(number, receipt, failure=None))
 
 
+def open_wait(context: ApplyContext, update: InvocationUpdate, number: int) -> pb.AwaitEventCommandMessage | None:
+    """Return the wait with this completion id, unless it has ended. This reads the whole journal."""
+    return next((each for each, _ in _open_waits(context, update) if each.result_completion_id == number), None)
+
+
 def _open_waits(context: ApplyContext, update: InvocationUpdate) -> Iterator[tuple[pb.AwaitEventCommandMessage, int]]:
     """Yield the waits that their topics may still hold, each with its time. One that cancels outlasts its result."""
     waits: dict[int, tuple[pb.AwaitEventCommandMessage, int]] = {}

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.machine import schedules
 from holdfast_partition_processor.machine.context import ApplyContext, is_well_formed
-from holdfast_partition_processor.machine.events import topics
+from holdfast_partition_processor.machine.events import topics, undelivered
 from holdfast_partition_processor.machine.invocation import (
     access,
     failure_handler,
@@ -45,6 +45,7 @@ from holdfast_partition_processor.model.release import (
     SCHEDULED_WORKFLOWS_FORMAT,
 )
 from holdfast_partition_processor.model.schedule import RUN_ENDED
+from holdfast_proto.framing import MessageType
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES, encode_invocation_id
 from holdfast_proto.namespaces import local_name
 
@@ -53,7 +54,7 @@ SECOND_RUN = c.Failure(409, "the workflow method was already invoked")
 DUPLICATE_REQUEST = "sent again"
 """The detail of an ACCEPTED reply if the same request had been accepted before."""
 _EXCLUSIVE, _ACCEPTED, _COMPLETED = c.HandlerType.EXCLUSIVE, Outcome.ACCEPTED, Status.COMPLETED  # Slow to look up.
-_UPDATE = c.HandlerType.WORKFLOW_UPDATE
+_UPDATE, _WAIT_RESULT = c.HandlerType.WORKFLOW_UPDATE, MessageType.AWAIT_EVENT_COMPLETION
 
 
 def apply_invoke(context: ApplyContext, command: c.Invoke) -> None:
@@ -136,13 +137,7 @@ def _record_if_unconsumed(context: ApplyContext, update: InvocationUpdate, comma
     row = update.row
     holder, is_workflow = encode_invocation_id(row.id), retention.is_workflow(row)
     if is_workflow and (event := original_input.event_name(command)) is not None:
-        if row.status is _COMPLETED:
-            is_lost = not original_input.is_same_value(context.storage, row, command)
-        else:  # A run that waits for events may receive this one that way.
-            is_lost = not row.awaits_events and original_input.plainly_differs(context.storage, row, command)
-        if is_lost:
-            why = f"it started no run, because {holder} has its key" + (" and had ended" if row.completed_ms else "")
-            unconsumed.record_call(context, row, command, Unconsumed(MessageKind.EVENT, event, row.id), why)
+        undelivered.record_unstarted(context, row, command, event)
         return
     # A call of a workflow gets 409, and a client that reuses an idempotency key gets 422.
     gets_error = (command.sink is not None or command.is_awaited) if is_workflow else bool(command.request)
@@ -342,6 +337,8 @@ def apply_response(context: ApplyContext, command: c.InvocationResponse) -> None
     update = load(context, sink.caller)
     if update is None or not is_well_formed(sink):
         return
+    if command.unpublished is not None:
+        undelivered.record_unpublished(context, update.row, command.unpublished)
     if command.is_gone:
         if update.row.status is not _COMPLETED and sink.incarnation == update.row.incarnation:
             lifecycle.pause_for_gone_callee(context, update, sink.completion_id)
@@ -358,5 +355,7 @@ def apply_response(context: ApplyContext, command: c.InvocationResponse) -> None
         return
     if command.standing_work:
         standing_work.add(context, update, command.standing_work)
+    if sink.notification == _WAIT_RESULT:
+        undelivered.unlist_received(context, update, command)
     update.complete(context, sink.notification, sink.completion_id, command.notification)
     lifecycle.save_and_wake(context, update)

@@ -49,11 +49,19 @@ def input_of(value: bytes | None, failure: c.Failure | None) -> bytes:
     return pb.InputCommandMessage(value=pb.Value(content=value or b"")).SerializeToString()
 
 
-def record_call(context: ApplyContext, holder: Invocation, call: c.Invoke, message: Unconsumed, why: str) -> None:
+def record_call(
+    context: ApplyContext,
+    holder: Invocation,
+    call: c.Invoke,
+    message: Unconsumed,
+    why: str,
+    holder_identity: bytes = b"",
+) -> None:
     """Record a call or an event that has started nothing, because ``holder`` has its key."""
     sent = replace(holder, by=call.by, by_id=call.by_id, caller=call.caller)
     sent = sent.with_extras(started_for=call.started_for)
-    record(context, sent, message, identity=run_identity(holder) + _value_of(call.input), input=call.input, why=why)
+    identity = (holder_identity or run_identity(holder)) + _value_of(call.input)
+    record(context, sent, message, identity=identity, input=call.input, why=why)
 
 
 def value_of(storage: t.TableReader, row: Invocation) -> bytes | None:

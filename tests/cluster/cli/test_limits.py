@@ -150,3 +150,16 @@ def test_reset_trims_a_name_as_set_does(real: RealNode) -> None:
     real.done("limits", "set", "padded ", "--at-once", "0")
     real.done("limits", "reset", "padded ")
     assert "padded" not in [rule["pattern"] for rule in real.json("limits", "list")["rules"]]
+
+
+def test_a_description_stays_until_another_is_given(real: RealNode) -> None:
+    def description_after(*options: str) -> str:
+        real.done("limits", "set", "courier", *options)
+        [rule] = [each for each in real.json("limits", "list")["rules"] if each["pattern"] == "courier"]
+        return rule["description"] or ""
+
+    assert description_after("--at-once", "1", "--description", "by contract") == "by contract"
+    assert description_after("--rate", "5/s") == "by contract"
+    assert description_after("--at-once", "2", "--description", "on trial") == "on trial"
+    assert description_after("--at-once", "2", "--description", "") == ""
+    real.done("limits", "reset", "courier")

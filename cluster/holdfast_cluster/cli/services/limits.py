@@ -76,13 +76,19 @@ def _parse_at_once(_context: click.Context, _option: click.Parameter, text: str 
 )
 @click.option("--rate", metavar="RATE", help="How many may start per period: 10/s, 300/m, 5/10s, or unlimited.")
 @click.option("--burst", type=click.IntRange(0), default=0, metavar="N", help="Largest burst. Default: all of --rate.")
-@click.option("--description", type=MAY_BE_EMPTY, default="", metavar="TEXT", help="The reason, for other operators.")
+@click.option("--description", type=MAY_BE_EMPTY, metavar="TEXT", help="The reason, for other operators.")
 @dry_run_option
 @client_options
 def set_limit(
-    pattern: str, at_once: int | None, rate: str | None, burst: int, description: str, address: str, as_json: bool
+    pattern: str,
+    at_once: int | None,
+    rate: str | None,
+    burst: int,
+    description: str | None,
+    address: str,
+    as_json: bool,
 ) -> None:
-    """Set the limit PATTERN on all nodes, immediately. If --at-once or --rate is omitted, that part stays as it is.
+    """Set the limit PATTERN on all nodes, immediately. An omitted --at-once, --rate or --description stays as it is.
 
     PATTERN is the name of a service, a handler or another limit; a * matches the rest of a name part.
 
@@ -101,12 +107,14 @@ def set_limit(
 
     with connect(address) as node:
         existing = _rule(node, pattern.strip())
+        if existing is not None and description is None:
+            description = existing["description"]
         if existing is not None and not existing["disabled"]:
             at_once = existing["at_once"] if at_once is None else at_once
             if rate is None:
                 rate, burst = existing["rate"], existing["burst"]
         rule = admin_pb2.LimitRule(
-            pattern=pattern, at_once=at_once, rate=rate or "", burst=burst, description=description
+            pattern=pattern, at_once=at_once, rate=rate or "", burst=burst, description=description or ""
         )
         request = admin_pb2.SetLimitRequest(
             rule=rule, dry_run=is_dry_run(), expected_version=0 if existing is None else existing["version"]

@@ -13,6 +13,7 @@ from holdfast_cluster.cli.cluster.maintenance import snapshot, trim, verify
 from holdfast_cluster.cli.cluster.pause import pause, resume
 from holdfast_cluster.cli.cluster.recover import recover
 from holdfast_cluster.cli.cluster.tables import NODE_COLUMNS, finding_lines, format_node_state, node_rows, summary
+from holdfast_cluster.cli.common.confirmation import confirm
 from holdfast_cluster.cli.common.connection import Connection, connect
 from holdfast_cluster.cli.common.dry_run import find_node, find_partition, print_dry_run
 from holdfast_cluster.cli.common.failure import FAILED, UNAVAILABLE, CommandFailed
@@ -203,8 +204,8 @@ def remove(node: str, force: bool, yes: bool, address: str, as_json: bool) -> No
             raise CommandFailed(f"would be refused: {node} holds {held} partitions; drain it first", FAILED)
         print_dry_run(f"remove {node}, which holds {held} partitions", as_json, node=node, partitions=held)
         return
-    if force and not yes and not click.confirm(f"Remove {node}, even if it holds partitions?", err=True):
-        raise SystemExit(1)
+    if force and not yes:
+        confirm(f"Remove {node}, even if it holds partitions?", declined="nothing was removed")
     _change_state(address, node, pb.ClusterNode.REMOVED, as_json, f"{node} is removed", force=force)
 
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
+from holdfast_cluster.cli.common.confirmation import confirm
 from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import dry_run_option, is_dry_run, yes_option
 from holdfast_cluster.cli.common.output import Progress, print_json, print_table, printable
@@ -124,8 +125,8 @@ def recover(
                 _print_findings(recovered, repartitions=repartitions)
             if not is_dry_run():
                 question = f"Replace cluster {survivors.cluster!r} with {config.node.cluster!r}{divided}?"
-                if not yes and not click.confirm(question, err=True):
-                    raise CommandFailed("the recovery was not confirmed; the surviving data is unchanged", FAILED)
+                if not yes:
+                    confirm(question, declined="the recovery was not confirmed; the surviving data is unchanged")
                 # The directory is durable, but counts as unfinished until the survivors are marked.
                 for warning in retire(survivors, config.node.cluster):
                     click.echo(printable(f"warning: {warning}"), err=True)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from holdfast_cluster.admin.documents import document_of, enum_name
+from holdfast_cluster.cli.common.confirmation import confirm
 from holdfast_cluster.cli.common.connection import Connection, connect
 from holdfast_cluster.cli.common.dry_run import print_dry_run
 from holdfast_cluster.cli.common.durations import DurationType, local_time
@@ -73,8 +74,7 @@ def erase(
                 _print_not_erased(found)
             if is_dry_run():
                 return
-            if not click.confirm("A call that is repeated afterwards will run again. Erase it?", err=True):
-                raise CommandFailed("nothing was erased", FAILED)
+            confirm("A call that is repeated afterwards will run again. Erase it?", declined="nothing was erased")
         request.dry_run = False
         deleted = node.rpc(node.admin.EraseKey, request, seconds_max=SEARCH_SECONDS_MAX)
         if not as_json:

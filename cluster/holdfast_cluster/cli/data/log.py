@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 import click
 
 from holdfast_cluster.admin.documents import value_of
+from holdfast_cluster.cli.common.confirmation import confirm
 from holdfast_cluster.cli.common.connection import RPC_SECONDS_MAX, connect, failure_of
 from holdfast_cluster.cli.common.dry_run import print_dry_run
-from holdfast_cluster.cli.common.failure import FAILED, UNAVAILABLE, USAGE, CommandFailed
+from holdfast_cluster.cli.common.failure import UNAVAILABLE, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import MAY_BE_EMPTY, client_options, dry_run_option, is_dry_run, yes_option
 from holdfast_cluster.cli.common.output import print_fields, print_json, print_value
 from holdfast_proto.text import printable_json
@@ -308,8 +309,7 @@ def trim(before: int, number: int, yes: bool, address: str, as_json: bool) -> No
     if not yes:
         if as_json:
             raise CommandFailed("trimming with --json needs --yes", USAGE)
-        if not click.confirm(f"Delete all records of log {number} before offset {before}?", err=True):
-            raise CommandFailed("nothing was trimmed", FAILED)
+        confirm(f"Delete all records of log {number} before offset {before}?", declined="nothing was trimmed")
     request = log_pb2.TrimRequest(log=number, before_offset=before)
     response = LogConnection(address).rpc(lambda log, seconds: log.Trim(request, timeout=seconds))
     if as_json:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from holdfast_cluster.admin.documents import value_of
+from holdfast_cluster.cli.common.confirmation import confirm
 from holdfast_cluster.cli.common.connection import Connection, connect
 from holdfast_cluster.cli.common.dry_run import print_dry_run
 from holdfast_cluster.cli.common.failure import FAILED, NOT_FOUND, USAGE, CommandFailed
@@ -171,8 +172,7 @@ def clear(
     if not names and not yes:
         if as_json:
             raise CommandFailed("clearing all state of a key with --json needs --yes", USAGE)
-        if not click.confirm(f"Clear all state of {service}/{key}?", err=True):
-            raise CommandFailed("nothing was cleared", FAILED)
+        confirm(f"Clear all state of {service}/{key}?", declined="nothing was cleared")
     request = admin_pb2.EditStateRequest(service=service, key=within(scope, key), replace=not names)
     (request.clear_lists if are_lists else request.clear).extend(names)
     with connect(address) as node:

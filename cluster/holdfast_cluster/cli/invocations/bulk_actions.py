@@ -19,6 +19,7 @@ import click
 
 from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.admin.jobs.actions import ACTIONS, IDS_MAX, NEW_IDENTITY
+from holdfast_cluster.cli.common.confirmation import confirm
 from holdfast_cluster.cli.common.connection import (
     RPC_SECONDS_MAX,
     Connection,
@@ -177,8 +178,7 @@ def _confirm_repeating(
     if as_json:
         raise CommandFailed("with --json, --repeat needs --yes", USAGE)
     question = f"{operation.verb.capitalize()} the {_count(node, operation, selection):,} that match, and newer ones?"
-    if not click.confirm(question, err=True):
-        raise CommandFailed(f"nothing was {operation.done}", FAILED)
+    confirm(question, declined=f"nothing was {operation.done}")
 
 
 def _report_remaining(node: Connection, operation: Operation, selection: InvocationFilter, tally: Tally) -> None:
@@ -354,8 +354,9 @@ def _select(node: Connection, operation: Operation, selection: InvocationFilter,
     if as_json:
         raise CommandFailed(f"{len(selected):,} invocations match; with --json this needs --yes", USAGE)
     plural = "" if len(selected) == 1 else "s"
-    if not click.confirm(f"{operation.verb.capitalize()} {len(selected):,} invocation{plural}?", err=True):
-        raise CommandFailed(f"nothing was {operation.done}", FAILED)
+    confirm(
+        f"{operation.verb.capitalize()} {len(selected):,} invocation{plural}?", declined=f"nothing was {operation.done}"
+    )
     return selected
 
 

@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
+from holdfast_cluster.cli.common.confirmation import confirm
 from holdfast_cluster.cli.common.connection import Connection, connect
 from holdfast_cluster.cli.common.durations import local_time, with_unit
-from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
+from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import MAY_BE_EMPTY, client_options, dry_run_option, is_dry_run, yes_option
 from holdfast_cluster.cli.common.output import advice, format_value, one_line, print_fields, print_json, print_table
 from holdfast_cluster.cli.common.target import body_bytes
@@ -253,8 +254,7 @@ def delete(names: tuple[str, ...], yes: bool, address: str, as_json: bool) -> No
     if not yes and not is_dry_run():
         if as_json:
             raise CommandFailed("deleting schedules with --json needs --yes", USAGE)
-        if not click.confirm(f"Delete {', '.join(names)}?", err=True):
-            raise CommandFailed("nothing was deleted", FAILED)
+        confirm(f"Delete {', '.join(names)}?", declined="nothing was deleted")
     _apply_to_each(names, "DeleteSchedule", "deleted", address, as_json)
 
 

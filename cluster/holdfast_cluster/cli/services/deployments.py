@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from holdfast_cluster.admin.documents import document_of, enum_name
+from holdfast_cluster.cli.common.confirmation import confirm
 from holdfast_cluster.cli.common.connection import Connection, connect
 from holdfast_cluster.cli.common.dry_run import print_dry_run
 from holdfast_cluster.cli.common.durations import format_span, local_time
@@ -242,12 +243,8 @@ def remove(deployment_id: str | None, drained: bool, force: bool, yes: bool, add
         return
     with connect(address) as node:
         found = _get_deployment(node, deployment_id)
-        if (
-            force
-            and not yes
-            and not click.confirm(f"Remove {found.id} at {found.address}, even if it is in use?", err=True)
-        ):
-            raise CommandFailed("nothing was removed", FAILED)
+        if force and not yes:
+            confirm(f"Remove {found.id} at {found.address}, even if it is in use?", declined="nothing was removed")
         request = admin_pb2.RemoveDeploymentRequest(id=deployment_id, force=force)
         node.rpc(node.admin.RemoveDeployment, request)
     if as_json:

@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from holdfast_cluster.admin.documents import document_of
+from holdfast_cluster.cli.common.confirmation import confirm
 from holdfast_cluster.cli.common.connection import connect
 from holdfast_cluster.cli.common.dry_run import print_dry_run
-from holdfast_cluster.cli.common.failure import FAILED, NOT_FOUND, USAGE, CommandFailed
+from holdfast_cluster.cli.common.failure import NOT_FOUND, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import client_options, dry_run_option, is_dry_run, yes_option
 from holdfast_cluster.cli.common.output import print_json, print_table
 from holdfast_cluster.cli.invocations.jobs import follow
@@ -183,8 +184,8 @@ def delete(name: str, detach: bool, yes: bool, address: str, as_json: bool) -> N
         if is_dry_run():
             print_dry_run(f"delete {what}", as_json, **document_of(preview))
             return
-        if not yes and not click.confirm(f"Delete {what}?", err=True):
-            raise CommandFailed("nothing was deleted", FAILED)
+        if not yes:
+            confirm(f"Delete {what}?", declined="nothing was deleted")
         job = node.rpc(node.admin.DeleteNamespace, request)
         if detach:
             _print(job, job.id, as_json)

@@ -23,7 +23,7 @@ from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._handler.capacity.threads import WorkerThreads
 from holdfast._handler.replay.replay import End as End
 from holdfast._handler.replay.replay import Line as Line
-from holdfast._handler.replay.replay import Replay
+from holdfast._handler.replay.replay import Replay, TracedJournal
 from holdfast._handler.steps.executor import StepExecutor
 from holdfast._registration import ServiceBase
 from holdfast.codec import MARK, Codec, CodecFailed
@@ -38,6 +38,7 @@ from holdfast_proto.framing import (
     completion_of,
 )
 from holdfast_proto.identifiers import JOURNAL_SUFFIX, decode_invocation_id
+from holdfast_proto.workflow_messages import UPDATE_SIGNAL
 
 _NO_CODEC = (
     "its journal was encoded by a codec, but the replay has none. Replay the program that passes the codec to serve(); "
@@ -173,8 +174,22 @@ async def _replay(
         run.close()
         logger.disabled = disabled
         threads.close()
+    if end == "waits" and (names := _abandoned_signals(recording, run.journal)):
+        end, message = "differs", f'the invocation waits for signal "{min(names)}", but with this code {message}'
     key = f"/{invocation.key}" if invocation.key else ""
     return Replayed(f"{invocation.service}{key}/{invocation.handler}", invocation.id, end, message, run.journal.lines)
+
+
+def _abandoned_signals(recording: admin_pb2.InvocationDetail, journal: TracedJournal) -> set[str]:
+    """Return the signals that the invocation waits for and the replayed code does not, which no command records.
+
+    Unless the invocation is suspended, its journal may be ahead of the wait that the node has reported. The code then
+    only needs to have asked for the signal at some point.
+    """
+    invocation = recording.invocation
+    is_at_rest = invocation.status == admin_pb2.SUSPENDED and len(recording.journal) == invocation.journal_size
+    awaited = {each.signal for each in recording.awaiting if each.signal not in ("", UPDATE_SIGNAL)}
+    return awaited - journal.signal_names(pending_only=is_at_rest)
 
 
 def _feed(run: Replay, recording: admin_pb2.InvocationDetail, codec: Codec | None) -> None:

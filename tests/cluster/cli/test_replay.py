@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from pathlib import Path
 
 import click
 import pytest
 
-from holdfast import ObjectContext, VirtualObject
+from holdfast import Context, Endpoint, ObjectContext, Service, VirtualObject
 from holdfast.replaying import NotReplayable, check_journals
 from holdfast_cluster.cli.common.connection import connect
 from holdfast_cluster.cli.invocations.journals import read_journals
 from holdfast_proto.invocation_filter import InvocationFilter
 from tests import app
 from tests.cluster.real_node import RealNode
+from tests.cluster.sql.test_sql import rows
 from tests.waiting import eventually
 
 TESTS = "tests.app"
@@ -276,3 +278,32 @@ def test_an_invocation_without_a_journal_is_refused(real: RealNode, key: str) ->
     real.done("invocations", "attach", invocation)
     result = real.cli("invocations", "replay", invocation, APP)
     assert (result.code, "has no journal" in result.err) == (1, True), result
+
+
+async def test_an_exported_journal_shows_a_renamed_signal(real: RealNode, key: str, tmp_path: Path) -> None:
+    def shop(signal: str) -> Service:
+        service = Service(f"shop{key[:8]}")
+
+        @service.handler
+        def order(ctx: Context) -> str:
+            return ctx.signal(signal, str).result()
+
+        return service
+
+    name = shop("paid").name
+    async with Endpoint([shop("paid")], connect=real.address, version=key).running():
+        invocation = await asyncio.to_thread(real.done, "send", f"{name}/order")
+        await asyncio.to_thread(eventually, lambda: "paid" in real.done("invocations", "why", invocation), "it waits")
+        real.done("invocations", "export", str(tmp_path / "running"), "--service", name)
+    eventually(
+        lambda: real.json("invocations", "list", "--service", name, "--status", "suspended")["invocations"],
+        "it is suspended",
+    )
+    real.done("invocations", "export", str(tmp_path / "suspended"), "--service", name)
+    real.done("invocations", "kill", invocation)
+    [deployment] = rows(real, f"SELECT deployment_id FROM sys_service WHERE name = '{name}'")
+    real.done("deployments", "remove", deployment["deployment_id"], "--force", "--yes")
+    for journals in (tmp_path / "running", tmp_path / "suspended"):
+        await asyncio.to_thread(check_journals, [shop("paid")], journals)
+        with pytest.raises(AssertionError, match='waits for signal "paid"'):
+            await asyncio.to_thread(check_journals, [shop("settled")], journals)

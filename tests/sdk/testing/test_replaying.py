@@ -183,3 +183,53 @@ def test_an_app_without_the_handler_is_refused() -> None:
     other.handler(before)
     with pytest.raises(NotReplayable, match="ran app/code, and the app serves only other/before"):
         replay([other], recording(before))
+
+
+def awaits_signals(*names: str, sent: tuple[str, ...] = ()) -> Code:
+    async def code(ctx: Context) -> str:
+        for name in sent:
+            ctx.send_signal(ctx.id, name, "x")
+        return "".join([await ctx.signal(name, str) for name in names])
+
+    return code
+
+
+def in_status(
+    detail: admin_pb2.InvocationDetail, status: admin_pb2.InvocationStatus.ValueType, signal: str
+) -> admin_pb2.InvocationDetail:
+    """Return the recording as a node gives it once it has learned that the handler waits for ``signal``."""
+    detail.invocation.status = status
+    del detail.awaiting[:]
+    detail.awaiting.add(signal=signal)
+    return detail
+
+
+@pytest.mark.parametrize("status", [admin_pb2.RUNNING, admin_pb2.SUSPENDED])
+def test_a_renamed_signal_differs(status: admin_pb2.InvocationStatus.ValueType) -> None:
+    code = awaits_signals("paid", sent=("early",))
+    recorded = in_status(recording(code, ends=False), status, "paid")
+    assert replay([app(code)], recorded).end == "waits"
+    renamed = replay([app(awaits_signals("settled", sent=("early",)))], recorded)
+    assert (renamed.end, 'signal "paid"' in renamed.message, 'signal "settled"' in renamed.message) == (
+        "differs", True, True
+    )  # fmt: skip
+
+
+def test_a_signal_that_was_renamed_after_it_was_read_differs() -> None:
+    recorded = recording(awaits_signals("paid", sent=("paid",)))
+    assert replay([app(awaits_signals("settled", sent=("paid",)))], recorded).end == "differs"
+
+
+def test_a_suspended_invocation_must_wait_for_the_same_signal_again() -> None:
+    recorded = recording(awaits_signals("paid", "paid", sent=("paid",)), ends=False)
+    in_status(recorded, admin_pb2.SUSPENDED, "paid")
+    assert replay([app(awaits_signals("paid", "settled", sent=("paid",)))], recorded).end == "differs"
+
+
+@pytest.mark.parametrize("status", [admin_pb2.RUNNING, admin_pb2.SUSPENDED])
+def test_a_journal_may_be_ahead_of_the_reported_wait(status: admin_pb2.InvocationStatus.ValueType) -> None:
+    code = awaits_signals("paid", "shipped", sent=("paid",))
+    recorded = in_status(recording(code, ends=False), status, "paid")
+    if status == admin_pb2.SUSPENDED:
+        recorded.invocation.journal_size -= 1  # The signal arrived while the journal's pages were read.
+    assert replay([app(code)], recorded).end == "waits"

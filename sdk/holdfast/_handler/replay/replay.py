@@ -174,7 +174,7 @@ class TracedJournal(Journal):
         self.has_unrecorded_draws = False
         """Whether random values were drawn before a step for which an earlier SDK has not recorded that."""
         self._results: dict[int, protocol_pb2.Notification] = {}
-        self._awaited_signals: list[tuple[Line, SignalWaiter]] = []
+        self._awaited_signals: list[tuple[str, Line, SignalWaiter]] = []
         self._delivered_signals: dict[int, protocol_pb2.Notification] = {}
 
     def receive(self, code: int, body: bytes) -> protocol_pb2.Notification:
@@ -195,7 +195,7 @@ class TracedJournal(Journal):
         super().signal(name, waiter)
         line = Line(f'signal "{name}"', caller())
         self.lines.append(line)
-        self._awaited_signals.append((line, waiter))
+        self._awaited_signals.append((name, line, waiter))
 
     def patched(self, change: str) -> bool:
         issued = len(self.lines)
@@ -208,8 +208,12 @@ class TracedJournal(Journal):
         """Mark the awaited signals that have arrived. Unlike other results, a signal belongs to no line until it is
         delivered.
         """
-        for line, waiter in self._awaited_signals:
+        for _, line, waiter in self._awaited_signals:
             line.result = "" if waiter.is_pending else "came"
+
+    def signal_names(self, *, pending_only: bool) -> set[str]:
+        """Return the names of the signals that the handler has asked for, or only of those that it still expects."""
+        return {name for name, line, _ in self._awaited_signals if not (pending_only and line.result)}
 
     def command(
         self,

@@ -42,8 +42,7 @@ class InvocationFilter(logging.Filter):
             return True
         if in_handler and invocation.replaying:
             return False
-        if invocation.log_level and record.levelno >= invocation.log_level and not hasattr(record, "invocation_id"):
-            _buffer_for_node(invocation, record)  # Only once, even if several log handlers have this filter.
+        _buffer_for_node(invocation, record)
         prefix = f"[{escaped(invocation.path)} {invocation.id}] "
         _set_fields(
             record,
@@ -80,12 +79,17 @@ def replaying() -> bool:
 LINE_CHARACTERS_MAX = 4_000
 """Maximum length of a stored log line. A longer one loses its middle."""
 _PLAIN = logging.Formatter()
+_BUFFERED = "_holdfast_buffered"
+"""The attribute that marks a record as buffered, since it may pass several log handlers."""
 
 
 def _buffer_for_node(invocation: Invocation, record: logging.LogRecord) -> None:
     """Buffer a record for the node, which stores it with the invocation. It is sent with the attempt's next frames, or
     within a second.
     """
+    if not 0 < invocation.log_level <= record.levelno or hasattr(record, _BUFFERED):
+        return
+    setattr(record, _BUFFERED, True)
     try:
         text = _PLAIN.format(record)  # with the traceback, if there is one
     except Exception:  # noqa: BLE001 - bad format arguments; the log handler that prints the record reports them
@@ -127,6 +131,27 @@ def set_up(level: int = logging.INFO) -> None:
     for handler in root.handlers:
         if not any(isinstance(present, InvocationFilter) for present in handler.filters):
             handler.addFilter(InvocationFilter())
+
+
+def keep_lines() -> None:
+    """Store what handlers log with their invocations, without changing what the program's own log shows.
+
+    `set_up` would override the logging of a program that embeds an `Endpoint`. If the program has placed an
+    `InvocationFilter` itself, that alone decides what is stored.
+    """
+    handlers = logging.getLogger().handlers
+    if any(isinstance(present, InvocationFilter) for handler in handlers for present in handler.filters):
+        return
+    for handler in handlers or filter(None, [logging.lastResort]):
+        handler.addFilter(_keep_line)  # It comes after the program's filters, which may remove secrets.
+
+
+def _keep_line(record: logging.LogRecord) -> bool:
+    invocation: Invocation | None
+    invocation, in_handler = getattr(record, "holdfast", None) or current()
+    if invocation is not None and not (in_handler and invocation.replaying):
+        _buffer_for_node(invocation, record)
+    return True
 
 
 def _set_fields(

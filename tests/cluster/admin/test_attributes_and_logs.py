@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import io
 import json
+import logging
 
 import pytest
 
-from holdfast import Client, IngressError, SyncClient
+from holdfast import Client, Context, Endpoint, IngressError, Service, SyncClient
+from holdfast.logging import InvocationFilter
 from tests.cluster.sql.test_sql import rows
 
 
@@ -94,3 +97,30 @@ def test_logs_are_shown_on_request_and_in_sql(real, key, sold):
     assert "packs" not in real.done("invocations", "describe", sold)
     found = rows(real, f"SELECT level, text, attempt FROM sys_logs WHERE id = '{sold}' AND level = 'warning'")
     assert found == [{"level": "warning", "text": f"packs\nfor {key}", "attempt": 1}]
+
+
+@pytest.mark.parametrize("setup", ["no handler", "two handlers", "its own filter"])
+async def test_an_endpoint_in_another_program_keeps_log_lines(real, key, monkeypatch, setup):
+    printed = io.StringIO()
+    handlers = [] if setup == "no handler" else [logging.StreamHandler(printed), logging.StreamHandler(io.StringIO())]
+    for handler in handlers:
+        handler.setFormatter(logging.Formatter("%(service)s %(message)s", defaults={"service": "-"}))
+    if setup == "its own filter":
+        handlers[1].addFilter(InvocationFilter())
+    monkeypatch.setattr(logging.getLogger(), "handlers", handlers)
+    service = Service(f"bare{key[:8]}")
+
+    @service.handler
+    async def work(ctx: Context) -> None:
+        ctx.log.warning("in the handler")
+        await ctx.run(lambda: logging.getLogger("shop").warning("in a step"), name="log")
+
+    async with Endpoint([service], connect=real.address, version=key).running(), Client(real.address) as client:
+        handle = await client.send(work)
+        await handle.result()
+        logging.getLogger("shop").warning("elsewhere", extra={"service": "web"})
+    lines = rows(real, f"SELECT * FROM sys_logs WHERE id = '{handle.id}'")
+    [deployment] = rows(real, f"SELECT deployment_id FROM sys_service WHERE name = '{service.name}'")
+    real.done("deployments", "remove", deployment["deployment_id"], "--force", "--yes")
+    assert [line["text"] for line in lines] == ["in the handler", "in a step"]
+    assert ("web elsewhere" in printed.getvalue()) == bool(handlers), "the program's own records are unchanged"

@@ -22,6 +22,7 @@ Values = Mapping[str, object]
 _PARAMETER = re.compile(r":(\w+)")
 _SERIALIZATION_FAILURE, _DEADLOCK, _FOREIGN_KEY_VIOLATION, _UNDEFINED_TABLE = "40001", "40P01", "23503", "42P01"
 _INSUFFICIENT_PRIVILEGE = "42501"
+_POSTGRES_IDLE = 0  # The transaction status of psycopg 2 and 3 outside a transaction.
 _SQLITE_OK, _SQLITE_DENY, _SQLITE_TRANSACTION = 0, 1, 22  # These are for an authorizer.
 _SQLITE_ERROR, _SQLITE_BUSY, _SQLITE_LOCKED = 1, 5, 6  # These are result codes.
 
@@ -80,13 +81,32 @@ def with_percent_names(statement: str) -> str:
     return _PARAMETER.sub(r"%(\1)s", statement)
 
 
+def require_transaction(connection: Any) -> None:
+    """Raise TransactionEnded if the database has reported that this open connection is outside a transaction.
+
+    PostgreSQL can't be made to refuse a ``ROLLBACK``, and would commit the statements that follow it. So the guards ask
+    this before each statement, which costs no round trip. A session that is read-only by default would do too, but
+    behind a pooler that setting reaches other clients."""
+    if _library_of(type(connection)) in ("sqlite3", "aiosqlite"):
+        has_ended = _is_open(connection) and not connection.in_transaction
+    elif hasattr(connection, "is_in_transaction"):  # asyncpg
+        has_ended = not connection.is_closed() and not connection.is_in_transaction()
+    else:
+        has_ended = getattr(getattr(connection, "info", None), "transaction_status", None) == _POSTGRES_IDLE
+    if has_ended:
+        raise TransactionEnded
+
+
 @asynccontextmanager
 async def sqlite_guard(connection: Any, refused: Sequence[str] = ("COMMIT",)) -> AsyncGenerator[None]:
-    """Make SQLite refuse these statements, since it checks no foreign key by default. Raises TransactionEnded."""
+    """Make SQLite refuse these statements, since it checks no foreign key by default. Raises TransactionEnded.
+
+    Refusing ``BEGIN`` also refuses what would begin a transaction implicitly, as after ``INSERT OR ROLLBACK``."""
     seen: list[str | None] = []
 
     def authorize(action: int, operation: str | None, *_: object) -> int:
-        if action != _SQLITE_TRANSACTION or operation not in refused:
+        would_begin = "BEGIN" in refused and not connection.in_transaction
+        if not would_begin and (action != _SQLITE_TRANSACTION or operation not in refused):
             return _SQLITE_OK
         seen.append(operation)
         return _SQLITE_DENY
@@ -169,11 +189,24 @@ class _Psycopg(Driver):
             refusals.append(TransactionEnded())
             raise refusals[-1]
 
-        self.connection.commit = self.connection.rollback = refuse
+        def wait_in_transaction(*args: Any, **kwargs: Any) -> Any:
+            """psycopg sends everything through ``wait``."""
+            if connection.pgconn.transaction_status == _POSTGRES_IDLE:
+                connection.pgconn.finish()  # Its open blocks can't be left in order otherwise. A pool replaces it.
+                refuse()
+            return wait(*args, **kwargs)
+
+        connection, wait = self.connection, self.connection.wait
+        connection.commit = connection.rollback = refuse
+        connection.wait = wait_in_transaction
         try:
             yield
+        except Exception as error:
+            if refusals and connection.closed:
+                raise TransactionEnded from error
+            raise
         finally:
-            del self.connection.commit, self.connection.rollback
+            del connection.commit, connection.rollback, connection.wait
         if refusals:
             raise refusals[0]
 
@@ -192,11 +225,37 @@ def _with_numbers(statement: str) -> tuple[str, list[str]]:
     return _PARAMETER.sub(lambda found: f"${names.index(found[1]) + 1}", statement), names
 
 
+@cache
+def _closed_outside_transaction(kind: Any) -> Any:
+    """Return a subclass of asyncpg's connection, which has no hooks but asks ``is_closed`` before each statement."""
+
+    def is_closed(connection: Any) -> bool:
+        return bool(kind.is_closed(connection)) or not connection.is_in_transaction()
+
+    return type(kind)(kind.__name__, (kind,), {"__slots__": (), "__module__": kind.__module__, "is_closed": is_closed})
+
+
 class _Asyncpg(Driver):
     @asynccontextmanager
     async def transaction(self) -> AsyncGenerator[None]:
         async with self.connection.transaction():
             yield
+
+    @asynccontextmanager
+    async def guard(self) -> AsyncGenerator[None]:
+        connection = getattr(self.connection, "_con", self.connection)  # A pool lends a proxy.
+        kind = connection.__class__
+        try:
+            connection.__class__ = _closed_outside_transaction(kind)
+            try:
+                yield
+            finally:
+                connection.__class__ = kind
+        except Exception as error:
+            if _library_of(type(error)) == "asyncpg":
+                require_transaction(connection)
+            raise
+        require_transaction(connection)
 
     async def change(self, statement: str, values: Values) -> int:
         text, names = _with_numbers(statement)
@@ -265,10 +324,22 @@ class _SqlAlchemy(Driver):
 
     @asynccontextmanager
     async def guard(self) -> AsyncGenerator[None]:
-        async with super().guard() if self._sqlite is None else sqlite_guard(self._sqlite):
-            yield
+        from sqlalchemy import event
+
+        connection = self._core.connection.driver_connection
+
+        def check(*_: object) -> None:
+            require_transaction(connection)
+
+        event.listen(self._core, "before_cursor_execute", check)
+        try:
+            async with super().guard() if self._sqlite is None else sqlite_guard(self._sqlite):
+                yield
+        finally:
+            event.remove(self._core, "before_cursor_execute", check)
         if not self._transaction.is_active:
             raise TransactionEnded
+        check()  # A session is flushed next.
 
     async def change(self, statement: str, values: Values) -> int:
         return int(await self._call(lambda _: self._core.execute(_as_clause(statement), values).rowcount))

@@ -22,7 +22,14 @@ from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
 from holdfast._handler.capacity.threads import describe
 from holdfast._transactions import table
-from holdfast._transactions.drivers import Driver, TransactionEnded, Values, sqlite_guard, with_percent_names
+from holdfast._transactions.drivers import (
+    Driver,
+    TransactionEnded,
+    Values,
+    require_transaction,
+    sqlite_guard,
+    with_percent_names,
+)
 from holdfast._transactions.wrapper import wrap
 from holdfast.errors import DefinitionError, UsageError
 
@@ -83,11 +90,16 @@ class _Django(Driver):
 
     @asynccontextmanager
     async def guard(self) -> AsyncGenerator[None]:
+        connection = self.connection.connection
+
+        def execute_in_transaction(execute: Callable[..., Any], *args: Any) -> Any:
+            require_transaction(connection)
+            return execute(*args)
+
         try:
-            async with (
-                sqlite_guard(self.connection.connection, ("COMMIT", "ROLLBACK")) if self.is_sqlite else super().guard()
-            ):
-                yield
+            async with sqlite_guard(connection, ("COMMIT", "ROLLBACK")) if self.is_sqlite else super().guard():
+                with self.connection.execute_wrapper(execute_in_transaction):
+                    yield
         except transaction.TransactionManagementError as error:
             raise TransactionEnded from error
         if self.connection.needs_rollback:

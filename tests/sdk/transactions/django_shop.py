@@ -50,6 +50,9 @@ async def main() -> None:
         {"commit": transaction.commit, "rollback": lambda: transaction.set_rollback(True)}.get(
             how, lambda: execute(how)
         )()
+        if how == "ROLLBACK":
+            execute(TAKE)
+            execute("COMMIT")
 
     async def order(ctx: Context, mistake: str = "") -> list[int]:
         if mistake:
@@ -59,7 +62,7 @@ async def main() -> None:
     services, handler = service_of(order)
     async with Engine(services, crash_rate=0.6, seed=1, interceptors=[DatabaseConnections()]) as engine:
         assert await engine.call(handler) == committed == [0, 1, 2, 3]
-    for mistake in ("commit", "rollback", "COMMIT"):
+    for mistake in ("commit", "rollback", "COMMIT", "ROLLBACK"):
         async with Engine(services, interceptors=[DatabaseConnections()]) as engine:
             with pytest.raises(HandlerFailed, match="ends its transaction"):
                 await engine.call(handler, mistake)

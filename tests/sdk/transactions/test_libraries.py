@@ -89,6 +89,81 @@ async def test_a_function_that_ends_its_transaction_or_returns_no_data_is_refuse
 
 
 @with_each_library
+@pytest.mark.parametrize("ending", ["ROLLBACK", "COMMIT"])
+async def test_nothing_is_written_after_the_function_has_ended_its_transaction_in_sql(shop, ending):
+    async def take(db):
+        for statement in (TAKE, ending, TAKE, f"WITH unused AS (SELECT 1) {TAKE}", "BEGIN", TAKE, "COMMIT"):
+            with suppress(Exception):
+                await db.run(statement)
+
+    with pytest.raises(HandlerFailed, match="ends its"):
+        await run_once(shop.step(take))
+    assert shop.taken == shop.rows == 0
+
+
+@pytest.mark.parametrize("shop", ON_SQLITE, indirect=True)
+async def test_nothing_is_written_after_a_conflict_clause_has_rolled_back(shop):
+    async def take(db):
+        with suppress(Exception):
+            await db.run("INSERT OR ROLLBACK INTO stock (rowid) VALUES (1)")
+        await db.run(TAKE)
+
+    with pytest.raises(HandlerFailed, match="ends its"):
+        await run_once(shop.step(take))
+    assert shop.taken == shop.rows == 0
+
+
+@pytest.mark.parametrize("shop", ["sqlite session", ON_POSTGRES[-3]], indirect=True)
+async def test_a_session_is_not_flushed_after_a_rollback_in_sql(shop):
+    from sqlalchemy import text
+    from sqlalchemy.orm import registry
+    from sqlmodel import Field, SQLModel
+
+    class Base(SQLModel, registry=registry()): ...
+
+    class Stock(Base, table=True):
+        count: int = Field(primary_key=True)
+
+    def add(session) -> None:
+        session.execute(text("ROLLBACK"))
+        session.add(Stock(count=1))
+
+    options = {"connect_args": {"isolation_level": None}} if shop.is_sqlite else {}
+    with pytest.raises(HandlerFailed, match="ends its"):
+        await run_once(transaction_step(shop.connect(**options))(add))
+    assert len(shop.query("SELECT * FROM stock")) == 1
+
+
+@pytest.mark.parametrize("shop", [ON_POSTGRES[3]], indirect=True)
+async def test_a_prepared_statement_is_refused_after_a_rollback_and_the_pool_stays_usable(shop):
+    import asyncpg
+
+    async def take(db, ending):
+        prepared = await db.given.prepare(TAKE)
+        await db.run(ending)
+        await prepared.fetch()
+
+    async with asyncpg.create_pool(shop.address, min_size=1, max_size=1) as pool:
+        step = shop.step(take, pool.acquire)
+        with pytest.raises(HandlerFailed, match="ends its"):
+            await run_once(step, "ROLLBACK")
+        await run_once(step, "SELECT 1")
+    assert shop.taken == shop.rows == 1
+
+
+@pytest.mark.parametrize("shop", [ON_POSTGRES[1]], indirect=True)
+async def test_a_rollback_inside_a_nested_block_is_refused(shop):
+    async def take(db):
+        with db.given.transaction():
+            await db.run("ROLLBACK")
+            await db.run(TAKE)
+
+    with pytest.raises(HandlerFailed, match="ends its"):
+        await run_once(shop.step(take))
+    assert shop.taken == shop.rows == 0
+
+
+@with_each_library
 async def test_a_savepoint_is_allowed(shop):
     async def take(db):
         for statement in (TAKE, "SAVEPOINT part", TAKE, "ROLLBACK TO part"):

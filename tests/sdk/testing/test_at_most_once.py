@@ -183,6 +183,44 @@ async def test_a_resource_that_does_not_open_is_retried_because_the_function_was
         assert await engine.call(pay) == "paid"
 
 
+class RetriesConnections(Interceptor):
+    async def step(self, step, proceed):
+        try:
+            return await proceed()
+        except ConnectionError:
+            return await proceed()
+
+
+@pytest.mark.parametrize("interceptors", [[], [RetriesConnections()]])
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("fails_in", ["opening", "function", "closing"])
+async def test_an_error_in_a_generator_is_retried_only_before_the_function(fails_in, is_async, interceptors) -> None:
+    events = []
+
+    def reach(place: str) -> None:
+        events.append(place)
+        if place == fails_in and events.count(place) == 1:
+            raise ConnectionError if place == "opening" else OSError
+
+    def connection():
+        reach("opening")
+        yield "paid"
+        reach("closing")
+
+    def blocking(bank: str = needs(connection)) -> str:
+        reach("function")
+        return bank
+
+    async def awaiting(bank: str = needs(connection)) -> str:
+        return blocking(bank)
+
+    service, pay = serving(awaiting if is_async else blocking)
+    async with Engine([service], interceptors=interceptors) as engine:
+        result = await engine.call(pay)
+    assert result.startswith("paid" if fails_in == "opening" else "TerminalError")
+    assert events.count("function") == 1
+
+
 async def test_an_interceptor_cannot_repeat_the_step() -> None:
     class Twice(Interceptor):
         async def step(self, step, proceed):

@@ -34,7 +34,7 @@ from typing import Any, Protocol
 from holdfast._handler.capacity.pool import Pool
 from holdfast._handler.capacity.threads import Job, WorkerThreads, exit_forked_child
 from holdfast._handler.steps.abandoned_threads import AbandonedThreads
-from holdfast._handler.steps.local_limits import LocalLimits
+from holdfast._handler.steps.local_limits import LocalLimit, LocalLimits
 from holdfast._handler.steps.references import STEP_DRAWS
 from holdfast._handler.steps.resources import (
     OpenResources,
@@ -123,11 +123,12 @@ class Facilities(Protocol):
 class _ThreadCall:
     """One call of a plain ``def``. The thread and the event loop race to begin it or to withdraw it."""
 
-    __slots__ = ("_ticket", "error", "has_returned", "is_withdrawn", "job", "value")
+    __slots__ = ("_is_opening", "_ticket", "error", "has_returned", "is_withdrawn", "job", "value")
 
     def __init__(self, job: Job) -> None:
         self.job = job
         self._ticket = [True]  # Removing it is atomic, and costs less than a lock.
+        self._is_opening = False  # The thread has got as far as the resources, but not to the function.
         self.is_withdrawn = False
         self.has_returned = False
         self.value: Any = None
@@ -135,7 +136,15 @@ class _ThreadCall:
 
     @property
     def has_begun(self) -> bool:
-        return not self._ticket and not self.is_withdrawn
+        """A thread that is still opening resources counts, because nothing keeps it from calling the function."""
+        return not self._ticket and not self.is_withdrawn and not self.has_failed_to_open
+
+    @property
+    def has_failed_to_open(self) -> bool:
+        return self.has_returned and self._is_opening
+
+    def _note_open(self) -> None:
+        self._is_opening = False
 
     def withdraw(self) -> None:
         """Keep the function from being called, unless the thread has been faster."""
@@ -158,10 +167,14 @@ class _ThreadCall:
         process = getpid()
         try:
             if THREAD_SCOPE in context or (kwargs and has_unshared(kwargs)):
+                self._is_opening = True
                 with context[THREAD_SCOPE](context) if THREAD_SCOPE in context else nullcontext():
                     if has_unshared(kwargs):
-                        self.value = context.run(call_with_unshared_in_thread, step.function, step.args, kwargs)
+                        self.value = context.run(
+                            call_with_unshared_in_thread, step.function, step.args, kwargs, self._note_open
+                        )
                     else:
+                        self._note_open()
                         self.value = context.run(step.function, *step.args, **kwargs)
             else:
                 self.value = context.run(step.function, *step.args, **kwargs)
@@ -377,12 +390,15 @@ class GuardedExecution(Execution):
         limit = self._step.policy.limit
         if limit is None or limit.name:
             return await self._prepare_and_run()
-        permits = self._facilities.limits.of(limit)
+        step = self._step
+        return await self._with_permits(*self._facilities.limits.of(limit, step.invocation.id, step.function))
+
+    async def _with_permits(self, permits: LocalLimit, *others: LocalLimit) -> Any:
         if permits.is_used_up:
             self._wait_for(permits)
         acquired_at = await permits.acquire()
         try:
-            return await self._prepare_and_run()
+            return await (self._with_permits(*others) if others else self._prepare_and_run())
         finally:
             if self._call is not None and self.thread_runs:  # A thread can't be stopped, so it keeps its permit.
                 self._call.job.on_end.append(partial(permits.release, acquired_at))
@@ -513,7 +529,8 @@ class GuardedExecution(Execution):
 
     async def _call_function(self, kwargs: Mapping[str, Any]) -> Any:
         step = self._step
-        if step.policy.at_most_once and (self._is_called or self._call is not None):
+        is_in_thread = self._call is not None and not self._call.has_failed_to_open
+        if step.policy.at_most_once and (self._is_called or is_in_thread):
             raise UsageError(f"an interceptor called step {step.name!r} a second time, but it runs at most once")
         if step.is_settled and not self.has_begun:
             raise NotBegun

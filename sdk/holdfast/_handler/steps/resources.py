@@ -144,10 +144,13 @@ async def call_with_unshared(
     raise _swallowed()
 
 
-def call_with_unshared_in_thread(function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
+def call_with_unshared_in_thread(
+    function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any], on_open: Callable[[], None]
+) -> Any:
     """Like `call_with_unshared`, in a step's thread, which may outlive the step's timeout."""
     with ExitStack() as stack:
         opened = {name: _enter(stack, each.provider()) for name, each in kwargs.items() if type(each) is Unshared}
+        on_open()
         return function(*args, **{**kwargs, **opened})
     raise _swallowed()
 

@@ -22,8 +22,8 @@ import msgspec
 from holdfast._values.changes import field_names
 from holdfast._values.parts import parts_of
 from holdfast.errors import InvalidValue
+from holdfast_proto.related_rows import RELATED
 
-RELATED = "$related"
 _Links = dict[str, int | list[int] | bool]
 
 

@@ -279,3 +279,9 @@ def test_the_command_refuses_unsafe_or_wrong_options(options, message, tmp_path,
 def test_a_recorded_cancellation_counts_however_the_handler_words_it(code, message, recorded, is_cancelled):
     invocation = admin_pb2.Invocation(failure={"code": code, "message": message}, **recorded)
     assert was_cancelled(invocation) == is_cancelled
+
+
+def test_a_tool_result_has_no_related_rows():
+    stored = b'{"id":1,"$related":{"rows":[{"password":"secret"}],"links":[{"users":[1]},{}]}}'
+    result = Output("application/json", is_record=True).result(stored, "inv_1")
+    assert (result.structured_content, result.content[0].text) == ({"id": 1}, '{"id":1}')

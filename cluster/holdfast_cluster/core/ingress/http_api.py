@@ -419,7 +419,7 @@ class HttpCall(CallRequest):
             body = error_body(failure.code or status, failure.message, "invocation", dict(failure.metadata))
             self.responder.respond(status, head + ERROR_FROM_INVOCATION, body)
         elif value:
-            self.responder.respond(200, head + self.response_type.with_body + CORS, value)
+            self.responder.respond(200, head + self.response_type.with_body + CORS, self.response_type.body_of(value))
         else:
             self.responder.respond(200, head + self.response_type.without_body + CORS)
 

@@ -20,6 +20,7 @@ from holdfast_proto.events import CODED_HEADER
 from holdfast_proto.identifiers import PATH_HEADER
 from holdfast_proto.passed_headers import PASSED_HEADER
 from holdfast_proto.refusals import Reason
+from holdfast_proto.related_rows import without_related_rows
 from holdfast_proto.schemas import TYPE_CHECKED_BYTES_MAX, misfit_of
 from holdfast_proto.text import Unreadable, check_json, json_bytes, original_encoding, parse_attribute
 from holdfast_proto.workflow_messages import START_HEADER, split_start
@@ -106,6 +107,13 @@ class ResponseType(NamedTuple):
 
     with_body: bytes = b""
     without_body: bytes = b""
+
+    def body_of(self, result: bytes) -> bytes:
+        """Return what an HTTP reader gets of a result: no related rows, unless it is declared not to be JSON."""
+        shown = without_related_rows(result)
+        if shown is result or not self.with_body:
+            return shown
+        return shown if is_json(self.with_body.decode().partition(":")[2]) else result
 
 
 def response_type(rule: PayloadRule) -> ResponseType:

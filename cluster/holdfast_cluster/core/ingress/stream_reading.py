@@ -19,6 +19,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 from holdfast_cluster.core.http.message import CORS, Responder, error_body
 from holdfast_cluster.core.ingress.ingress import Ingress
+from holdfast_cluster.core.ingress.payloads import ResponseType
 from holdfast_cluster.core.ingress.requests import IngressRequest
 from holdfast_cluster.core.routing.ingress_error import IngressError, TimedOut
 from holdfast_cluster.core.routing.messages import Answer, Result, StreamRead
@@ -108,7 +109,8 @@ class EventStream:
             caller = await authorize()
             self._set_silence(UNKNOWN_SECONDS_MAX)
             async for page in StreamPages(ingress, self._id, offset, caller):
-                self._write(b"".join(map(_event, page.parts)) + (b"" if page.result is None else _end(page.result)))
+                end = b"" if page.result is None else _end(ingress, page.result)
+                self._write(b"".join(map(_event, page.parts)) + end)
                 while not responder.is_writable:
                     drained = self._loop.create_future()
                     responder.on_drained = lambda drained=drained: drained.done() or drained.set_result(None)
@@ -148,9 +150,10 @@ def _event(part: StreamPart) -> bytes:
     return b"".join([b"id: %d\n%b" % (part.offset + place, _data(value)) for place, value in enumerate(part.values)])
 
 
-def _end(result: Result) -> bytes:
+def _end(ingress: Ingress, result: Result) -> bytes:
     if result.failure is None:
-        return b"event: result\nid: %b\n" % ENDED + _data(result.value or b"")
+        declared = ResponseType() if result.ran is None else ingress.requests.response_type_of(*result.ran)
+        return b"event: result\nid: %b\n" % ENDED + _data(declared.body_of(result.value or b""))
     failure = result.failure
     body = error_body(failure.code, failure.message, "invocation", dict(failure.metadata))
     return b"event: failure\nid: %b\n" % ENDED + _data(body)

@@ -25,6 +25,7 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import ingress_pb2 as ingress
 from holdfast_proto.identifiers import PATH_HEADER
 from holdfast_proto.mcp_tools import HINTS, HINTS_METADATA, OFFERED_METADATA, PARAMETER_METADATA
+from holdfast_proto.related_rows import without_related_rows
 
 SEPARATOR = "-"
 """Joins service and handler to a tool's name. No handler's name contains it, and unlike a dot or a slash, the APIs of
@@ -48,7 +49,7 @@ class Output(msgspec.Struct, frozen=True, array_like=True):
 
     def result(self, value: bytes, invocation_id: str) -> mcp.CallToolResult:
         if self.media_type == JSON:
-            return self._json_result(value)
+            return self._json_result(without_related_rows(value))
         if not value:
             return mcp.CallToolResult(content=[])
         if self.media_type.startswith("text/"):

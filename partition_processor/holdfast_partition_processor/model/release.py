@@ -154,6 +154,8 @@ OWNERS_FORMAT = 5
 """From this format on, a call records for which key it was made, and whether others use it; see `model.erasure`."""
 IDLE_GATHERINGS_FORMAT = 5
 """From this format on, a gathering forgets the names in its latest call when that has ended."""
+ATTRIBUTE_LIMIT_FORMAT = 5
+"""From this format on, an invocation that sets too many attributes pauses instead of being retried."""
 
 
 def required_format(command: c.Command) -> int:

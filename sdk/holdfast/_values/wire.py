@@ -197,6 +197,16 @@ def to_attributes(attributes: Mapping[str, object]) -> list[pb.Attribute]:
     ]
 
 
+def attribute_names_after(names: frozenset[str], changes: Mapping[str, object]) -> frozenset[str]:
+    """Return the names of an invocation's attributes after ``changes``. Raises TerminalError (400) for too many."""
+    after = names.union(changes).difference(name for name, value in changes.items() if value is None)
+    if len(after) > ATTRIBUTES_MAX:
+        raise TerminalError(
+            f"the invocation would have {len(after)} attributes, the limit is {ATTRIBUTES_MAX}", code=400
+        )
+    return after
+
+
 def _to_attribute(name: str, value: object) -> pb.Attribute:
     what = f"the attribute {name}"
     if not name or "=" in name:

@@ -19,6 +19,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Attribute
 from holdfast_partition_processor.model.frame_body import InvalidFrame, check_length
 from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.release import ATTRIBUTE_LIMIT_FORMAT
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.text import attribute_text
 
@@ -26,6 +27,10 @@ ATTRIBUTES_MAX = 32
 """Maximum number of attributes of one invocation. They are in its row, which every step rewrites."""
 NAME_BYTES_MAX = 64
 TEXT_BYTES_MAX = 1_024
+
+
+class TooManyAttributes(InvalidFrame):
+    """The SDK refuses most such commands, but does not count those of callers, questions or earlier journals."""
 
 
 def check(name: str, message: pb.SetAttributesCommandMessage) -> None:
@@ -51,7 +56,9 @@ def set_attributes(context: ApplyContext, update: InvocationUpdate, message: pb.
         else:
             after[each.name] = getattr(each, which)
     if len(after) > ATTRIBUTES_MAX:
-        raise InvalidFrame(f"SetAttributes: the invocation would have {len(after)}, the limit is {ATTRIBUTES_MAX}")
+        if context.format < ATTRIBUTE_LIMIT_FORMAT:
+            raise InvalidFrame(f"SetAttributes: the invocation would have {len(after)}, the limit is {ATTRIBUTES_MAX}")
+        raise TooManyAttributes(f"the invocation would have {len(after)} attributes, the limit is {ATTRIBUTES_MAX}")
     remove_from_index(context, update.row)
     update.row = replace(update.row, attributes=tuple(after.items()))
     add_to_index(context, update.row)

@@ -91,6 +91,9 @@ def apply_effects(context: ApplyContext, command: c.Effects) -> None:
                     effect(context, update, message)
             elif _FRAMES[code](context, update, frame, message):
                 return
+    except attributes.TooManyAttributes as error:  # Each retry would set them again.
+        lifecycle.pause(context, update, _abort(context, update, str(error), Status.PAUSED))
+        return
     except InvalidFrame as error:
         _refuse(context, update, str(error))
         return
@@ -198,13 +201,19 @@ def _end(context: ApplyContext, update: InvocationUpdate) -> None:
 
 def _refuse(context: ApplyContext, update: InvocationUpdate, problem: str) -> None:
     """Fail the attempt because of an invalid frame that the leader let through. Earlier frames remain applied."""
-    failure = c.Failure(PROTOCOL_VIOLATION, f"the endpoint sent a frame that can't be applied: {problem}")
     delay_ms = min(REFUSED_RETRY_MS << min(update.retry_count, 16), REFUSED_RETRY_MS_MAX)
+    last = _abort(context, update, f"the endpoint sent a frame that can't be applied: {problem}", Status.BACKING_OFF)
+    lifecycle.back_off(context, update, last, context.now_ms + delay_ms)
+
+
+def _abort(context: ApplyContext, update: InvocationUpdate, message: str, then: Status) -> LastFailure:
+    """End the running attempt, and record its failure."""
+    failure = c.Failure(PROTOCOL_VIOLATION, message)
     context.actions.append(AbortAttempt(update.id))
     if update.row.target.type is c.HandlerType.EXCLUSIVE:
         locks.interrupt(context, update.object)
-    update.record(context, Status.BACKING_OFF, failure)
-    lifecycle.back_off(context, update, LastFailure(failure, context.now_ms), context.now_ms + delay_ms)
+    update.record(context, then, failure)
+    return LastFailure(failure, context.now_ms)
 
 
 def apply_attempt_failed(context: ApplyContext, command: c.AttemptFailed) -> None:

@@ -62,6 +62,7 @@ class Core(msgspec.Struct, eq=False):
     newer_fields: Sequence[ep.NewerField]  # those of `opening`, whose repeated fields are slow to read
     conversion: Conversion | None = None
     after_replay: Callable[[], None] | None = None
+    attribute_names: frozenset[str] = frozenset()  # those that `ctx.set_attributes` has set in this journal
 
     @property
     def log(self) -> logging.LoggerAdapter[logging.Logger]:

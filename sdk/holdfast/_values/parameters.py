@@ -43,7 +43,17 @@ _SIMPLE = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KE
 class Parameters:
     """The parameters of one handler, without the context."""
 
-    __slots__ = ("_declared", "_names", "_parameters", "_plain", "_serdes", "_single", "error_name", "signature")
+    __slots__ = (
+        "_declared",
+        "_names",
+        "_parameters",
+        "_plain",
+        "_serdes",
+        "_single",
+        "error_name",
+        "has_optional_members",
+        "signature",
+    )
 
     def __init__(
         self, signature: inspect.Signature, hints: Mapping[str, Any], single: Serde[Any] | None = None
@@ -66,6 +76,8 @@ class Parameters:
             for parameter in self._parameters
         }
         self._single = self._serdes[self._parameters[0].name] if len(self._parameters) == 1 else None
+        self.has_optional_members = self._single is None and any(p.default is not p.empty for p in self._parameters)
+        """Whether a body that is not empty can leave a parameter to its default."""
         by_name = self._single is None or self._parameters[0].kind is inspect.Parameter.KEYWORD_ONLY
         # The fast path of `decode`, for a handler with one positional parameter.
         self._plain = None if by_name or self._single is None else self._single.deserialize
@@ -124,10 +136,18 @@ class Parameters:
         values = dict(self._declared.bind(*args, **kwargs).arguments)
         return values if self._single is None else values.get(self._parameters[0].name)
 
-    def in_query(self, url: str) -> str | None:
-        """Return the name of a parameter that was mistakenly passed in the query string of ``url``, if any."""
+    def check_query(self, url: str, body: bytes) -> None:
+        """Raise InvalidValue if the query string of ``url`` names a parameter that ``body`` omits, which would silently
+        get its default. Other names are allowed: senders add them to track requests, or repeat a part of the body.
+        """
+        if "?" not in url or (body and self._single is not None):
+            return
         query = parse_qsl(url.partition("?")[2], keep_blank_values=True)
-        return next((name for name, _ in query if name in self._names and name != "delay"), None)
+        named = [name for name, _ in query if name in self._names and name != "delay"]
+        given = self._members(body) if named else {}
+        for name in named:
+            if name not in given:
+                raise InvalidValue(f"`{name}` is in the URL's query string; arguments go into the body, as JSON")
 
     def decode(self, body: bytes) -> tuple[list[Any], dict[str, Any]]:
         """Return the positional and keyword arguments in a body. Raises InvalidValue, which names the parameter."""
@@ -177,13 +197,16 @@ class Parameters:
             return [], {parameter.name: value}
         return [value], {}
 
-    def _decode_members(self, body: bytes) -> dict[str, Any]:
+    def _members(self, body: bytes) -> dict[str, msgspec.Raw]:
         try:
-            members = _OBJECT.decode(body or b"{}")
+            return _OBJECT.decode(body or b"{}")
         except msgspec.DecodeError as error:
             raise InvalidValue(f"expected a JSON object with {', '.join(sorted(self._names))}: {error}") from None
         except RecursionError:
             raise InvalidValue(TOO_DEEP) from None
+
+    def _decode_members(self, body: bytes) -> dict[str, Any]:
+        members = self._members(body)
         unknown = members.keys() - self._names
         if unknown:
             raise InvalidValue(f"unknown `{min(unknown)}`; the parameters are {', '.join(sorted(self._names))}")

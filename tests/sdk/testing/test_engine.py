@@ -436,6 +436,41 @@ async def test_attributes_have_limits(attributes: dict[str, Any], text: str) -> 
             await engine.call(order)
 
 
+async def test_an_attribute_beyond_the_limit_is_refused_where_it_is_set() -> None:
+    shop = Service("shop")
+
+    @shop.handler
+    async def order(ctx: Context) -> str:
+        for number in range(32):
+            ctx.set_attributes(**{f"n{number}": 1})
+        ctx.set_attributes(n0=2, n1=None, other=1)
+        with pytest.raises(TerminalError, match="33 attributes, the limit is 32") as refused:
+            ctx.set_attributes(n0=None, extra=1, more=1)
+        await ctx.sleep("1h")
+        ctx.set_attributes(n2=None, last=1)
+        return str(refused.value.code)
+
+    async with Engine([shop]) as engine:
+        assert await engine.call(order) == "400"
+        (found,) = await engine.find(n0=2, last=1)
+        assert len(found.attributes) == 32
+
+
+async def test_an_invocation_pauses_if_earlier_attributes_take_it_beyond_the_limit() -> None:
+    """The app does not know those of the caller, or those from before a checkpoint."""
+    shop = Service("shop")
+
+    @shop.handler
+    async def order(ctx: Context, number: int) -> None:
+        ctx.set_attributes(**{f"n{number}-{each}": 1 for each in range(11)})
+        if number < 2:
+            await ctx.checkpoint(number + 1)
+
+    async with Engine([shop]) as engine:
+        with pytest.raises(HandlerFailed, match=r"paused: .*33 attributes, the limit is 32"):
+            await engine.call(order, 0)
+
+
 async def test_argument_in_the_query_string_is_refused_instead_of_defaulted() -> None:
     """Users of web frameworks expect `GET /shop/listing?page=7` to work."""
     shop = Service("shop")
@@ -453,6 +488,26 @@ async def test_argument_in_the_query_string_is_refused_instead_of_defaulted() ->
             assert await asked.call(listing, 2) == 2
         for path in ("/shop/listing", "/shop/listing?token=page", "/shop/listing/send?delay=1s"):
             assert await engine.options(headers={"x-restate-ingress-path": path}).call(listing) == 1
+
+
+async def test_argument_in_the_query_string_is_refused_if_the_body_omits_it() -> None:
+    shop = Service("shop")
+
+    @shop.handler
+    async def listing(ctx: Context, shelf: str, page: int = 1) -> int:
+        if shelf == "moved":
+            await ctx.checkpoint("tea")  # Its arguments replace the body, but the URL remains.
+        return page
+
+    async with Engine([shop]) as engine:
+        asked = engine.options(headers={"x-restate-ingress-path": "/shop/listing?utm=x&shelf=tea&page=7"})
+        with pytest.raises(TerminalError, match=r"`page` is in the URL's query string") as refused:
+            await asked.call(listing, "tea")
+        assert refused.value.code == 400
+        assert await asked.call(listing, "tea", 7) == 7
+        assert await asked.call(listing, "moved", 7) == 1
+        for path in ("/shop/listing?utm=page&shelf=tea", "/hooks/receive?page=7"):  # A caller passes on the second.
+            assert await engine.options(headers={"x-restate-ingress-path": path}).call(listing, "tea") == 1
 
 
 @pytest.mark.parametrize("iterations", range(8))

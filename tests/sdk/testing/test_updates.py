@@ -741,3 +741,24 @@ async def test_what_an_update_changes_before_it_refuses_is_kept(what: str) -> No
         await engine.crash("app")
         await engine.call(close["k"])
         assert ended == {"refuse"}, "the replay applies it again"
+
+
+async def test_an_argument_in_the_query_string_is_refused_instead_of_defaulted() -> None:
+    workflow = Workflow("shop")
+
+    @workflow.main
+    async def run(ctx: WorkflowContext) -> None:
+        await ctx.handle_updates(Cart())
+
+    @workflow.update
+    def add(ctx: WorkflowContext, cart: Cart, item: str, count: int = 1) -> int:
+        cart.items += [item] * count
+        return len(cart.items)
+
+    async with Engine([workflow]) as engine:
+        await engine.send(run["a"])
+        asked = engine.options(headers={"x-restate-ingress-path": "/shop/a/add?count=5"})
+        with pytest.raises(TerminalError, match="`count` is in the URL's query string") as refused:
+            await asked.call(add["a"], "tea")
+        assert refused.value.code == 400
+        assert await asked.call(add["a"], "tea", 5) == 5

@@ -11,13 +11,13 @@ import msgspec
 from holdfast._handler.attempt.core import Arguments, Core
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.attempt.newer_fields import DroppedField, ForeignValue, check_fields
+from holdfast._handler.attempt.node_features import NAMED_REFERENCE_FEATURES
 from holdfast._handler.diagnostics.failure import final_cause, raised_at
 from holdfast._handler.journal import commands
 from holdfast._handler.journal.rules import TASK_RULES, VALUE_RULES
 from holdfast._handler.runners.runner import Outcome
 from holdfast._values import wire
 from holdfast._values.changes import ALLOWS_CHANGES, HAS_EARLIER_CHECKS, enabling
-from holdfast._values.rows import RELATED
 from holdfast.errors import InvalidValue, TerminalError
 from holdfast.serde import Serde
 from holdfast_proto import endpoint_pb2 as ep
@@ -25,6 +25,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.endings import FAILURE_HEADER, FailureReport
 from holdfast_proto.framing import MessageType
 from holdfast_proto.identifiers import PATH_HEADER
+from holdfast_proto.related_rows import RELATED
 from holdfast_proto.schemas import has_shape
 
 _RELATED = RELATED.encode()
@@ -39,10 +40,11 @@ def decode_arguments(core: Core) -> Arguments | Outcome:
         if parameters.error_name is not None:
             arguments = parameters.decode_with_error(invocation.body, _reported_error(invocation))
         else:
-            if not (invocation.body or core.journal.has_commands):
+            may_omit = not invocation.body or (parameters.has_optional_members and _has_callers_body(core.opening))
+            if may_omit and not core.journal.has_commands:
                 urls = [header.value for header in invocation.raw_headers if header.key == PATH_HEADER]
-                if urls and (name := parameters.in_query(urls[0])) is not None:  # It would silently get its default.
-                    raise InvalidValue(f"`{name}` is in the URL's query string; arguments go into the body, as JSON")
+                if urls and (not invocation.body or _is_url_of(core.definition.name, urls[0])):
+                    parameters.check_query(urls[0], invocation.body)
             arguments = parameters.decode(invocation.body)
     except InvalidValue as error:
         arguments = _decode_invalid(core, f"input of {core.definition.path} is not valid: {error}")
@@ -52,6 +54,16 @@ def decode_arguments(core: Core) -> Arguments | Outcome:
         except DroppedField as error:
             return Outcome(error=error)
     return arguments
+
+
+def _has_callers_body(opening: ep.Open) -> bool:
+    """Return whether the node shows that no checkpoint has replaced the input. A checkpoint keeps the caller's URL."""
+    return opening.features >= NAMED_REFERENCE_FEATURES and not opening.name_seed
+
+
+def _is_url_of(handler: str, url: str) -> bool:
+    """Return whether the URL names the handler. Otherwise it is that of an event, or a caller has passed on its own."""
+    return handler in url.partition("?")[0].split("/")
 
 
 def fields_for_input(core: Core) -> list[ep.NewerField]:

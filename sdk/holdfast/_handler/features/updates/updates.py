@@ -50,7 +50,7 @@ from holdfast.errors import Cancelled, InvalidValue, NotDurable, RetryableError,
 from holdfast.handler import HandlerDefinition
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.identifiers import PATH_HEADER, encode_invocation_id
 
 logger = SdkLogger()
 
@@ -310,7 +310,7 @@ class Updates:
         if request.has_failed and not is_accepted:
             raise _Rejected(pb.Failure(code=409, message="the update was killed, or had failed before a reset"))
         try:
-            update, (args, kwargs) = self._decode(signal)
+            update, (args, kwargs) = self._decode(signal, is_accepted=is_accepted)
         except TerminalError as error:
             if is_accepted:
                 raise InvalidValue(f"this code can't read an update that the run has accepted: {error}") from None
@@ -346,7 +346,7 @@ class Updates:
             )
             raise self._journal.mark_and_replay(_marker(request))
 
-    def _decode(self, signal: pb.Notification) -> tuple[HandlerDefinition, Arguments]:
+    def _decode(self, signal: pb.Notification, *, is_accepted: bool) -> tuple[HandlerDefinition, Arguments]:
         """Raises TerminalError for the caller, and DroppedField if another version must take the update."""
         name, body = signal.update.handler, signal.value.content
         update = self._run.updates.get(name)
@@ -355,6 +355,8 @@ class Updates:
         if signal.HasField("failure"):  # The codec could not decode it.
             raise TerminalError(f"input of {update.path} is not valid: {signal.failure.message}", code=400)
         try:
+            if not is_accepted and (not body or update.parameters.has_optional_members):
+                update.parameters.check_query(headers_of(signal.update).get(PATH_HEADER, ""), body)
             args, kwargs = update.parameters.decode(body)
         except Exception as error:  # noqa: BLE001 - a user's type may raise anything, and the caller gets it
             raise TerminalError(f"input of {update.path} is not valid: {text_of(error)}", code=400) from None

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import math
 import re
-import sys
-from typing import cast
 
 _RATE = re.compile(r"\d+\s*(?:/|per)\s*\d*\s*[a-zA-Z]+")
 
@@ -28,10 +26,11 @@ class Limit:
 
         await ctx.step(limit=openai)(ask, question)
 
-    An unnamed limit on a step is per process, and needs no round trip to a node.
+    An unnamed limit on a step is per process, and needs no round trip to a node. It counts the steps that get the same
+    object, so create it outside the handler.
     """
 
-    __slots__ = ("__weakref__", "_creator", "at_once", "burst", "name", "rate")
+    __slots__ = ("__weakref__", "at_once", "burst", "name", "rate")
 
     def __init__(self, at_once: int | None = None, name: str = "", *, rate: str = "", burst: int = 0) -> None:
         """``at_once`` is the maximum concurrency. ``rate`` is how many may start per period, as in ``"300/m"`` or
@@ -57,24 +56,11 @@ class Limit:
         self.name = name
         self.rate = rate
         self.burst = burst
-        self._creator = _current_invocation_id()
 
     def __repr__(self) -> str:
         shown = [] if self.at_once is None else [repr(self.at_once)]
         shown += [f"{name}={value!r}" for name in ("name", "rate", "burst") if (value := getattr(self, name))]
         return f"Limit({', '.join(shown)})"
-
-
-def _current_invocation_id() -> str | None:
-    """A program that only calls handlers must not load the code that runs them."""
-    current = getattr(sys.modules.get("holdfast._handler.attempt.invocation"), "current", None)
-    invocation = None if current is None else current()[0]
-    return None if invocation is None else cast("str", invocation.id)
-
-
-def creator_of(limit: Limit) -> str | None:
-    """Return the id of the invocation that has created the limit, if any."""
-    return limit._creator  # pyright: ignore[reportPrivateUsage]
 
 
 def limit_metadata(limit: Limit) -> dict[str, str | int]:

@@ -34,7 +34,7 @@ from typing import Any, Protocol
 from holdfast._handler.capacity.pool import Pool
 from holdfast._handler.capacity.threads import Job, WorkerThreads, exit_forked_child
 from holdfast._handler.steps.abandoned_threads import AbandonedThreads
-from holdfast._handler.steps.local_limits import LocalLimit, LocalLimits
+from holdfast._handler.steps.local_limits import LocalLimits
 from holdfast._handler.steps.references import STEP_DRAWS
 from holdfast._handler.steps.resources import (
     OpenResources,
@@ -390,15 +390,12 @@ class GuardedExecution(Execution):
         limit = self._step.policy.limit
         if limit is None or limit.name:
             return await self._prepare_and_run()
-        step = self._step
-        return await self._with_permits(*self._facilities.limits.of(limit, step.invocation.id, step.function))
-
-    async def _with_permits(self, permits: LocalLimit, *others: LocalLimit) -> Any:
+        permits = self._facilities.limits.of(limit)
         if permits.is_used_up:
             self._wait_for(permits)
         acquired_at = await permits.acquire()
         try:
-            return await (self._with_permits(*others) if others else self._prepare_and_run())
+            return await self._prepare_and_run()
         finally:
             if self._call is not None and self.thread_runs:  # A thread can't be stopped, so it keeps its permit.
                 self._call.job.on_end.append(partial(permits.release, acquired_at))

@@ -87,7 +87,7 @@ def require_transaction(connection: Any) -> None:
     PostgreSQL can't be made to refuse a ``ROLLBACK``, and would commit the statements that follow it. So the guards ask
     this before each statement, which costs no round trip. A session that is read-only by default would do too, but
     behind a pooler that setting reaches other clients."""
-    if _library_of(type(connection)) in ("sqlite3", "aiosqlite"):
+    if _library_of(connection.__class__) in ("sqlite3", "aiosqlite"):
         has_ended = _is_open(connection) and not connection.in_transaction
     elif hasattr(connection, "is_in_transaction"):  # asyncpg
         has_ended = not connection.is_closed() and not connection.is_in_transaction()
@@ -252,7 +252,7 @@ class _Asyncpg(Driver):
             finally:
                 connection.__class__ = kind
         except Exception as error:
-            if _library_of(type(error)) == "asyncpg":
+            if type(error).__module__.partition(".")[0] == "asyncpg":
                 require_transaction(connection)
             raise
         require_transaction(connection)

@@ -46,10 +46,12 @@ class Trace:
     """Two timers were due at once, so that either order is right."""
     has_failed_group_after_cancel: bool = False
     """A deliberate difference, see docs/handler-rules.md."""
+    has_cancel_taken_for_timeout: bool = False
+    """asyncio lost the cancellation in a timeout that had expired and been survived. Holdfast passes it on."""
 
     @property
     def is_comparable(self) -> bool:
-        return not (self.has_tie or self.has_failed_group_after_cancel)
+        return not (self.has_tie or self.has_failed_group_after_cancel or self.has_cancel_taken_for_timeout)
 
     def note(self, event: str) -> None:
         tenant = TENANT.get(None)
@@ -176,8 +178,12 @@ class Interpreter:
         return await self.run(part)
 
     async def timeout(self, name: str, seconds: int, part: Program) -> Any:
-        async with asyncio.timeout(seconds * self._world.second):
-            return await self.run(part)
+        try:
+            async with asyncio.timeout(seconds * self._world.second):
+                return await self.run(part)
+        except TimeoutError:
+            self._trace.has_cancel_taken_for_timeout |= self._trace.now_s() in self._cancel_s
+            raise
 
     async def wait_for(self, name: str, seconds: int, part: Program) -> Any:
         return await asyncio.wait_for(self._start(part), seconds * self._world.second)

@@ -34,6 +34,8 @@ from tests.sdk.differential.programs import (
 
 HORIZON_SECONDS = 60 * DURATION_SECONDS_MAX
 """Longer than any program runs."""
+CASES_AT_ONCE = 200
+"""With their calls, they stay below ``invoker.concurrent_attempts_max``, beyond which a program would start late."""
 CANCELLED = "`except Cancelled` runs"
 
 # ---------------------------------------------------------------- plain asyncio
@@ -253,7 +255,13 @@ def differences(seeds: range, kinds: Sequence[str] = KINDS, replay: str = "alway
     expected = {seed: run_on_asyncio(case) for seed, case in drawn.items()}
     compared = [seed for seed in seeds if expected[seed].is_comparable]
     found: dict[int, str] = {}
-    for seed, trace in zip(compared, asyncio.run(run_on_holdfast([drawn[s] for s in compared], replay)), strict=True):
+    cases = [drawn[seed] for seed in compared]
+    traces = [
+        trace
+        for first in range(0, len(cases), CASES_AT_ONCE)
+        for trace in asyncio.run(run_on_holdfast(cases[first : first + CASES_AT_ONCE], replay))
+    ]
+    for seed, trace in zip(compared, traces, strict=True):
         wanted = expected[seed].until_end()
         actual = [(0, "it never ends")] if trace.end_s is None else trace.until_end()
         if actual != wanted:

@@ -146,6 +146,8 @@ UNCONSUMED_MESSAGES_FORMAT = 5
 """From this format on, an accepted message that nothing has consumed gets a row."""
 COMPARED_EVENTS_FORMAT = 5
 """From this format on, the values of handlers' events are compared if an idempotency key is repeated."""
+MARKED_STEPS_FORMAT = 5
+"""From this format on, a reset does not take each step that has asked to start for one that runs at most once."""
 UNLIMITED_CANCEL_ON_FORMAT = 5
 """From this format on, waits that cancel don't count toward the limit of a topic's waits."""
 EVENT_RECORDS_FORMAT = 5

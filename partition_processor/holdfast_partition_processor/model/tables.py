@@ -198,7 +198,7 @@ class LoggedLines(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class StepRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What a step without a result has stored for its next execution; see `machine.journal.step_records`."""
 
-    start_token: int = 0  # Not 0 once a step that runs at most once was allowed to start.
+    start_token: int = 0  # Not 0 once a step that has asked, as one that runs at most once must, may start.
     progress: bytes | None = None
     progress_ms: int = 0  # When the progress was stored.
 

@@ -851,6 +851,36 @@ async def test_a_step_that_runs_at_most_once_needs_force(error: OutcomeUnknown |
         assert world.events == ["wire", "wire", "ship"]
 
 
+@pytest.mark.parametrize("at_most_once", [False, True])
+async def test_a_killed_step_after_a_saga_needs_force_only_if_it_runs_at_most_once(at_most_once: bool) -> None:
+    """Both kinds have asked the node before they began."""
+    service, has_begun = Service("s"), asyncio.Event()
+
+    async def wire() -> None:
+        has_begun.set()
+        if world.is_broken:
+            await asyncio.Event().wait()
+
+    @service.handler
+    async def order(ctx: Context) -> None:
+        async with saga(ctx) as steps:
+            steps.undo(refund, reference := ctx.uuid())
+            await ctx.run(charge, reference)
+        await ctx.step(at_most_once=at_most_once)(wire)
+
+    async with Engine([service]) as engine:
+        handle = await engine.send(order)
+        await has_begun.wait()
+        await engine.kill(handle.id)
+        world.is_broken = False
+        if at_most_once:
+            with pytest.raises(IngressError, match="at most once"):
+                await reset(engine, handle.id)
+        await reset(engine, handle.id, force=at_most_once)
+        await handle.result()
+        assert world.events == ["charge"]
+
+
 async def test_the_deadline_the_stream_and_the_idempotency_key_belong_to_the_new_run() -> None:
     service = Service("s")
 

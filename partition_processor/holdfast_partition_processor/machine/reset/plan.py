@@ -45,6 +45,7 @@ from holdfast_partition_processor.model.command import HandlerType
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.release import (
     KEPT_FAILURES_FORMAT,
+    MARKED_STEPS_FORMAT,
     STANDING_WORK_FORMAT,
     STEP_REFERENCES_FORMAT,
 )
@@ -158,10 +159,11 @@ def plan_reset(
     renews = aftermath.renews
     _check_references_are_renewed(run, cut, aftermath, chosen)
     state = plan_state(storage, run, cut, now_ms)
-    doubts = [*_aftermath_doubts(run, cut, aftermath), *_at_most_once_doubts(storage, run, repeated), *state.doubts]
+    doubts = [*_aftermath_doubts(run, cut, aftermath), *_at_most_once_doubts(storage, run, repeated, log_format)]
+    doubts += state.doubts
     doubts += kept_updates.doubts(run, cut, renews)
     doubts += _call_doubts(run, cut, aftermath, now_ms)
-    if not renews and (storage.get(t.META, b"", t.FORMAT) or 0) >= KEPT_FAILURES_FORMAT:
+    if not renews and log_format >= KEPT_FAILURES_FORMAT:
         doubts += expired_keys.doubts(storage, run, cut, now_ms)
     if renews:
         doubts += _forgotten_work_doubts(row, run.commands_before(aftermath.start))
@@ -497,10 +499,15 @@ def _forgotten_work_doubts(row: Invocation, reached: int) -> Iterator[str]:
             return
 
 
-def _at_most_once_doubts(storage: t.Storage, run: RecordedRun, repeated: list[Entry]) -> Iterator[str]:
+def _at_most_once_doubts(storage: t.Storage, run: RecordedRun, repeated: list[Entry], log_format: int) -> Iterator[str]:
+    # Around a saga, other steps ask to start too. An SDK that records its rules marks those that run at most once.
+    is_marking = bool(run.commands and run.commands[0].issued_at.rules) and log_format >= MARKED_STEPS_FORMAT
+
     def has_begun(step: Entry) -> bool:
         if run.result_of(step) is not None:
             return step.issued_at.at_most_once
+        if is_marking and not step.issued_at.at_most_once:
+            return False
         key = completion_key(step.message.result_completion_id)
         record = storage.get(t.STEP_RECORDS, t.sortable_id(run.row.id), key)
         return record is not None and record.start_token != 0

@@ -2,7 +2,7 @@
 
 A handler's commands depend on how the SDK delivers cancellations and signals, so an invocation must keep the *rules*
 under which it began. The journal's first command carries their number in an extra field (`IssuedAt.rules`). Nodes don't
-depend on the field, so any release of the node will do. A journal without commands gets the current rules:
+depend on the number, so any release of the node will do. A journal without commands gets the current rules:
 that of a new invocation, after a checkpoint, and after a restart from the input.
 """
 

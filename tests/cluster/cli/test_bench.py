@@ -135,6 +135,12 @@ def test_the_concurrency_of_a_worker_is_named_on_three_nodes(tmp_path: Path):
     try:
         cluster.start()
         environment = {"HOLDFAST_ADDRESS": cluster.grpc[0], "HOLDFAST_CONCURRENCY": "2"}
+
+        def knows_all_nodes() -> bool:
+            status = run_cli("cluster", "status", "--json", environment=environment)
+            return status.code == 0 and len(status.json["nodes"]) == 3
+
+        eventually(knows_all_nodes, "the nodes have registered", 60)
         with worker(tmp_path, environment):
             arguments = ("bench", "shop/slow", "0.1", "--duration=5", "--json")
             (run,) = run_cli(*arguments, environment=environment).json["runs"]

@@ -26,6 +26,7 @@ from holdfast import (
     WorkflowSharedContext,
     saga,
 )
+from holdfast._handler.journal import journal
 from holdfast.testing import Engine
 from holdfast_partition_processor.machine.reset import plan
 from holdfast_partition_processor.model.tables import sortable_id
@@ -879,6 +880,33 @@ async def test_a_killed_step_after_a_saga_needs_force_only_if_it_runs_at_most_on
         await reset(engine, handle.id, force=at_most_once)
         await handle.result()
         assert world.events == ["charge"]
+
+
+@pytest.mark.parametrize("records_rules", [False, True])
+async def test_new_references_are_promised_only_if_the_sdk_can_give_them(
+    records_rules: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Restate's SDKs record no rules, and take a new seed only at the start of a journal."""
+    service = Service("s")
+    if not records_rules:
+        monkeypatch.setattr(journal, "RULES_FIELD", b"")
+
+    @service.handler
+    async def order(ctx: Context) -> None:
+        await ctx.run(note, "reserved")
+        await ctx.run(charge, reference := ctx.uuid())
+        try:
+            await ctx.run(ship)
+        except TerminalError:
+            await ctx.run(refund, reference)
+            raise
+
+    async with Engine([service]) as engine:
+        handle = await failed(engine, order)
+        planned = await reset(engine, handle.id, "charge", force=True, dry_run=True)
+        assert planned.new_references is records_rules
+        assert any("from entry 1 renews" in each for each in planned.warnings) is not records_rules
+        assert (await reset(engine, handle.id, "1", force=True, dry_run=True)).new_references
 
 
 async def test_the_deadline_the_stream_and_the_idempotency_key_belong_to_the_new_run() -> None:

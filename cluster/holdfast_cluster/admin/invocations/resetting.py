@@ -67,7 +67,7 @@ async def reset(
     response.from_entry, response.from_step = plan.cut, repeated[0] if repeated else ""
     response.kept.extend(each.name for each in plan.kept_steps[-STEPS_LISTED_MAX:])
     response.repeated_steps.extend(repeated)
-    response.deployment_id, response.new_references = command.deployment, plan.renews
+    response.deployment_id, response.new_references = command.deployment, plan.has_new_references
     response.warnings.extend((*plan.doubts, *_notes(plan, now_ms)))
     return response
 

@@ -89,6 +89,11 @@ class ResetPlan:
     """As in `ResetPoint`."""
 
     @property
+    def has_new_references(self) -> bool:
+        """Whether the new run is known to get them."""
+        return self.renews and _can_renew(self.run, self.cut)
+
+    @property
     def kept_steps(self) -> list[Entry]:
         repeated = set(self.repeated_steps)
         return [each for each in self.run.steps if each not in repeated]
@@ -412,6 +417,11 @@ def _aftermath_doubts(run: RecordedRun, cut: int, aftermath: Aftermath) -> Itera
     if handler is not None:
         report = encode_invocation_id(failure_handler.callee_id(run.row, handler))
         yield f"its failure handler {handler.handler} ({report}) may have undone {at_risk}"
+    if (aftermath.cleanup or handler is not None) and aftermath.renews and not _can_renew(run, cut):
+        yield (
+            "its SDK may keep each ctx.uuid() after all, so that a provider takes the repeated work for a duplicate of "
+            "what was undone; only a reset from entry 1 renews them with any SDK"
+        )
     if unfinished := run.unfinished(undos):
         yield f"the undoing of a saga has not finished at {listed(unfinished)}, so its work may be done twice"
     if unknown := aftermath.undos_without_reference:
@@ -428,6 +438,11 @@ def _aftermath_doubts(run: RecordedRun, cut: int, aftermath: Aftermath) -> Itera
             "has no undo of its own (one with a ctx.uuid() that it used first)" if undos else "would get new references"
         )
         yield f"{listed(standing)} {why}, so it is done twice unless it was undone"
+
+
+def _can_renew(run: RecordedRun, cut: int) -> bool:
+    """Other SDKs know only the seed at the start of a journal; see `references.after_reset`."""
+    return run.has_marks or not run.commands_before(cut)
 
 
 def _kept_work(run: RecordedRun, cut: int) -> str:
@@ -500,8 +515,8 @@ def _forgotten_work_doubts(row: Invocation, reached: int) -> Iterator[str]:
 
 
 def _at_most_once_doubts(storage: t.Storage, run: RecordedRun, repeated: list[Entry], log_format: int) -> Iterator[str]:
-    # Around a saga, other steps ask to start too. An SDK that records its rules marks those that run at most once.
-    is_marking = bool(run.commands and run.commands[0].issued_at.rules) and log_format >= MARKED_STEPS_FORMAT
+    # Around a saga, other steps ask to start too.
+    is_marking = run.has_marks and log_format >= MARKED_STEPS_FORMAT
 
     def has_begun(step: Entry) -> bool:
         if run.result_of(step) is not None:

@@ -116,6 +116,11 @@ class RecordedRun:
         self.cancellation = next((each for each in self.entries if each.is_cancellation), None)
         """The first one."""
 
+    @property
+    def has_marks(self) -> bool:
+        """Whether it began under Holdfast's SDK of release 0.4.0 or later, which marks its commands for a reset."""
+        return bool(self.commands and self.commands[0].issued_at.rules)
+
     @cached_property
     def reaction(self) -> int:
         """The last cut that keeps nothing of what the handler did after it had seen a cancellation.

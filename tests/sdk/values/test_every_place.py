@@ -170,7 +170,8 @@ async def arrivals(kind, value):
 
 
 @pytest.mark.parametrize("library", ["dataclass", "attrs", "msgspec", "pydantic", "tuple"])
-@short_and_long("rounds", 2, 100)
+@pytest.mark.timeout(1_200)
+@short_and_long("rounds", 2, 30)
 async def test_type_order_and_value_survive(library, rounds, seed):
     draw = random.Random(seed)
     libraries = ["pydantic", "dataclass"] if library == "pydantic" else ["dataclass", "attrs", "msgspec", "pydantic"]

@@ -62,13 +62,13 @@ class Process:
     def stop(self) -> None:
         self.end(signal.SIGTERM)
 
-    def end(self, how: signal.Signals) -> None:
-        """Send the signal, wait; SIGKILL after ten seconds."""
+    def end(self, how: signal.Signals, seconds: float = 10) -> None:
+        """Send the signal and wait. A process that has not ended after ``seconds`` is killed."""
         if self._running is None:
             return
         self._running.send_signal(how)
         try:
-            self._running.wait(timeout=10)
+            self._running.wait(timeout=seconds)
         except subprocess.TimeoutExpired:
             self._running.kill()
             self._running.wait()

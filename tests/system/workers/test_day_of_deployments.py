@@ -6,6 +6,7 @@ No operator changes anything. A ledger outside the cluster counts the effects.
 from __future__ import annotations
 
 import itertools
+import signal
 import sys
 import threading
 import time
@@ -29,6 +30,8 @@ from tests.waiting import eventually
 ROOT = Path(__file__).parents[3]
 CLIENTS = 4
 WAIT_SECONDS_MAX = 15
+GRACE_SECONDS = 60
+"""As in the manifests. It must exceed ``shutdown_deadline``, since the last worker of a version goes on for a while."""
 
 
 class Size(NamedTuple):
@@ -73,7 +76,7 @@ class Fleet:
         for number in range(self._replicas):
             self.workers.append(self.start(release))
             if old:
-                old[number].stop()
+                old[number].end(signal.SIGTERM, GRACE_SECONDS)
 
     def kill(self, worker):
         ledger.write(self.ledger, ledger.Event("died", pid=worker.pid))

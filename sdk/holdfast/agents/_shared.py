@@ -8,7 +8,8 @@ revert the changes of the handler. Running steps one at a time would slow down t
 
 Parallel steps must each record their own changes, or one that is repeated would find its work done. So the copy is
 compared around each turn that a step's coroutine gets. Threads and further tasks have no such turns. For them, each
-step has a head start, in which changes count as its own. Any later change is recorded by the next step that ends.
+step has a head start, in which changes count as its own. Any later change is recorded by the next step that ends,
+unless it falls into another step's turn: it then counts as that step's, and is undone if that step fails.
 """
 
 from __future__ import annotations

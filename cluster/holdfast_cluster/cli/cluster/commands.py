@@ -262,7 +262,8 @@ def transfer(partition: int, node: str | None, address: str, as_json: bool, time
 def move(partition: int, source: str, target: str, address: str, as_json: bool, timeout_s: float | None) -> None:
     """Move a partition's replica from node FROM to node TO.
 
-    FROM drops its replica only after TO has caught up. Balancing may move it again.
+    FROM drops its replica only after TO has caught up. Balancing undoes a move that unbalances the cluster,
+    often at once; the command then waits until its timeout.
 
     \b
     Example:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import re
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Coroutine
 from contextlib import asynccontextmanager, suppress
@@ -82,6 +83,8 @@ class Ledger:
     """Whether it had reached a commit, or the end of its saga, before the outage."""
     shares: asyncio.Event = field(default_factory=asyncio.Event)
     """Set when its shared call begins."""
+    has_kept_failure: bool = False
+    """Whether a reset has left a callee failed. The program may catch that failure, and succeed by its fallback."""
 
     def pass_return(self) -> None:
         self.was_past_return |= not self.has_met_outage
@@ -182,7 +185,11 @@ class Interpreter:
 
     async def run(self, steps: Any, program: Program) -> None:
         for name, *arguments in program:
-            await getattr(self, f"_{name}")(steps, *arguments)
+            try:
+                await getattr(self, f"_{name}")(steps, *arguments)
+            except TerminalError as error:
+                ledgers[self.order].has_kept_failure |= "was not reset with its caller" in error.message
+                raise
 
     async def _charge(self, steps: Any, item: str, how: str, undone_by: str) -> None:
         ctx, reference = self.ctx, self.ctx.uuid()
@@ -481,6 +488,11 @@ class Shop:
     async def _check(self, order: str, run: Any, what: str) -> tuple[TerminalError | None, Result]:
         error, result = await self._ending(order, run)
         assert error is None or error.code in (408, 409, 410), f"{order}, {what}: {error!r}"
+        if error is None and ledgers[order].has_kept_failure and result != self._complete:
+            assert re.search("'(suppress|loop|star|TerminalError|Exception|both)'", str(self._program)), "it catches"
+            assert max((*result.items.values(), result.parcels)) <= 1, f"{order} has doubled work: {result}"
+            self._outcomes[f"{what}: fallback"] += 1
+            return error, result
         # A cancellation that follows the saga, or its commit, fails an order that is complete.
         may_be_late = self._sends_mail or (error is not None and "committed" in error.metadata)
         allowed = [self._complete] if error is None else [UNDONE, self._complete] if may_be_late else [UNDONE]

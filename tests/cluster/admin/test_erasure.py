@@ -271,11 +271,14 @@ async def test_it_waits_for_the_backup_of_an_idle_cluster_and_no_restore_has_the
     site = Site(tmp_path)
     backup = {"backup.url": site.url, "backup.interval": "50ms", "backup.snapshot_interval": "1s"}
     small = ("--set", "log.segment_size=1MiB")
-    async with live_node(tmp_path, backup, has_app=False) as live, customers(live):
-        await until(lambda: places(tmp_path / "backups") >= {"log", "parts"})
-        await live.ok("POST", "/erasures", ERASE)
-        await reaches(live, "in_backup", "older objects")
-        await flush(live.node)
+    async with live_node(tmp_path, backup, has_app=False) as live:
+        # What is written before a partition's first snapshot may never be in a piece of its log.
+        await until(lambda: all(any(tmp_path.glob(f"backups/*/partition-{n}/snapshots/0*")) for n in range(2)))
+        async with customers(live):
+            await until(lambda: places(tmp_path / "backups") >= {"log", "parts"})
+            await live.ok("POST", "/erasures", ERASE)
+            await reaches(live, "in_backup", "older objects")
+            await flush(live.node)
     assert places(tmp_path / "data") == set()
 
     assert (await site.restore(*small)).exit_code == 0

@@ -41,6 +41,8 @@ class Process:
     environment: Mapping[str, str] = field(default_factory=dict)
     cwd: Path = ROOT
     _running: subprocess.Popen[bytes] | None = None
+    starts: list[tuple[int, Mapping[str, str]]] = field(default_factory=list, init=False, repr=False)
+    """For each start, the offset in ``log`` at which its output begins, and its environment."""
 
     @property
     def pid(self) -> int:
@@ -51,6 +53,7 @@ class Process:
         with self.log.open("ab") as output:
             environment = {**os.environ, **self.environment}
             environment.pop("PYTHONDONTWRITEBYTECODE", None)  # recompiling all modules takes a node a second
+            self.starts.append((output.tell(), environment))
             self._running = subprocess.Popen(
                 self.command, cwd=self.cwd, stdout=output, stderr=subprocess.STDOUT, env=environment
             )

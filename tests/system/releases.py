@@ -8,9 +8,10 @@ import os
 import re
 import subprocess
 import tarfile
+from collections.abc import Mapping
 from pathlib import Path
 
-from examples.demo.processes import ROOT
+from examples.demo.processes import ROOT, Process
 from tests.tools import FIRST_RELEASE, tool
 
 FIRST = FIRST_RELEASE
@@ -67,11 +68,23 @@ def environment_of(commit: str, directory: Path) -> dict[str, str]:
     return {"PYTHONPATH": os.pathsep.join(code_of(commit, directory))}
 
 
-def unexpected_tracebacks(log: Path) -> list[str]:
-    """Return a node's log records that have a traceback, except for a known fault of 0.5.0.
+def _runs_earlier_release(environment: Mapping[str, str]) -> bool:
+    paths = environment.get("PYTHONPATH", "").split(os.pathsep)
+    return any(Path(path).resolve().is_relative_to(EXTRACTED.resolve()) for path in paths)
 
-    If that release is asked for its status while it stops, it reads tables that it has closed.
-    """
-    known = re.compile(rf"{FIFTH}\S*, line \d+, .*closed/deleted/dropped object", re.DOTALL)
-    records = re.split(r"\n(?=\d{4}-\d\d-\d\d )", log.read_text())
-    return [each for each in records if "Traceback" in each and not known.search(each)]
+
+def log_of_this_release(process: Process) -> str:
+    """Return a process's log, without what it wrote while it ran an earlier release, whose faults can't be fixed."""
+    log = bytearray(process.log.read_bytes())
+    end = len(log)
+    for offset, environment in reversed(process.starts):
+        if _runs_earlier_release(environment):
+            del log[offset:end]
+        end = offset
+    return log.decode(errors="replace")
+
+
+def unexpected_tracebacks(process: Process) -> list[str]:
+    """Return the records with a traceback that a process has logged while it ran this release."""
+    records = re.split(r"\n(?=\d{4}-\d\d-\d\d )", log_of_this_release(process))
+    return [each for each in records if "Traceback" in each]

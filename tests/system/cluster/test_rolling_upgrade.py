@@ -111,7 +111,7 @@ def check_replicas(cluster: Cluster) -> None:
     assert code == 0, partitions
     for node in cluster.nodes:
         node.check_alive()
-        assert not unexpected_tracebacks(node.log), node.log
+        assert not unexpected_tracebacks(node), node.log
 
 
 @pytest.mark.slow(40)

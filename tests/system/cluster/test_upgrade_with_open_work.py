@@ -162,4 +162,4 @@ def test_open_work_failures_and_a_backup_of_the_previous_release_are_continued(t
         for each in before:
             each.finish(restored)
         for node in (*cluster.nodes, *restored.nodes):
-            assert not unexpected_tracebacks(node.log), node.log
+            assert not unexpected_tracebacks(node), node.log

@@ -28,9 +28,10 @@ import msgspec.inspect
 from holdfast._values.changes import SCALARS, check_for, rebuilds_with_code
 from holdfast._values.dates import SCHEMA_FORMATS, standard_date_class
 from holdfast._values.json import JSON, OCTETS, check_finite, format_type, hoist_definitions
+from holdfast._values.mode import MODE
 from holdfast._values.nested_bytes import BASE64_MARK, BINARY, holds_bytes
 from holdfast._values.open_types import Kept, check_kept, kept_by
-from holdfast._values.order import SORTS_DICTS, Encoder
+from holdfast._values.order import Encoder
 from holdfast._values.parts import container_of, place_of_error
 from holdfast._values.pydantic_aliases import has_aliases
 from holdfast._values.pydantic_serde import (
@@ -214,7 +215,7 @@ class _OwnClassSerde(JsonSerde[Any]):
 
 def _encode_and_mark(value: Any) -> tuple[bytes, bool]:
     data, may_hold_float = _TYPED_ENCODER.in_order(value)
-    return data + BASE64_MARK if holds_bytes(value) and not SORTS_DICTS.get() else data, may_hold_float
+    return data + BASE64_MARK if holds_bytes(value) and not MODE.get().sorts_dicts else data, may_hold_float
 
 
 class BytesSerde:

@@ -9,9 +9,7 @@ from __future__ import annotations
 
 import warnings
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import fields as dataclass_fields
 from dataclasses import is_dataclass
 from functools import lru_cache
@@ -21,15 +19,10 @@ from typing import Any, TypeVar, cast, get_args, get_origin, get_type_hints
 import msgspec
 
 from holdfast._values.json import format_type
+from holdfast._values.mode import MODE
 from holdfast.errors import InvalidValue
 
 T = TypeVar("T")
-ALLOWS_CHANGES: ContextVar[bool] = ContextVar("holdfast_allows_changes", default=False)
-"""True in a handler whose journal may already hold such values, and for JSON that no Python type will read."""
-HAS_EARLIER_CHECKS: ContextVar[bool] = ContextVar("holdfast_has_earlier_checks", default=False)
-"""True in an invocation that release 0.4 began, whose journal may hold values of open types, and bare rows."""
-KEEPS_SUBCLASSES: ContextVar[bool] = ContextVar("holdfast_keeps_subclasses", default=False)
-"""True while a step's result is written, which is recorded with its classes if JSON would lose a subclass."""
 SCALARS = frozenset((str, int, float, bool, NoneType))
 _CONSTRUCTION_HOOKS = ("__post_init__", "__attrs_post_init__")
 _PYDANTIC_VALIDATORS = ("field_validators", "model_validators", "validators", "root_validators")
@@ -39,15 +32,6 @@ _SEQUENCES = (list, tuple, deque)
 def cached_by_class(function: Callable[[Any], T]) -> Callable[[Any], T]:
     """`lru_cache` for a function of a class. mypy does not know that every class is hashable."""
     return lru_cache(maxsize=4_096)(function)
-
-
-@contextmanager
-def enabling(switch: ContextVar[bool]) -> Generator[None]:
-    token = switch.set(True)
-    try:
-        yield
-    finally:
-        switch.reset(token)
 
 
 class ChangeCheck:
@@ -61,7 +45,7 @@ class ChangeCheck:
 
     def check(self, value: Any, data: bytes, read: Callable[[bytes], Any]) -> None:
         """Raise InvalidValue if reading ``data`` loses or changes a part of ``value``."""
-        if not (self._runs_code or any(map(type.__subclasses__, self._classes))) or ALLOWS_CHANGES.get():
+        if not (self._runs_code or any(map(type.__subclasses__, self._classes))) or not MODE.get().checks_changes:
             return
         try:
             restored = read(data)
@@ -196,6 +180,6 @@ def _lost_fields(kind: Any, read: Any, place: str) -> Iterator[str]:
     problem = f"`{place}` is a {format_type(kind)}, and would be read as a {format_type(type(read))}"
     if lost := [name for name in field_names(kind) if not hasattr(read, name)]:
         yield f"{problem}, without {', '.join(lost)}. Declare that class, or a union of the classes that may occur"
-    elif not (KEEPS_SUBCLASSES.get() or getattr(kind, "__pydantic_generic_metadata__", {}).get("origin")):
+    elif not (MODE.get().keeps_subclasses or getattr(kind, "__pydantic_generic_metadata__", {}).get("origin")):
         # No data is lost, and programs that only add methods in a subclass rely on this.
         warnings.warn(f"{problem}; declare that class if the reader needs it", RuntimeWarning, stacklevel=2)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextvars import ContextVar
 from dataclasses import is_dataclass
 from enum import IntEnum
 from types import UnionType
@@ -19,16 +18,13 @@ import msgspec
 
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.annotations import plain_function
-from holdfast._values.changes import ALLOWS_CHANGES, HAS_EARLIER_CHECKS, SCALARS, field_names, member_hints
+from holdfast._values.changes import SCALARS, field_names, member_hints
 from holdfast._values.json import format_type
+from holdfast._values.mode import MODE
 from holdfast._values.parts import PLAIN, TEXT, container_of, is_plain_json, members_of, parts_of
 from holdfast.errors import InvalidValue
 
 logger = SdkLogger()
-REFUSES_CONVERSIONS: ContextVar[bool] = ContextVar("holdfast_refuses_conversions", default=False)
-"""True in a handler that release 0.5 began. It may have caught that release's refusal, so a replay must raise it."""
-STEP_FUNCTION: ContextVar[Any] = ContextVar("holdfast_step_function", default=None)
-"""The function of the step whose result is being written."""
 WARNINGS_MAX = 1_000
 """Most functions and types that a process warns about, because a program may create types without end."""
 _warned: set[str] = set()
@@ -97,9 +93,9 @@ def check_kept(kept: Kept, type_hint: Any, value: Any, data: bytes, read: Callab
     Raises InvalidValue if a step's result would lose fields, which is no conversion that a program can rely on.
     The warning is logged: a filter can turn one of the `warnings` module into an error, which would fail the step.
     """
-    if _is_plain(kept, value) or ALLOWS_CHANGES.get() or HAS_EARLIER_CHECKS.get():
+    if _is_plain(kept, value) or (mode := MODE.get()).conversions == "accept":
         return
-    function, refuses = STEP_FUNCTION.get(), REFUSES_CONVERSIONS.get()
+    function, refuses = mode.step_function, mode.conversions == "refuse"
     subject = f"a value declared as {format_type(type_hint)}" if function is None else result_of(function)
     warns = subject not in _warned and len(_warned) < WARNINGS_MAX
     needs_all_fields = function is not None and kept is Kept.TYPES

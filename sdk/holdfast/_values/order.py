@@ -9,24 +9,22 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
-from contextvars import ContextVar
 from copy import deepcopy
 from typing import Any, cast
 
 import msgspec
 
-from holdfast._values.changes import HAS_EARLIER_CHECKS, enabling
+from holdfast._values.mode import MODE, Mode, in_mode
 from holdfast._values.parts import parts_of, survey
 from holdfast._values.sets import sort_sets
 
-SORTS_DICTS: ContextVar[bool] = ContextVar("holdfast_sorts_dicts", default=False)
 _SETS = (set, frozenset)
 
 
 @contextmanager
 def sorting_dicts() -> Generator[None]:
     """Make serdes write the bytes that release 0.4 wrote, for values that are compared byte for byte."""
-    with enabling(SORTS_DICTS), enabling(HAS_EARLIER_CHECKS):
+    with in_mode(Mode.sorted):
         yield
 
 
@@ -42,7 +40,7 @@ class Encoder:
         self._sorted = msgspec.json.Encoder(enc_hook=convert, order="deterministic").encode
 
     def in_order(self, value: Any) -> tuple[bytes, bool]:
-        if SORTS_DICTS.get():
+        if MODE.get().sorts_dicts:
             return self.sorted(value)
         data = self._unsorted(value)
         has_only_builtins, may_hold_float = survey(value)

@@ -16,7 +16,8 @@ from contextlib import suppress
 from functools import cached_property, lru_cache
 from typing import Any, cast
 
-from holdfast._values.row_rules import ENFORCES_ROW_RULES, VALIDATORS, inside_validators
+from holdfast._values.mode import MODE
+from holdfast._values.row_rules import VALIDATORS, inside_validators
 from holdfast._values.rows import is_table, row_schema
 from holdfast_proto.related_rows import without_related_rows
 
@@ -78,7 +79,7 @@ class _RowReader(Reader):
         return Reader(schema, self.has_alias_clash, self._computed)
 
     def read_json(self, data: bytes) -> Any:
-        if ENFORCES_ROW_RULES.get():
+        if MODE.get().enforces_row_rules:
             return super().read_json(data)
         try:
             value = super().read_json(data)

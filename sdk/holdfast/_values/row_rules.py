@@ -7,11 +7,8 @@ its ``min_length``, and must still come back as it was.
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextvars import ContextVar
 from typing import Any
 
-ENFORCES_ROW_RULES: ContextVar[bool] = ContextVar("holdfast_enforces_row_rules", default=False)
-"""True while the input of an HTTP caller is read. Its handler relies on the validation."""
 VALIDATORS = ("function-before", "function-after", "function-wrap")
 _CONSTRAINTS = frozenset((
     "min_length", "max_length", "pattern", "strip_whitespace", "to_lower", "to_upper", "gt", "ge", "lt", "le",

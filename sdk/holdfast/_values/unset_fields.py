@@ -15,7 +15,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from holdfast._values.changes import HAS_EARLIER_CHECKS, SCALARS, cached_by_class, field_names
+from holdfast._values.changes import SCALARS, cached_by_class, field_names
+from holdfast._values.mode import MODE
 from holdfast._values.parts import parts_of
 from holdfast._values.sets import amended
 from holdfast.errors import InvalidValue
@@ -32,7 +33,7 @@ _decode = msgspec.json.Decoder(float_hook=lambda number: msgspec.Raw(number.enco
 def serialize_with_unset(serde: Any, value: Any) -> bytes:
     """Like ``serde.serialize``, for a value that this serde will read."""
     data: bytes = serde.serialize(value)
-    if getattr(serde, "reads_models", False) and _has_unset(value, data) and not HAS_EARLIER_CHECKS.get():
+    if getattr(serde, "reads_models", False) and _has_unset(value, data) and MODE.get().writes_unset_fields:
         return msgspec.json.encode(amended(value, _decode(data), _name_unset))
     return data
 

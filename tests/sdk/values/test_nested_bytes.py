@@ -10,10 +10,9 @@ import pytest
 from pydantic_ai.messages import PartDeltaEvent, SpeechPartDelta
 
 from holdfast import Context, Service
-from holdfast._values.changes import enabling
 from holdfast._values.generated import read_with
+from holdfast._values.mode import Mode, in_mode
 from holdfast._values.nested_bytes import BASE64_MARK
-from holdfast._values.row_rules import ENFORCES_ROW_RULES
 from holdfast.serde import serde_for, serde_of
 from holdfast.testing import Engine
 from tests.sdk.values.places import PLACES, arrivals
@@ -111,5 +110,5 @@ async def test_bytes_arrive_unchanged_in_a_call_by_name() -> None:
 
 
 def test_the_mark_means_nothing_in_the_input_of_an_http_caller() -> None:
-    with enabling(ENFORCES_ROW_RULES):
+    with in_mode(Mode.for_http_input):
         assert serde_for(Text | Attachment).deserialize(b'{"data": "abcd"}' + BASE64_MARK) == Attachment(b"abcd")

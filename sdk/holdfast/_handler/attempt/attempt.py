@@ -32,7 +32,7 @@ from holdfast._handler.attempt.core import Core
 from holdfast._handler.attempt.emitter import Emitter
 from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._handler.attempt.failure_reports import FailureReports
-from holdfast._handler.attempt.input_output import decode_arguments, issue_output
+from holdfast._handler.attempt.input_output import decode_arguments, earlier_mode, issue_output
 from holdfast._handler.attempt.interception import Interception
 from holdfast._handler.attempt.invocation import Invocation, ResultRules
 from holdfast._handler.attempt.known_entries import KnownEntries
@@ -53,7 +53,7 @@ from holdfast._handler.attempt.state_fetching import StateFetcher
 from holdfast._handler.diagnostics import sentry_scope
 from holdfast._handler.diagnostics.failure import error_message, is_group_failure, with_advice
 from holdfast._handler.journal.journal import CheckpointTaken, ProtocolError, ReplayNeeded, StateNeeded
-from holdfast._handler.journal.rules import CONVERSION_RULES, TASK_RULES, VALUE_RULES, VARIABLE_RULES
+from holdfast._handler.journal.rules import CONVERSION_RULES, VARIABLE_RULES
 from holdfast._handler.journal.size import WARNING_DIVISOR, warn_of_large_journal
 from holdfast._handler.runners.async_runner import AsyncRunner
 from holdfast._handler.runners.clock import HandlerClock
@@ -70,8 +70,7 @@ from holdfast._handler.steps.reporting import notes_of
 from holdfast._handler.steps.retry_rules import restore_failures
 from holdfast._handler.steps.step import Step
 from holdfast._sdk_logger import SdkLogger
-from holdfast._values.changes import ALLOWS_CHANGES, HAS_EARLIER_CHECKS
-from holdfast._values.open_types import REFUSES_CONVERSIONS
+from holdfast._values.mode import MODE
 from holdfast.codec import CodecFailed
 from holdfast.context import Context
 from holdfast.errors import RetryableError
@@ -583,11 +582,8 @@ class Attempt:
             steps.interception = Interception(definition, invocation, args[1:], kwargs)
             function, args, kwargs = steps.interception.handler(context), [], {}
         variables = environment.context.copy()
-        if journal.rules < VALUE_RULES:
-            variables.run(HAS_EARLIER_CHECKS.set, True)
-            variables.run(ALLOWS_CHANGES.set, journal.rules < TASK_RULES)
-        elif journal.rules < CONVERSION_RULES:
-            variables.run(REFUSES_CONVERSIONS.set, True)
+        if journal.rules < CONVERSION_RULES:
+            variables.run(MODE.set, earlier_mode(journal.rules))
         # A journal of earlier rules depends on whether its handler began without variables. Then no scope is shared.
         if sentry_scope.is_in_use() and (environment.context or journal.rules >= VARIABLE_RULES):
             variables.run(sentry_scope.enter, invocation)

@@ -20,7 +20,7 @@ from typing import Any, Protocol
 from holdfast._calls import wire
 from holdfast._handler.journal.rules import CURRENT_RULES
 from holdfast._handler.journal.size import worded_for
-from holdfast._values.changes import ALLOWS_CHANGES, enabling
+from holdfast._values.mode import Mode, in_mode
 from holdfast.errors import TerminalError
 from holdfast.serde import Serde, serde_of
 from holdfast_proto import endpoint_pb2 as ep
@@ -185,7 +185,7 @@ class Emitter:
 def serialize_item(item: Any, serde: Serde[Any] | None, rules: int = CURRENT_RULES) -> bytes:
     """Serialize an item. Raises TerminalError if that fails or the item is too large."""
     chosen = serde if serde is not None else serde_of(item)
-    with enabling(ALLOWS_CHANGES):  # Readers of a stream mostly take its JSON as it is.
+    with in_mode(Mode.unchecked):  # Readers of a stream mostly take its JSON as it is.
         content = wire.write_value(chosen, item, "an emitted item")
     if len(content) > ITEM_BYTES_MAX:
         message = f"an emitted item has {len(content):,} bytes, the limit is {ITEM_BYTES_MAX:,}"

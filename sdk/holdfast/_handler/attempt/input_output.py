@@ -20,8 +20,7 @@ from holdfast._handler.diagnostics.failure import final_cause, raised_at
 from holdfast._handler.journal import commands
 from holdfast._handler.journal.rules import TASK_RULES, VALUE_RULES
 from holdfast._handler.runners.runner import Outcome
-from holdfast._values.changes import ALLOWS_CHANGES, HAS_EARLIER_CHECKS, enabling
-from holdfast._values.row_rules import ENFORCES_ROW_RULES
+from holdfast._values.mode import Mode, in_mode
 from holdfast._values.unset_fields import DOLLAR
 from holdfast.errors import InvalidValue, TerminalError
 from holdfast.serde import Serde, write_scalar
@@ -39,6 +38,13 @@ _RELATED = RELATED.encode()
 _OUTPUT = MessageType.OUTPUT
 
 
+def earlier_mode(rules: int) -> Mode:
+    """Return the mode in which a handler writes values if its journal is older than `CONVERSION_RULES`."""
+    if rules >= VALUE_RULES:
+        return Mode(conversions="refuse")  # The handler may have caught that refusal, so a replay must raise it.
+    return Mode(checks_changes=rules >= TASK_RULES).as_release_0_4()
+
+
 def decode_arguments(core: Core) -> Arguments | Outcome:
     """Return the handler's arguments or, if the input is not valid, the outcome of the attempt."""
     invocation, parameters = core.invocation, core.definition.resolved()[0]
@@ -46,7 +52,7 @@ def decode_arguments(core: Core) -> Arguments | Outcome:
         invocation.body = body_for(parameters, invocation.body, invocation.raw_headers, core.journal.rules)
     # The input of a checkpoint, which has a `name_seed`, keeps the headers of the first caller.
     if parameters.model_names and is_from_http(invocation.raw_headers) and not core.opening.name_seed:
-        with enabling(ENFORCES_ROW_RULES):
+        with in_mode(Mode.for_http_input):
             arguments = _decode_body(core, parameters)
         if not (isinstance(arguments, Outcome) and core.journal.has_commands):  # A rule may be newer than the call.
             return arguments
@@ -188,12 +194,12 @@ def write_answer(serde: Serde[Any], value: Any, what: str, request: Any, rules: 
     except TerminalError:
         if rules >= TASK_RULES and not is_from_http(request.headers):
             raise
-    with enabling(ALLOWS_CHANGES):
+    with in_mode(Mode.unchecked):
         return wire.write_value(serde, value, what)
 
 
 def _write_as_before(serde: Serde[Any], value: Any, what: str) -> bytes:
-    with enabling(HAS_EARLIER_CHECKS):
+    with in_mode(Mode.as_release_0_4):
         return wire.write_value(serde, value, what)
 
 

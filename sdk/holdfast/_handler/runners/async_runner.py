@@ -35,7 +35,7 @@ from holdfast._handler.runners.runner import (
 )
 from holdfast._handler.runners.task_cancellation import TaskCancellation
 from holdfast._handler.runners.tasks import NAMED_TASK, DurableTask
-from holdfast._values.changes import ALLOWS_CHANGES, HAS_EARLIER_CHECKS
+from holdfast._values.mode import MODE
 from holdfast.errors import AttemptStopped, Cancelled, NotDurable
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.asyncio_internals import awaited_future, has_callbacks, has_readers, set_running_loop
@@ -321,7 +321,7 @@ def _has_lost_variables(journal: Journal, context: Context) -> bool:
     It woke a task without variables in a copy of its context, so the task lost what it set until its next await. The
     recorded commands depend on that. A marker ends it at the first wait after them.
     """
-    if not {*context} <= {ALLOWS_CHANGES, HAS_EARLIER_CHECKS}:  # That SDK did not set these.
+    if not {*context} <= {MODE}:  # That SDK did not set it.
         return False
     if journal.has_marker(_VARIABLES_MARKER) or journal.failure is not None:
         return False

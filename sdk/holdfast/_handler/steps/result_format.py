@@ -10,16 +10,19 @@ import sys
 from functools import cached_property, lru_cache, partial
 from typing import Any, TypeVar, get_args
 
+from msgspec.structs import replace
+
 from holdfast._calls import wire
 from holdfast._calls.hints import UNDECLARED, result_hint, result_serde
 from holdfast._handler.journal.rules import CLASS_RULES, VALUE_RULES
 from holdfast._handler.steps.result_conversions import with_classes_of, with_open_parts_converted
 from holdfast._sdk_logger import SdkLogger
-from holdfast._values.changes import HAS_EARLIER_CHECKS, KEEPS_SUBCLASSES, SCALARS, enabling
+from holdfast._values.changes import SCALARS
 from holdfast._values.classes.declared import has_lost_class, is_instance, why_unrecordable
 from holdfast._values.classes.results import CLASSES_MARK, TAGS, ClassSerde
 from holdfast._values.json import format_type
-from holdfast._values.open_types import STEP_FUNCTION, WARNINGS_MAX, result_of
+from holdfast._values.mode import MODE, Mode, in_mode
+from holdfast._values.open_types import WARNINGS_MAX, result_of
 from holdfast._values.unset_fields import serialize_with_unset
 from holdfast.errors import DefinitionError, InvalidValue
 from holdfast.serde import BytesSerde, Serde, as_serde, serde_for, type_name, write_scalar
@@ -100,7 +103,7 @@ class ResultFormat:
                     break
             else:
                 return self._as_json(value, function, rules, bytes_max)
-            with enabling(KEEPS_SUBCLASSES):
+            with in_mode(Mode.keeping_subclasses):
                 plain = self._as_json(value, function, rules, bytes_max)
         except Exception as error:
             if not has_classes or isinstance(error, Oversized):
@@ -143,14 +146,14 @@ class ResultFormat:
         if type(value) in SCALARS:
             content = serde.serialize(value)
         elif rules < VALUE_RULES:
-            with enabling(HAS_EARLIER_CHECKS):
+            with in_mode(Mode.as_release_0_4):
                 content = serde.serialize(value)
         else:
-            token = STEP_FUNCTION.set(function)
+            token = MODE.set(replace(MODE.get(), step_function=function))  # `in_mode` would cost five calls.
             try:
                 content = serialize_with_unset(serde, value) if self._reads_models else serde.serialize(value)
             finally:
-                STEP_FUNCTION.reset(token)
+                MODE.reset(token)
         if len(content) > bytes_max:
             raise Oversized(len(content), bytes_max)
         try:

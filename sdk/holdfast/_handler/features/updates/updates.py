@@ -47,8 +47,7 @@ from holdfast._handler.runners.loop import InvocationLoop
 from holdfast._handler.runners.runner import DurableFuture, Runner
 from holdfast._handler.runners.tasks import NAMED_TASK, NamedTask
 from holdfast._sdk_logger import SdkLogger
-from holdfast._values.changes import enabling
-from holdfast._values.row_rules import ENFORCES_ROW_RULES
+from holdfast._values.mode import Mode, in_mode
 from holdfast.codec import CODED_HEADER
 from holdfast.context import Context
 from holdfast.errors import Cancelled, InvalidValue, NotDurable, RetryableError, TerminalError, UsageError, text_of
@@ -367,7 +366,7 @@ class Updates:
                 if (ignored := update.parameters.only_in_query(url, body)) is not None:
                     warn_of_query(update.path, ignored)
             source, shape = f"update {signal.update.id.hex()} {signal.update.run}", signal.update.shape
-            with enabling(ENFORCES_ROW_RULES) if is_from_http(signal.update.headers) else nullcontext():
+            with in_mode(Mode.for_http_input) if is_from_http(signal.update.headers) else nullcontext():
                 args, kwargs = read_arguments(self._journal, source, update.parameters, body, shape, is_accepted)
         except Exception as error:  # noqa: BLE001 - a user's type may raise anything, and the caller gets it
             raise TerminalError(f"input of {update.path} is not valid: {text_of(error)}", code=400) from None

@@ -254,7 +254,7 @@ class AttemptSteps:
                 self._settle(step, pause_ms=0)
                 self._propose(step, encode_frame(MessageType.PROPOSE_RUN_COMPLETION, step.proposal[HEADER_BYTES:]))
             elif step.phase is FINISHED:
-                self.step_finished(step, *step.take_outcome())
+                step.deliver_outcome(self)
             elif step.policy.limit is not None and step.policy.limit.name:
                 self._create_permits().adopt(step)
 

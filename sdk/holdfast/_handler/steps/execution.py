@@ -35,6 +35,7 @@ from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.capacity.pool import Pool
 from holdfast._handler.capacity.threads import Job, WorkerThreads, exit_forked_child
 from holdfast._handler.steps.abandoned_threads import AbandonedThreads
+from holdfast._handler.steps.error_frames import clear_ended_frames
 from holdfast._handler.steps.local_limits import LocalLimit, LocalLimits
 from holdfast._handler.steps.references import STEP_DRAWS
 from holdfast._handler.steps.resources import (
@@ -147,6 +148,16 @@ class _ThreadCall:
 
     def _note_open(self) -> None:
         self._is_opening = False
+
+    def take_error(self) -> BaseException | None:
+        """Remove and return the error. Its traceback leads back to this call, so the two would form a cycle."""
+        error, self.error = self.error, None
+        return error
+
+    def drop_error(self) -> None:
+        """Free an error that nobody will report, because the thread was abandoned."""
+        if (error := self.take_error()) is not None:
+            clear_ended_frames(error)
 
     def withdraw(self) -> None:
         """Keep the function from being called, unless the thread has been faster."""
@@ -287,6 +298,10 @@ class Execution:
         if (call := self._call) is not None:
             call.withdraw()
             call.job.abandon()
+            if call.job.has_ended:
+                call.drop_error()
+            else:
+                call.job.on_end.append(call.drop_error)
             self._facilities.abandoned.add(self._step.invocation.id, self._step.completion_id, call.job)
 
     async def _call_async(self, kwargs: Mapping[str, Any], queued_at: float | None = None) -> Any:
@@ -316,7 +331,7 @@ class Execution:
         elif inspect.isawaitable(call.value):  # such as `lambda: charge(card)` with an async charge
             self._run_task(_awaited(call.value))
         else:
-            self._done(self._step, call.value, call.error)
+            self._done(self._step, call.value, call.take_error())
 
     def _run_task(self, coroutine: Coroutine[Any, Any, Any]) -> None:
         self._task = task = self._facilities.loop.create_task(coroutine, context=self._context)
@@ -325,14 +340,17 @@ class Execution:
     def _task_ended(self, task: asyncio.Task[Any]) -> None:
         self._task = None
         error: BaseException | None
-        if task.cancelled():
+        try:
+            error = task.exception()
+        except asyncio.CancelledError as cancellation:
+            clear_ended_frames(cancellation)
             error = asyncio.CancelledError("the step was cancelled by its own code")
             if self._call is not None and inspect.iscoroutine(self._call.value):
                 self._call.value.close()  # It may never have started.
-        else:
-            error = task.exception()
         if self._step.phase is not CANCELLED:
             self._done(self._step, task.result() if error is None else None, error)
+        elif error is not None:
+            clear_ended_frames(error)
 
 
 class GuardedExecution(Execution):
@@ -341,6 +359,7 @@ class GuardedExecution(Execution):
     __slots__ = (
         "_called_at",
         "_decision",
+        "_has_expired",
         "_is_awaiting_thread",
         "_progress_at",
         "_reason",
@@ -353,6 +372,7 @@ class GuardedExecution(Execution):
         super().__init__(facilities, step, context, done)
         self._decision: asyncio.Future[BaseException | None] = facilities.loop.create_future()  # None: it may begin
         self._timeout = asyncio.timeout(None)  # cancels the task when `_timer` says so
+        self._has_expired = False  # what `_timeout` said when the task ended
         self._timer: asyncio.TimerHandle | None = None  # while the timeout runs
         self._called_at: float | None = None  # when the function was first called, on the loop's clock
         self._progress_at = 0.0  # when the function was called or last reported progress; its thread may write this
@@ -366,7 +386,7 @@ class GuardedExecution(Execution):
 
     @property
     def has_timed_out(self) -> bool:
-        return self._timeout.expired()
+        return self._has_expired or self._timeout.expired()
 
     def expire(self, reason: str) -> None:
         self._thread_wait = self._thread_wait or asyncio.Event()
@@ -385,6 +405,11 @@ class GuardedExecution(Execution):
 
     def refuse_start(self, error: BaseException) -> None:
         self._decision.set_result(error)
+
+    def _task_ended(self, task: asyncio.Task[Any]) -> None:
+        # The timeout and the context lead back to this execution, and that cycle would keep the step's arguments.
+        self._has_expired, self._timeout, self._context = self._timeout.expired(), asyncio.timeout(None), Context()
+        super()._task_ended(task)
 
     async def _within_limit(self, queued_at: float) -> Any:
         if monotonic() - queued_at > LAG_SECONDS:
@@ -498,7 +523,8 @@ class GuardedExecution(Execution):
                 self._timer = None
 
     def _start_timer(self, due: float) -> None:
-        self._timer = self._facilities.loop.call_at(due, self._check_timeout)
+        # The loop may keep a cancelled timer until it is due, and with it the context, which leads to the step.
+        self._timer = self._facilities.loop.call_at(due, self._check_timeout, context=Context())
 
     def _check_timeout(self) -> None:
         """End the execution, unless its function was called later than its interceptors and still has time."""
@@ -558,8 +584,8 @@ class GuardedExecution(Execution):
             raise
         finally:
             self._is_awaiting_thread = False
-        if call.error is not None:
-            raise call.error
+        if (error := call.take_error()) is not None:
+            raise error
         return await call.value if inspect.isawaitable(call.value) else call.value
 
 

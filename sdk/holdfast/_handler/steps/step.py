@@ -29,6 +29,7 @@ from holdfast._handler.attempt.interception import AroundStep
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.capacity.threads import describe
 from holdfast._handler.diagnostics.location import caller
+from holdfast._handler.steps.error_frames import clear_ended_frames
 from holdfast._handler.steps.exceptions import DeclaredExceptions
 from holdfast._handler.steps.notes import StepNotes
 from holdfast._handler.steps.references import StepDraws, StepOrigin
@@ -378,6 +379,8 @@ class Step(msgspec.Struct, eq=False):
             self.outcome = (value, error)
         else:
             holder.step_finished(self, value, error)
+            if error is not None:
+                clear_ended_frames(error)
 
     def propose(self, frame: bytes) -> None:
         assert PROPOSED in TRANSITIONS[self.phase], self.phase
@@ -468,11 +471,14 @@ class Step(msgspec.Struct, eq=False):
         if self.phase is RUNNING:
             self.holder = holder
 
-    def take_outcome(self) -> tuple[Any, BaseException | None]:
-        """Remove and return the outcome that arrived while it was detached."""
+    def deliver_outcome(self, holder: StepHolder) -> None:
+        """Pass on the outcome that arrived while it was detached."""
         outcome, self.outcome = self.outcome, None
         assert outcome is not None, "it is FINISHED"
-        return outcome
+        value, error = outcome
+        holder.step_finished(self, value, error)
+        if error is not None:
+            clear_ended_frames(error)
 
     def take_turn(self, turn: StepTurn) -> None:
         self.turn = turn

@@ -5458,6 +5458,7 @@ class ClusterStatus(_message.Message):
     NODES_FIELD_NUMBER: _builtins.int
     PARTITIONS_FIELD_NUMBER: _builtins.int
     FINDINGS_FIELD_NUMBER: _builtins.int
+    UPGRADE_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     controller: _builtins.str
     """The node that plans the placement of partitions. Empty if there is none at present."""
@@ -5470,6 +5471,10 @@ class ClusterStatus(_message.Message):
     def findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___Finding]:
         """Empty if the cluster is healthy."""
 
+    @_builtins.property
+    def upgrade(self) -> Global___UpgradeStatus:
+        """Absent in the response of a node before 0.7.0."""
+
     def __init__(
         self,
         *,
@@ -5479,14 +5484,141 @@ class ClusterStatus(_message.Message):
         nodes: _abc.Iterable[Global___ClusterNode] | None = ...,
         partitions: _abc.Iterable[Global___Partition] | None = ...,
         findings: _abc.Iterable[Global___Finding] | None = ...,
+        upgrade: Global___UpgradeStatus | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["upgrade", b"upgrade"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "controller", b"controller", "findings", b"findings", "nodes", b"nodes", "partitions", b"partitions", "replication", b"replication"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "controller", b"controller", "findings", b"findings", "nodes", b"nodes", "partitions", b"partitions", "replication", b"replication", "upgrade", b"upgrade"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ClusterStatus: _TypeAlias = ClusterStatus  # noqa: Y015
+
+@_typing.final
+class UpgradeStatus(_message.Message):
+    """Whether the cluster can go back to the previous release."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Phase:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _PhaseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[UpgradeStatus._Phase.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        UNKNOWN: UpgradeStatus._Phase.ValueType  # 0
+        """The leader of partition 0 does not respond."""
+        ROLLING: UpgradeStatus._Phase.ValueType  # 1
+        """Some node has yet to connect on this release."""
+        REVERSIBLE: UpgradeStatus._Phase.ValueType  # 2
+        """All nodes were upgraded, and the previous release can still open the data."""
+        FINISHING: UpgradeStatus._Phase.ValueType  # 3
+        """The finish is being recorded."""
+        FINISHED: UpgradeStatus._Phase.ValueType  # 4
+        """Also in a cluster that this release has founded."""
+
+    class Phase(_Phase, metaclass=_PhaseEnumTypeWrapper): ...
+    UNKNOWN: UpgradeStatus.Phase.ValueType  # 0
+    """The leader of partition 0 does not respond."""
+    ROLLING: UpgradeStatus.Phase.ValueType  # 1
+    """Some node has yet to connect on this release."""
+    REVERSIBLE: UpgradeStatus.Phase.ValueType  # 2
+    """All nodes were upgraded, and the previous release can still open the data."""
+    FINISHING: UpgradeStatus.Phase.ValueType  # 3
+    """The finish is being recorded."""
+    FINISHED: UpgradeStatus.Phase.ValueType  # 4
+    """Also in a cluster that this release has founded."""
+
+    PHASE_FIELD_NUMBER: _builtins.int
+    SUMMARY_FIELD_NUMBER: _builtins.int
+    DATA_FORMAT_FIELD_NUMBER: _builtins.int
+    PREVIOUS_RELEASE_FIELD_NUMBER: _builtins.int
+    FINISHES_AT_MS_FIELD_NUMBER: _builtins.int
+    OLDER_NODES_FIELD_NUMBER: _builtins.int
+    ABSENT_NODES_FIELD_NUMBER: _builtins.int
+    WAITING_CHANGES_FIELD_NUMBER: _builtins.int
+    phase: Global___UpgradeStatus.Phase.ValueType
+    summary: _builtins.str
+    """The state in words."""
+    data_format: _builtins.int
+    """The format that the cluster writes."""
+    previous_release: _builtins.str
+    """The remaining fields are set only in the phases ROLLING and REVERSIBLE.
+    The release that can still open the data.
+    """
+    finishes_at_ms: _builtins.int
+    """From this time on, the upgrade finishes by itself. It is 0 in the phase ROLLING."""
+    @_builtins.property
+    def older_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The nodes that last connected on the previous release."""
+
+    @_builtins.property
+    def absent_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Other nodes that are not connected. The finish waits for both kinds."""
+
+    @_builtins.property
+    def waiting_changes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The features and fixes that take effect with the finish."""
+
+    def __init__(
+        self,
+        *,
+        phase: Global___UpgradeStatus.Phase.ValueType = ...,
+        summary: _builtins.str = ...,
+        data_format: _builtins.int = ...,
+        previous_release: _builtins.str = ...,
+        finishes_at_ms: _builtins.int = ...,
+        older_nodes: _abc.Iterable[_builtins.str] | None = ...,
+        absent_nodes: _abc.Iterable[_builtins.str] | None = ...,
+        waiting_changes: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_nodes", b"absent_nodes", "data_format", b"data_format", "finishes_at_ms", b"finishes_at_ms", "older_nodes", b"older_nodes", "phase", b"phase", "previous_release", b"previous_release", "summary", b"summary", "waiting_changes", b"waiting_changes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UpgradeStatus: _TypeAlias = UpgradeStatus  # noqa: Y015
+
+@_typing.final
+class FinishUpgradeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    dry_run: _builtins.bool
+    """Check and respond, but change nothing."""
+    def __init__(
+        self,
+        *,
+        dry_run: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FinishUpgradeRequest: _TypeAlias = FinishUpgradeRequest  # noqa: Y015
+
+@_typing.final
+class FinishUpgradeResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHANGED_FIELD_NUMBER: _builtins.int
+    changed: _builtins.bool
+    """False if the cluster had this release's format already."""
+    def __init__(
+        self,
+        *,
+        changed: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FinishUpgradeResponse: _TypeAlias = FinishUpgradeResponse  # noqa: Y015
 
 @_typing.final
 class Finding(_message.Message):

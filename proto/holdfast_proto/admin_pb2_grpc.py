@@ -379,6 +379,11 @@ class AdminStub(object):
                 request_serializer=holdfast__proto_dot_admin__pb2.ClusterPauseRequest.SerializeToString,
                 response_deserializer=holdfast__proto_dot_admin__pb2.ClusterPauseResponse.FromString,
                 _registered_method=True)
+        self.FinishUpgrade = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/FinishUpgrade',
+                request_serializer=holdfast__proto_dot_admin__pb2.FinishUpgradeRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.FinishUpgradeResponse.FromString,
+                _registered_method=True)
         self.PlacePartition = channel.unary_unary(
                 '/holdfast.admin.v1.Admin/PlacePartition',
                 request_serializer=holdfast__proto_dot_admin__pb2.PlacePartitionRequest.SerializeToString,
@@ -894,6 +899,14 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def FinishUpgrade(self, request, context):
+        """Lets the cluster write this release's data format, which the previous release can't open. It fails with
+        FAILED_PRECONDITION, and names the missing nodes, unless every node is connected and runs this release.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def PlacePartition(self, request, context):
         """Sets which nodes should hold and lead a partition; its leader applies that step by step.
         """
@@ -1304,6 +1317,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.ResumeCluster,
                     request_deserializer=holdfast__proto_dot_admin__pb2.ClusterPauseRequest.FromString,
                     response_serializer=holdfast__proto_dot_admin__pb2.ClusterPauseResponse.SerializeToString,
+            ),
+            'FinishUpgrade': grpc.unary_unary_rpc_method_handler(
+                    servicer.FinishUpgrade,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.FinishUpgradeRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.FinishUpgradeResponse.SerializeToString,
             ),
             'PlacePartition': grpc.unary_unary_rpc_method_handler(
                     servicer.PlacePartition,
@@ -3214,6 +3232,33 @@ class Admin(object):
             '/holdfast.admin.v1.Admin/ResumeCluster',
             holdfast__proto_dot_admin__pb2.ClusterPauseRequest.SerializeToString,
             holdfast__proto_dot_admin__pb2.ClusterPauseResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FinishUpgrade(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/FinishUpgrade',
+            holdfast__proto_dot_admin__pb2.FinishUpgradeRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.FinishUpgradeResponse.FromString,
             options,
             channel_credentials,
             insecure,

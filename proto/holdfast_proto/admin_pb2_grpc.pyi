@@ -160,6 +160,10 @@ class AdminStub:
     """
     ResumeCluster: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ClusterPauseRequest, _admin_pb2.ClusterPauseResponse]
     """Ends the pause of all partitions, also that of a restored or recovered cluster. It fails like PauseCluster."""
+    FinishUpgrade: _grpc.UnaryUnaryMultiCallable[_admin_pb2.FinishUpgradeRequest, _admin_pb2.FinishUpgradeResponse]
+    """Lets the cluster write this release's data format, which the previous release can't open. It fails with
+    FAILED_PRECONDITION, and names the missing nodes, unless every node is connected and runs this release.
+    """
     PlacePartition: _grpc.UnaryUnaryMultiCallable[_admin_pb2.PlacePartitionRequest, _admin_pb2.Partition]
     """Sets which nodes should hold and lead a partition; its leader applies that step by step."""
     PreviewPlacement: _grpc.UnaryUnaryMultiCallable[_admin_pb2.PlacePartitionRequest, _admin_pb2.PlacementPreview]
@@ -307,6 +311,10 @@ class AdminAsyncStub(AdminStub):
     """
     ResumeCluster: _aio.UnaryUnaryMultiCallable[_admin_pb2.ClusterPauseRequest, _admin_pb2.ClusterPauseResponse]  # type: ignore[assignment]
     """Ends the pause of all partitions, also that of a restored or recovered cluster. It fails like PauseCluster."""
+    FinishUpgrade: _aio.UnaryUnaryMultiCallable[_admin_pb2.FinishUpgradeRequest, _admin_pb2.FinishUpgradeResponse]  # type: ignore[assignment]
+    """Lets the cluster write this release's data format, which the previous release can't open. It fails with
+    FAILED_PRECONDITION, and names the missing nodes, unless every node is connected and runs this release.
+    """
     PlacePartition: _aio.UnaryUnaryMultiCallable[_admin_pb2.PlacePartitionRequest, _admin_pb2.Partition]  # type: ignore[assignment]
     """Sets which nodes should hold and lead a partition; its leader applies that step by step."""
     PreviewPlacement: _aio.UnaryUnaryMultiCallable[_admin_pb2.PlacePartitionRequest, _admin_pb2.PlacementPreview]  # type: ignore[assignment]
@@ -865,6 +873,16 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ClusterPauseResponse, _abc.Awaitable[_admin_pb2.ClusterPauseResponse]]:
         """Ends the pause of all partitions, also that of a restored or recovered cluster. It fails like PauseCluster."""
+
+    @_abc_1.abstractmethod
+    def FinishUpgrade(
+        self,
+        request: _admin_pb2.FinishUpgradeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.FinishUpgradeResponse, _abc.Awaitable[_admin_pb2.FinishUpgradeResponse]]:
+        """Lets the cluster write this release's data format, which the previous release can't open. It fails with
+        FAILED_PRECONDITION, and names the missing nodes, unless every node is connected and runs this release.
+        """
 
     @_abc_1.abstractmethod
     def PlacePartition(

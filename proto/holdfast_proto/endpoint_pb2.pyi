@@ -793,6 +793,7 @@ class Open(_message.Message):
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     HISTORY_START_MS_FIELD_NUMBER: _builtins.int
     JOURNAL_BYTES_MAX_FIELD_NUMBER: _builtins.int
+    RULES_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     handler: _builtins.str
     key: _builtins.str
@@ -870,6 +871,10 @@ class Open(_message.Message):
     """when the cluster was last restored or recovered; 0 if it never was"""
     journal_bytes_max: _builtins.int
     """the size of the journal at which the invocation is paused; 0 before 0.6.0"""
+    rules: _builtins.int
+    """The newest rules of the SDK under which a journal may begin; see IssuedAt.rules. Until an upgrade is finished, they
+    are those of the previous release, so that apps can go back. Nodes before 0.7.0 send 0, which stands for 4.
+    """
     @_builtins.property
     def absent_state(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """names of eager_state that have no value"""
@@ -956,10 +961,11 @@ class Open(_message.Message):
         cluster_id: _builtins.int = ...,
         history_start_ms: _builtins.int = ...,
         journal_bytes_max: _builtins.int = ...,
+        rules: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["state_fetching", b"state_fetching"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "cluster_id", b"cluster_id", "continued", b"continued", "counted_failures", b"counted_failures", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "foreign_input", b"foreign_input", "handler", b"handler", "history_start_ms", b"history_start_ms", "invited", b"invited", "invocation_id", b"invocation_id", "is_batch", b"is_batch", "items", b"items", "journal_bytes_max", b"journal_bytes_max", "key", b"key", "log", b"log", "max_attempts", b"max_attempts", "name_seed", b"name_seed", "newer_fields", b"newer_fields", "node_time_ms", b"node_time_ms", "on_max_attempts", b"on_max_attempts", "other_inputs", b"other_inputs", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "resets", b"resets", "service", b"service", "state_fetching", b"state_fetching", "step_increments", b"step_increments", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "stores_increments", b"stores_increments", "term", b"term", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "cluster_id", b"cluster_id", "continued", b"continued", "counted_failures", b"counted_failures", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "foreign_input", b"foreign_input", "handler", b"handler", "history_start_ms", b"history_start_ms", "invited", b"invited", "invocation_id", b"invocation_id", "is_batch", b"is_batch", "items", b"items", "journal_bytes_max", b"journal_bytes_max", "key", b"key", "log", b"log", "max_attempts", b"max_attempts", "name_seed", b"name_seed", "newer_fields", b"newer_fields", "node_time_ms", b"node_time_ms", "on_max_attempts", b"on_max_attempts", "other_inputs", b"other_inputs", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "resets", b"resets", "rules", b"rules", "service", b"service", "state_fetching", b"state_fetching", "step_increments", b"step_increments", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "stores_increments", b"stores_increments", "term", b"term", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

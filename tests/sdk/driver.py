@@ -20,6 +20,7 @@ from holdfast._handler.assembly import HandlerAttempt
 from holdfast._handler.attempt.attempt import Attempt
 from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._handler.capacity.threads import WorkerThreads
+from holdfast._handler.journal.rules import CURRENT_RULES
 from holdfast._handler.steps.executor import StepExecutor
 from holdfast._registration import ServiceBase
 from holdfast.errors import TerminalError
@@ -188,6 +189,7 @@ class Driver:
             protocol_version=6,
             attempt=record.attempts,
             invocation_id=record.id,
+            rules=CURRENT_RULES,
         )
         state = dict(record.state_before)
         for code, body in journal:

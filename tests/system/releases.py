@@ -24,9 +24,11 @@ FOURTH = "61bdaa01"
 """The release that writes format 4. Its SDK sorts dicts."""
 FIFTH = "cc24cdc6"
 """The release that writes format 5, version 0.5.0."""
-PREVIOUS = FIFTH
+SIXTH = "d6391448"
+"""The release that writes format 6, version 0.6.0."""
+PREVIOUS = SIXTH
 """The only release whose nodes can share a cluster with this one's."""
-RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH)
+RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH)
 PACKAGES = ("proto", "log", "partition_processor", "cluster", "sdk")
 EXTRACTED = ROOT / ".venv" / "releases"
 """All tests share these copies and their bytecode, because compiling a release takes longer than starting it."""

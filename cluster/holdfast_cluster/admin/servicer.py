@@ -52,6 +52,7 @@ from holdfast_cluster.admin.cluster.pause import (
     set_cluster_paused,
     set_partition_paused,
 )
+from holdfast_cluster.admin.cluster.upgrade import UpgradeAdmin
 from holdfast_cluster.admin.deployments.registry import COUNT_INVOCATIONS, DeploymentAdmin, answer_count
 from holdfast_cluster.admin.deployments.rpcs import DeploymentRpcs
 from holdfast_cluster.admin.deployments.view import (
@@ -178,6 +179,7 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
         *,
         deployments: DeploymentAdmin,
         cluster: ClusterAdmin,
+        upgrade: UpgradeAdmin,
         kafka: KafkaAdmin,
         sources: SourceRegistry,
         troubles: TroubleList,
@@ -189,6 +191,7 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
         self.deny = deny
         """Reports a request that its token does not allow, and that gets no audit record otherwise."""
         self.cluster = cluster
+        self._upgrade = upgrade
         self._node = node
         self._deployments = deployments
         self._kafka = kafka
@@ -552,11 +555,13 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
         visible = [each for each in troubles if restrictions.confine_trouble(everywhere, catalog, each)]
         for trouble in () if caller.payloads else visible:
             redact(trouble)
+        status.upgrade.CopyFrom(await self._upgrade.status())
         return _with_findings(status, visible)
 
     async def cluster_health(self) -> pb.ClusterStatus:
         """Return the cluster's status without the troubles of the work, which any token for the cluster may see."""
         (troubles, _), status = await self.troubles.complete()
+        status.upgrade.CopyFrom(await self._upgrade.status())
         return _with_findings(status, _readable(each for each in troubles if not is_of_work(each)))
 
     @operation(READ, leader_of=_named_partition)
@@ -576,14 +581,20 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
     @operation(ADMINISTER, rest="POST /cluster/pause")
     async def PauseCluster(self, request: pb.ClusterPauseRequest, caller: Caller) -> pb.ClusterPauseResponse:
         """Stop starting handlers and firing timers in the whole cluster."""
-        _check_no_namespace(caller)
+        _check_no_namespace(caller, "the pause")
         return await set_cluster_paused(self._node, paused=True)
 
     @operation(ADMINISTER, rest="POST /cluster/resume")
     async def ResumeCluster(self, request: pb.ClusterPauseRequest, caller: Caller) -> pb.ClusterPauseResponse:
         """Start the invocations, timers and schedules of a paused cluster."""
-        _check_no_namespace(caller)
+        _check_no_namespace(caller, "the pause")
         return await set_cluster_paused(self._node, paused=False)
+
+    @operation(ADMINISTER, rest="POST /cluster/finish-upgrade")
+    async def FinishUpgrade(self, request: pb.FinishUpgradeRequest, caller: Caller) -> pb.FinishUpgradeResponse:
+        """Let the cluster use this release's data format, which the previous release can't open."""
+        _check_no_namespace(caller, "the upgrade")
+        return await self._upgrade.finish(request)
 
     @operation(ADMINISTER, rest="PATCH /cluster/partitions/{partition}/placement")
     async def PlacePartition(self, request: pb.PlacePartitionRequest) -> pb.Partition:
@@ -822,10 +833,10 @@ def _resolve(confirmed: asyncio.Future[LogError | None], error: LogError | None)
         confirmed.set_result(error)
 
 
-def _check_no_namespace(caller: Caller) -> None:
-    """Raise InvalidRequest if the caller may believe that it pauses or resumes one namespace."""
+def _check_no_namespace(caller: Caller, change: str) -> None:
+    """Raise InvalidRequest if the caller may believe that a change of the cluster affects only one namespace."""
     if caller.namespace:
-        raise InvalidRequest(caller.needs_no_namespace("the pause"))
+        raise InvalidRequest(caller.needs_no_namespace(change))
 
 
 def _check_filter(request: Message, name: str) -> None:

@@ -59,7 +59,7 @@ APP_ADDRESS = f"unix:{SOCKETS}/{APP_SOCKET}"
 """It is relative to the folder, which is the working directory. So a moved folder keeps its deployment, and a copy
 never reaches the owner of the original.
 """
-DEFAULTS = {"logging.level": "error", "node.stop_grace": "0s", "log.segment_size": "4MiB"}
+DEFAULTS = {"logging.level": "error", "node.stop_grace": "0s", "log.segment_size": "4MiB", "upgrade.finish_after": "0s"}
 """The owner logs its handlers' failures itself. A new segment is filled with zeros, which delays the first start."""
 LEFT_NAMED_MAX = 3
 SERVER_SETTINGS = ("listen.", "cluster.", "security.", "node.data_dir", "node.processes", "node.role")

@@ -8,6 +8,7 @@ from functools import partial
 from holdfast_cluster.admin.audit_tokens import TokenAudit
 from holdfast_cluster.admin.cluster.backup import BackupAdmin
 from holdfast_cluster.admin.cluster.membership import ClusterAdmin
+from holdfast_cluster.admin.cluster.upgrade import UpgradeAdmin
 from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
 from holdfast_cluster.admin.deployments.version_keeper import VersionKeeper
 from holdfast_cluster.admin.deployments.workers import WorkerlessVersions, list_workers
@@ -29,6 +30,7 @@ from holdfast_cluster.core.troubles.webhook import Webhook
 from holdfast_cluster.node.apps import Apps
 from holdfast_cluster.node.foundation import Foundation, clock_ms
 from holdfast_partition_processor.endpoints.discovery import discover
+from holdfast_proto.version import VERSION
 from holdfast_proto.wall_clock import wall_clock_ms
 
 
@@ -102,11 +104,18 @@ class Administration:
             is_outsider=partial(_is_outsider, base, core),
         )
         self.queries = Queries(core, cluster.status, partial(list_workers, core), config.invoker.protocol_max)
+        self.upgrade = UpgradeAdmin(
+            core,
+            finish_after_ms=config.upgrade.finish_after_ms,
+            on_finished=(lambda: None) if base.fabric is None else base.fabric.transport.refuse_earlier_formats,
+            on_period_ended=self._audit_automatic_finish,
+        )
         self.servicer = AdminServicer(
             core,
             config,
             deployments=self.deployments,
             cluster=cluster,
+            upgrade=self.upgrade,
             kafka=kafka,
             sources=self.sources,
             troubles=self.troubles,
@@ -123,6 +132,10 @@ class Administration:
         self.attention.start()
         self._blockages.start()
         self._versions.start()
+        self.upgrade.start()
+
+    def _audit_automatic_finish(self) -> None:
+        self.audit.event("FinishUpgrade", VERSION, "the time of upgrade.finish_after has passed")
 
     def leadership_changed(self) -> None:
         self.servicer.jobs.wake()
@@ -130,6 +143,7 @@ class Administration:
 
     async def stop(self) -> None:
         """End the background work. Requests are still served and audited."""
+        await self.upgrade.close()
         await self.trouble_watch.close()
         self.attention.close()
         self._blockages.close()

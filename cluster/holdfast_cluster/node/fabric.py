@@ -49,7 +49,6 @@ from holdfast_log.runtime.tls import Tls
 from holdfast_log.types import LogError, server_of
 from holdfast_log.wal.identity import NodeIdentity
 from holdfast_partition_processor.model.command import FORMAT_VERSION, PEER_FORMAT_MIN
-from holdfast_partition_processor.model.release import VOTER_STANDING_FORMAT
 
 SPACE_CHECK_SECONDS = 1.0
 """How soon a node notices that another program has filled or freed its volume."""
@@ -221,7 +220,6 @@ def build_coordination(
     clock_ms: Callable[[], int],
     fail: Callable[[BaseException], None],
     layout: ProcessLayout | None,
-    format_of: Callable[[str], int],
 ) -> Coordination:
     """Return a coordination that connects to every announced node. ``fail`` receives errors that stop the node."""
     name, founders = config.node.name, parse_members(config.cluster.nodes)
@@ -236,7 +234,6 @@ def build_coordination(
         guarded=config.security.node_certificate != "",
         retiring=layout is not None and layout.is_retiring,
         siblings=() if layout is None else layout.siblings,
-        is_outdated=lambda node: 0 < format_of(node) < VOTER_STANDING_FORMAT,
     )
     if fabric is not None:
         fabric.transport.refusal = coordination.refusal

@@ -77,9 +77,7 @@ class Node:
         config, layout = base.config, None if process is None else process.layout
         self.base = base
         self._process = process
-        self.metadata = build_coordination(
-            config, base.fabric, clock_ms=clock_ms, fail=base.fail, layout=layout, format_of=base.log.format_of
-        )
+        self.metadata = build_coordination(config, base.fabric, clock_ms=clock_ms, fail=base.fail, layout=layout)
         _watch_coordination(base.log, self.metadata)
         self.apps = apps = Apps(config, base.security)
         self.core = core = _build_core(base, self.metadata, apps)
@@ -319,7 +317,6 @@ class Node:
         await self.administration.stop()
         if (sharing := self._listeners.session_sharing) is not None:
             await sharing.close()
-        self._host.begin_stop()
         self.core.deployments.close()
         await self._reconciler.close()
         self.log.retire()

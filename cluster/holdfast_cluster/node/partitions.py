@@ -16,7 +16,6 @@ from holdfast_cluster.core.routing.admission import Admission, AdmissionOptions
 from holdfast_cluster.core.routing.local_leader import LocalLeader
 from holdfast_cluster.node.administration import Administration
 from holdfast_cluster.node.apps import Apps
-from holdfast_cluster.node.format_upgrade import FormatUpgrade, nodes_behind
 from holdfast_cluster.node.foundation import Foundation, clock_ms
 from holdfast_cluster.node.table_space import TableSpace
 from holdfast_log.health.report import DiskPart
@@ -34,7 +33,7 @@ from holdfast_partition_processor.leader.processor import PartitionProcessor, Pr
 from holdfast_partition_processor.leader.retry_on_reconnect import RetryOnReconnect
 from holdfast_partition_processor.leader.stalled import StalledInvocations
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION, CatalogRows
-from holdfast_partition_processor.model.command import Invoke
+from holdfast_partition_processor.model.command import PEER_FORMAT_MIN, Invoke
 from holdfast_partition_processor.model.counts import PartitionCounts
 from holdfast_partition_processor.model.history import HISTORY_START
 from holdfast_partition_processor.model.release import CLUSTER_ID_FORMAT
@@ -73,7 +72,6 @@ class PartitionHost:
         self._clock_check = clock_check
         self._table_space = TableSpace(core.log.space)
         self._pace_of_moves = Pace(core.has_calls)
-        self._format_upgrade = FormatUpgrade(core.processors)
         self._store_thread = DiskExecutor("tables")
         core.log.disks.watch(DiskPart.TABLES, lambda: self._store_thread.thread.current_job)
         core.deployments.changed.subscribe(self._notify_processors)
@@ -89,9 +87,6 @@ class PartitionHost:
         for partition in self._core.log.hosted:
             if Path(damage.path).parent == self._tables(partition):
                 add_remedy(damage, self._core.log.group(partition))
-
-    def begin_stop(self) -> None:
-        self._format_upgrade.close()
 
     async def close_processors(self) -> None:
         """Stop leading, write back the last changes and close the tables."""
@@ -156,7 +151,7 @@ class PartitionHost:
             on_deployments=self._set_deployments,
             on_fatal=self._base.fail,
             on_leader=self._leadership_changed,
-            behind=partial(nodes_behind, self._core),
+            format_min=PEER_FORMAT_MIN,
             counts=PartitionCounts(on_ended=self._core.history.count, on_failure=self._core.outcomes.count_failure),
             options=ProcessorOptions(write_back=write_back),
         )
@@ -173,10 +168,9 @@ class PartitionHost:
         return self._base.directory / "partitions" / str(partition)
 
     def _leadership_changed(self) -> None:
+        self._administration.upgrade.keeper.update()  # First, because the router submits the requests that wait.
         self._core.router.changed()
         self._administration.leadership_changed()
-        if not self._core.router.alone:
-            self._format_upgrade.leadership_changed()
 
     def _set_deployments(self, rows: CatalogRows) -> None:
         self._core.deployments.update(self._core.processors[CATALOG_PARTITION].deployments_index, rows)
@@ -238,7 +232,7 @@ class PartitionHost:
             endpoints=self._core.endpoints,
             catch_up=self._core.deployments.catch_up,
             term=_term(processor),
-            cluster_id=lambda: self._core.deployments.cluster_id if processor.has_format(CLUSTER_ID_FORMAT) else 0,
+            cluster_id=lambda: self._core.deployments.cluster_id if processor.format >= CLUSTER_ID_FORMAT else 0,
         )
         self._core.invokers[partition] = invoker
         return invoker

@@ -18,6 +18,7 @@ nodes:
   replicas: 3 # A further node joins after `holdfast cluster add`. Drain a node before you lower this.
   processes: 1 # For each node. Raise the resources with it: the defaults are for one process.
   partitions: 4 # Raising this later takes a stop: docs/operations/cluster.md#add-partitions-repartitioning
+  finishUpgradeAfter: "" # How long `helm rollback` stays possible after an upgrade; by default 7d: docs/operations/upgrading.md
   separateMachines: true # Turn this off only to try the chart on fewer than three machines.
   storage: # Kubernetes can't change these after the installation.
     size: 20Gi

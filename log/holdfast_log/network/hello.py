@@ -106,6 +106,14 @@ def outdated_release(node: str, format_min: int) -> str:
     )
 
 
+def finished_upgrade(node: str, format: int) -> str:
+    """Return the refusal of a peer that runs the previous release, in a cluster that writes ``format``."""
+    return (
+        f"node {node!r} runs a release that can't read data format {format}, which the cluster uses now; start it on "
+        "the release of the other nodes, with its data directory"
+    )
+
+
 def wrong_direction(dialled: str, dialler: str) -> str:
     """Return the refusal that a newcomer receives when it introduces itself to a node that will dial it.
 

@@ -31,9 +31,9 @@ from holdfast_partition_processor.invoker.state_selection import (
 )
 from holdfast_partition_processor.machine.invocation.references import reset_points
 from holdfast_partition_processor.machine.journal.step_records import is_increment, step_of
-from holdfast_partition_processor.model.command import Deployment, InvokedBy
+from holdfast_partition_processor.model.command import PEER_FORMAT_MIN, Deployment, InvokedBy
 from holdfast_partition_processor.model.invocation import OWN_PROTOCOL, Invocation
-from holdfast_partition_processor.model.release import INCREMENTS_FORMAT
+from holdfast_partition_processor.model.release import SDK_RULES_BY_FORMAT
 from holdfast_partition_processor.model.scope import split
 from holdfast_partition_processor.model.tables import StepRecord, state_value
 from holdfast_partition_processor.model.trace import Spans
@@ -60,8 +60,8 @@ class OpeningHost(ListHost, StateHost, Protocol):
     def now_ms(self) -> int:
         """Return the time on the partition's clock."""
 
-    def writes_format(self, format_needed: int) -> bool:
-        """Return whether the partition writes entries of at least this format."""
+    def committed_format(self) -> int:
+        """Return the format of the partition's newest applied entry."""
 
     def read_step_records(self, invocation_id: bytes) -> Iterable[tuple[bytes, StepRecord]]:
         """Return the invocation's rows of STEP_RECORDS, in the order of their steps."""
@@ -83,7 +83,6 @@ class Opener:
         self._term = term
         self._read_cluster_id = read_cluster_id
         self._cluster_id = 0  # It never changes once it is known.
-        self._stores_increments = False  # It stays true once it is.
         self._spans = spans
         self._eager_state_bytes_max = options.eager_state_bytes_max
         self._journal_bytes_max = options.journal_bytes_max
@@ -174,11 +173,9 @@ class Opener:
             )
         if not self._cluster_id:
             self._cluster_id = self._read_cluster_id()
-        if not self._stores_increments:
-            self._stores_increments = self._host.writes_format(INCREMENTS_FORMAT)
         body = opening.SerializeToString() + _handler_fields(
             target.service, target.handler, settings.retry_max_attempts, settings.retry_on_max_attempts,
-            deployment.id, self._term, self._cluster_id, self._journal_bytes_max, self._stores_increments,
+            deployment.id, self._term, self._cluster_id, self._journal_bytes_max, self._host.committed_format(),
         )  # fmt: skip
         return b"".join((pack_header(_OPEN, 0, len(body)), body, start, journal))
 
@@ -203,7 +200,7 @@ def _handler_fields(
     term: LeaderTerm,
     cluster_id: int,
     journal_bytes_max: int,
-    stores_increments: bool,
+    committed_format: int,
 ) -> bytes:
     """Encode the fields of Open that all attempts of a handler share. Protobuf merges messages that are joined."""
     opening = ep.Open(
@@ -213,7 +210,8 @@ def _handler_fields(
     opening.journal_bytes_max = journal_bytes_max
     if term.number:
         opening.log, opening.term = term.log_at(deployment_id), term.number
-    opening.max_attempts, opening.stores_increments = max_attempts, stores_increments
+    opening.max_attempts, opening.stores_increments = max_attempts, True
+    opening.rules = SDK_RULES_BY_FORMAT[max(committed_format, PEER_FORMAT_MIN)]
     if on_max_attempts != "pause":
         opening.on_max_attempts = ep.FAIL if on_max_attempts == "fail" else ep.KILL
     return opening.SerializeToString()

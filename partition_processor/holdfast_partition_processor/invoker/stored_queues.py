@@ -37,7 +37,6 @@ from holdfast_partition_processor.machine.invocation import spills
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import CallSpilled
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.release import UpgradeIncomplete
 from holdfast_partition_processor.model.spill import (
     QueueName,
     RecallInvocation,
@@ -213,7 +212,7 @@ class StoredQueues:
         """Return whether the log has accepted the command. If not, the call stays where it is."""
         try:
             self._host.submit(command, applied)
-        except (NotLeader, Overloaded, LogFull, UpgradeIncomplete):
+        except (NotLeader, Overloaded, LogFull):
             return False
         return True
 

@@ -25,6 +25,7 @@ from holdfast_partition_processor.model.ids import schedule_id
 from holdfast_partition_processor.model.namespace import NO_RECORD, Namespace, PutNamespace
 from holdfast_partition_processor.model.release import CLUSTER_ID_FORMAT
 from holdfast_partition_processor.model.tables import Storage
+from holdfast_partition_processor.model.upgrade import recorded_format
 
 CATALOG_PARTITION = 0
 
@@ -38,6 +39,8 @@ class CatalogRows(NamedTuple):
     namespaces: dict[str, Namespace]
     cluster_id: int = 0
     """0 if none is stored yet; see `model.cluster_id`."""
+    format: int = c.FIRST_FORMAT
+    """The format of partition 0, which tells the other partitions that an upgrade is finished."""
 
 
 def read_catalog_rows(storage: Storage) -> CatalogRows:
@@ -48,6 +51,7 @@ def read_catalog_rows(storage: Storage) -> CatalogRows:
         {sub.decode(): row for sub, row in storage.scan(t.LIMIT_RULES, b"")},
         {sub[1:].decode(): row for sub, row in storage.scan(t.NAMESPACES, b"")},
         storage.get(t.META, b"", CLUSTER_ID) or 0,
+        recorded_format(storage),
     )
 
 

@@ -36,6 +36,7 @@ from holdfast_partition_processor.model.history import BACKUP_FORMAT, OUTBOX_COU
 from holdfast_partition_processor.model.ids import partition_of_id, schedule_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.pause import mark_paused
+from holdfast_partition_processor.model.upgrade import offline_format
 
 
 class LostMessages(msgspec.Struct, frozen=True):
@@ -95,6 +96,7 @@ def repair(partitions: Sequence[t.Storage], index: int, now_ms: int) -> Repairs:
     holds = repair_holds(partitions, index, now_ms)
     displaced = {each.id: each for each in holds.displaced}
     paused: list[DisplacedHolder] = []
+    log_format = offline_format(partitions)
     for number, storage in enumerate(partitions):
         commands: list[c.Command] = []
         commands += [
@@ -120,7 +122,7 @@ def repair(partitions: Sequence[t.Storage], index: int, now_ms: int) -> Repairs:
             if partition_of_id(put.id, len(partitions)) == number and storage.get(t.SCHEDULES, b"", put.id) is None:
                 schedules.append(put.spec.name)
                 commands.append(put)
-        StateMachine(storage, number, len(partitions)).apply(index, c.Batch(c.FORMAT_VERSION, now_ms, tuple(commands)))
+        StateMachine(storage, number, len(partitions)).apply(index, c.Batch(log_format, now_ms, tuple(commands)))
         start_new_history(storage, len(partitions), now_ms)
         mark_paused(storage, now_ms)
     return Repairs(

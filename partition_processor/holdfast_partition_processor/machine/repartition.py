@@ -24,6 +24,7 @@ from holdfast_partition_processor.model.division import Family
 from holdfast_partition_processor.model.job import JobPart, JobProgress
 from holdfast_partition_processor.model.spill import QueueKey
 from holdfast_partition_processor.model.state_list import SEGMENT_ITEMS, item_key, list_id
+from holdfast_partition_processor.model.upgrade import offline_format
 
 Children = Mapping[int, t.Storage]
 """The tables of one parent's children, by their numbers."""
@@ -36,7 +37,7 @@ def deliver_messages(partitions: Sequence[t.Storage], index: int, now_ms: int) -
     dropped, since a new leader derives them from the tables.
     """
     machines = [StateMachine(storage, number, len(partitions)) for number, storage in enumerate(partitions)]
-    index_before = None
+    index_before, log_format = None, offline_format(partitions)
     while index != index_before:
         index_before = index
         for source, storage in enumerate(partitions):
@@ -44,7 +45,7 @@ def deliver_messages(partitions: Sequence[t.Storage], index: int, now_ms: int) -
                 for sub, message in storage.scan(t.OUTBOX, group):
                     index += 1
                     ingest = c.Ingest(source, int.from_bytes(sub, "big"), message)
-                    machines[int.from_bytes(group, "big")].apply(index, c.Batch(c.FORMAT_VERSION, now_ms, (ingest,)))
+                    machines[int.from_bytes(group, "big")].apply(index, c.Batch(log_format, now_ms, (ingest,)))
                     storage.delete(t.OUTBOX, group, sub)
                     yield index
 

@@ -1,9 +1,9 @@
 """Log formats: which commands, fields and frames must not reach a node that runs an earlier release.
 
 An older node would stop at a command that it does not know, and would overlook a new field, so that its tables would
-differ from those of other replicas. Every log entry therefore carries a format number. A leader raises the format of
-its partition as soon as every node of the cluster has reported that it can read the newer one. The tables record the
-format, it never decreases, and earlier releases refuse tables of a newer format.
+differ from those of other replicas. Every log entry therefore carries a format number. Leaders write the newest format
+only once the upgrade is finished; see `upgrade`. The tables record the format, it never decreases, and earlier releases
+refuse tables of a newer format.
 
 Only the previous release may be a peer, so a leader writes at least `PEER_FORMAT_MIN`. Tables that an older release has
 left keep their format until the first such entry is applied.
@@ -26,6 +26,7 @@ from holdfast_partition_processor.model.namespace import CloseNamespace, DeleteC
 from holdfast_partition_processor.model.spill import RecallInvocation, SpillAttempt
 from holdfast_proto.framing import SIZE_GUIDE
 from holdfast_proto.framing import MessageType as M
+from holdfast_proto.version import FINISH_UPGRADE, PREVIOUS_VERSION
 
 STABLE_REFERENCES_FORMAT = 4
 """From this format on, references depend on no log index; see `machine.invocation.references`."""
@@ -162,8 +163,6 @@ ATTRIBUTE_LIMIT_FORMAT = 5
 """From this format on, an invocation that sets too many attributes pauses instead of being retried."""
 FAILURE_CAUSES_FORMAT = 6
 """From this format on, a reset reads the cause that a run's output names, and a refusal offers a safe command."""
-VOTER_STANDING_FORMAT = 6
-"""A voter of the coordination group reports the state of its log to a voter that has lost its own."""
 
 SPILL_FORMAT = 6
 """Introduced stored queues, and `AttemptFailed.awaits_app`; see `model.spill`."""
@@ -181,6 +180,11 @@ INCREMENTS_FORMAT = 6
 """Introduced the increments of a step's progress; see `journal.step_records`."""
 READINGS_FORMAT = 6
 """From this format on, the shape of an input and its generated values go along with it; see `journal.readings`."""
+
+SDK_RULES_BY_FORMAT = {6: 4, 7: 5}
+"""The newest rules under which an app may begin a journal, for each format that leaders write; see `Open.rules`."""
+WAITING_CHANGES = ("A step whose result can't be recorded returns a placeholder instead of failing.",)
+"""What operators are told about the features and fixes that need the newest format, or its rules."""
 
 
 def required_format(command: c.Command) -> int:
@@ -201,11 +205,10 @@ def size_failure(problem: str, format: int) -> c.Failure:
 
 
 class UpgradeIncomplete(LogError):
-    """The command was refused because some node of the cluster could not read it."""
+    """The command was refused because the previous release could not read it."""
 
-    def __init__(self, outdated_nodes: list[str]) -> None:
-        which = f"{', '.join(outdated_nodes)} {'runs' if len(outdated_nodes) == 1 else 'run'}"
+    def __init__(self) -> None:
         super().__init__(
-            f"{which} an earlier release, or did not connect since this node started;"
-            " this feature needs every node of the cluster on the current release"
+            f"this feature stores data that release {PREVIOUS_VERSION} can't read, so it waits until the upgrade is "
+            f"finished; upgrade every node, and run {FINISH_UPGRADE}"
         )

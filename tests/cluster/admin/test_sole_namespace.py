@@ -34,9 +34,7 @@ async def cluster(tmp_path):
     ]
     nodes = await asyncio.gather(*[Node.start(load(None, {}, common | each)) for each in own])
     try:
-        await until(
-            lambda: all(each.router.ready and each.processors[0].has_format(NAMESPACES_FORMAT) for each in nodes)
-        )
+        await until(lambda: all(each.router.ready and each.processors[0].format >= NAMESPACES_FORMAT for each in nodes))
         yield nodes
     finally:
         await asyncio.gather(*[node.stop() for node in nodes])

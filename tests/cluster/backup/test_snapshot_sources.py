@@ -30,9 +30,8 @@ class Processor:
     def clock_ms(self):
         return 1_000
 
-    def record_newest_format(self):
-        self.storage.put(t.META, b"", t.FORMAT, BACKUP_FORMAT)
-        return False  # A node is down, so this is not the newest format.
+    def raise_format(self, format_needed):
+        self.storage.put(t.META, b"", t.FORMAT, format_needed)
 
     async def save(self):
         self.saved_index = 7

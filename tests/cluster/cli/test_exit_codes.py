@@ -39,6 +39,7 @@ CLIENT_COMMANDS = [
     ("cluster", "snapshot"),
     ("cluster", "trim", "--partition", "0"),
     ("cluster", "pause"),
+    ("cluster", "finish-upgrade"),
     ("cluster", "resume"),
     ("workers", "list"),
     ("workers", "rollback", "shop-1"),

@@ -31,15 +31,13 @@ def followers(world: World) -> list[str]:
 
 @SEEDS
 @SIZES
-@pytest.mark.parametrize("is_outdated", [False, True])
 @pytest.mark.parametrize("restarts", [False, True])
-def test_an_emptied_voter_elects_no_voter_that_lags(monkeypatch, seed, names, restarts, is_outdated):
+def test_an_emptied_voter_elects_no_voter_that_lags(monkeypatch, seed, names, restarts):
     world = founded(monkeypatch, seed, names)
     emptied, *lagging = followers(world)[: len(names) // 2 + 1]
     world.split(lagging)
     assert work(world, 3)
     world.voters[emptied].empty()
-    world.outdated = frozenset(names) - {emptied} if is_outdated else frozenset()
     world.split([emptied, *lagging])
     if restarts:
         world.run(1)
@@ -82,13 +80,11 @@ def test_an_emptied_voter_that_has_heard_all_but_lacks_entries_does_not_vote(mon
 
 @SEEDS
 @pytest.mark.parametrize(("names", "down"), [("abc", 0), ("abcde", 1)])
-@pytest.mark.parametrize("is_outdated", [False, True])
-def test_an_emptied_voter_counts_again_once_it_has_caught_up(monkeypatch, seed, names, down, is_outdated):
+def test_an_emptied_voter_counts_again_once_it_has_caught_up(monkeypatch, seed, names, down):
     world = founded(monkeypatch, seed, names)
     leader, (emptied, *others) = world.leader(), followers(world)
     world.split(others[:down])
     world.voters[emptied].empty()
-    world.outdated = frozenset(names) - {emptied} if is_outdated else frozenset()
     work(world, 8)
     world.split([leader, *others[:down]])
     world.run(10)

@@ -69,7 +69,7 @@ class Voter:
                 received.append((sender, decode(waiting.popleft()[1]).message))  # type: ignore[union-attr]
         proposals, self.proposals = self.proposals, []
         connected, time_ms = self._world.connected(self.name), int(1_000 * self._world.now)
-        work = Work(connected, received, proposals, outdated=connected & self._world.outdated, time_ms=time_ms)
+        work = Work(connected, received, proposals, time_ms=time_ms)
         try:
             self.report = self.member.step(work)
         except CommittedLogConflict:
@@ -90,8 +90,6 @@ class World:
         self.now = 0.0
         self.chance = random.Random(seed)
         self.cut: set[frozenset[str]] = set()
-        self.outdated: frozenset[str] = frozenset()
-        """The voters that are not asked for their standing, like those of release 0.5.0."""
         self.lag: dict[tuple[str, str], float] = {}
         """The delay in seconds from one voter to another."""
         self.acknowledged: set[int] = set()

@@ -163,6 +163,7 @@ def test_every_admin_rpc_answers_an_empty_request_with_a_status_and_a_message(ch
         "ConfigureCluster": (S.OK, ""),
         "PauseCluster": (S.OK, ""),
         "ResumeCluster": (S.OK, ""),
+        "FinishUpgrade": (S.OK, ""),
         "PlacePartition": (S.INVALID_ARGUMENT, "leader and target are empty"),
         "PreviewPlacement": (S.INVALID_ARGUMENT, "leader and target are empty"),
         "SnapshotPartition": (S.OK, ""),

@@ -18,6 +18,7 @@ from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.model.action import EffectsStored, StartAttempt
 from holdfast_partition_processor.model.command import (
+    FORMAT_VERSION,
     AttemptFailed,
     Deployment,
     Effects,
@@ -67,8 +68,8 @@ class RecordingHost:
     def is_stopped(self, invocation: Invocation) -> bool:
         return False
 
-    def writes_format(self, format_needed: int) -> bool:
-        return True
+    def committed_format(self) -> int:
+        return FORMAT_VERSION
 
     def has_other_limits(self, invocation: Invocation) -> bool:
         return False

@@ -59,6 +59,7 @@ async def test_open_and_start_describe_the_attempt(bench: Bench) -> None:
         features=FEATURES,
         step_reports=True,
         stores_increments=True,
+        rules=5,
         max_attempts=5,
         counted_failures=2,
     )

@@ -1,7 +1,10 @@
-"""During a rolling upgrade, commands that older nodes can't read stay out of the log and the tables."""
+"""Until an upgrade is finished, commands that older nodes can't read stay out of the log and the tables."""
+
+import asyncio
 
 import pytest
 
+from holdfast._handler.journal.rules import CURRENT_RULES
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import release
 from holdfast_partition_processor.model.command import (
@@ -16,7 +19,7 @@ from holdfast_partition_processor.model.release import UpgradeIncomplete
 from holdfast_partition_processor.tables.store import LmdbStore
 from holdfast_partition_processor.tables.store_file import inspect_copy
 from tests.partition_processor.leader.fakes import invocation_id
-from tests.partition_processor.leader.fixture import Fixture, leading
+from tests.partition_processor.leader.fixture import Fixture
 
 NEW = Cancel(invocation_id(1))
 OLD = Kill(invocation_id(1))
@@ -31,25 +34,30 @@ def formats(f: Fixture) -> list[int]:
     return [batch.version for batch in f.log.batches()]
 
 
-async def test_only_commands_that_a_node_cannot_read_are_refused():
-    f = leading()
-    f.processor._behind = lambda needed: ["node-2"] if needed > PEER_FORMAT_MIN else []
-    with pytest.raises(UpgradeIncomplete, match="node-2 runs an earlier release"):
+def before_the_finish() -> Fixture:
+    f = Fixture()
+    f.processor._format_min = PEER_FORMAT_MIN
+    f.log.run()
+    return f
+
+
+async def test_only_commands_that_the_previous_release_cannot_read_are_refused():
+    f = before_the_finish()
+    with pytest.raises(UpgradeIncomplete, match="holdfast cluster finish-upgrade"):
         f.processor.submit(NEW)
     f.processor.submit(OLD)
     await f.commit()
     assert formats(f) == [PEER_FORMAT_MIN]
 
 
-async def test_the_tables_record_the_format_once_all_nodes_can_read_it():
-    f = leading()
-    f.processor._behind = lambda _: ["node-2"]
+async def test_a_later_leader_keeps_the_format_that_the_tables_record():
+    f = before_the_finish()
     f.processor.submit(OLD)
     await f.commit()
-    f.processor._behind = lambda _: []
+    f.processor.raise_format(FORMAT_VERSION)
     f.processor.submit(OLD)
+    assert f.processor.format == PEER_FORMAT_MIN
     await f.commit()
-    f.processor._behind = lambda _: ["node-2"]  # The node is disconnected.
     f.log.depose()
     f.log.run()
     f.processor.submit(NEW)
@@ -57,24 +65,26 @@ async def test_the_tables_record_the_format_once_all_nodes_can_read_it():
     assert formats(f) == [PEER_FORMAT_MIN, FORMAT_VERSION, FORMAT_VERSION]
 
 
-async def test_a_partition_without_commands_records_each_format_that_all_nodes_read():
-    f = leading()
-    for oldest in (0, PEER_FORMAT_MIN, FORMAT_VERSION):
-        f.processor._behind = lambda needed, oldest=oldest: ["node-2"] if needed > oldest else []
-        assert not f.processor.record_newest_format()
+async def test_a_partition_without_commands_records_each_format_once():
+    f = before_the_finish()
+    for format in (1, PEER_FORMAT_MIN, FORMAT_VERSION, FORMAT_VERSION):
+        f.processor.raise_format(format)
+        await asyncio.sleep(0)
+        f.processor.raise_format(format)
         await f.commit()
-    assert f.processor.record_newest_format()
-    await f.commit()
     assert formats(f) == [PEER_FORMAT_MIN, FORMAT_VERSION]
     assert f.log.commands() == []
 
 
 async def test_a_message_from_another_partition_is_accepted_without_a_format_check():
-    f = leading()
-    f.processor._behind = lambda _: ["node-2"]
+    f = before_the_finish()
     f.processor.submit(Ingest(3, 1, NEW))
     await f.commit()
     assert formats(f) == [FORMAT_VERSION]
+
+
+def test_nodes_allow_the_rules_of_the_release_whose_format_they_write():
+    assert release.SDK_RULES_BY_FORMAT == {PEER_FORMAT_MIN: CURRENT_RULES - 1, FORMAT_VERSION: CURRENT_RULES}
 
 
 async def test_earlier_releases_refuse_the_tables(tmp_path):

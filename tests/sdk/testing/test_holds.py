@@ -511,13 +511,13 @@ async def test_a_restart_cannot_begin_inside_a_block(engine: Engine) -> None:
         assert (engine._driver.node.storage.get_invocation(t.sortable_id(new_id)) is not None) == runs
 
 
-async def test_a_command_of_a_new_format_waits_for_the_upgrade_of_all_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_command_of_a_new_format_waits_for_the_finish_of_the_upgrade(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(FRAME_FORMATS, MessageType.ACQUIRE_PERMIT, c.FORMAT_VERSION)
-    monkeypatch.setattr(PartitionProcessor, "behind", lambda self, needed: ["old"] * (needed > c.PEER_FORMAT_MIN))
+    monkeypatch.setitem(PartitionProcessor.__init__.__kwdefaults__, "format_min", c.PEER_FORMAT_MIN)
     async with Engine([pool]) as engine:
         sent = await start(engine, lock, "early")
-        assert "old runs an earlier release" in detail_of(engine, sent.id).invocation.last_failure
-        monkeypatch.undo()
+        assert "holdfast cluster finish-upgrade" in detail_of(engine, sent.id).invocation.last_failure
+        engine._driver.node._processor.raise_format(c.FORMAT_VERSION)
         await sent.result()
     assert entered == ["early"]
 

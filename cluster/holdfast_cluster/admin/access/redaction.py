@@ -96,6 +96,7 @@ _VISIBLE: Mapping[str, str] = {
     "Trouble": "service handler address deployment_id invocation_id nodes source schedule limit"
     " previous_version subject namespace summary remedy",  # The last two are made again from the other fields.
     "ClusterStatus": "cluster controller",
+    "UpgradeStatus": "summary previous_release older_nodes absent_nodes waiting_changes",
     "Finding": "message",  # Troubles are redacted before they become findings.
     "ClusterNode": "name zone fabric_address http_address grpc_address admin_address machine",
     "Partition": "leader going_on",

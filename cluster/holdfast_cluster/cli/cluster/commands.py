@@ -13,6 +13,7 @@ from holdfast_cluster.cli.cluster.maintenance import snapshot, trim, verify
 from holdfast_cluster.cli.cluster.pause import pause, resume
 from holdfast_cluster.cli.cluster.recover import recover
 from holdfast_cluster.cli.cluster.tables import NODE_COLUMNS, finding_lines, format_node_state, node_rows, summary
+from holdfast_cluster.cli.cluster.upgrade import finish_upgrade, print_unfinished_upgrade
 from holdfast_cluster.cli.common.confirmation import confirm
 from holdfast_cluster.cli.common.connection import Connection, connect
 from holdfast_cluster.cli.common.dry_run import find_node, find_partition, print_dry_run
@@ -47,6 +48,7 @@ def cluster() -> None:
 
 cluster.add_command(pause)
 cluster.add_command(resume)
+cluster.add_command(finish_upgrade)
 cluster.add_command(recover)
 cluster.add_command(snapshot)
 cluster.add_command(trim)
@@ -58,7 +60,8 @@ cluster.add_command(verify)
 def status(address: str, as_json: bool) -> None:
     """Show whether the cluster is healthy, what is wrong, and what it is doing to recover.
 
-    It lists the same troubles as `holdfast status`, and exits with 1 while one is an error.
+    It lists the same troubles as `holdfast status`, and exits with 1 while one is an error. After an upgrade, it
+    says until when the previous release can open the data.
 
     \b
     Example:
@@ -75,6 +78,7 @@ def status(address: str, as_json: bool) -> None:
                       ("replication", str(response.replication))])  # fmt: skip
         print_table(NODE_COLUMNS, node_rows(response), empty="no node has announced itself yet")
         click.echo()
+        print_unfinished_upgrade(response.upgrade)
         for line in finding_lines(response):
             click.echo(line)
     if any(finding.severity == pb.Finding.ERROR for finding in response.findings):

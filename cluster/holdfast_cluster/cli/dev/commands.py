@@ -89,7 +89,12 @@ def _run(
     from holdfast_cluster.node.processes.layout import needs_supervisor
 
     assert isinstance(target, AppTarget)
-    defaults = {"node.data_dir": DATA_DIR, "node.stop_grace": STOP_GRACE, "logging.level": "warning"}
+    defaults = {
+        "node.data_dir": DATA_DIR,
+        "node.stop_grace": STOP_GRACE,
+        "logging.level": "warning",
+        "upgrade.finish_after": "0s",
+    }
     config = load_config(
         config_file,
         port_base,

@@ -100,7 +100,7 @@ class PartitionSnapshots:
         while (self._processor.storage.get(t.META, b"", t.FORMAT) or 0) < BACKUP_FORMAT:
             if not self._processor.is_leading:
                 raise BackupError("the partition's leader has not yet upgraded its tables")
-            self._processor.record_newest_format()
+            self._processor.raise_format(BACKUP_FORMAT)
             await asyncio.sleep(0.05)
 
     def _create(self, path: Path, size_bytes: int) -> None:

@@ -549,6 +549,20 @@ class FoundingConfig(Section, frozen=True):
     ] = "report"
 
 
+class UpgradeConfig(Section, frozen=True):
+    """A section of its own, like `FoundingConfig`. The value of the node that leads partition 0 applies."""
+
+    finish_after_ms: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=DECADE,
+            description="How long the previous release can still open the data after the last node was upgraded. Give "
+            "all nodes the same value, as a variable: release 0.6.0 refuses this setting in a file or an option.",
+        ),
+    ] = 7 * DAY
+
+
 class JobsConfig(Section, frozen=True):
     retention_ms: Annotated[
         int, Meta(ge=SECOND, le=YEAR, description="Longest time that an ended bulk job and its results are kept.")
@@ -608,6 +622,7 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     security: SecurityConfig = SecurityConfig()
     backup: BackupConfig = BackupConfig()
     founding: FoundingConfig = FoundingConfig()
+    upgrade: UpgradeConfig = UpgradeConfig()
     jobs: JobsConfig = JobsConfig()
     audit: AuditConfig = AuditConfig()
     alerts: AlertsConfig = AlertsConfig()

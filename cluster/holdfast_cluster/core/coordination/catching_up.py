@@ -26,25 +26,20 @@ Position = tuple[int, int]
 class CatchingUp:
     """Collects the standings of the other voters, and decides when this voter may take part."""
 
-    def __init__(self, others: Collection[str], *, grace_seconds: float, silence_seconds: float) -> None:
-        """A majority without logs waits ``grace_seconds`` for the other voters to connect. A voter that has no leader
-        campaigns within ``silence_seconds``.
-        """
+    def __init__(self, others: Collection[str], *, grace_seconds: float) -> None:
+        """A majority without logs waits ``grace_seconds`` for the other voters to connect."""
         self.term = 0
         """The highest term that another voter has reported."""
         self._others = frozenset(others)
         self._grace_seconds = grace_seconds
-        self._silence_seconds = silence_seconds
-        self._connected_at: dict[str, float] = {}
         self._standings: dict[str, Standing] = {}
         self._without_log: set[str] = set()  # The voters that had none at some time during their present connection.
         self._most_lost_at: float | None = None
         self._goal: Position | None = None  # None while the answers don't suffice.
         self._forgotten_term = 0  # With a goal, the highest term in which this voter may have voted before.
 
-    def set_connected(self, voters: Set[str], now: float) -> None:
+    def set_connected(self, voters: Set[str]) -> None:
         """Forget the answers of disconnected voters, which may return with another disk or never."""
-        self._connected_at = {name: self._connected_at.get(name, now) for name in voters}
         self._standings = {name: each for name, each in self._standings.items() if name in voters}
         self._without_log.intersection_update(voters)
 
@@ -55,17 +50,9 @@ class CatchingUp:
             if not standing.has_log:
                 self._without_log.add(sender)
 
-    def overhear(self, sender: str, message: Consensus) -> None:
-        """Derive the standing of a voter of release 0.5.0, which sends none, from its message."""
-        match message:
-            case RequestVote(term, last_index, last_term):
-                self.hear(sender, Standing(term, last_index, last_term, has_log=last_term > 0))
-            case Append(term, previous_index, _, _, entries):
-                self.hear(sender, Standing(term, previous_index + len(entries), term, has_log=True, leads=True))
-
-    def is_done(self, own: Position, outdated: Set[str], now: float) -> bool:
-        """Return whether a voter with this log may take part. The ``outdated`` voters run release 0.5.0."""
-        if not self._answers_suffice(outdated, now):
+    def is_done(self, own: Position, now: float) -> bool:
+        """Return whether a voter with this log may take part."""
+        if not self._answers_suffice(now):
             self._goal = None
             return False
         if self._goal is None:
@@ -80,14 +67,11 @@ class CatchingUp:
             return message.term > self._forgotten_term and (message.last_term, message.last_index) >= self._goal
         return isinstance(message, Append | Snapshot)
 
-    def _answers_suffice(self, outdated: Set[str], now: float) -> bool:
+    def _answers_suffice(self, now: float) -> bool:
         majority = (len(self._others) + 1) // 2 + 1
         if self._standings.keys() == self._others:
             return True
         intact = {name for name, each in self._standings.items() if each.has_log}
-        # An outdated voter that does not campaign follows a leader.
-        silent = (outdated & self._connected_at.keys()) - self._standings.keys()
-        intact |= {name for name in silent if now - self._connected_at[name] > self._silence_seconds}
         if len(intact) >= majority and any(each.leads and each.term == self.term for each in self._standings.values()):
             return True
         if 1 + len(self._without_log) < majority:

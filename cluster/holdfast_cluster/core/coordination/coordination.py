@@ -103,13 +103,11 @@ class Coordination:
         guarded: bool = False,
         retiring: bool = False,
         siblings: Collection[str] = (),
-        is_outdated: Callable[[str], bool] = lambda node: False,
     ) -> None:
         """``founding`` is the change that the first controller proposes. ``links`` is None for a single node.
 
         With ``guarded``, only founders and nodes that an operator has added may take part. With ``retiring``, this
-        node drains itself. ``siblings`` are the other processes of its server. ``is_outdated`` tells whether a node
-        runs release 0.5.0.
+        node drains itself. ``siblings`` are the other processes of its server.
         """
         self.name = name
         self.controller = ""
@@ -127,7 +125,6 @@ class Coordination:
             directory,
             self._reported,
             clock_ms=clock_ms,
-            is_outdated=is_outdated,
         )
         self._changed: Subscribers[[]] = Subscribers()
         self._contacts = {name: Contact(connected=True, since_ms=clock_ms())}

@@ -39,7 +39,6 @@ class CoordinationGroup:
         on_report: Callable[[int, Report], None],
         *,
         clock_ms: Callable[[], int],
-        is_outdated: Callable[[str], bool] = lambda node: False,
     ) -> None:
         """Read the current generation from disk.
 
@@ -57,7 +56,6 @@ class CoordinationGroup:
         self._directory = directory
         self._on_report = on_report
         self._clock_ms = clock_ms
-        self._is_outdated = is_outdated
         self._connected: frozenset[str] = frozenset()
         self._change: asyncio.Task[None] | None = None
         self._closing = asyncio.Event()
@@ -85,7 +83,6 @@ class CoordinationGroup:
                 generation=self.generation,
                 is_new=is_new,
                 clock_ms=self._clock_ms,
-                is_outdated=self._is_outdated,
             )
             self.member.set_connected(self.voters & self._connected)
 

@@ -81,8 +81,6 @@ class Work(msgspec.Struct, frozen=True):
     """Whether to transfer the leadership to another member."""
     successor: str = ""
     """The member to transfer it to; by default the one with the longest log."""
-    outdated: frozenset[str] = frozenset()
-    """The connected voters that run release 0.5.0."""
     time_ms: int = 0
     """The node's time, from which a candidate takes its term."""
 
@@ -139,11 +137,7 @@ class Member:
         self._ask_at: dict[str, float] = {}  # When each voter may next be asked for its standing.
         self._catching_up: CatchingUp | None = None  # Set while the log is not complete.
         if not self._log.is_complete:
-            self._catching_up = CatchingUp(
-                [node.id for node in others],
-                grace_seconds=ELECTION_SECONDS_MIN,
-                silence_seconds=ELECTION_SECONDS_MAX + 2 * TICK_SECONDS,
-            )
+            self._catching_up = CatchingUp([node.id for node in others], grace_seconds=ELECTION_SECONDS_MIN)
 
     @property
     def has_log(self) -> bool:
@@ -251,7 +245,7 @@ class Member:
             (sender, own()) for sender, each in work.received if isinstance(each, Standing) and each.wants_reply
         ]
         if self._catching_up is not None:
-            for voter in sorted(work.connected - work.outdated):
+            for voter in sorted(work.connected):
                 if now >= self._ask_at.get(voter, now):
                     self._ask_at[voter] = now + TICK_SECONDS / 2
                     outgoing.append((voter, own(wants_reply=True)))
@@ -262,10 +256,8 @@ class Member:
         for sender, message in work.received:
             if isinstance(message, Standing):
                 catching_up.hear(sender, message)
-            elif sender in work.outdated:
-                catching_up.overhear(sender, message)
-        catching_up.set_connected(work.connected, now)
-        if catching_up.is_done((self._log.last_term, self._log.last_index), work.outdated, now):
+        catching_up.set_connected(work.connected)
+        if catching_up.is_done((self._log.last_term, self._log.last_index), now):
             # This voter may have voted in that term. A vote for itself keeps it from voting there again.
             self._rows.set_term(max(self._log.term, catching_up.term), voted_for=self.name)
             self._log.mark_complete()
@@ -404,11 +396,9 @@ class MemberThread:
         generation: int,
         is_new: bool,
         clock_ms: Callable[[], int],
-        is_outdated: Callable[[str], bool],
     ) -> None:
         self._make = partial(Member, name, voters, disk, directory, generation=generation, is_new=is_new)
         self._clock_ms = clock_ms
-        self._is_outdated = is_outdated
         self._alone = len(voters) == 1
         self._on_report = on_report
         self._loop = asyncio.get_running_loop()
@@ -468,10 +458,7 @@ class MemberThread:
         if self._timer is not None:
             self._timer.cancel()
         self._busy = True
-        outdated = frozenset(filter(self._is_outdated, self._connected))
-        work = Work(
-            self._connected, self._received, self._proposals, self._leave, self._successor, outdated, self._clock_ms()
-        )
+        work = Work(self._connected, self._received, self._proposals, self._leave, self._successor, self._clock_ms())
         self._received, self._proposals, self._leave = [], [], False
         self._thread.submit(lambda: self._step(work), self._done)
 

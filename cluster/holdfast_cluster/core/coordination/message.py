@@ -103,7 +103,7 @@ class ConnectedNodes(msgspec.Struct, frozen=True, array_like=True, tag=11):
 
 
 class Standing(msgspec.Struct, frozen=True, array_like=True, tag=12):
-    """The state of the sender's log; see `catching_up`. Release 0.5.0 can't decode it."""
+    """The state of the sender's log; see `catching_up`."""
 
     term: Term
     last_index: Index

@@ -39,6 +39,8 @@ class CatalogCache:
         self.catalog = Catalog.of((), defaults)
         self.cluster_id = 0
         """0 until the catalog has had a deployment; see `model.cluster_id`."""
+        self.format = 0
+        """See `CatalogRows.format`. It is 0 until that is known."""
         self.index = -1
         """Index of the last entry of partition 0's log that the catalog reflects."""
         self.changed: Subscribers[[]] = Subscribers()
@@ -78,7 +80,7 @@ class CatalogCache:
     def update(self, index: int, rows: CatalogRows) -> None:
         """Replace the catalog with the ``rows`` as of entry ``index`` of partition 0, unless they are older."""
         if index > self.index:
-            self.index = index
+            self.index, self.format = index, rows.format
             self.cluster_id = rows.cluster_id or derive_cluster_id(rows.deployments)
             self.catalog = Catalog.of(
                 rows.deployments,

@@ -149,17 +149,20 @@ class Deployed(msgspec.Struct, frozen=True, array_like=True, tag=5):
     limits: dict[str, LimitRule] = {}
     namespaces: dict[str, Namespace] = {}
     cluster_id: int = 0
+    format: int = 0
 
     @classmethod
     def of(cls, index: int, rows: CatalogRows | None) -> Self:
         if rows is None:
             return cls(index)
-        return cls(index, (rows.deployments, rows.overrides), rows.limits, rows.namespaces, rows.cluster_id)
+        return cls(
+            index, (rows.deployments, rows.overrides), rows.limits, rows.namespaces, rows.cluster_id, rows.format
+        )
 
     def registered(self) -> CatalogRows:
         """Return the catalog's rows, which must be present."""
         assert self.rows is not None
-        return CatalogRows(*self.rows, self.limits, self.namespaces, self.cluster_id)
+        return CatalogRows(*self.rows, self.limits, self.namespaces, self.cluster_id, self.format)
 
 
 class Administered(msgspec.Struct, frozen=True, array_like=True, tag=6):

@@ -42,6 +42,7 @@ imagePullPolicy: {{ . }}
   "HOLDFAST_SECURITY_TOKENS" "/tokens/tokens.toml"
   "HOLDFAST_NODE_PROCESSES" $nodes.processes
   "HOLDFAST_NODE_PARTITIONS" $nodes.partitions
+  "HOLDFAST_UPGRADE_FINISH_AFTER" $nodes.finishUpgradeAfter
   "HOLDFAST_ANNOUNCEMENTS_LABEL" .Values.alerts.label
   "HOLDFAST_BACKUP_URL" .Values.backup.url
 }}

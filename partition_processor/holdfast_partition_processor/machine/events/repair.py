@@ -15,6 +15,7 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.ids import partition_of_id
 from holdfast_partition_processor.model.invocation import Status
+from holdfast_partition_processor.model.upgrade import offline_format
 
 
 def repairs(
@@ -28,7 +29,7 @@ def repairs(
                 if not _is_wanted(partitions, wait.sink):
                     yield c.WithdrawWait(wait.id, wait.receiver, wait.sink)
     for number, storage in enumerate(partitions):
-        context = ApplyContext(storage, number, len(partitions), index, now_ms)
+        context = ApplyContext(storage, number, len(partitions), index, now_ms, offline_format(partitions))
         for _, row in storage.scan(t.INVOCATIONS, b""):
             if row.awaits_events and row.status is not Status.COMPLETED:
                 update = load(context, row.id)

@@ -21,6 +21,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.flow import NO_LIMIT, LimitState
 from holdfast_partition_processor.model.hold import Hold, Holder
 from holdfast_partition_processor.model.ids import limit_id, partition_of_id
+from holdfast_partition_processor.model.upgrade import offline_format
 
 HoldMessage: TypeAlias = c.TakeLimit | c.LeaveLimit | c.ReleaseHold | c.LendHold
 TICKETS_SKIPPED = 1 << 32
@@ -49,7 +50,7 @@ def repair_holds(partitions: Sequence[t.Storage], index: int, now_ms: int) -> Ho
     for number, storage in enumerate(partitions):
         if has_holds:
             storage.put(t.META, b"", holds.TICKETS, (storage.get(t.META, b"", holds.TICKETS) or 0) + TICKETS_SKIPPED)
-        context = ApplyContext(storage, number, len(partitions), index, now_ms)
+        context = ApplyContext(storage, number, len(partitions), index, now_ms, offline_format(partitions))
         for row in [row for _, row in storage.scan(t.INVOCATIONS, b"") if row.holds]:
             claims += [(row.id, hold) for hold in row.holds if hold.index is not None]
             requests += _ask_again(context, row.id)

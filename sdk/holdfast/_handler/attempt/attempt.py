@@ -53,7 +53,7 @@ from holdfast._handler.attempt.state_fetching import StateFetcher
 from holdfast._handler.diagnostics import sentry_scope
 from holdfast._handler.diagnostics.failure import error_message, is_group_failure, with_advice
 from holdfast._handler.journal.journal import CheckpointTaken, ProtocolError, ReplayNeeded, StateNeeded
-from holdfast._handler.journal.rules import CONVERSION_RULES, VARIABLE_RULES
+from holdfast._handler.journal.rules import CONVERSION_RULES, UNANNOUNCED_RULES, VARIABLE_RULES
 from holdfast._handler.journal.size import WARNING_DIVISOR, warn_of_large_journal
 from holdfast._handler.runners.async_runner import AsyncRunner
 from holdfast._handler.runners.clock import HandlerClock
@@ -195,6 +195,7 @@ class Attempt:
         self._environment = environment
         invocation_id, is_queued = opening.invocation_id, opening.predecessor != 0
         self._journal = journal = environment.journal(invocation_id, frame_bytes_max)
+        journal.rules = min(journal.rules, opening.rules or UNANNOUNCED_RULES)  # A recorded command overrides this.
         # The `Journal.size` above which the app is warned. The input's size is subtracted when that arrives.
         self._warning_bytes = (opening.journal_bytes_max or JOURNAL_BYTES_DEFAULT) // WARNING_DIVISOR
         self._payloads = None if environment.codec is None else AttemptPayloads(environment.codec, opening.is_batch)

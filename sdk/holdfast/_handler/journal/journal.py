@@ -46,7 +46,7 @@ from holdfast._handler.journal.mismatch import (
 )
 from holdfast._handler.journal.places import issued_at
 from holdfast._handler.journal.readings import READINGS_MARKER, Readings
-from holdfast._handler.journal.rules import CURRENT_RULES, RULES_FIELD, TASK_RULES, rules_of
+from holdfast._handler.journal.rules import CURRENT_RULES, RULES_FIELD, TASK_RULES, rules_field, rules_of
 from holdfast._handler.journal.signals import Signals
 from holdfast._handler.journal.size import worded_for
 from holdfast._handler.journal.waiter import AnswerWaiter, SignalWaiter, Waiter
@@ -421,7 +421,7 @@ class Journal:
             place += _IN_EXCEPT
         position = self._position
         if not position:
-            place += RULES_FIELD
+            place += RULES_FIELD if self.rules == CURRENT_RULES else rules_field(self.rules)
         size = len(place) + len(body)
         if size > self.command_bytes_max:
             problem = f"{describe(code, b'')} holds {size} bytes, the limit is {self.command_bytes_max}"

@@ -1,12 +1,14 @@
 """The versions of the SDK's behaviour that replay depends on, and how a journal records its version.
 
 A handler's commands depend on how the SDK delivers cancellations and signals, so an invocation must keep the *rules*
-under which it began. The journal's first command carries their number in an extra field (`IssuedAt.rules`). Nodes don't
-depend on the number, so any release of the node will do. A journal without commands gets the current rules:
-that of a new invocation, after a checkpoint, and after a restart from the input.
+under which it began. The journal's first command carries their number in an extra field (`IssuedAt.rules`). A journal
+has no commands in a new invocation, after a checkpoint, and after a restart from the input. It then gets the current
+rules, unless the node allows only earlier ones (`Open.rules`), so that the app can still go back to the previous SDK.
 """
 
 from __future__ import annotations
+
+from functools import lru_cache
 
 from holdfast_proto.protocol_pb2 import IssuedAt
 
@@ -47,9 +49,20 @@ SIZE_RULES = 4
 """Errors about size name their guide, and a conversation reads its history in pages; see `agents._conversation`."""
 INCREMENT_RULES = 4
 """An interrupt records what has changed in nested graphs. `agents.langgraph._nested_progress` has this number too."""
-CURRENT_RULES = 4
-RULES_FIELD = IssuedAt(rules=CURRENT_RULES).SerializeToString()
-"""What the first command of a new journal ends with."""
+PLACEHOLDER_RULES = 5
+"""A part of a step's result that can't be recorded is replaced with a placeholder, instead of failing the step."""
+CURRENT_RULES = 5
+UNANNOUNCED_RULES = 4
+"""The newest rules that a node allows if it names none."""
+
+
+@lru_cache(maxsize=CURRENT_RULES + 1)
+def rules_field(rules: int) -> bytes:
+    """Return what the first command of a new journal ends with."""
+    return IssuedAt(rules=rules).SerializeToString()
+
+
+RULES_FIELD = rules_field(CURRENT_RULES)
 
 
 def rules_of(first_command: bytes) -> int:

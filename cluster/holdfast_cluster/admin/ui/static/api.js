@@ -200,7 +200,8 @@ export const forgetSource = (name, dry_run) => rest("POST", "sources/forget", { 
 export const backup = () => rest("GET", "backup");
 export const flushBackup = id => rest("POST", "backup/flush", { id });
 
-export const controlCluster = async verb => (await request("POST", `api/cluster/${verb}`, "{}", 60, { "holdfast-namespace": "default" })).document;
+export const controlCluster = async (verb, body = {}) =>
+	(await request("POST", `api/cluster/${verb}`, JSON.stringify(body), 60, { "holdfast-namespace": "default" })).document;
 export const setNodeState = (node, state, force) => rest("PUT", `cluster/nodes/${part(node)}/state`, { state, force }, 60);
 export const setReplication = replication => rest("PATCH", "cluster/settings", { replication });
 export const placePartition = (number, placement) => rest("PATCH", `cluster/partitions/${number}/placement`, placement);

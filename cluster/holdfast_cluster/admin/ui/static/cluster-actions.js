@@ -1,4 +1,4 @@
-// The dialogs that change the cluster: its pause, its nodes, the placement of partitions, and their maintenance.
+// The dialogs that change the cluster: its pause, its upgrade, its nodes, the placement of partitions, and their maintenance.
 import { h } from "./dom.js";
 import * as api from "./api.js";
 import { count, number } from "./format.js";
@@ -24,6 +24,22 @@ export function setClusterPaused(paused) {
 		command: () => commandLine("cluster", verb),
 		submit: () => api.controlCluster(verb),
 		result: ({ changed }) => toast(changed.length ? `${paused ? "Paused" : "Resumed"} ${count(changed.length, "partition")}.` : "Nothing had to be changed.")
+	});
+}
+
+export function finishUpgrade({ previous_release: previous }) {
+	return formDialog({
+		title: "Finish the upgrade?",
+		explanation: `Afterwards neither nodes nor workers can go back to release ${previous}. This can't be undone.`,
+		async preview() {
+			const { changed } = await api.controlCluster("finish-upgrade", { dry_run: true });
+			return h("p", changed ? "Every node is connected and runs this release." : "The upgrade is finished already.");
+		},
+		confirm: "Finish",
+		danger: true,
+		command: () => commandLine("cluster", "finish-upgrade"),
+		submit: () => api.controlCluster("finish-upgrade"),
+		result: () => toast("The upgrade is finished.")
 	});
 }
 

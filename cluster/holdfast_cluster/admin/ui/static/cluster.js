@@ -2,10 +2,10 @@
 import { h } from "./dom.js";
 import * as api from "./api.js";
 import { count, number } from "./format.js";
-import { changeNode, changeReplication, maintainPartition, moveReplica, setClusterPaused, transferLeadership } from "./cluster-actions.js";
+import { changeNode, changeReplication, finishUpgrade, maintainPartition, moveReplica, setClusterPaused, transferLeadership } from "./cluster-actions.js";
 import { actionButton, warning } from "./forms.js";
 import { outage } from "./outage.js";
-import { ago, grid, head, icon, part, quiet, state } from "./parts.js";
+import { ago, grid, head, icon, part, quiet, richText, state } from "./parts.js";
 
 const PROCESS_SEPARATOR = "+"; // It precedes the number in the names of a node's further processes.
 
@@ -30,6 +30,16 @@ export default function cluster({ load }) {
 		];
 	}
 
+	function unfinishedUpgrade(upgrade) {
+		const changes = upgrade.waiting_changes.map(change => h("li", change));
+		return part(
+			"Upgrade",
+			h("p", richText(upgrade.summary)),
+			changes.length > 0 && [h("p", "Waiting for the finish:"), h("ul", changes)],
+			upgrade.phase === "reversible" && button("administer", "Finish the upgrade…", () => finishUpgrade(upgrade))
+		);
+	}
+
 	return {
 		title: "Cluster",
 		every: 2000,
@@ -37,7 +47,7 @@ export default function cluster({ load }) {
 			const [status, { troubles }] = await Promise.all([api.cluster(), api.troubles()]);
 			return { ...status, paused: troubles.some(one => one.kind === "cluster_paused") };
 		},
-		view({ cluster: name, controller, replication, nodes, partitions, findings, paused }) {
+		view({ cluster: name, controller, replication, nodes, partitions, findings, paused, upgrade }) {
 			const wrong = findings.filter(finding => finding.severity !== "note"); // Notes are shown with their partitions.
 			const copies = Math.min(replication, nodes.length),
 				spare = (copies - 1) >> 1;
@@ -116,6 +126,7 @@ export default function cluster({ load }) {
 					h("span", mark("silent"), " unreachable"),
 					leaderless > 0 && h("strong.bad", `${count(leaderless, "partition")} without a leader`)
 				),
+				upgrade && upgrade.phase !== "finished" && unfinishedUpgrade(upgrade),
 				part(
 					"Partitions",
 					grid(

@@ -1,0 +1,59 @@
+"""``holdfast cluster finish-upgrade``, and the lines of ``cluster status`` about an unfinished upgrade."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from holdfast_cluster.admin.documents import document_of
+from holdfast_cluster.cli.common.connection import connect
+from holdfast_cluster.cli.common.dry_run import print_dry_run
+from holdfast_cluster.cli.common.options import client_options, dry_run_option, is_dry_run
+from holdfast_cluster.cli.common.output import advice, print_json, printable
+
+if TYPE_CHECKING:
+    from holdfast_proto import admin_pb2 as pb
+
+
+@click.command("finish-upgrade", short_help="Give up the way back to the previous release.")
+@dry_run_option
+@client_options
+def finish_upgrade(address: str, as_json: bool) -> None:
+    """Let an upgraded cluster use this release's data format. This can't be undone.
+
+    Until then, nodes and workers can go back to the previous release, and the changes that `holdfast cluster status`
+    lists wait. An upgrade also finishes by itself, after the time that upgrade.finish_after sets.
+
+    Every node must be connected and on this release; otherwise the command names the others, and changes nothing.
+    Repeating the command is safe.
+
+    \b
+    Examples:
+      holdfast cluster finish-upgrade --dry-run
+      holdfast cluster finish-upgrade
+    """
+    from holdfast_proto import admin_pb2 as pb
+
+    with connect(address) as node:
+        response = node.rpc(node.admin.FinishUpgrade, pb.FinishUpgradeRequest(dry_run=is_dry_run()))
+    if is_dry_run():
+        effect = "finish the upgrade" if response.changed else "change nothing, because no upgrade is unfinished"
+        print_dry_run(effect, as_json, changed=response.changed)
+    elif as_json:
+        print_json(document_of(response))
+    elif response.changed:
+        click.echo("the upgrade is finished; the previous release can no longer open the data")
+    else:
+        click.echo("the cluster already uses this release's data format")
+
+
+def print_unfinished_upgrade(upgrade: pb.UpgradeStatus) -> None:
+    """Print nothing for a finished upgrade, or for a node that reports none."""
+    if upgrade.summary and upgrade.phase != upgrade.FINISHED:
+        click.echo(printable(advice(upgrade.summary)))
+        if upgrade.waiting_changes:
+            click.echo("Waiting for the finish:")
+        for change in upgrade.waiting_changes:
+            click.echo(printable(f"  - {change}"))
+        click.echo()

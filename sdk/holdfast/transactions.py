@@ -17,12 +17,11 @@ The step's reference and its result are stored in the same transaction as the fu
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from holdfast._transactions import table
 from holdfast._transactions.drivers import isolation_level
-from holdfast._transactions.libraries.connecting import connected
+from holdfast._transactions.libraries.connecting import Connections
 from holdfast._transactions.wrapper import wrap
 from holdfast.errors import DefinitionError
 from holdfast.resources import Needed
@@ -46,14 +45,15 @@ def transaction_step(
 
     ``identity`` tells apart the calls that one step makes directly, as in a loop. It takes the function's other
     parameters, or some of them by name, and returns plain data: ``identity=lambda account: account.id``. The step then
-    commits once for each identity, in any order.
+    commits once for each identity, in any order. Such calls may share their caller's connection or session, which
+    stays open. The caller's uncommitted changes are committed with a call that succeeds, and stay pending otherwise.
     """
     if not (isinstance(connect, Needed) or callable(connect)) or hasattr(connect, "cursor"):
         raise DefinitionError(
             "transaction_step takes a function that opens a connection or session for each step, such as "
             f"sessionmaker(engine) or pool.connection, not a value of type {type(connect).__name__}"
         )
-    open_driver = partial(connected, isolation=isolation_level(isolation))
+    open_driver = Connections(isolation_level(isolation)).open
     return lambda function: wrap(function, open_driver, connect, identity=identity, takes_connection=True)
 
 

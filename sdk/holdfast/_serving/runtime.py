@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from importlib import import_module
+from weakref import WeakSet
 
 from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._handler.capacity.capacity import Capacity
@@ -80,6 +81,14 @@ def _threads(given: object, name: str) -> int:
     return int(min(given, sys.maxsize))
 
 
+_OPEN: WeakSet[Runtime] = WeakSet()
+
+
+def is_serving() -> bool:
+    """Return whether this process runs handlers for a node. The test engine does not count."""
+    return bool(_OPEN)
+
+
 class Runtime:
     """Belongs to the running event loop. Handlers get the context variables that are set when it is created."""
 
@@ -96,6 +105,7 @@ class Runtime:
         handler_threads = WorkerThreads(loop, "holdfast-handler", options.handler_threads)
         step_threads = WorkerThreads(loop, "holdfast-step", options.step_threads)
         self._threads = (handler_threads, step_threads)
+        _OPEN.add(self)
         self.steps = StepExecutor(
             loop, step_threads, result_bytes_max=options.step_result_bytes_max, serves_one_request=serves_one_request
         )
@@ -119,5 +129,6 @@ class Runtime:
             self.stop_threads()
 
     def stop_threads(self) -> None:
+        _OPEN.discard(self)
         for threads in self._threads:
             threads.close()

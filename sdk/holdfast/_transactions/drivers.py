@@ -30,6 +30,8 @@ ISOLATION_LEVELS = "read uncommitted", "read committed", "repeatable read", "ser
 """The weakest comes first."""
 SAVEPOINT = "SAVEPOINT holdfast_step"
 RELEASE, ROLLBACK_TO = f"RELEASE {SAVEPOINT}", f"ROLLBACK TO {SAVEPOINT}"
+CALLERS_SAVEPOINT = "SAVEPOINT holdfast_caller"
+POSTGRES_HAS_WRITTEN = "SELECT 1 WHERE txid_current_if_assigned() IS NOT NULL"
 PARAMETER = re.compile(r":(\w+)")
 POSTGRES_IDLE, POSTGRES_ABORTED = 0, 3  # These are transaction statuses of psycopg 2 and 3.
 ALREADY_IN_TRANSACTION = "25001"
@@ -44,6 +46,10 @@ _KEYWORD = re.compile(r"(?:\s|--[^\n]*|/\*.*?\*/)*+(\w*)", re.DOTALL)
 
 class TransactionEnded(Exception):
     """The step's function has ended the real transaction, or has tried to."""
+
+
+class ChangesLost(Exception):
+    """A transaction that held uncommitted changes of the step's caller can't continue. The cause says why."""
 
 
 class Need(Enum):
@@ -76,6 +82,8 @@ class Driver:
     def __init__(self, connection: Any, isolation: str | None) -> None:
         self.connection = connection
         """What the step's function gets."""
+        self.is_shared = False
+        """The step that calls the function may be using this connection too."""
         self.has_committed = False
         """The database has confirmed the commit. `transaction` sets this if hooks run afterwards, which may raise."""
         self.needs: frozenset[Need] = frozenset()
@@ -92,6 +100,28 @@ class Driver:
     def transaction(self) -> AbstractAsyncContextManager[None]:
         """Return a block that commits at its end, or rolls back if it raises."""
         raise NotImplementedError
+
+    async def has_changes(self) -> bool:
+        """Return whether there are uncommitted changes that `transaction` would commit or roll back with its own.
+
+        With Django and asyncpg there are none, because their blocks nest."""
+        return False
+
+    @asynccontextmanager
+    async def keeping_changes(self) -> AsyncGenerator[None]:
+        """Return a block that commits nothing, and discards only its own writes if it raises. Raises ChangesLost."""
+        await self.change(CALLERS_SAVEPOINT, {})
+        try:
+            yield
+        except BaseException as error:
+            try:
+                await self.change(f"ROLLBACK TO {CALLERS_SAVEPOINT}", {})
+                await self.change(f"RELEASE {CALLERS_SAVEPOINT}", {})
+            except Exception:  # noqa: BLE001 - the block's error has ended the whole transaction, and is the cause
+                if isinstance(error, Exception):
+                    raise ChangesLost from error
+            raise
+        await self.change(f"RELEASE {CALLERS_SAVEPOINT}", {})
 
     @asynccontextmanager
     async def guard(self) -> AsyncGenerator[None]:
@@ -215,6 +245,11 @@ def require_transaction(connection: Any) -> None:
         has_ended = getattr(getattr(connection, "info", None), "transaction_status", None) == POSTGRES_IDLE
     if has_ended:
         raise TransactionEnded
+
+
+def has_sqlite_changes(sqlite: Any) -> bool:
+    """SQLite counts the changes of a connection, not of a transaction, so a true result may be too cautious."""
+    return bool(sqlite.in_transaction and sqlite.total_changes)
 
 
 def is_open(sqlite: Any) -> bool:

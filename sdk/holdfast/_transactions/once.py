@@ -12,6 +12,10 @@ the first attempt too, because a new leader repeats that number, and a step may 
 A step that is known to be repeated is settled before the function instead, which also covers a timeout or a crash.
 
 A saga *seals* a paired step that has no result. That settles it, with a fence that the current attempt can't pass.
+
+A direct call may find uncommitted changes of its caller on their shared connection. It then works in a savepoint, and
+commits only a result, so that its failure neither stores nor discards those changes. A fence then stays in the
+caller's transaction. If that whole transaction is lost, the caller's step fails, whatever errors it catches.
 """
 
 from __future__ import annotations
@@ -20,8 +24,8 @@ import asyncio
 import json
 import random
 import time
-from collections.abc import Awaitable, Callable, Generator
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, contextmanager
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
@@ -37,6 +41,7 @@ from holdfast._sdk_logger import SdkLogger
 from holdfast._transactions import table
 from holdfast._transactions.calls import Record
 from holdfast._transactions.drivers import (
+    ChangesLost,
     Driver,
     Need,
     NeedFound,
@@ -48,10 +53,12 @@ from holdfast._transactions.drivers import (
     is_not_understood,
     is_serialization_failure,
     may_lack_table,
+    resolved,
     unsupported_database,
 )
 from holdfast._transactions.earlier_calls import EarlierCalls
 from holdfast._transactions.placement import Placement
+from holdfast._transactions.refusals import refusal_of_commit, refusal_of_nesting, refusal_of_result
 from holdfast._transactions.turns import Turns
 from holdfast.codec import MARK, Codec, CodecFailed, decode, encode
 from holdfast.errors import InvalidValue, RetryableError, UsageError
@@ -64,6 +71,8 @@ TRIES_MAX = 20
 """Transactions in one execution. A conflict that outlasts them is a failure of the step, which its policy retries."""
 TRIES_BEFORE_TURN = 2
 """A single serialization failure may be chance, and should not make a call wait for calls on other rows."""
+TRIES_BESIDE_CHANGES = 3
+"""A savepoint keeps the caller's snapshot and locks. If those cause a conflict, only repeating the caller helps."""
 FIRST_DELAY_SECONDS, DELAY_SECONDS_MAX = 0.002, 0.25
 CONFLICT_SECONDS_MAX = 10.0
 """No further transaction begins after this time, because a single conflict can take as long as a lock's timeout."""
@@ -118,10 +127,7 @@ class Transaction:
     ) -> None:
         origin = draws.origin
         if draws.part:
-            raise UsageError(
-                f"the transaction step {name!r} was called by another one, and would commit by itself: let both call a "
-                "plain function that takes the connection"
-            )
+            raise refusal_of_nesting(name)
         if not origin.is_stable:
             raise UsageError(
                 f"in a batch, the transaction step {name!r} needs the reference of exactly one item among its "
@@ -221,9 +227,16 @@ class Transaction:
             result: Any = None
             try:
                 async with connect() as driver:
-                    async with driver.transaction():
-                        result = await work(driver)
-                        self._has_sent_commit = True
+                    if driver.is_shared and await self._has_callers_changes(driver):
+                        result = await self._beside_changes(driver, work, may_repeat=tries < TRIES_BESIDE_CHANGES)
+                        if result is _FENCED or isinstance(result, EarlierCalls):
+                            return result
+                        async with self._stopping_caller(driver, Exception), driver.transaction():
+                            self._has_sent_commit = True
+                    else:
+                        async with driver.transaction():
+                            result = await work(driver)
+                            self._has_sent_commit = True
                     driver.has_committed = True
             except NeedFound as found:
                 self._observed.needs |= {found.need}
@@ -232,7 +245,7 @@ class Transaction:
                     self._report_after_commit(error, is_fence=result is _FENCED)
                     return result
                 if isinstance(error, TransactionEnded) or is_early_commit(error):
-                    raise self._refusal_of_commit() from error
+                    raise refusal_of_commit(self._name) from error
                 if is_conflict(error):
                     is_late, may_queue = time.monotonic() > give_up_at, is_serialization_failure(error) and not has_turn
                     if tries >= TRIES_MAX or (is_late and not may_queue) or is_thread_abandoned():
@@ -249,6 +262,45 @@ class Transaction:
                     raise
             else:
                 return result
+
+    async def _has_callers_changes(self, driver: Driver) -> bool:
+        async with self._stopping_caller(driver, Exception):
+            return await driver.has_changes()
+
+    async def _beside_changes(self, driver: Driver, work: Callable[[Driver], Awaitable[Any]], may_repeat: bool) -> Any:
+        async with self._stopping_caller(driver, ChangesLost):
+            try:
+                async with driver.keeping_changes():
+                    return await work(driver)
+            except Exception as error:
+                if is_conflict(error) and not may_repeat:
+                    raise ChangesLost from error
+                raise
+
+    @asynccontextmanager
+    async def _stopping_caller(self, driver: Driver, kind: type[Exception]) -> AsyncGenerator[None]:
+        """Return a block whose errors of this kind cost the caller its transaction, so that it must not go on."""
+        try:
+            yield
+        except kind as error:
+            if driver.has_committed:
+                raise
+            try:
+                await resolved(driver.connection.rollback())  # The connection may serve the retry too.
+            except Exception as problem:  # noqa: BLE001 - a broken connection has no transaction
+                logger.debug("the rollback after step %r failed: %s", self._name, format_error(problem))
+            cause = error.__cause__ if isinstance(error, ChangesLost) and error.__cause__ else error
+            raise self._placement.stop(self._explain_loss(cause)) from cause
+
+    def _explain_loss(self, cause: BaseException) -> UsageError | RetryableError:
+        if isinstance(cause, TransactionEnded) or is_early_commit(cause):
+            return refusal_of_commit(self._name)
+        if isinstance(cause, UsageError):
+            return cause
+        return RetryableError(
+            f"the transaction step {self._name!r} has lost the transaction that held its caller's uncommitted changes, "
+            f"so the caller must run again: {format_error(cause)}"
+        )
 
     async def _settle_in(self, driver: Driver) -> Any:
         """Return the result that another execution has committed, or write the fence and return `_FENCED`."""
@@ -357,10 +409,7 @@ class Transaction:
         except Exception as error:
             if is_conflict(error):  # An attribute was loaded.
                 raise
-            problem = error if isinstance(error, InvalidValue) else format_error(error)
-            raise UsageError(
-                f"the result of the transaction step {self._name!r} can't be stored, so nothing was written: {problem}"
-            ) from error
+            raise refusal_of_result(self._name, error) from error
 
     def _through_codec(self, convert: Callable[[Codec, bytes], bytes], data: bytes) -> bytes:
         """Codecs are called only on the event loop, so they need not be safe for threads. Raises CodecFailed."""
@@ -384,14 +433,6 @@ class Transaction:
         message = f"step %s of %s (%s) has committed {what}, but code that ran after its commit failed"
         with sentry_scope.reporting(invocation, error):
             logger.error(message, self._name, invocation.path, invocation.id, exc_info=error)
-
-    def _refusal_of_commit(self) -> UsageError:
-        return UsageError(
-            f"the transaction step {self._name!r} ends its transaction itself, so it was refused and rolled back. "
-            "Call commit() or rollback() on its own connection or session instead of sending them as SQL, and remove "
-            "any AUTOCOMMIT of its engine. If it catches the error of a query or a write, put that call into a "
-            "nested transaction"
-        )
 
     async def _back_off(self, tries: int) -> None:
         seconds = random.uniform(0, min(FIRST_DELAY_SECONDS * 2**tries, DELAY_SECONDS_MAX))

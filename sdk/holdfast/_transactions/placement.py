@@ -21,6 +21,7 @@ from holdfast._handler.steps.references import StepDraws, StepOrigin, drawn_uuid
 from holdfast._transactions.arguments import bound_rows
 from holdfast._transactions.calls import Call, IdentityOption, Record, describe_call
 from holdfast._transactions.earlier_calls import EarlierCall, EarlierCalls
+from holdfast._transactions.refusals import refusal_of_same_identity
 from holdfast._transactions.table import TABLE
 from holdfast.errors import UsageError
 
@@ -35,7 +36,7 @@ ReadRecords = Callable[[list[str]], Awaitable[Mapping[str, Record | None]]]
 
 
 class StepStopped(BaseException):
-    """Ends a step whose invocation must pause. A loop that catches Exception must not go on to other rows."""
+    """Ends a step that must pause or run again. A loop that catches Exception must not go on to other rows."""
 
 
 @dataclass
@@ -103,8 +104,8 @@ class Placement:
         owner = f"{self._origin.opening.cluster_id} {'' if self._origin.is_in_batch else self._invocation.id}"
         return blake2b(owner.encode(), key=part, digest_size=16).hexdigest()
 
-    def stop(self, error: UsageError) -> BaseException:
-        """Return what to raise so that the invocation pauses, whatever the code around a direct call catches."""
+    def stop(self, error: Exception) -> BaseException:
+        """Return what to raise so that the step ends with ``error``, whatever the code around a direct call catches."""
         if not self._is_direct:
             return error
         self._origin.refusal = self._origin.refusal or error
@@ -200,12 +201,7 @@ class Placement:
         return self.stop(UsageError(problem))
 
     def _ambiguous(self) -> BaseException:
-        problem = (
-            f"two different calls of the transaction step {self._name!r} have the same identity, so the second wrote "
-            "nothing. Let its identity= return all that tells its calls apart, such as (account.id, month). Calls that "
-            "have committed would run again under new identities, so first make the code leave out finished work"
-        )
-        return self.stop(UsageError(problem))
+        return self.stop(refusal_of_same_identity(self._name))
 
     def _unrecognized(self) -> BaseException:
         problem = (

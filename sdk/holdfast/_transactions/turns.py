@@ -1,7 +1,8 @@
 """Lets the calls of one function that keep losing serialization conflicts run one after another.
 
 Of n transactions that change one row, only one commits, so retrying them all at once takes up to n² / 2 tries. No
-back-off suits every n. Only this process takes turns, and correctness does not depend on them.
+back-off suits every n. Only this process takes turns, and correctness does not depend on them. `connecting`
+uses the same queue.
 """
 
 from __future__ import annotations

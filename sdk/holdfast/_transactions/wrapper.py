@@ -18,19 +18,28 @@ from holdfast._transactions.calls import IdentityOption
 from holdfast._transactions.drivers import Driver
 from holdfast._transactions.once import Observed, Transaction
 from holdfast._transactions.placement import Placement
+from holdfast._transactions.unrecorded import UnrecordedCalls
 from holdfast._values.annotations import plain_function, signature_of
 from holdfast.errors import DefinitionError, UsageError
 from holdfast.resources import Needed
 
-Open = Callable[[Any, bool], AbstractAsyncContextManager[Driver]]
-"""Takes what the decorator was given, and whether the function is async."""
+Open = Callable[[Any, bool, bool], AbstractAsyncContextManager[Driver]]
+"""Takes what the decorator was given, whether the function is async, and whether another step calls it directly."""
 _SOURCE = "holdfast_connect"
 """The keyword under which a step gets the resource, if the decorator was given ``needs(provider)``."""
 _Parameter = inspect.Parameter
 
 
-def wrap(function: Callable[..., Any], open_driver: Open, source: Any, *, identity: Any, takes_connection: bool) -> Any:
-    """Raises DefinitionError."""
+def wrap(
+    function: Callable[..., Any],
+    open_driver: Open,
+    source: Any,
+    *,
+    identity: Any,
+    takes_connection: bool,
+    find_unrecorded: Callable[[], UnrecordedCalls | None] = lambda: None,
+) -> Any:
+    """``find_unrecorded`` is asked about a call outside an invocation. Raises DefinitionError."""
     name, is_async = describe(function), inspect.iscoroutinefunction(function)
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise DefinitionError(f"the transaction step {name!r} must not be a generator")
@@ -44,7 +53,8 @@ def wrap(function: Callable[..., Any], open_driver: Open, source: Any, *, identi
         args: tuple[Any, ...], kwargs: dict[str, Any], sealed: StepOrigin | None = None
     ) -> Coroutine[Any, Any, Any]:
         (invocation, is_handler), draws = current(), STEP_DRAWS.get()
-        if invocation is None or is_handler or draws is None:
+        unrecorded = find_unrecorded() if invocation is None else None
+        if unrecorded is None and (invocation is None or is_handler or draws is None):
             raise UsageError(f"{name} is a transaction step, so run it with ctx.run({name}, ...), in {caller()}")
         try:
             given = signature.bind(*args, **kwargs).arguments
@@ -53,20 +63,25 @@ def wrap(function: Callable[..., Any], open_driver: Open, source: Any, *, identi
         connect = kwargs.pop(_SOURCE, source)
         if isinstance(connect, Needed):
             raise UsageError(f"the transaction step {name!r} needs a resource, so pass it to ctx.run itself")
-        if sealed is not None:
-            draws = StepDraws(sealed, wrapper, draws.result)
-        is_the_step = plain_function(draws.function) is wrapper
-        result = draws.result if is_the_step else format_of(function)
         data = {key: value for key, value in given.items() if key not in resources}
-        place = partial(Placement, invocation, draws, name, function, data, option, is_direct=not is_the_step)
-        transaction = Transaction(invocation, draws, name, result, is_async, observed, place)
-        if sealed is not None:
-            return transaction.seal(partial(open_driver, connect, is_async))
 
         def call(connection: Any) -> Any:
             return function(connection, *args, **kwargs) if takes_connection else function(*args, **kwargs)
 
-        return transaction.run(partial(open_driver, connect, is_async), call)
+        if unrecorded is not None:
+            return unrecorded.run(partial(open_driver, connect, is_async, True), call, function, data, option)
+        assert invocation is not None
+        assert draws is not None
+        if sealed is not None:
+            draws = StepDraws(sealed, wrapper, draws.result)
+        is_the_step = plain_function(draws.function) is wrapper
+        result = draws.result if is_the_step else format_of(function)
+        place = partial(Placement, invocation, draws, name, function, data, option, is_direct=not is_the_step)
+        transaction = Transaction(invocation, draws, name, result, is_async, observed, place)
+        connected = partial(open_driver, connect, is_async, not is_the_step)
+        if sealed is not None:
+            return transaction.seal(connected)
+        return transaction.run(connected, call)
 
     async def run_async(*args: Any, **kwargs: Any) -> Any:
         return await begin(args, kwargs)

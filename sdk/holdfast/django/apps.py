@@ -3,6 +3,8 @@
 from django.apps import AppConfig
 from django.conf import settings
 
+from holdfast.django._immediate import watch_immediate_tasks
+
 TASK_BACKEND = "holdfast.django.tasks.Backend"
 
 
@@ -13,6 +15,7 @@ class HoldfastConfig(AppConfig):
 
     def ready(self) -> None:
         """Raise ImproperlyConfigured for a task backend's invalid options now, rather than at its first use."""
+        watch_immediate_tasks()
         tasks = getattr(settings, "TASKS", None)  # Before Django 6.0, a project may use this name for something else.
         for alias, params in tasks.items() if isinstance(tasks, dict) else ():
             if isinstance(params, dict) and params.get("BACKEND") == TASK_BACKEND:

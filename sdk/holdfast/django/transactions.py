@@ -36,6 +36,7 @@ from holdfast._transactions.drivers import (
 )
 from holdfast._transactions.libraries.sqlite import sqlite_guard
 from holdfast._transactions.wrapper import wrap
+from holdfast.django._immediate import calls_of_immediate_task
 from holdfast.errors import DefinitionError, UsageError
 
 P = ParamSpec("P")
@@ -63,13 +64,20 @@ def transaction_step(
             raise DefinitionError(
                 f"the transaction step {describe(function)!r} must be a plain `def`: Django has no async transactions"
             )
-        return wrap(function, open_driver, using, identity=identity, takes_connection=False)
+        return wrap(
+            function,
+            open_driver,
+            using,
+            identity=identity,
+            takes_connection=False,
+            find_unrecorded=calls_of_immediate_task,
+        )
 
     return decorate if function is None else decorate(function)
 
 
 @asynccontextmanager
-async def _connected(using: str, is_async: bool, isolation: str | None) -> AsyncGenerator[Driver]:
+async def _connected(using: str, is_async: bool, is_direct: bool, isolation: str | None) -> AsyncGenerator[Driver]:
     connection = connections[using]
     if connection.vendor not in table.SCHEMAS:
         raise unsupported_database(f"{connection.vendor}, which the database {using!r} uses")

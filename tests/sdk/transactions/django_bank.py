@@ -1,13 +1,17 @@
 """Credits accounts in loops with Django's transaction steps. It is a program, because Django's settings are global."""
 
+import asyncio
 import sys
 from contextlib import suppress
 from uuid import uuid4
 
 import django
+import pytest
+from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core.management import call_command
-from django.db import connection, models
+from django.db import connection, models, transaction
+from django.test import override_settings
 from django.utils import timezone
 from django.utils.functional import SimpleLazyObject
 
@@ -156,4 +160,56 @@ def second_half() -> None:
     assert (pay(4), balances()) == ("paused", [21, 11, 11, 11])
 
 
-{"task": task, "first_half": first_half, "second_half": second_half}[sys.argv[2]]()
+def deposit(account: Account, cents: int, mistake: str):
+    Account.objects.filter(pk=account.pk).update(balance=models.F("balance") + cents)
+    if mistake == "raise":
+        raise ValueError("the account is closed")
+    return add_bonus(1) if mistake == "nest" else object() if mistake == "result" else cents
+
+
+@base.task
+def deposit_all(deposits: list, mistake: str = "") -> list:
+    step = transaction_step(identity=lambda account: account.pk)(deposit)
+    return [step(Account.objects.get(pk=pk), cents, mistake) for pk, cents in deposits]
+
+
+@base.task
+async def add_two_bonuses() -> None:
+    await deposit_all.aenqueue([])
+    for _ in range(2):
+        await sync_to_async(add_bonus)(4)
+
+
+def error_of(result) -> str:
+    return result.errors[0].traceback.splitlines()[-1]
+
+
+@override_settings(TASKS={"default": {"BACKEND": f"{base.__package__}.backends.immediate.ImmediateBackend"}})
+def immediate() -> None:
+    create_accounts()
+    assert deposit_all.enqueue([[1, 5], [2, 7], [1, 5]]).return_value == [5, 7, 5]
+    assert "same identity" in error_of(deposit_all.enqueue([[1, 5], [1, 6]]))
+    for mistake, error in (("raise", "is closed"), ("nest", "by another one"), ("result", "can't be stored")):
+        assert error in error_of(deposit_all.enqueue([[3, 1]], mistake))
+    assert add_two_bonuses.enqueue().status == "SUCCESSFUL"
+    with pytest.raises(holdfast.UsageError):
+        add_bonus(3)
+
+    async def in_a_serving_process():
+        bank = Service("bank")
+
+        @bank.handler
+        async def idle(ctx: Context) -> None: ...
+
+        async with holdfast.Endpoint([bank]).running("127.0.0.1:0"):
+            return await asyncio.to_thread(deposit_all.enqueue, [[3, 1]])
+
+    assert "UsageError" in error_of(asyncio.run(in_a_serving_process()))
+    with transaction.atomic():  # as in a TestCase
+        deposit_all.enqueue([[3, 1]])
+        assert balances()[2] == 1
+        transaction.set_rollback(True)
+    assert balances() == [10, 7, 0, 20]
+
+
+{"task": task, "immediate": immediate, "first_half": first_half, "second_half": second_half}[sys.argv[2]]()

@@ -290,6 +290,11 @@ def run_bank(*arguments, **environment):
 
 
 @pytest.mark.slow
+def test_a_django_task_commits_under_the_immediate_backend_unless_the_process_serves(tmp_path):
+    run_bank(tmp_path / "bank.db", "immediate")
+
+
+@pytest.mark.slow
 def test_a_django_task_pauses_and_then_pays_each_account_once(tmp_path):
     run_bank(tmp_path / "bank.db", "task")
 

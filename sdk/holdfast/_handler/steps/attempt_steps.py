@@ -651,6 +651,8 @@ class AttemptSteps:
             return
         if step.origin is not None and step.origin.refusal is not None:
             error = step.origin.refusal
+            if not isinstance(error, UsageError):  # The next execution may succeed.
+                step.origin.refusal = None
         if error is not None or step.invocation.notes is not None:
             if type(error) is NotBegun:
                 self._drop(step)

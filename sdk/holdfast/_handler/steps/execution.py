@@ -63,6 +63,7 @@ ON_PROGRESS: ContextVar[Callable[[], None] | None] = ContextVar("holdfast_on_pro
 
 _thread_state = local()
 """Holds the ``step`` and ``job`` that the current thread is running."""
+_cleanups: dict[Job, set[Callable[[], None]]] = {}
 
 
 LAG_SECONDS = 0.4
@@ -93,6 +94,20 @@ def is_thread_abandoned() -> bool:
     """Return whether this thread runs an execution whose outcome will be dropped, as after its timeout."""
     job: Job | None = getattr(_thread_state, "job", None)
     return job is not None and job.abandoned
+
+
+def clean_up_after_step(cleanup: Callable[[], None]) -> None:
+    """If this thread runs a step, call ``cleanup`` in it once when that ends, before another step gets the thread."""
+    if (job := getattr(_thread_state, "job", None)) is not None:
+        _cleanups.setdefault(job, set()).add(cleanup)
+
+
+def _run_cleanups(job: Job) -> None:
+    for cleanup in _cleanups.pop(job, ()):
+        try:
+            cleanup()
+        except Exception:  # A step that has done its work must not run again.
+            logger.exception("the cleanup after a step has failed")
 
 
 def note_progress(invocation: Invocation) -> None:
@@ -195,6 +210,8 @@ class _ThreadCall:
             self.error = _explain_bad_arguments(step, kwargs, problem)
         finally:
             _thread_state.step = _thread_state.job = None
+            if _cleanups and getpid() == process:
+                _run_cleanups(job)
         self.has_returned = True
         if getpid() != process:
             exit_forked_child(self.error)

@@ -43,7 +43,6 @@ from uuid import UUID
 import msgspec
 
 from holdfast._handler.steps.result_format import ResultFormat
-from holdfast.errors import UsageError
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.identifiers import step_key
 from holdfast_proto.protocol_pb2 import IssuedAt
@@ -120,7 +119,7 @@ class StepOrigin(msgspec.Struct, eq=False):
     has_used_reference: bool = False  # An execution has taken a UUID. The step's result records that for a reset.
     described_calls: dict[bytes, Any] = {}  # The arguments of each transaction, which `Placement` keeps for a retry.
     uncommitted: dict[bytes, None] = {}  # The transactions that have begun and have no result. A set costs more.
-    refusal: UsageError | None = None  # It replaces the execution's outcome, since the function may have caught it.
+    refusal: Exception | None = None  # It replaces the execution's outcome, since the function may have caught it.
 
     @property
     def is_stable(self) -> bool:

@@ -1,18 +1,32 @@
-"""Opens the connection of a transaction step, and chooses the driver for its library."""
+"""Opens the connection of a transaction step, and chooses the driver for its library.
+
+Another step that calls the function directly may be using the same connection, which must then stay open::
+
+    `connect` gives                     it is shared with that caller
+    ----------------------------------  ------------------------------------------------------
+    a scoped session                    if the scope has its session already
+    a connection or session             if a second call of `connect` returns the same object
+    a context manager of the user's     possibly; its exit decides what is closed
+"""
 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from functools import cache
 from typing import Any
 
+from holdfast._handler.steps.execution import clean_up_after_step
+from holdfast._sdk_logger import SdkLogger
 from holdfast._transactions.drivers import Driver, resolved
 from holdfast._transactions.libraries.asyncpg import Asyncpg
 from holdfast._transactions.libraries.psycopg import Psycopg
 from holdfast._transactions.libraries.sqlalchemy import sqlalchemy_driver
 from holdfast._transactions.libraries.sqlite import Sqlite
+from holdfast._transactions.turns import Turns
 from holdfast.errors import UsageError
+
+logger = SdkLogger()
 
 _DRIVERS: dict[str, Callable[[Any, str | None], Driver]] = {
     "sqlite3": Sqlite,
@@ -29,30 +43,106 @@ def _library_of(kind: type) -> str:
     return next((name for each in kind.__mro__ if (name := each.__module__.partition(".")[0]) in _DRIVERS), "")
 
 
-@asynccontextmanager
-async def connected(connect: Callable[[], Any], is_async: bool, isolation: str | None) -> AsyncGenerator[Driver]:
-    """Open a connection or session for one transaction, and close it afterwards. Raises UsageError."""
-    made = connect()
-    if is_async and not hasattr(made, "__aenter__"):
-        made = await resolved(made)
+def _is_library_factory(connect: Any) -> bool:
+    """Return whether this is a library's own way to open something, like a ``sessionmaker`` or ``pool.acquire``."""
+    owner = getattr(connect, "__self__", connect)
+    return type(owner).__module__.partition(".")[0] in (*_DRIVERS, "psycopg_pool") and not hasattr(owner, "flush")
+
+
+def _is_scoped_session(given: Any) -> bool:
+    return _library_of(given.__class__) == "sqlalchemy" and hasattr(given, "session_factory")
+
+
+def _is_connection(made: Any) -> bool:
+    """Return whether this is a connection or session, rather than a context manager that yields one."""
+    return bool(_library_of(made.__class__)) and hasattr(made, "execute")
+
+
+class Connections:
+    """Provides the connections of one decorated function."""
+
+    def __init__(self, isolation: str | None) -> None:
+        self._isolation = isolation
+        self._opens_new = False  # Two calls of `connect` have returned different objects.
+        self._comparisons = Turns()  # Each takes two connections, so many at once could exhaust a pool.
+
+    @asynccontextmanager
+    async def open(self, connect: Callable[[], Any], is_async: bool, is_direct: bool) -> AsyncGenerator[Driver]:
+        """Provide a connection or session for one transaction. Raises UsageError."""
+        may_be_shared = is_direct and not _is_library_factory(connect)
+        async with AsyncExitStack() as stack:
+            async with self._comparisons.turn(is_async) if may_be_shared and not self._opens_new else nullcontext():
+                made = await _call(connect, is_async)
+                if _is_scoped_session(made):
+                    is_shared = may_be_shared and made.registry.has()
+                    made = _session_of(made, stack)
+                elif _is_connection(made):
+                    is_shared = may_be_shared and await self._returns_again(connect, made, is_async)
+                else:
+                    is_shared = may_be_shared
+            if is_shared and _is_connection(made):
+                _require_kind(made, is_async)
+            else:
+                made = await _enter(stack, made, is_async)
+            driver = _DRIVERS[_library_of(made.__class__)](made, self._isolation)
+            driver.is_shared = is_shared
+            yield driver
+
+    async def _returns_again(self, connect: Callable[[], Any], made: Any, is_async: bool) -> bool:
+        if self._opens_new:
+            return False
+        second = None
+        try:
+            if (second := await _call(connect, is_async)) is not made:
+                async with AsyncExitStack() as stack:
+                    await _enter(stack, second, is_async)
+        except Exception as error:  # noqa: BLE001 - it has tried to open another one, which answers the question
+            logger.debug("a second connection could not be opened: %s", type(error).__name__)
+        finally:  # The step may also time out while it waits for a second connection.
+            self._opens_new = second is not made
+        return second is made
+
+
+def _session_of(scoped: Any, stack: AsyncExitStack) -> Any:
+    from sqlalchemy.util import ThreadLocalRegistry
+
+    if not scoped.registry.has():
+        stack.callback(scoped.registry.clear)
+    elif isinstance(scoped.registry, ThreadLocalRegistry):
+        clean_up_after_step(scoped.remove)  # The thread's next step must not inherit its locks and pending changes.
+    return scoped()
+
+
+async def _call(connect: Callable[[], Any], is_async: bool) -> Any:
+    made = connect if _is_scoped_session(connect) else connect()
+    return await resolved(made) if is_async and not hasattr(made, "__aenter__") else made
+
+
+async def _enter(stack: AsyncExitStack, made: Any, is_async: bool) -> Any:
+    """Return the connection or session, and let ``stack`` release it. Raises UsageError."""
+    _require_kind(made, is_async)
     library = _library_of(made.__class__)
-    if library == "sqlalchemy" and hasattr(made, "session_factory"):  # A scoped session stands for the current one.
-        made = made()
-    async with AsyncExitStack() as stack:
-        if library == "sqlite3" and not is_async:  # As a context manager it would commit, and stay open.
-            stack.callback(made.close)
-        elif library == "asyncpg" and is_async and hasattr(made, "close"):
-            stack.push_async_callback(made.close)
-        elif hasattr(made, "__aenter__" if is_async else "__enter__"):
-            made = await stack.enter_async_context(made) if is_async else stack.enter_context(made)
-            library = _library_of(made.__class__)
-        else:
-            library = ""
-        if not library:
-            which = "an `async def` needs an async" if is_async else "a plain `def` needs a blocking"
-            kind = f"{made.__class__.__module__}.{made.__class__.__name__}".removeprefix("builtins.")
-            raise UsageError(
-                f"the function given to transaction_step returned the type {kind}, but {which} connection or session "
-                f"for PostgreSQL or SQLite, of one of these: {', '.join(_DRIVERS)}"
-            )
-        yield _DRIVERS[library](made, isolation)
+    if library == "sqlite3":  # As a context manager it would commit, and stay open.
+        stack.callback(made.close)
+    elif library == "asyncpg" and hasattr(made, "close"):
+        stack.push_async_callback(made.close)
+    else:
+        made = await stack.enter_async_context(made) if is_async else stack.enter_context(made)
+        if not _library_of(made.__class__):
+            raise _wrong_kind(made, is_async)
+    return made
+
+
+def _require_kind(made: Any, is_async: bool) -> None:
+    can_await = hasattr(made, "__aenter__") or _library_of(made.__class__) == "asyncpg"
+    if not (can_await if is_async else hasattr(made, "__enter__")):
+        raise _wrong_kind(made, is_async)
+
+
+def _wrong_kind(made: Any, is_async: bool) -> UsageError:
+    which = "an `async def` needs an async" if is_async else "a plain `def` needs a blocking"
+    kind = f"{made.__class__.__module__}.{made.__class__.__name__}".removeprefix("builtins.")
+    return UsageError(
+        f"the function given to transaction_step returned the type {kind}, but {which} connection or session "
+        f"for PostgreSQL or SQLite, of one of these: {', '.join(_DRIVERS)}"
+    )

@@ -13,6 +13,7 @@ from typing import Any, NoReturn, cast
 from holdfast._transactions.drivers import (
     ALREADY_IN_TRANSACTION,
     POSTGRES_ABORTED,
+    POSTGRES_HAS_WRITTEN,
     POSTGRES_IDLE,
     RELEASE,
     ROLLBACK_TO,
@@ -55,6 +56,12 @@ class Psycopg(Driver):
                 await self.set_isolation()
             yield
         await resolved(self.connection.commit())
+
+    async def has_changes(self) -> bool:
+        if self.connection.pgconn.transaction_status == POSTGRES_IDLE:
+            return False
+        await self.set_isolation()  # After the query it would be too late.
+        return await self.row(POSTGRES_HAS_WRITTEN, {}) is not None
 
     @asynccontextmanager
     async def lend(self) -> AsyncGenerator[None]:

@@ -15,6 +15,7 @@ from weakref import WeakKeyDictionary
 
 from holdfast._transactions import table
 from holdfast._transactions.drivers import (
+    POSTGRES_HAS_WRITTEN,
     RELEASE,
     ROLLBACK_TO,
     SAVEPOINT,
@@ -24,12 +25,14 @@ from holdfast._transactions.drivers import (
     TransactionEnded,
     Values,
     follows_failed_statement,
+    has_sqlite_changes,
     is_open,
     overriding,
     require_transaction,
     resolved,
     unsupported_database,
 )
+from holdfast._transactions.libraries.sqlalchemy_names import warn_of_missing_names
 from holdfast._transactions.libraries.sqlite import sqlite_guard
 from holdfast.errors import UsageError
 
@@ -37,6 +40,7 @@ T = TypeVar("T")
 
 
 def sqlalchemy_driver(given: Any, isolation: str | None) -> Driver:
+    warn_of_missing_names()
     return (_Session if hasattr(given, "flush") else _Connection)(given, isolation)
 
 
@@ -65,6 +69,13 @@ def _listening(target: Any, name: str, listener: Callable[..., None]) -> Generat
         yield
     finally:
         event.remove(target, name, listener)
+
+
+def _has_written(core: Any) -> bool:
+    """Return whether the transaction of a `Connection` may have written. A session can also use other databases."""
+    if core.dialect.name == "sqlite":
+        return has_sqlite_changes(core.connection.driver_connection)
+    return core.dialect.name != "postgresql" or core.exec_driver_sql(POSTGRES_HAS_WRITTEN).first() is not None
 
 
 class _Savepoint:
@@ -149,10 +160,33 @@ class _SqlAlchemy(Driver):
             self.has_committed = getattr(getattr(self._root, "_state", None), "name", None) == "COMMITTED"
             raise
 
+    def _find_root(self, given: Any) -> None:
+        self._came_in_transaction = given.in_transaction()
+        self._given, self._root = given, given.get_transaction() or given.begin()
+
+    async def has_changes(self) -> bool:
+        if not await self._call(lambda given: given.in_transaction()):
+            return False
+        await self._call(self._find_root)
+        self._core = await self._call(lambda _: self._open_core())
+        if self._core.dialect.name != "sqlite":
+            await self.set_isolation()  # After a query it would be too late.
+        return await self._call(self._has_changes)
+
+    def _has_changes(self, given: Any) -> bool:
+        return _has_written(given)
+
+    @asynccontextmanager
+    async def keeping_changes(self) -> AsyncGenerator[None]:
+        with overriding(self._given, _trans_context_manager=None):
+            await self._call(self._begin)
+            await self.after_flush(lambda: None)  # The caller's changes must lie before the savepoint.
+            async with super().keeping_changes():
+                yield
+
     @asynccontextmanager
     async def transaction(self) -> AsyncGenerator[None]:
-        self._came_in_transaction = await self._call(lambda given: given.in_transaction())
-        self._given, self._root = await self._call(lambda given: (given, given.get_transaction() or given.begin()))
+        await self._call(self._find_root)
         # The block of `sessionmaker.begin` or `engine.begin` would refuse all work after a helper's commit.
         with overriding(self._given, _trans_context_manager=None):
             try:
@@ -281,6 +315,69 @@ class _Session(_SqlAlchemy):
             return self._given.connection(execution_options={"isolation_level": self.isolation.upper()})
         return self._given.connection()
 
+    def _has_changes(self, given: Any) -> bool:
+        cores = {entry[0] for entry in self._root._connections.values()}
+        return bool(given.new or given.dirty or given.deleted) or any(map(_has_written, cores))
+
+    @asynccontextmanager
+    async def keeping_changes(self) -> AsyncGenerator[None]:
+        """The session's own transaction is set aside, since a rollback would end it and forget the caller's new rows.
+
+        ``begin_nested`` would not do, because a helper's commit or rollback always reaches the outermost one."""
+        session, callers = self._given, self._root
+
+        def join(_: object, transaction: Any) -> None:
+            if transaction.parent is None:
+                for key, (core, *_) in callers._connections.items():
+                    transaction._connections[key] = core, _CallersTransaction(), False, False
+
+        async with super().keeping_changes():
+            with (
+                overriding(session, _transaction=None, _nested_transaction=None),
+                _listening(session, "after_transaction_create", join),
+            ):
+                self._root = session.begin()
+                try:
+                    yield
+                    with _without_commit_hooks(session), overriding(session, expire_on_commit=False):
+                        await self._call(lambda _: self._root.commit())
+                except BaseException:
+                    await self._call(self._roll_back)
+                    raise
+
+    @asynccontextmanager
+    async def lend(self) -> AsyncGenerator[None]:
+        with self._reloading_rows() if self.is_shared and len(self._given.identity_map) else nullcontext():
+            async with super().lend():
+                yield
+
+    @contextmanager
+    def _reloading_rows(self) -> Generator[None]:
+        """Keep the function from computing its writes from rows that the caller has loaded long ago.
+
+        Async code, and code that has turned ``expire_on_commit`` off, can't use expired rows. There, only the rows
+        that the function asks for are loaded again, unless that would overwrite changes."""
+        session, plain_get = self._given, self._given.get
+        if session.expire_on_commit and session is self.connection:
+            session.expire_all()
+            yield
+            return
+
+        def may_reload() -> bool:
+            if session.autoflush and not session._flushing:
+                session.flush()
+            return not session.dirty
+
+        def get(*args: Any, **kwargs: Any) -> Any:
+            return plain_get(*args, **{**kwargs, "populate_existing": kwargs.get("populate_existing") or may_reload()})
+
+        def reload(state: Any) -> None:
+            if state.is_select and not (state.is_column_load or state.is_relationship_load) and may_reload():
+                state.update_execution_options(populate_existing=True)
+
+        with overriding(session, get=get), _listening(session, "do_orm_execute", reload):
+            yield
+
     @contextmanager
     def _redirect(self, savepoint: _Savepoint) -> Generator[None]:
         session, core = self._given, self._core
@@ -293,17 +390,15 @@ class _Session(_SqlAlchemy):
                 transaction._connections.update({core: entry, core.engine: entry})
 
         join(session, self._root)
-        hooks = session.dispatch.after_commit.for_modify(session.dispatch)
-        session.dispatch.after_commit = _Muted(hooks)
         try:
             with (
+                _without_commit_hooks(session),
                 _listening(session, "after_transaction_create", join),
                 overriding(core, commit=savepoint.commit, rollback=savepoint.rollback),
                 overriding(session, _close_state=getattr(session, "_close_state", None)),
             ):
                 yield
         finally:
-            session.dispatch.after_commit = hooks
             self._root = session.get_transaction() or session.begin()
             self._root._connections.update({core: real, core.engine: real})
 
@@ -350,6 +445,23 @@ class _InnerTransaction:
         self._savepoint.rollback()
 
     close = rollback
+
+
+class _CallersTransaction:
+    """Stands for a transaction that the session must not end. `Driver.keeping_changes` returns to its savepoint."""
+
+    def rollback(self) -> None:
+        """The session calls this even for a transaction that it does not own."""
+
+
+@contextmanager
+def _without_commit_hooks(session: Any) -> Generator[None]:
+    hooks = session.dispatch.after_commit.for_modify(session.dispatch)
+    session.dispatch.after_commit = _Muted(hooks)
+    try:
+        yield
+    finally:
+        session.dispatch.after_commit = hooks
 
 
 class _Muted:

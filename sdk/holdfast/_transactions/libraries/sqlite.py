@@ -6,7 +6,16 @@ from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from typing import Any
 
-from holdfast._transactions.drivers import Driver, Need, TransactionEnded, Values, is_open, overriding, resolved
+from holdfast._transactions.drivers import (
+    Driver,
+    Need,
+    TransactionEnded,
+    Values,
+    has_sqlite_changes,
+    is_open,
+    overriding,
+    resolved,
+)
 from holdfast._transactions.libraries.sqlite_proxy import proxy_of
 
 _SQLITE_OK, _SQLITE_DENY, _SQLITE_TRANSACTION = 0, 1, 22  # These are for an authorizer.
@@ -57,6 +66,9 @@ class Sqlite(Driver):
         finally:
             if is_open(connection) and connection.in_transaction:
                 await resolved(connection.execute("ROLLBACK"))
+
+    async def has_changes(self) -> bool:
+        return has_sqlite_changes(self.connection)
 
     @asynccontextmanager
     async def lend(self) -> AsyncGenerator[None]:

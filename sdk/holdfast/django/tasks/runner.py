@@ -224,7 +224,7 @@ class TaskRunner:
         try:
             context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
             return Outcome(json.dumps(normalize_json(result.task.call(*context, *result.args, **result.kwargs))))
-        except StepStopped:  # The invocation pauses, so the task has not ended.
+        except StepStopped:  # The invocation pauses or the step runs again, so the task has not ended.
             raise
         except BaseException as error:
             logger.warning("task %s (%s) raised an exception", record.task_path, result_id, exc_info=error)

@@ -1,0 +1,236 @@
+"""A step that calls a transaction step keeps their shared connection, and its own uncommitted changes."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import nullcontext, suppress
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, scoped_session, sessionmaker
+
+from holdfast import RetryPolicy, TerminalError, transaction_step
+from holdfast._transactions.drivers import resolved
+from holdfast._transactions.libraries import sqlalchemy_names
+from holdfast._transactions.wrapper import _run_here
+from holdfast.testing import HandlerFailed
+from tests.sdk.transactions.shops import ON_POSTGRES, ON_SQLITE, TAKE, Db
+from tests.sdk.transactions.test_libraries import run_once
+
+ONCE = RetryPolicy(max_attempts=1)
+with_sessions = pytest.mark.parametrize(
+    "shop", ["sqlite session", "sqlite async session", *ON_POSTGRES[-3::2]], indirect=True
+)
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # SQLModel prefers its own exec().
+
+
+class Base(DeclarativeBase): ...
+
+
+class Note(Base):
+    __tablename__ = "note"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    text: Mapped[str]
+
+
+@pytest.fixture(autouse=True)
+def note_table(shop):
+    shop.query("CREATE TABLE note (id integer PRIMARY KEY, text text)")
+    shop.query("INSERT INTO note VALUES (1, 'due')")
+
+
+def notes(shop):
+    return [text for (text,) in shop.query("SELECT text FROM note ORDER BY id")]
+
+
+def conflict():
+    error = sqlite3.OperationalError("database is locked")
+    error.sqlite_errorcode = sqlite3.SQLITE_BUSY
+    return error
+
+
+async def run_caller(shop, caller, body, *, lend=lambda given: given, retry=ONCE, **options):
+    """Run ``caller`` as a step, with a connection and with ``body`` as a transaction step on that connection."""
+
+    async def in_task():
+        given = await resolved(shop.connect()())
+        step = shop.step(body, lambda: lend(given), **options)
+        try:
+            await caller(Db(given), lambda *args: resolved(step(*args)))
+        finally:
+            await resolved(given.close())
+
+    await run_once(in_task if shop.is_async else lambda: _run_here(in_task()), retry=retry)
+
+
+@pytest.mark.parametrize("shop", [*ON_SQLITE, "sqlite connection", *ON_POSTGRES], indirect=True)
+async def test_the_callers_writes_stay_pending_after_a_failure_and_are_committed_after_a_repetition(shop):
+    errors = [ValueError(), ValueError(), conflict()]
+
+    async def take(db, number):
+        await db.run(TAKE)
+        if errors:
+            raise errors.pop(0)
+
+    async def caller(db, step):
+        for number, ending in ((2, "rollback"), (3, "commit"), (4, "commit")):
+            block = db.given.transaction() if shop.library == "asyncpg" else None
+            if block is not None:
+                await block.start()
+            elif "autocommit" in shop.library:
+                await db.run("BEGIN")
+            await db.run(f"INSERT INTO note VALUES ({number}, 'note {number}')")
+            with suppress(ValueError):
+                await step(number)
+            await Db(block or db.given).call(ending)
+        await step(5)
+        await db.run("SELECT 1")
+
+    await run_caller(shop, caller, take, identity=lambda *numbers: numbers)
+    assert (notes(shop), shop.taken) == (["due", "note 3", "note 4"], 2)
+
+
+@with_sessions
+@pytest.mark.parametrize("ending", ["raises", "commits and raises", "fails to flush", "rolls back"])
+async def test_the_callers_rows_stay_in_its_session_with_their_changes(shop, ending):
+    shop.query("INSERT INTO note VALUES (2, 'obsolete')")
+
+    async def take(db):
+        await db.run(TAKE)
+        db.given.add(Note(id=9, text="of the step"))
+        if ending == "rolls back":
+            return await db.call("rollback")
+        if ending == "fails to flush":
+            return db.given.add(Note(id=9, text="duplicate"))
+        if ending == "commits and raises":
+            await db.call("commit")
+        raise ValueError
+
+    async def caller(db, step):
+        changed, obsolete, new = await db.call("get", Note, 1), await db.call("get", Note, 2), Note(id=3, text="new")
+        await db.call("delete", obsolete)
+        changed.text = "paid"
+        db.given.add(new)
+        with suppress(ValueError, sa.exc.IntegrityError):
+            await step()
+        new.text = "changed afterwards"
+        await db.call("commit")
+
+    await run_caller(shop, caller, take, lend=nullcontext)
+    assert (notes(shop), shop.taken) == (["paid", "changed afterwards"], 0)
+
+
+@with_sessions
+@pytest.mark.parametrize("expires", [True, False])
+async def test_the_function_does_not_read_what_the_caller_has_cached(shop, expires):
+    shop.query("INSERT INTO note VALUES (2, 'due')")
+
+    async def append(db):
+        (await db.call("get", Note, 1)).text += "!"
+        for note in await db.call("scalars", sa.select(Note)):
+            note.text += "?"
+
+    async def caller(db, step):
+        getattr(db.given, "sync_session", db.given).expire_on_commit = expires
+        cached = list(await db.call("scalars", sa.select(Note)))
+        shop.query("UPDATE note SET text = 'paid'")
+        await step()
+        assert all(each in db.given for each in cached)
+
+    await run_caller(shop, caller, append)
+    assert notes(shop) == ["paid!?", "paid?"]
+
+
+@pytest.mark.parametrize("shop", [ON_POSTGRES[0], *ON_POSTGRES[-3:]], indirect=True)
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "SELECT pg_terminate_backend(pg_backend_pid())",
+        "DO $$ BEGIN RAISE serialization_failure; END $$",
+        "CREATE TABLE late (id integer UNIQUE INITIALLY DEFERRED)|INSERT INTO late VALUES (1), (1)",
+    ],
+    ids=["connection lost", "lasting conflict", "commit refused"],
+)
+async def test_a_caller_that_has_lost_its_transaction_runs_again_whatever_it_catches(shop, statement):
+    runs = []
+
+    async def take(db):
+        for each in [TAKE, *statement.split("|")] if len(runs) == 1 else [TAKE]:
+            await db.run(each)
+
+    async def caller(db, step):
+        runs.append(await db.run("UPDATE note SET text = text || '!'"))
+        with suppress(Exception):
+            await step()
+
+    await run_caller(shop, caller, take, retry=RetryPolicy(0.01, max_attempts=2))
+    assert (notes(shop), shop.taken, len(runs)) == (["due!"], 1, 2)
+
+
+async def test_a_function_that_ends_the_callers_transaction_pauses_the_invocation(shop):
+    async def take(db):
+        with suppress(Exception):
+            await db.run("INSERT OR ROLLBACK INTO stock (rowid) VALUES (1)")
+        await db.run(TAKE)
+
+    async def caller(db, step):
+        await db.run("UPDATE note SET text = 'paid'")
+        with suppress(Exception):
+            await step()
+
+    with pytest.raises(HandlerFailed, match="ends its"):
+        await run_caller(shop, caller, take)
+
+
+@pytest.mark.parametrize("shop", ["sqlite session"], indirect=True)
+async def test_a_threads_scoped_session_lasts_as_long_as_the_calling_step(shop):
+    sessions, commits, used = scoped_session(sessionmaker(shop.engine())), [], []
+
+    @transaction_step(sessions)
+    def take(session, fails: bool) -> None:
+        session.execute(sa.text(TAKE))
+        if fails:
+            raise TerminalError("sold out")
+
+    def caller() -> None:
+        take(False)
+        assert not sessions.registry.has()
+        used.append(sessions())
+        sa.event.listen(sessions(), "after_commit", lambda _: commits.append((notes(shop), shop.taken)))
+        note = sessions.get(Note, 1)
+        take(False)
+        note.text = "paid"
+        take(False)
+        note.text = "never committed"
+        take(True)
+
+    with pytest.raises(TerminalError, match="sold out"):
+        await run_once(caller, retry=ONCE)
+    assert commits == [(["due"], 2), (["paid"], 3)]
+    assert not used[0].in_transaction()
+
+
+async def test_new_connections_are_closed_and_only_one_is_opened_to_find_that_out(shop):
+    opened = []
+
+    def connect():
+        opened.append(sqlite3.connect(shop.address, check_same_thread=False))
+        return opened[-1]
+
+    step = transaction_step(connect)(lambda db: db.execute(TAKE).rowcount)
+    assert await run_once(lambda: [step() for _ in range(3)]) == [1, 1, 1]
+    assert len(opened) == 4
+    for each in opened:
+        with pytest.raises(sqlite3.ProgrammingError, match="closed"):
+            each.cursor()
+
+
+@pytest.mark.parametrize("shop", ["sqlite session"], indirect=True)
+@pytest.mark.parametrize("is_renamed", [False, True])
+async def test_a_changed_private_name_of_sqlalchemy_causes_one_warning(shop, is_renamed, monkeypatch, caplog):
+    if is_renamed:
+        monkeypatch.setattr(sa.Connection, "get_nested_transaction", lambda self: self._renamed)
+    sqlalchemy_names.warn_of_missing_names.cache_clear()
+    step = transaction_step(shop.connect())(lambda session: session.connection().exec_driver_sql(TAKE).rowcount)
+    assert await run_once(lambda: [step(), step()]) == [1, 1]
+    assert caplog.text.count("private names") == is_renamed

@@ -26,6 +26,9 @@ from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.leader.leadership import LeaderDuties, LeaderHost
 from holdfast_partition_processor.leader.ordered_sender import Courier
 from holdfast_partition_processor.leader.processor import PartitionProcessor, ProcessorOptions
+from holdfast_partition_processor.leader.upgrade_keeper import UpgradeKeeper
+from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
+from holdfast_partition_processor.model.command import FORMAT_VERSION, PEER_FORMAT_MIN
 from holdfast_partition_processor.model.counts import AttemptCounts
 from holdfast_partition_processor.simulation.endpoint import EndpointSessions
 from holdfast_partition_processor.simulation.environment import Environment
@@ -37,6 +40,7 @@ from holdfast_partition_processor.tables.write_back import WriteBackOptions
 
 DIRECTORY = "/data"
 CLUSTER = "simulation"
+CATALOG_POLL_SECONDS = 1.0
 LOG_GROUP = public_log_group(0)
 
 
@@ -86,6 +90,8 @@ class NodeResources:
     """Returns the observer of committed entries for a group."""
 
     failed: Callable[[BaseException], None]
+    format: int
+    """The newest format that the node's release reads."""
 
 
 class NodeComponents:
@@ -117,6 +123,7 @@ class NodeComponents:
         self._executors = [VirtualExecutor(resources.process, "tables") for _ in range(settings.partitions)]
         self.log.disks.watch(DiskPart.TABLES, self._current_write_back)
         self.processors = [self._processor(number) for number in range(settings.partitions)]
+        self.upgrade = self._upgrade_keeper()
         group = WatchedLog(self.log.group(LOG_GROUP), resources.on_entries(LOG_GROUP))
         self.public_log = PublicLog(
             0,
@@ -131,15 +138,48 @@ class NodeComponents:
             processor.start()
         self.public_log.start()
         self.log.activate()
+        self._poll_catalog()
 
     async def close(self) -> None:
         """Shut the components down gracefully."""
+        if self.upgrade is not None:
+            self.upgrade.close()
         for close in self.before_close:
             await close()
         self.public_log.close()
         for processor in self.processors:
             await processor.close()
         await self.log.close()
+
+    def _upgrade_keeper(self) -> UpgradeKeeper | None:
+        """Return None on the previous release, and in a run without an upgrade."""
+        resources, settings = self._resources, self._resources.env.settings
+        if settings.finish_after_ms is None or resources.format < FORMAT_VERSION:
+            return None
+        return UpgradeKeeper(
+            self.log,
+            dict(enumerate(self.processors)),
+            other_members=lambda: {node_name(number) for number in range(settings.nodes)} - {resources.name},
+            finish_after_ms=settings.finish_after_ms,
+            on_finished=lambda: resources.env.history.note(f"{resources.name} learns of the finish"),
+            on_period_ended=lambda: resources.env.history.note(f"{resources.name} has ended the rollback period"),
+        )
+
+    def _leadership_changed(self, number: int) -> None:
+        processor, checks = self.processors[number], self._resources.env.upgrade
+        if self.upgrade is not None:
+            self.upgrade.update()
+        elif checks is not None and processor.is_leading:
+            processor.raise_format(PEER_FORMAT_MIN)
+            if number == CATALOG_PARTITION:
+                checks.older_terms.add(processor.term)
+
+    def _poll_catalog(self) -> None:
+        """Stand in for the catalog, from which a node without a replica of partition 0 learns of the finish."""
+        checks = self._resources.env.upgrade
+        if self.upgrade is not None and checks is not None and not self.upgrade.is_finished:
+            self.upgrade.update(checks.formats[CATALOG_PARTITION])
+            self._resources.process.call_later(CATALOG_POLL_SECONDS, self._poll_catalog)
 
     def _current_write_back(self) -> tuple[int, int] | None:
         jobs = (executor.worker.current_job for executor in self._executors)
@@ -162,6 +202,8 @@ class NodeComponents:
             duties=self._duties,
             on_deployments=lambda _: None,
             on_fatal=resources.failed,
+            on_leader=partial(self._leadership_changed, number),
+            format_min=FORMAT_VERSION if resources.env.upgrade is None else PEER_FORMAT_MIN,
             options=ProcessorOptions(write_back=write_back),
         )
 

@@ -13,6 +13,7 @@ from holdfast_log.simulation.ledger import Ledger
 from holdfast_log.simulation.log_checks import GroupChecks
 from holdfast_partition_processor.simulation.plan import Plan, Settings
 from holdfast_partition_processor.simulation.service_checks import ServiceChecks
+from holdfast_partition_processor.simulation.upgrade_checks import UpgradeChecks
 
 EPOCH_MS = 1_700_000_000_000
 """The wall-clock time at which a simulation starts."""
@@ -22,8 +23,8 @@ class Environment:
     """The shared state of one simulation run.
 
     ``history`` logs the run's events, and ``milestones`` counts the notable situations that it has reached. The
-    invariants are checked by ``groups`` for each Raft group, ``ledger`` for the public log, and ``services`` for
-    invocations. ``violation`` is the first broken invariant.
+    invariants are checked by ``groups`` for each Raft group, ``ledger`` for the public log, ``services`` for
+    invocations, and ``upgrade`` for formats. ``violation`` is the first broken invariant.
     """
 
     def __init__(self, plan: Plan) -> None:
@@ -35,6 +36,7 @@ class Environment:
         self.groups: dict[int, GroupChecks] = {}
         self.ledger = Ledger()
         self.services = ServiceChecks(plan.settings.partitions, self.milestones)
+        self.upgrade = None if plan.settings.finish_after_ms is None else UpgradeChecks(plan.settings, self.milestones)
         self.violation: Violation | None = None
 
     def rng(self, *concern: object) -> random.Random:

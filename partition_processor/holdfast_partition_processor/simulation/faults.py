@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeAlias, assert_never
 
+from holdfast_log.types import LogError
+from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
+from holdfast_partition_processor.model.command import FORMAT_VERSION, PEER_FORMAT_MIN
 from holdfast_partition_processor.simulation import plan as p
 from holdfast_partition_processor.simulation.cluster import SimulatedCluster
 from holdfast_partition_processor.simulation.components import node_name
@@ -18,6 +21,8 @@ def inject(fault: p.Fault, cluster: SimulatedCluster, lost_disks: LostDisks) -> 
         case p.EndpointDown():
             cluster.endpoint.crash()
             cluster.time.call_later(fault.seconds, cluster.endpoint.restart)
+        case p.FinishUpgrade():
+            _finish_upgrade(cluster)
         case p.Cut():
             _cut(fault, cluster)
         case p.BadNetwork():
@@ -46,6 +51,7 @@ NodeFault: TypeAlias = (
     | p.Rot
     | p.Wipe
     | p.Restore
+    | p.Install
 )
 
 
@@ -81,8 +87,28 @@ def _inject_into_node(fault: NodeFault, node: SimulatedNode, cluster: SimulatedC
             lost_disks.lose(fault, node)
         case p.Restore():
             lost_disks.restore(fault, node)
+        case p.Install():
+            node.install(PEER_FORMAT_MIN if fault.previous else FORMAT_VERSION, fault.down_seconds)
         case _ as never:
             assert_never(never)
+
+
+def _finish_upgrade(cluster: SimulatedCluster) -> None:
+    node, checks = cluster.leader(CATALOG_PARTITION), cluster.env.upgrade
+    keeper = None if node is None or node.components is None else node.components.upgrade
+    if node is None or node.process is None or keeper is None or checks is None:
+        return
+
+    def finish() -> None:
+        try:
+            if keeper.finish():
+                cluster.env.milestones.reach("a finish lacks a node")
+            else:
+                checks.is_requested = True
+        except LogError as error:
+            cluster.env.history.note(f"the finish is refused: {type(error).__name__}")
+
+    node.process.run(finish)
 
 
 def _repair_later(seconds: float, repair: Callable[[], None], cluster: SimulatedCluster) -> None:

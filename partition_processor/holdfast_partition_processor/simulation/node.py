@@ -9,6 +9,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
+from msgspec.structs import replace
+
 from holdfast_log.network.messages import DiskMessage, Parcel
 from holdfast_log.network.transport import Transport
 from holdfast_log.network.transport_memory import MemoryNetwork
@@ -31,6 +33,7 @@ from holdfast_log.types import Entry, WalCorrupted
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.leader.clock import SteadyClock
 from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.model.command import FORMAT_VERSION, PEER_FORMAT_MIN
 from holdfast_partition_processor.simulation.components import (
     CLUSTER,
     DIRECTORY,
@@ -91,6 +94,8 @@ class SimulatedNode:
         self.disk = self._empty_disk()
         self.tables = [TablesImage() for _ in range(env.settings.partitions)]
         self.durable = DurableLog(self.disk, f"{DIRECTORY}/journal", self._on_record)
+        self.format = FORMAT_VERSION if env.upgrade is None else PEER_FORMAT_MIN
+        """The newest format that the installed release reads."""
         self.wall_offset_ms = 0
         """The error of this machine's wall clock, which only a `ClockJump` changes."""
 
@@ -150,7 +155,16 @@ class SimulatedNode:
         )
         for group in self._env.groups.values():
             group.on_started(self.name)
+        if self._env.upgrade is not None and self.format == FORMAT_VERSION:
+            self._env.upgrade.upgraded_nodes.add(self.name)
         self.process.run(self._boot)
+
+    def install(self, format: int, down_seconds: float = 0.2) -> None:
+        """Replace the node's release by the one with this format, unless that is installed."""
+        if format != self.format and self._env.upgrade is not None:
+            self._note(f"gets the release of format {format}")
+            self.crash(Crash(0, self.number, down_seconds=down_seconds))
+            self.format = format
 
     def crash(self, crash: Crash) -> None:
         """Kill the process, or cut the machine's power."""
@@ -216,13 +230,16 @@ class SimulatedNode:
             clock_ms=SteadyClock(self.wall_ms, lambda: process.now() * 1000),
             on_entries=lambda group: partial(self._on_entries, group),
             failed=self._failed,
+            format=self.format,
         )
 
     def _transport(self, process: Process) -> Transport | None:
         settings = self._env.settings
         if settings.nodes == 1:
             return None
-        transport = ProcessTransport(self._network.transport(CLUSTER, self.name), process, self._on_sent)
+        inner = self._network.transport(CLUSTER, self.name)
+        inner.hello = replace(inner.hello, format=self.format)
+        transport = ProcessTransport(inner, process, self._on_sent)
         for number in range(settings.nodes):
             if number != self.number:
                 transport.connect(node_name(number), "")
@@ -268,6 +285,7 @@ class SimulatedNode:
 
     def heal(self) -> None:
         """Stop injecting faults. Damage that is already done remains."""
+        self.install(FORMAT_VERSION)
         self._armed = []
         self.disk.heal()
         self.free_disk_space()
@@ -372,6 +390,9 @@ class SimulatedNode:
         for processor in self.processors:
             if processor.failure is not None and INJECTED not in str(processor.failure):
                 self._env.report(processor.failure)
+            if processor.format > self.format:  # That release stops here, and its operator upgrades the node again.
+                self._env.milestones.reach("the previous release meets a finished upgrade")
+                self._env.time.call_later(0, partial(self.install, FORMAT_VERSION))
 
     def _on_record(self, number: int, before: DurableGroup, record: ScannedRecord, checksum: int) -> None:
         try:
@@ -400,6 +421,8 @@ class SimulatedNode:
                 self._env.ledger.on_entry(entry)
                 continue
             self._env.services.on_entry(number, entry)
+            if self._env.upgrade is not None:
+                self._env.upgrade.on_entry(number, entry)
             if entry.index % DIGEST_EVERY == 0:
                 self._apply(entries[start : position + 1], apply)
                 start = position + 1

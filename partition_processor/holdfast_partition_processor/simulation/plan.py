@@ -56,6 +56,8 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=True):
     inactivity_timeout_ms: int = 60_000
     short_writes: bool = False
     space_check_seconds: float | None = None
+    finish_after_ms: int | None = None
+    """If set, the nodes begin on the previous release, and this is the rollback period of their upgrade."""
 
 
 class ClientCall(msgspec.Struct, frozen=True, omit_defaults=True, tag="call"):
@@ -298,6 +300,21 @@ class Restore(msgspec.Struct, frozen=True, omit_defaults=True, tag="restore"):
     down_seconds: float = 0.2
 
 
+class Install(msgspec.Struct, frozen=True, omit_defaults=True, tag="install"):
+    """The node is killed, and starts again on this release or on the previous one."""
+
+    at: float
+    node: int
+    previous: bool = False
+    down_seconds: float = 0.2
+
+
+class FinishUpgrade(msgspec.Struct, frozen=True, omit_defaults=True, tag="finish_upgrade"):
+    """An operator asks the leader of partition 0 once to finish the upgrade."""
+
+    at: float
+
+
 Fault: TypeAlias = (
     Crash
     | Stop
@@ -315,6 +332,8 @@ Fault: TypeAlias = (
     | Rot
     | Wipe
     | Restore
+    | Install
+    | FinishUpgrade
 )
 
 LastingFault: TypeAlias = SlowDisk | HungDisk | FillingDisk

@@ -49,6 +49,7 @@ LASTING_SHARE = 0.4
 FAULTS_PER_SECOND_MAX = 1.5
 WORK_PER_SECOND_MAX = 10.0
 FILLING_SHARE = 0.2
+UPGRADE_SHARE = 0.2
 DEPTH_MAX = 2
 
 
@@ -84,8 +85,30 @@ def draw_plan(seed: int, steps: int, focus: Focus | None = None) -> p.Plan:
     rng = seeded_rng(seed, "filling disks")
     if focus.faults is None and rng.random() < FILLING_SHARE:
         plan = draw_filling_disks(rng, plan)
+    rng = seeded_rng(seed, "upgrade")
+    if focus.faults is None and rng.random() < UPGRADE_SHARE:
+        plan = draw_upgrade(rng, plan)
     rng = seeded_rng(seed, "bursts")
     return draw_bursts(rng, plan) if rng.random() < 0.25 else plan
+
+
+def draw_upgrade(rng: random.Random, plan: p.Plan) -> p.Plan:
+    """Upgrade the nodes during the storm, and let some go back, often within moments of a request to finish."""
+    nodes, faults = range(plan.settings.nodes), list(plan.faults)
+    faults += [p.Install(rng.uniform(0.05, 0.4) * plan.seconds, node) for node in nodes]
+    for _ in range(rng.randrange(1, 4)):
+        at = rng.uniform(0.3, 1.0) * plan.seconds
+        if rng.random() < 0.7:
+            faults.append(p.FinishUpgrade(at))
+        for node in rng.sample(nodes, rng.choice((1, 1, len(nodes)))):
+            back = max(0.0, at + rng.uniform(-0.3, 1.0) * rng.choice((0.002, 0.02, 0.5)))
+            faults.append(p.Install(back, node, previous=True, down_seconds=rng.choice((0.001, 0.2))))
+            faults.append(p.Install(back + rng.choice((0.5, 2.0)), node))
+    return replace(
+        plan,
+        settings=replace(plan.settings, finish_after_ms=rng.choice((0, 2_000, 8_000, 8_000))),
+        faults=tuple(sorted(faults, key=lambda fault: fault.at)),
+    )
 
 
 def draw_filling_disks(rng: random.Random, plan: p.Plan) -> p.Plan:

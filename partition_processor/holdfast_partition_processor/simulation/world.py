@@ -169,6 +169,7 @@ class World:
             and services.are_schedules_over()
             and self._all_applied()
             and not services.unfinished()
+            and (self.env.upgrade is None or self.env.upgrade.is_complete)
         )
         return done and self.lost_disks.has_recovered
 

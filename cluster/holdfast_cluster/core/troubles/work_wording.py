@@ -184,7 +184,10 @@ def _repair(trouble: pb.Trouble) -> str:
             return f"`holdfast invocations why {trouble.invocation_id}` shows the cycle; cancel or kill one of them"
         case pb.Trouble.LIMIT_STUCK:
             why = f"holdfast invocations why {trouble.invocation_id}"
-            return f"`{why}` shows what the holders do; cancel or kill those that hang, or raise the limit"
+            return (
+                f"`{why}` shows what the holders do; cancel or kill those that hang, or raise the limit. A hung "
+                "thread keeps its permit even then, unless the worker has `replace_hung_after`"
+            )
         case pb.Trouble.LIMIT_STOPPED:
             raised = "holdfast limits set PATTERN --at-once N"
             return f"`holdfast limits list` shows the rule that stops it; raise that, as with `{raised}`"
@@ -192,7 +195,10 @@ def _repair(trouble: pb.Trouble) -> str:
             return f"`holdfast services resume {trouble.service}` starts them"
         case pb.Trouble.QUEUE_STUCK:
             running = "holdfast invocations list --status running"  # Services share the capacity.
-            return f"`{running}` shows what uses the capacity; cancel or kill those that hang, or add workers"
+            return (
+                f"`{running}` shows what uses the capacity; cancel or kill those that hang, or add workers. A hung "
+                "thread keeps its place even then, unless the worker has `replace_hung_after`"
+            )
         case pb.Trouble.OBJECT_STUCK:
             return f"`holdfast invocations why {trouble.invocation_id}` shows what it waits for; end that, or cancel it"
         case pb.Trouble.RELEASE_CRASHING:

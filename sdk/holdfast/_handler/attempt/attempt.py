@@ -411,6 +411,11 @@ class Attempt:
         return self._invocation.created_ms
 
     @property
+    def works_for_saga(self) -> bool:
+        """Whether a caller's saga waits for the handler's steps before its undos."""
+        return self._core is not None and self._core.epilogue is not None
+
+    @property
     def running_steps(self) -> list[Step]:
         return [] if self._steps is None else [step for step in self._steps.executing if step.has_begun]
 

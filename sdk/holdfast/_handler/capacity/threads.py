@@ -23,6 +23,7 @@ STARVATION_WARNING_SECONDS = 3.0
 """If work is queued and no job ends for this long, a warning lists the running jobs. It repeats at doubling intervals.
 """
 HOLDERS_SHOWN_MAX = 5
+HARD_LIMIT_ADVICE = "serve(replace_hung_after=...) replaces a worker process whose threads outlive their steps"
 
 logger = SdkLogger()
 
@@ -223,10 +224,11 @@ class WorkerThreads:
             logger.warning(
                 "%s, and none became free for %.0f s; %d more wait for one. A function that hangs keeps its thread, "
                 "also when its step has timed out: set a timeout on its blocking calls, make long loops check "
-                "holdfast.step_cancelled(), or serve with more threads",
+                "holdfast.step_cancelled(), or serve with more threads; %s",
                 self.stuck,
                 seconds,
                 self.waiting,
+                HARD_LIMIT_ADVICE,
             )
             seconds *= 2
         self._loop.call_later(seconds, self._check_starvation, self.ended, seconds)

@@ -8,11 +8,24 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Container
+from time import monotonic
+from typing import NamedTuple
 
 from holdfast._handler.capacity.threads import Job
+from holdfast._handler.steps.step import Step
 
 THREAD_WAIT_SECONDS_MAX = 300.0
 """The longest that a retry or an undo waits for an abandoned thread, which may never end."""
+
+
+class UnwantedThread(NamedTuple):
+    description: str
+    since: float
+    """The monotonic time of its step's timeout or cancellation."""
+
+    @classmethod
+    def of(cls, step: Step) -> UnwantedThread:
+        return cls(f"the thread of step {step.name} of {step.invocation.path} ({step.invocation.id})", monotonic())
 
 
 class AbandonedThreads:
@@ -20,6 +33,8 @@ class AbandonedThreads:
 
     def __init__(self) -> None:
         self._jobs: dict[str, dict[Job, int]] = {}  # by invocation id; the value is the step's completion id
+        self._waiters: list[str] = []  # the invocation id of each running call of `wait`
+        self.threads: dict[Job, UnwantedThread] = {}
         self.on_ended: Callable[[], None] = lambda: None
         """Called when the last abandoned thread of an invocation has ended."""
 
@@ -28,15 +43,17 @@ class AbandonedThreads:
         """The number of invocations that have abandoned threads."""
         return len(self._jobs)
 
-    def add(self, invocation_id: str, step: int, job: Job) -> None:
+    def add(self, step: Step, job: Job) -> None:
         """Remember ``job`` until it ends."""
-        if job.has_ended or job in self._jobs.get(invocation_id, ()):
+        if job.has_ended or job in self.threads:
             return
+        invocation_id = step.invocation.id
         jobs = self._jobs.setdefault(invocation_id, {})
-        jobs[job] = step
+        jobs[job] = step.completion_id
+        self.threads[job] = UnwantedThread.of(step)
 
         def forget() -> None:
-            del jobs[job]
+            del jobs[job], self.threads[job]
             if not jobs:
                 del self._jobs[invocation_id]
                 self.on_ended()
@@ -55,7 +72,15 @@ class AbandonedThreads:
         while jobs := [job for job, step in self._jobs.get(invocation_id, {}).items() if step in steps]:
             ended = asyncio.Event()
             jobs[0].on_end.append(ended.set)
-            await ended.wait()
+            self._waiters.append(invocation_id)
+            try:
+                await ended.wait()
+            finally:
+                self._waiters.remove(invocation_id)
+
+    def count_waiters(self, invocation_id: str) -> int:
+        """Return how many steps of the invocation are in `wait`."""
+        return self._waiters.count(invocation_id)
 
     def when_ended(self, invocation_id: str, step: int, callback: Callable[[], None]) -> Callable[[], None]:
         """Call ``callback`` once the threads that are abandoned now have ended. Step 0 stands for all steps.

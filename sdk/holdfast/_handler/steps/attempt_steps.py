@@ -326,7 +326,7 @@ class AttemptSteps:
         given_up = [step for step in running if step.is_settled]
         wanted = running if is_group_failure else [step for step in running if not step.is_settled]
         if wanted and given_up and is_group_failure and self._grace is None:
-            self._grace = self._executor.call_later(DETACHED_STEP_MS, partial(self._drop_running, given_up))
+            self._grace = self._executor.call_later(DETACHED_STEP_MS, partial(self.drop_running, given_up))
         unrecorded = [step for step in self._proposed if is_group_failure or not step.is_settled]
         for step in [*wanted, *unrecorded]:
             step.outlive_handler()
@@ -378,7 +378,7 @@ class AttemptSteps:
         if self._unresumed:
             self.resume_adopted()
 
-    def _drop_running(self, steps: list[Step]) -> None:
+    def drop_running(self, steps: list[Step]) -> None:
         for step in steps:
             if step.phase is RUNNING:
                 if step.thread_runs:

@@ -54,6 +54,9 @@ class AttachedAttempt(Protocol):
     def running_steps(self) -> list[Step]: ...
 
     @property
+    def works_for_saga(self) -> bool: ...
+
+    @property
     def risks_unknown_outcome(self) -> bool: ...
 
     def supersede(self, session: object) -> None:

@@ -33,9 +33,10 @@ from typing import Any, Protocol
 
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.capacity.pool import Pool
-from holdfast._handler.capacity.threads import Job, WorkerThreads, exit_forked_child
+from holdfast._handler.capacity.threads import HARD_LIMIT_ADVICE, Job, WorkerThreads, exit_forked_child
 from holdfast._handler.steps.abandoned_threads import AbandonedThreads
 from holdfast._handler.steps.error_frames import clear_ended_frames
+from holdfast._handler.steps.hard_limit import HardLimit
 from holdfast._handler.steps.local_limits import LocalLimit, LocalLimits
 from holdfast._handler.steps.references import STEP_DRAWS
 from holdfast._handler.steps.resources import (
@@ -130,10 +131,14 @@ class Facilities(Protocol):
     stalls: Stalls
     resources: OpenResources
     abandoned: AbandonedThreads
+    hard_limit: HardLimit | None
     on_wait: Callable[[Step, Pool], None]
     """Called when a step has to wait for a thread or a permit."""
     on_late: Callable[[Step], None]
     """Called when a step's task starts more than `LAG_SECONDS` late. The step may be cancelled in a callback."""
+
+    @property
+    def hard_limit_seconds(self) -> float: ...
 
     def now_ms(self) -> int: ...
 
@@ -248,6 +253,13 @@ class Execution:
     def thread_runs(self) -> bool:
         return self._call is not None and not self._call.job.has_ended
 
+    @property
+    def thread(self) -> Job | None:
+        return self._call.job if self._call is not None and self.thread_runs else None
+
+    def end_thread_wait(self) -> None:
+        raise AssertionError("steps that may time out are guarded")
+
     def expire(self, reason: str) -> None:
         raise AssertionError("steps that may be cut off are guarded")
 
@@ -281,6 +293,8 @@ class Execution:
             facilities.loop.call_later(delay, self.permit_start)
             return
         step.begin(facilities.now_ms())
+        if facilities.hard_limit is not None:
+            facilities.hard_limit.begin(step)
         if (job := self._reserved) is None:
             self._task = task = facilities.loop.create_task(self._call_async(step.kwargs, now), context=self._context)
             task.add_done_callback(self._task_ended)
@@ -319,7 +333,7 @@ class Execution:
                 call.drop_error()
             else:
                 call.job.on_end.append(call.drop_error)
-            self._facilities.abandoned.add(self._step.invocation.id, self._step.completion_id, call.job)
+            self._facilities.abandoned.add(self._step, call.job)
 
     async def _call_async(self, kwargs: Mapping[str, Any], queued_at: float | None = None) -> Any:
         step = self._step
@@ -378,6 +392,7 @@ class GuardedExecution(Execution):
         "_decision",
         "_has_expired",
         "_is_awaiting_thread",
+        "_is_process_ending",
         "_progress_at",
         "_reason",
         "_thread_wait",
@@ -395,6 +410,7 @@ class GuardedExecution(Execution):
         self._progress_at = 0.0  # when the function was called or last reported progress; its thread may write this
         self._reason = ""  # which of its timeouts has expired
         self._is_awaiting_thread = False
+        self._is_process_ending = False  # so its thread ends before the retry
         self._thread_wait: asyncio.Event | None = None  # after a timeout; setting it ends the wait for the thread
 
     @property
@@ -405,9 +421,16 @@ class GuardedExecution(Execution):
     def has_timed_out(self) -> bool:
         return self._has_expired or self._timeout.expired()
 
-    def expire(self, reason: str) -> None:
+    def end_thread_wait(self) -> None:
+        self._is_process_ending = True
+        self._stop_waiting_for_thread()
+
+    def _stop_waiting_for_thread(self) -> None:
         self._thread_wait = self._thread_wait or asyncio.Event()
         self._thread_wait.set()
+
+    def expire(self, reason: str) -> None:
+        self._stop_waiting_for_thread()
         if self._task is not None and not self._task.done() and not self._timeout.expired():
             if self._timer is not None:
                 self._timer.cancel()
@@ -475,7 +498,9 @@ class GuardedExecution(Execution):
                 raise refusal or NotBegun()
             step.begin(facilities.now_ms())
             if step.policy.timeout_seconds is not None:
-                facilities.stalls.expect(self, step.policy.timeout_seconds)
+                facilities.stalls.expect(self, step.policy.timeout_seconds + facilities.hard_limit_seconds)
+            if facilities.hard_limit is not None:
+                facilities.hard_limit.begin(step)
             return await self._within_timeout(proceed)
         except TimeoutError as error:
             await self._wait_for_thread(error)
@@ -491,7 +516,7 @@ class GuardedExecution(Execution):
         step, facilities, call = self._step, self._facilities, self._call
         if call is None or call.job.has_ended or self._thread_wait is not None:
             return
-        if not (seconds := thread_wait_seconds(step, error, facilities.now_ms())):
+        if not (seconds := thread_wait_seconds(step, error, facilities.now_ms(), facilities.hard_limit_seconds)):
             return
         what = f"step {step.name} of {step.invocation.path} ({step.invocation.id})"
         has_waited_in_vain = step.failures and facilities.abandoned.count(step.invocation.id, step.completion_id) > 1
@@ -504,8 +529,9 @@ class GuardedExecution(Execution):
                 await self._thread_wait.wait()
             finally:
                 timer.cancel()
-        if not (call.job.has_ended or step.is_settled):
-            logger.warning("%s is retried although its thread still runs: set timeouts on its blocking calls", what)
+        if not (call.job.has_ended or step.is_settled or self._is_process_ending):
+            advice = "set timeouts on its blocking calls" + ("" if facilities.hard_limit else f"; {HARD_LIMIT_ADVICE}")
+            logger.warning("%s is retried although its thread still runs: %s", what, advice)
 
     async def _reserve_thread(self) -> Job:
         if self._reserved is None:
@@ -582,6 +608,8 @@ class GuardedExecution(Execution):
             raise NotBegun
         if step.around is not None:  # An interceptor may call the function again.
             STEP_DRAWS.set(step.new_draws())
+        if self._facilities.hard_limit is not None and self._called_at is None:  # The timeout starts afresh.
+            self._facilities.hard_limit.begin(step)
         if step.kind.is_async:
             self._note_call()
             return await self._call_async(kwargs)

@@ -12,6 +12,7 @@ from holdfast._handler.capacity.threads import WorkerThreads
 from holdfast._handler.steps.abandoned_threads import AbandonedThreads
 from holdfast._handler.steps.detached import DetachedSteps
 from holdfast._handler.steps.execution import Execution, GuardedExecution
+from holdfast._handler.steps.hard_limit import HardLimit
 from holdfast._handler.steps.isolation import Isolation
 from holdfast._handler.steps.local_limits import LocalLimits
 from holdfast._handler.steps.references import STEP_DRAWS
@@ -57,6 +58,7 @@ class StepExecutor:
         self.resources = resources or OpenResources(loop)
         self.watch: StepWatch | None = None
         self.abandoned = AbandonedThreads()
+        self.hard_limit: HardLimit | None = None
         self.detached = DetachedSteps(self)
         self.isolation.is_outcome_at_risk = self.detached.risk_unknown_outcome
         self.on_wait: Callable[[Step, Pool], None] = lambda step, pool: None
@@ -71,6 +73,12 @@ class StepExecutor:
     def stuck(self) -> str:
         """A description of what occupies all threads, while steps have long been waiting for one; otherwise empty."""
         return self.threads.stuck
+
+    @property
+    def hard_limit_seconds(self) -> float:
+        """How long after a hung step's timeout the process is replaced; 0 if it never is."""
+        limit = self.hard_limit
+        return limit.seconds if limit is not None and limit.ends_process else 0
 
     def now_ms(self) -> int:
         """Return the monotonic time that measures the duration of steps."""

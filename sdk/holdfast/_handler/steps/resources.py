@@ -69,6 +69,10 @@ class OpenResources:
             _, resource = self._open.popitem()
             await resource.close()
 
+    def abandon(self) -> None:
+        """Leave the resources that are still open to the end of the process."""
+        self._open.clear()
+
 
 class _Resource:
     """A resource that one task both opens and closes, as some context managers require."""

@@ -45,7 +45,13 @@ def may_retry(step: Step, elapsed_ms: int) -> bool:
     return step.retry is None or not step.retry.exhausted(step.failures, elapsed_ms + (step.requested_ms or 0))
 
 
-def thread_wait_seconds(step: Step, error: TimeoutError, now_ms: int) -> float:
+def full_thread_wait_seconds(timeout_seconds: float, hard_limit_seconds: float) -> float:
+    """Return how long a retry waits for a thread. That outlasts the hard time limit, which ends the thread."""
+    seconds = min(max(THREAD_WAIT_TIMEOUTS * timeout_seconds, THREAD_WAIT_SECONDS_MIN), THREAD_WAIT_SECONDS_MAX)
+    return hard_limit_seconds + seconds
+
+
+def thread_wait_seconds(step: Step, error: TimeoutError, now_ms: int, hard_limit_seconds: float) -> float:
     """Return how long an execution that has timed out waits for its thread: 0 if no retry will follow.
 
     Its failure is not counted yet. Raises UsageError."""
@@ -56,8 +62,7 @@ def thread_wait_seconds(step: Step, error: TimeoutError, now_ms: int) -> float:
         return 0
     if step.holder is not None and not step.holder.allows_retry(step):
         return 0
-    timeout_seconds = policy.timeout_seconds or policy.heartbeat_seconds or 0
-    seconds = min(max(THREAD_WAIT_TIMEOUTS * timeout_seconds, THREAD_WAIT_SECONDS_MIN), THREAD_WAIT_SECONDS_MAX)
+    seconds = full_thread_wait_seconds(policy.timeout_seconds or policy.heartbeat_seconds or 0, hard_limit_seconds)
     if retry is not None and retry.max_duration is not None:  # The other half of the time is for the retries.
         seconds = min(seconds, (to_ms(retry.max_duration) - elapsed_ms) / 1000 / 2)
     return seconds

@@ -27,7 +27,7 @@ import msgspec
 from holdfast._calls.wire import Decode, validate_name
 from holdfast._handler.attempt.interception import AroundStep
 from holdfast._handler.attempt.invocation import Invocation
-from holdfast._handler.capacity.threads import describe
+from holdfast._handler.capacity.threads import Job, describe
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.steps.error_frames import clear_ended_frames
 from holdfast._handler.steps.exceptions import DeclaredExceptions
@@ -212,6 +212,15 @@ class StepExecution(Protocol):
         """Whether the function was handed to a thread and has not returned."""
         ...
 
+    @property
+    def thread(self) -> Job | None:
+        """The function's job, while `thread_runs`."""
+        ...
+
+    def end_thread_wait(self) -> None:
+        """Let an execution that has timed out report that now, instead of when its thread has ended."""
+        ...
+
     def permit_start(self) -> None:
         """Let a step in AWAITING_START begin."""
         ...
@@ -246,6 +255,10 @@ class StepHolder(Protocol):
 
     def allows_retry(self, step: Step) -> bool:
         """Return whether the handler's policy would let a RUNNING step run again after one more failure."""
+        ...
+
+    def drop_running(self, steps: list[Step]) -> None:
+        """Stop waiting for RUNNING steps that the handler has given up."""
         ...
 
     def step_finished(self, step: Step, value: Any, error: BaseException | None) -> None: ...
@@ -327,6 +340,10 @@ class Step(msgspec.Struct, eq=False):
     def thread_runs(self) -> bool:
         """Whether its current execution occupies a thread with the function."""
         return self.execution is not None and self.execution.thread_runs
+
+    @property
+    def thread(self) -> Job | None:
+        return None if self.execution is None else self.execution.thread
 
     @property
     def has_used_reference(self) -> bool:
@@ -445,6 +462,13 @@ class Step(msgspec.Struct, eq=False):
         assert self.execution is not None, "it is RUNNING"
         self.is_told_to_stop = True
         self.execution.interrupt()
+
+    def give_up_thread(self) -> None:
+        """Let the attempt go on without the thread of a step that has timed out, or that the handler has given up."""
+        if self.execution is not None and self.has_timed_out:
+            self.execution.end_thread_wait()
+        elif self.holder is not None:
+            self.holder.drop_running([self])
 
     def await_command(self, index: int) -> None:
         """Let it begin only when the command with this index is durable."""

@@ -2,12 +2,14 @@
 
 A worker opens no port, so a platform probes it by running ``python -m holdfast health`` beside it. The file holds the
 app's `Health`, and its modification time shows that the event loop still runs. The app holds a lock on it, which ends
-with its process. A second line names a process that is hung, while others may be ready.
+with its process. A second line names a process that is hung, while others may be ready. Under a hard time limit,
+the first line also tells for how many seconds the app may be silent.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import sys
 import time
@@ -56,6 +58,8 @@ class HealthFile:
         """Create the file. Raises DefinitionError."""
         self._path = path
         self._has_warned = False
+        self._reported = (Health.CONNECTING, "")
+        self._silent_until = math.inf
         self._file: TextIO | None = None  # It stays open for its lock.
         try:
             self._write(Health.CONNECTING, "")
@@ -64,12 +68,18 @@ class HealthFile:
 
     def report(self, health: Health, hung: str = "") -> None:
         """Rewrite the file. If that fails, the file grows old and the probe fails, but running steps go on."""
+        self._reported = (health, hung)
         try:
             self._write(health, hung)
         except OSError as error:
             if not self._has_warned:
                 logger.warning("%s can't be written, so the health probe will fail: %s", VARIABLE, error)
             self._has_warned = True
+
+    def limit_silence(self, seconds: float) -> None:
+        """Let the probe fail after this time, unless this is called again."""
+        self._silent_until = time.monotonic() + seconds
+        self.report(*self._reported)
 
     def close(self) -> None:
         with contextlib.suppress(OSError):  # A file that stays fails the probe by its age.
@@ -84,7 +94,8 @@ class HealthFile:
         with contextlib.ExitStack() as on_error:
             file = on_error.enter_context(draft.open("w"))
             _try_lock(file, is_shared=False)
-            file.write(f"{health}\n{hung}")
+            limit = f" {self._silent_until - time.monotonic():.3f}" if self._silent_until < math.inf else ""
+            file.write(f"{health}{limit}\n{hung}")
             file.flush()
             draft.replace(self._path)
             on_error.pop_all()
@@ -112,7 +123,8 @@ def find_problem(path: Path, must_be_ready: bool) -> str | None:
         silent_seconds = time.time() - path.stat().st_mtime
         with path.open(errors="replace") as file:
             state, _, hung = file.read(REPORT_CHARACTERS_MAX).partition("\n")
-            health = Health(state.strip())
+            name, _, limit = state.strip().partition(" ")
+            health, limit_seconds = Health(name), float(limit or math.inf)
             # The app also unlocks a file that it has just replaced.
             if _try_lock(file, is_shared=True) and os.path.samestat(os.fstat(file.fileno()), path.stat()):
                 return "the app is dead: its process has ended"
@@ -120,7 +132,7 @@ def find_problem(path: Path, must_be_ready: bool) -> str | None:
         return f"the app is not running: there is no {path}"
     except (OSError, ValueError) as error:
         return f"{path} is not the health file of an app: {error}"
-    if silent_seconds > SILENT_SECONDS_MAX:
+    if silent_seconds > min(SILENT_SECONDS_MAX, limit_seconds):
         return f"the app is dead or hung: it has not reported for {silent_seconds:.0f} s"
     if must_be_ready and health is Health.FAILING:
         return "the app is failing where the workers that it would replace are not; see its log and `holdfast status`"

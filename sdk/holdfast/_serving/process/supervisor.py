@@ -10,6 +10,8 @@ have started die with it, and do not run beside their retry.
 A draining process is replaced at once, but its steps may run for hours, so there is a limit of twice the count in all.
 A process that has completed its calls therefore asks before it drains, and serves on while it can't be replaced.
 
+Under a hard time limit, a process also announces for how long it may be silent, and is killed after that time.
+
 ::
 
     started ── first report ──▶ CONNECTING ◀──▶ READY or FAILING ──▶ DRAINING ──▶ exited
@@ -19,6 +21,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import signal
 import socket
@@ -37,6 +40,8 @@ SOCKET_VARIABLE = "HOLDFAST_SUPERVISOR_SOCKET"
 REFUSED = "refused"
 """The last report of a process that the cluster has refused. Its replacement would be refused too."""
 ASKS_TO_RETIRE = "asks to retire"
+MAY_BE_SILENT = "may be silent for "
+"""The start of a report that ends with a number of seconds."""
 MAY_RETIRE = b"r"
 READY_SECONDS_MAX = 5 * REPORT_SECONDS
 """A process that has been silent for longer takes no work, whatever it last reported."""
@@ -56,6 +61,7 @@ class _Child:
     reported_at: float
     health: Health | None = None  # None until its first report
     asks_to_retire: bool = False
+    kill_at: float = math.inf  # the end of the silence that it has announced
 
 
 async def _run_program_again(descriptor: int) -> asyncio.subprocess.Process:
@@ -76,7 +82,10 @@ class Supervisor:
         if sys.platform == "win32":
             raise DefinitionError("processes, memory_max and calls_max are not supported on Windows")
         if sys.argv[0] in ("", "-") or not sys.executable or sys.flags.interactive:
-            raise DefinitionError("processes, memory_max and calls_max run the program again, so it must be in a file")
+            raise DefinitionError(
+                "processes, memory_max and calls_max run the program again, so it must be in a file; "
+                "the same goes for replace_hung_after"
+            )
         self._count = count
         self._shutdown_seconds = shutdown_seconds
         self._health_file = health_file
@@ -86,6 +95,7 @@ class Supervisor:
         self._failed_starts = 0
         self._has_served = False
         self._paused_until = 0.0
+        self._checked_at = 0.0  # when `_kill_silent` last ran
         self._problem = ""  # the lasting problem that was logged last
 
     async def run(self) -> int:
@@ -95,6 +105,7 @@ class Supervisor:
             loop.add_signal_handler(number, self._on_signal)
         while self._status is None or self._children:
             self._changed.clear()
+            self._kill_silent()
             self._let_retire()
             while self._needs_process() and loop.time() >= self._paused_until:
                 await self._start_process()
@@ -107,6 +118,22 @@ class Supervisor:
     @property
     def _draining(self) -> int:
         return sum(child.health is Health.DRAINING for child in self._children)
+
+    def _kill_silent(self) -> None:
+        """Kill the processes that have passed their hard time limit without a word."""
+        now = asyncio.get_running_loop().time()
+        gap_seconds, self._checked_at = now - self._checked_at, now
+        for child in self._children:
+            if gap_seconds > REPORT_SECONDS:  # The supervisor has stood still, and perhaps the whole machine has.
+                child.kill_at = max(child.kill_at, now + REPORT_SECONDS)
+            elif now >= child.kill_at:
+                child.kill_at = math.inf
+                logger.error(
+                    "worker process %d is killed: a step has held the GIL or blocked the event loop for "
+                    "replace_hung_after beyond its timeout",
+                    child.process.pid,
+                )
+                signal_process(child.process, signal.SIGKILL)
 
     def _let_retire(self) -> None:
         for child in self._children:
@@ -122,8 +149,8 @@ class Supervisor:
         problem = self._describe_hung(SILENT_SECONDS_MAX)
         if not problem and self._status is None and self._draining > self._count:
             problem = (
-                "a worker process has passed memory_max and is not replaced yet, because too many others that have "
-                "passed a limit still run steps; new work waits until one of them exits"
+                "a worker process has passed memory_max or replace_hung_after and is not replaced yet, because too "
+                "many others that have passed a limit still run steps; new work waits until one of them exits"
             )
         if problem and problem != self._problem:
             logger.warning("%s", problem)
@@ -173,6 +200,9 @@ class Supervisor:
                 if report == REFUSED:
                     self._stop(status=1)
                     continue
+                if report.startswith(MAY_BE_SILENT):
+                    child.kill_at = asyncio.get_running_loop().time() + float(report.removeprefix(MAY_BE_SILENT))
+                    continue
                 if report == ASKS_TO_RETIRE:
                     child.asks_to_retire = True
                     self._changed.set()
@@ -220,7 +250,7 @@ class Supervisor:
     def _report_health(self) -> None:
         """Report for all processes. One that is hung fails the liveness probe, so the platform replaces them.
 
-        It is not killed here, because it may be running a step that holds the GIL."""
+        Only a hard time limit kills it, because it may be running a step that holds the GIL."""
         if self._health_file is None:
             return
         hung = self._describe_hung(HUNG_SECONDS)
@@ -253,6 +283,10 @@ class SupervisorLink:
     def report(self, health: str) -> None:
         with contextlib.suppress(OSError):  # The supervisor is frozen, or it is gone and `wait_closed` returns.
             self._socket.send(f"{health}\n".encode())
+
+    def limit_silence(self, seconds: float) -> None:
+        """Have this process killed after this time, unless this is called again."""
+        self.report(f"{MAY_BE_SILENT}{seconds:.3f}")
 
     async def wait_closed(self) -> None:
         with contextlib.suppress(ConnectionError):  # That ends the socket too.

@@ -176,6 +176,11 @@ class Session(sessions.Session):
         """The number of attempts in memory."""
         return len(self.streams)
 
+    @property
+    def has_unfinished_attempts(self) -> bool:
+        """Whether any stream is open, other than those on which the node waits for the end of threads."""
+        return not all(cast(AttemptStream, stream.user).watches_threads for stream in self.streams.values())
+
     def send_heartbeat(self) -> None:
         """Send the node a heartbeat for each attempt that has running steps."""
         for attempt in self._attempts:
@@ -222,7 +227,7 @@ class AttemptStream:
 
     __slots__ = (
         "_arrival", "_check", "_handler", "_link", "_opened", "_seconds", "_session", "_stream", "_unread", "attempt",
-        "log",
+        "log", "watches_threads",
     )  # fmt: skip
 
     def __init__(self, session: Session, stream: SessionStream) -> None:
@@ -239,6 +244,7 @@ class AttemptStream:
         """The attempt; None before it has started and after it has ended."""
         self.log = 0
         """The attempt's `Open.log`."""
+        self.watches_threads = False
 
     # ------------------------------------------------------------ StreamUser
 
@@ -329,7 +335,7 @@ class AttemptStream:
             if self._stream.id in self._session.streams:  # The node may have reset the stream meanwhile.
                 self._stream.finish(b"", encode_frame(MessageType.END, b""))
 
-        self._opened = True
+        self._opened = self.watches_threads = True
         watch_threads(request, self._session.environment, ended)
 
     def _find_steps(self, request: ep.FindSteps) -> None:

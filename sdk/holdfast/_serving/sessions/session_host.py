@@ -16,6 +16,7 @@ from holdfast._handler.steps.step import RUNNING, Step
 from holdfast._sdk_logger import SdkLogger
 from holdfast._serving.protocol import STEP_HEARTBEAT_SECONDS
 from holdfast._serving.schedule_inputs import with_encoded_inputs
+from holdfast._serving.sessions.hung_drain import HungDrain
 from holdfast._serving.sessions.invitations import Invitations
 from holdfast._serving.sessions.readiness import ReceivedReport, find_failure
 from holdfast._serving.sessions.session import Handlers, Session
@@ -27,6 +28,8 @@ from holdfast_proto.session import SessionViolation
 logger = SdkLogger()
 
 IDLE_POLL_SECONDS = 0.02
+EXIT_POLL_SECONDS = 0.001
+"""Replaces `IDLE_POLL_SECONDS` once other processes may continue the work of this one's hung threads."""
 CLOSE_SECONDS_MAX = 1.0
 """How long nodes get to receive the last frames at shutdown before their connections are aborted."""
 
@@ -44,6 +47,7 @@ class SessionHost(ABC):
         self._has_drained = False
         assert environment.capacity is not None
         self._invitations = Invitations(environment.capacity)
+        self._hung_drain = HungDrain(environment.steps, self._sessions.keys())
         _HOSTS.add(self)
         environment.steps.stalls.watch(self._announce_silence)
         environment.steps.isolation.flush = self._flush
@@ -77,8 +81,8 @@ class SessionHost(ABC):
         loop = asyncio.get_running_loop()
         deadline = loop.time() + seconds
         # Polling is simpler than an event per session, because sessions come and go.
-        while (self.attempts or steps.detached.awaits_adoption) and loop.time() < deadline:  # noqa: ASYNC110
-            await asyncio.sleep(IDLE_POLL_SECONDS)
+        while not await self._is_drained() and loop.time() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(self._poll_seconds)
         self._has_drained = True
         for step in steps.detached.running_steps():
             _cut_off(step, seconds)
@@ -96,9 +100,19 @@ class SessionHost(ABC):
             connection.connection.leave()
         deadline = loop.time() + CLOSE_SECONDS_MAX
         while self._connections and loop.time() < deadline:  # noqa: ASYNC110
-            await asyncio.sleep(IDLE_POLL_SECONDS)
+            await asyncio.sleep(self._poll_seconds)
         for connection in list(self._connections):
             connection.abort("this endpoint was shut down")
+
+    async def _is_drained(self) -> bool:
+        steps = self._environment.steps
+        if steps.hard_limit is not None and steps.hard_limit.must_exit:
+            return await self._hung_drain.advance(steps.hard_limit)
+        return not (self.attempts or steps.detached.awaits_adoption)
+
+    @property
+    def _poll_seconds(self) -> float:
+        return EXIT_POLL_SECONDS if self._hung_drain.is_releasing else IDLE_POLL_SECONDS
 
     def _withhold_steps(self) -> None:
         self._environment.steps.drain()

@@ -53,6 +53,12 @@ class Command(BaseCommand):
         parser.add_argument("--memory-max", metavar="SIZE", help="replace a process that occupies more, as in 2GiB")
         parser.add_argument("--calls-max", type=int, help="replace a process that has completed this many calls")
         parser.add_argument(
+            "--replace-hung-after",
+            type=duration,
+            metavar="DURATION",
+            help="replace a process whose task or step outlives its timeout or cancellation by this time, as in 10s",
+        )
+        parser.add_argument(
             "--shutdown-deadline",
             type=duration,
             default=SHUTDOWN_SECONDS,
@@ -91,6 +97,7 @@ class Command(BaseCommand):
                 processes=options["processes"],
                 memory_max=options["memory_max"],
                 calls_max=options["calls_max"],
+                replace_hung_after=options["replace_hung_after"],
             )
         except (DefinitionError, ImproperlyConfigured) as error:
             raise CommandError(str(error)) from error

@@ -654,6 +654,7 @@ async def test_the_asgi_snippet_finds_the_handlers_under_a_root_path(database, r
     [
         *({"RETRIES": 3}, {"RETRY": 3}, {"CONCURRENCY": 0}, {"DATABASE": "x"}, {"RETENTION": "x"}, {"SERVICE": "a b"}),
         *({"WORKER_GROUPS": groups} for groups in (["render"], {"gpu": "render"}, {"gpu": ["x"]}, {"a b": ["render"]})),
+        *({"TIMEOUT": timeout} for timeout in (0, -1, "soon", True)),
         {"WORKER_GROUPS": {"gpu": ["render"], "tpu": ["render"]}},
     ],
 )

@@ -24,6 +24,7 @@ class BackendOptions:
     database: str
     concurrency: int
     retry: RetryPolicy
+    timeout_seconds: float | None
     retention: timedelta
     group_of_queue: Mapping[str, str]
     """The worker group that serves a queue. The ordinary workers serve the queues that are not listed."""
@@ -50,6 +51,7 @@ def parse_options(alias: str, given: Mapping[str, Any], queues: Collection[str])
         "DATABASE": DEFAULT_DB_ALIAS,
         "CONCURRENCY": 16,
         "RETRY": RetryPolicy(max_attempts=1),
+        "TIMEOUT": None,
         "RETENTION": "7d",
         "WORKER_GROUPS": {},
     }
@@ -63,6 +65,9 @@ def parse_options(alias: str, given: Mapping[str, Any], queues: Collection[str])
             raise ValueError(f"CONCURRENCY must be a positive integer, got {options['CONCURRENCY']!r}")
         if not isinstance(options["RETRY"], RetryPolicy):
             raise TypeError(f"RETRY must be a holdfast.RetryPolicy, got {options['RETRY']!r}")
+        timeout_ms = None if options["TIMEOUT"] is None else to_ms(options["TIMEOUT"], "TIMEOUT")
+        if timeout_ms == 0:
+            raise ValueError("TIMEOUT must be longer than 0, or None for no time limit")
         former = options["FORMER_SERVICES"]
         if not isinstance(former, list | tuple) or options["SERVICE"] in former:
             raise ValueError(f"FORMER_SERVICES must be a list of names other than SERVICE, got {former!r}")
@@ -71,6 +76,7 @@ def parse_options(alias: str, given: Mapping[str, Any], queues: Collection[str])
             database=options["DATABASE"],
             concurrency=options["CONCURRENCY"],
             retry=options["RETRY"],
+            timeout_seconds=None if timeout_ms is None else timeout_ms / 1000,
             retention=timedelta(milliseconds=to_ms(options["RETENTION"], "RETENTION")),
             group_of_queue=_group_of_queue(options["WORKER_GROUPS"], queues),
             former_services=tuple(dict.fromkeys(map(check_service_name, former))),

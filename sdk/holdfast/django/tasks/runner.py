@@ -25,6 +25,7 @@ from django.db import close_old_connections
 from django.utils import timezone
 
 from holdfast._calls.wire import format_error
+from holdfast._handler.steps.execution import is_thread_abandoned
 from holdfast._handler.steps.progress import last_progress, record_progress
 from holdfast._handler.steps.references import STEP_DRAWS
 from holdfast._transactions.placement import StepStopped
@@ -36,6 +37,7 @@ from holdfast.django.tasks.options import BackendOptions
 from holdfast.django.tasks.origin import Origin, accepts, project_id
 from holdfast.django.tasks.outcome import Outcome, RecentExceptions
 from holdfast.django.tasks.results import result_of
+from holdfast.django.tasks.timeouts import keeps_losing_workers, timed_out, wait_for_thread
 from holdfast.errors import Cancelled, RetryableError, TerminalError
 from holdfast.limit import Limit
 from holdfast.retry_policy import RetryPolicy, point_ms
@@ -113,10 +115,13 @@ class TaskRunner:
         self._options = options
         self._sender = sender
         self._exceptions = RecentExceptions()
+        shape = f"{JOURNAL_REVISION} {options.retry!r}"  # The options select the steps.
+        if options.timeout_seconds is not None:
+            shape += " with a timeout"
         self.service = service = Service(
             options.service_of(group),
             documentation=f"Runs Django's task backend {alias!r}.",
-            metadata={JOURNAL_SHAPE_METADATA: f"{JOURNAL_REVISION} {options.retry!r}"},  # The policy selects the steps.
+            metadata={JOURNAL_SHAPE_METADATA: shape},
         )
         queue_limit = Limit(options.concurrency, f"{service.name}:{{headers.{QUEUE_HEADER}}}")
         self.run_handler = service.handler(name=RUN_HANDLER, limit=queue_limit, input_serde=_InputSerde())(self.run)
@@ -147,7 +152,7 @@ class TaskRunner:
             try:
                 if attempt > request.attempt:
                     await ctx.sleep(policy.delay_ms(attempt - 1) / 1000)
-                outcome = await ctx.run(self.execute, request.id, origin)
+                outcome = await self._attempt(ctx, request.id, origin, attempt, started_ms)
                 if outcome is None:
                     return
                 now_ms = point_ms(ctx.now())
@@ -165,6 +170,19 @@ class TaskRunner:
                 return
             if is_final:
                 raise TerminalError(outcome.summary)
+
+    async def _attempt(
+        self, ctx: Context, result_id: str, origin: Origin, attempt: int, started_ms: int
+    ) -> Outcome | None:
+        """Run `execute` within the task's time limit."""
+        if (seconds := self._options.timeout_seconds) is None:
+            return await ctx.run(self.execute, result_id, origin)
+        try:
+            return await ctx.step(timeout=seconds, raises=TimeoutError)(self.execute, result_id, origin)
+        except TimeoutError:
+            if not self._options.retry.exhausted(attempt, point_ms(ctx.now()) - started_ms):
+                await wait_for_thread(ctx, result_id, seconds)
+            return timed_out(seconds)
 
     async def _wait_for_other_worker(self, ctx: Context, request: Progress, reason: str, now_ms: int) -> NoReturn:
         """Back off, and start the invocation again. Raises TerminalError if it has waited for too long."""
@@ -211,6 +229,10 @@ class TaskRunner:
             self._check_runnable(record, origin)
         except WrongWorker as error:
             return Outcome.of_error(error, needs_other_worker=True)
+        if is_thread_abandoned():  # Finding the record has used up the time, so the task must not begin.
+            return None
+        if (seconds := self._options.timeout_seconds) is not None and keeps_losing_workers(record, seconds):
+            return timed_out(seconds)
         now = timezone.now()
         worker_ids = json.dumps([*json.loads(record.worker_ids), f"{socket.gethostname()}:{os.getpid()}"])
         changes = {"status": Status.RUNNING, "started_at": record.started_at or now, "last_attempted_at": now}
@@ -229,7 +251,8 @@ class TaskRunner:
         except BaseException as error:
             logger.warning("task %s (%s) raised an exception", record.task_path, result_id, exc_info=error)
             outcome = Outcome.of_error(error)
-            self._exceptions.keep(result_id, outcome, error)
+            if not is_thread_abandoned():  # Nothing would take it.
+                self._exceptions.keep(result_id, outcome, error)
             return outcome
 
     def _find_unfinished(self, result_id: str, origin: Origin | None) -> TaskRecord | None:

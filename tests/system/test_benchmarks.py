@@ -326,6 +326,14 @@ def test_workers_compares_a_worker_with_a_dialled_endpoint() -> None:
     assert "%" in ended.stdout
 
 
+def test_bad_jobs_leave_the_healthy_ones_alone() -> None:
+    command = [sys.executable, "benchmarks/bad_jobs.py", "--jobs", "50", "--systems", "processes", "--json"]
+    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX, check=False)
+    assert ended.returncode == 0, ended.stderr
+    row = json.loads(ended.stdout)
+    assert (row["healthy_completed"], row["bad_begun_twice"], row["without_outcome"]) == (45, 0, 0)
+
+
 def test_fleet_compares_several_workers_with_one() -> None:
     options = ["--workers", "3", "--rounds", "1", "--seconds", "0.3", "--workloads", "greet"]
     command = [sys.executable, "benchmarks/fleet.py", *options]

@@ -18,7 +18,7 @@ from tests.repository.documents import blocks
 from tests.repository.sources import ROOT
 from tests.waiting import eventually
 
-SMALLER = {'"5m"': '"3s"', "10s": "500ms", "1GiB": "300MiB", "processes=4": "processes=2", "processes 4": "processes 2"}
+SMALLER = {'"5m"': '"8s"', "10s": "500ms", "1GiB": "140MiB", "processes=4": "processes=2", "processes 4": "processes 2"}
 CUSTOMERS = ["ada", "bob", "cy", "dee", "eve", "flo"]
 TASKS = """
 import ctypes, os, time
@@ -39,7 +39,7 @@ def make_report(customer):
     elif customer == "crashes" and is_first:
         os._exit(9)
     elif customer == "leaks":
-        leaked.append(b"x" * (300 << 20))
+        leaked.extend(b"x" * (1 << 20) for _ in range(120))
     elif customer == "raises":
         raise ValueError(customer)
     return figure[0]

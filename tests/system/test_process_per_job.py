@@ -12,7 +12,7 @@ import django
 import pytest
 
 from examples.demo.processes import Process
-from holdfast import OutcomeUnknown, SyncClient, TerminalError
+from holdfast import SyncClient, TerminalError
 from tests.cluster.workers.test_supervised_processes import has_exited
 from tests.repository.documents import blocks
 from tests.repository.sources import ROOT
@@ -101,7 +101,7 @@ def test_the_recipe_for_celerys_tasks(start, variables, tmp_path):
         jobs = {name: client.send_by_name("reports", "report", name) for name in [*lost, "raises", "leaks", *CUSTOMERS]}
         assert [jobs[name].result() for name in ["leaks", *CUSTOMERS]] == ["leaks", *CUSTOMERS]
         for name in lost:
-            with pytest.raises(OutcomeUnknown):
+            with pytest.raises(TerminalError, match="is unknown"):
                 jobs[name].result()
         with pytest.raises(TerminalError, match="ValueError"):
             jobs["raises"].result()

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import queue
 import sys
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import closing
 from datetime import timedelta
 from typing import Any
 
@@ -23,7 +26,7 @@ from holdfast import (
     WorkflowContext,
 )
 from holdfast._calls import wire
-from holdfast._handler.checks.blocked_loop import BlockedLoopWatch
+from holdfast._handler.checks import blocked_loop
 from holdfast_partition_processor.catalog import catalog
 from holdfast_partition_processor.model import frame_body
 from tests.sdk import programs as p
@@ -232,19 +235,60 @@ async def test_self_cancellation_is_reported_with_a_likely_cause(make_driver: Ma
     assert ("before Python 3.13 asyncio.timeout raises that" in error.message) == (sys.version_info < (3, 13))
 
 
+class SteppedWatch:
+    """Replaces a watchdog's clock and its event, so that the test decides when it polls."""
+
+    def __init__(self) -> None:
+        self._now = 1.0
+        self._waits, self._wakes = threading.Semaphore(0), queue.SimpleQueue[bool]()
+
+    def monotonic(self) -> float:
+        return self._now
+
+    def wait(self, seconds: float) -> bool:
+        self._waits.release()
+        return self._wakes.get()
+
+    def set(self) -> None:
+        self._wakes.put(True)
+
+    def poll_after(self, *intervals: float) -> None:
+        """Block the loop while the watchdog polls once after each interval."""
+        self._waits.acquire()
+        for seconds in intervals:
+            self._now += seconds
+            self._wakes.put(False)
+            self._waits.acquire()
+        self._waits.release()
+
+
+@pytest.fixture
+async def watch(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[SteppedWatch]:
+    stepped = SteppedWatch()
+    monkeypatch.setattr(blocked_loop, "time", stepped)
+    monkeypatch.setattr(blocked_loop, "Event", lambda: stepped)
+    monkeypatch.setattr(blocked_loop, "POLL_INTERVAL_SECONDS", 0)  # The loop ticks whenever it runs.
+    with closing(blocked_loop.BlockedLoopWatch(asyncio.get_running_loop())):
+        yield stepped
+
+
 async def test_code_that_blocks_the_event_loop_is_named_in_the_log(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    watch: SteppedWatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("holdfast._handler.checks.blocked_loop.POLL_INTERVAL_SECONDS", 0.02)
-    monkeypatch.setattr("holdfast._handler.checks.blocked_loop.BLOCKED_SECONDS_MIN", 1.0)
-    watch = BlockedLoopWatch(asyncio.get_running_loop())
-    await asyncio.sleep(1.2)
+    for _ in range(10):
+        watch.poll_after(0.5)
+        await asyncio.sleep(0.001)
     assert not caplog.records, "waiting is not blocking"
-    until = time.monotonic() + 20
-    while not caplog.records and time.monotonic() < until:
-        time.sleep(0.01)  # noqa: ASYNC251 - the mistake that is to be found
-    watch.close()
+    watch.poll_after(0, *[0.5] * 10)
     (record,) = caplog.records
-    assert "the event loop is blocked for " in record.getMessage()
+    assert "the event loop is blocked for 2.0 s" in record.getMessage()
     assert "test_advice.py:" in record.getMessage()
-    assert "in test_code_that_blocks_the_event_loop_is_named_in_the_log" in record.getMessage()
+    assert "in poll_after" in record.getMessage()
+
+
+@pytest.mark.parametrize("intervals", [(0.4, 1.9), (1.5, 1.5), (60, 0.5)])
+async def test_a_pause_of_the_whole_process_is_not_blamed_on_the_event_loop(
+    watch: SteppedWatch, caplog: pytest.LogCaptureFixture, intervals: tuple[float, ...]
+) -> None:
+    watch.poll_after(*intervals)
+    assert not caplog.records

@@ -15,8 +15,8 @@ from holdfast._sdk_logger import SdkLogger
 logger = SdkLogger()
 
 POLL_INTERVAL_SECONDS = 0.5
-BLOCKED_SECONDS_MIN = 2.0
-"""An event loop that is blocked for this long is reported, once per incident."""
+BLOCKED_POLLS = 4
+"""An event loop that has not run during this many intervals is reported, once per incident."""
 
 
 class BlockedLoopWatch:
@@ -40,15 +40,18 @@ class BlockedLoopWatch:
         self._timer = self._loop.call_later(POLL_INTERVAL_SECONDS, self._tick)
 
     def _watch(self) -> None:
-        """Poll the loop's last tick from the watchdog thread. This takes the GIL only briefly, twice a second."""
-        reported = 0.0
-        polled_at = time.monotonic()
+        """Poll the loop's last tick from the watchdog thread. This takes the GIL only briefly, twice a second.
+
+        It counts polls instead of seconds, because a pause of the whole process is not the loop's fault.
+        """
+        seen_at, polls = self._seen_at, 0
         while not self._stopped.wait(POLL_INTERVAL_SECONDS):
-            now, seen_at = time.monotonic(), self._seen_at
-            awake, polled_at = now - polled_at < BLOCKED_SECONDS_MIN, now
-            if now - seen_at < BLOCKED_SECONDS_MIN or seen_at == reported or not awake:
-                continue  # If not `awake`, the whole process was paused, which is not the loop's fault.
-            reported = seen_at
+            if seen_at != self._seen_at:
+                seen_at, polls = self._seen_at, 0
+                continue
+            polls += 1
+            if polls != BLOCKED_POLLS:
+                continue
             frame = sys._current_frames().get(self._loop_thread)  # pyright: ignore[reportPrivateUsage]
             if _is_in_debugger(frame):
                 continue  # The warning would land in the middle of its prompt.
@@ -56,7 +59,7 @@ class BlockedLoopWatch:
                 "the event loop is blocked for %.1f s now, in %s: no other handler of this process runs meanwhile. "
                 "Move slow or blocking code into a plain `def` function and call it through ctx.run, which uses a "
                 "thread",
-                now - seen_at,
+                time.monotonic() - seen_at,
                 innermost(frame),
             )
 

@@ -9,12 +9,16 @@ from tests.simulation.mutant import Backups, Tests, mutant
 BACKUP = "holdfast_cluster.core.backup"
 CUT = "holdfast_partition_processor.machine.cut"
 
+DEPENDENCIES = Tests("tests/partition_processor/machine/test_cut_dependencies.py")
+RESTORES = Tests("tests/cluster/backup/test_restore_guards.py")
+
 ACKNOWLEDGES_A_GAP = mutant(
     "acknowledges-a-gap",
     "an outbox reports the number before its first message in flight, which may be another target's",
     "holdfast_partition_processor.leader.ordered_sender",
     "next(iter(self._in_flight.values()))[0] if",
     "next(iter(self._in_flight)) - 1 if",
+    Tests("tests/partition_processor/leader/test_ordered_sender.py"),
     Backups(),
 )
 WAITS_FOR_A_GAP = mutant(
@@ -23,7 +27,8 @@ WAITS_FOR_A_GAP = mutant(
     CUT,
     '    return any(int.from_bytes(sub, "big") <= command.sequence for sub, _ in first_unreceived)\n',
     "    return True\n",
-    Backups(seed=21, rule="restorable"),
+    DEPENDENCIES,
+    Backups(rule="restorable"),
 )
 
 BACKUP_MUTANTS = (
@@ -35,7 +40,8 @@ BACKUP_MUTANTS = (
         CUT,
         "command.sequence > _sent(replays[source]):",
         "False:",
-        Backups(seed=4),
+        DEPENDENCIES,
+        Backups(),
     ),
     mutant(
         "conflict-counts-as-stored",
@@ -51,6 +57,7 @@ BACKUP_MUTANTS = (
         f"{BACKUP}.cloud_store",
         "            ordered = sorted(listing)\n",
         "            ordered = listing\n",
+        Tests("tests/cluster/backup/test_cloud_store.py"),
         Backups(),
     ),
     mutant(
@@ -69,6 +76,7 @@ BACKUP_MUTANTS = (
         "                for target in list(store.scan_groups(t.OUTBOX, b'')):\n"
         "                    store.delete_group(t.OUTBOX, target)\n"
         "                await store.flush(start_index)\n",
+        RESTORES,
         Backups(rule="exactly once"),
     ),
     mutant(
@@ -77,6 +85,7 @@ BACKUP_MUTANTS = (
         f"{BACKUP}.restore",
         "replay_to_cut(replays, self._until_ms)",
         "replay_to_cut(replays, self._until_ms and self._until_ms - 1_000)",
+        RESTORES,
         Backups(rule="nothing lost"),
     ),
     mutant(
@@ -85,7 +94,7 @@ BACKUP_MUTANTS = (
         f"{BACKUP}.restore",
         "ahead = ahead_of_cut(replays)",
         "ahead = set()",
-        Tests("tests/cluster/backup/test_restore_guards.py"),
+        RESTORES,
     ),
     mutant(
         "job-item-pins-unnoticed",
@@ -93,6 +102,6 @@ BACKUP_MUTANTS = (
         CUT,
         "logged.action if isinstance(logged, c.RunJobItem) else logged",
         "logged",
-        Tests("tests/partition_processor/machine/test_cut_dependencies.py"),
+        DEPENDENCIES,
     ),
 )

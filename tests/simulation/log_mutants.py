@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.simulation.mutant import Core, Mutant, Tests, Transcripts, World, mutant
+from tests.simulation.mutant import Core, Mutant, Script, Tests, Transcripts, World, mutant
 
 LOG = "holdfast_log"
 
@@ -16,6 +16,8 @@ LOG_MUTANTS = (
         f"{LOG}.raft.raft",
         "            self._promises.append((message, index))",
         "            self._outbox.append(message)",
+        Transcripts(),
+        Core(),
     ),
     Mutant(
         "ack-before-durable",
@@ -25,6 +27,8 @@ LOG_MUTANTS = (
             ("        index = min(self._accepted, self._log.durable_index)\n", "        index = self._accepted\n"),
             ("return durable >= self._accepted or durable > self._acknowledged", "return True"),
         ),
+        Transcripts(),
+        Core(),
     ),
     mutant(
         "leader-counts-itself-early",
@@ -32,6 +36,8 @@ LOG_MUTANTS = (
         f"{LOG}.raft.replication",
         "            return self._log.durable_index\n        progress",
         "            return self._log.last_index\n        progress",
+        Transcripts(),
+        Core(),
     ),
     mutant(
         "commit-older-term",
@@ -47,6 +53,8 @@ LOG_MUTANTS = (
         f"{LOG}.raft.raft",
         "return self.log.is_as_recent(message.last_index, message.last_term)",
         "return True",
+        Transcripts(),
+        Core(),
     ),
     mutant(
         "no-previous-term",
@@ -54,6 +62,8 @@ LOG_MUTANTS = (
         f"{LOG}.raft.following",
         "if not log.has(previous, message.prev_term):",
         "if previous > log.last_index:",
+        Transcripts(),
+        Core(),
     ),
     mutant(
         "truncate-always",
@@ -61,6 +71,8 @@ LOG_MUTANTS = (
         f"{LOG}.raft.raft_log",
         "if known == entry.term or (known is None and entry.index < self.first_index):",
         "if known is None and entry.index < self.first_index:",
+        Transcripts(),
+        Core(),
     ),
     Mutant(
         "commit-not-bounded",
@@ -76,6 +88,8 @@ LOG_MUTANTS = (
                 "        log.commit_to(min(message.commit, log.last_index))\n        behind",
             ),
         ),
+        Transcripts(),
+        Core(),
     ),
     mutant(
         "half-is-enough",
@@ -83,6 +97,8 @@ LOG_MUTANTS = (
         f"{LOG}.raft.quorum",
         "return len(voters) // 2 + 1",
         "return (len(voters) + 1) // 2 if len(voters) % 2 == 0 else len(voters) // 2 or 1",
+        Transcripts(),
+        Core(),
     ),
     mutant(
         "vote-forgotten",
@@ -90,6 +106,7 @@ LOG_MUTANTS = (
         f"{LOG}.node.hosting",
         "HardState(index.term, index.vote, index.commit)",
         'HardState(index.term, "", index.commit)',
+        Script("election and restart"),
         World(),
     ),
     mutant(
@@ -109,6 +126,8 @@ LOG_MUTANTS = (
         f"{LOG}.raft.raft_log",
         "                if known == entry.term or (known is None and entry.index < self.first_index):",
         "                if known is not None or entry.index < self.first_index:",
+        Transcripts(),
+        Core(),
     ),
     mutant(
         "state-synced-late",
@@ -116,7 +135,8 @@ LOG_MUTANTS = (
         f"{LOG}.node.replica",
         "        if state is not None:\n            records.append(",
         "        if state is not None and not ready.entries:\n            records.append(",
-        World(seed=7002),
+        Script("learner meets new leaders"),
+        World(),
     ),
     mutant(
         "stale-read",
@@ -132,6 +152,8 @@ LOG_MUTANTS = (
         f"{LOG}.raft.reads",
         'itertools.count(int.from_bytes(start[:8], "big") >> 1)',
         "itertools.count(1)",
+        Tests("tests/log/raft/test_parts.py"),
+        Core(),
     ),
     mutant(
         "quiescent-forever",
@@ -148,6 +170,8 @@ LOG_MUTANTS = (
         f"{LOG}.raft.quorum",
         "return min(index, _majority_index(self.outgoing, acknowledged, uncounted), *map(acknowledged, needed))",
         "return index",
+        Transcripts(),
+        Core(),
     ),
     mutant(
         "joint-vote-of-one-half",
@@ -179,7 +203,8 @@ LOG_MUTANTS = (
         f"{LOG}.raft.raft_log",
         "        self.configurations.truncate(start)\n",
         "",
-        Core(seed=515),
+        Transcripts(),
+        Core(),
     ),
     # ------------------------------------------------------------ lost disks
     mutant(
@@ -293,6 +318,7 @@ LOG_MUTANTS = (
         f"{LOG}.wal.wal",
         "                self._disk.write_synced(flush.segment.handle, flush.buffers, flush.offset)\n",
         "                write_all(self._disk, flush.segment.handle, flush.buffers, flush.offset)\n",
+        Script("one call"),
         World(nodes=(1,)),
     ),
     mutant(
@@ -301,7 +327,8 @@ LOG_MUTANTS = (
         f"{LOG}.wal.wal",
         "        except OSError as error:\n            self._write_error = error\n            raise\n",
         "        except OSError:\n            pass\n",
-        World(nodes=(1,), faults=("error",), seed=7001),
+        Script("failed sync"),
+        World(nodes=(1,), faults=("error",)),
     ),
     mutant(
         "page-cache-trusted",
@@ -309,7 +336,8 @@ LOG_MUTANTS = (
         f"{LOG}.wal.wal",
         "        self._make_durable(segments, recovery)\n",
         "",
-        World(nodes=(1,), faults=("error", "crash", "power"), seed=7002),
+        Script("failed sync"),
+        World(nodes=(1,), faults=("error", "crash", "power")),
     ),
     mutant(
         "name-not-synced",
@@ -317,7 +345,8 @@ LOG_MUTANTS = (
         f"{LOG}.runtime.files",
         "    disk.rename(scratch, path)\n    disk.sync_directory(parent(path))\n    return handle",
         "    disk.rename(scratch, path)\n    return handle",
-        World(nodes=(1,), faults=("power",), seed=7001),
+        Script("one call"),
+        World(nodes=(1,), faults=("power",)),
     ),
     mutant(
         "live-segment-removed",
@@ -333,6 +362,7 @@ LOG_MUTANTS = (
         f"{LOG}.wal.wal",
         "            records += index.state_records(partition)\n",
         "            pass\n",
+        Script("many segments"),
         World(nodes=(1,)),
     ),
     mutant(
@@ -350,7 +380,8 @@ LOG_MUTANTS = (
         "        if not self._is_torn(data, position, end, follows):\n"
         "            raise WalCorrupted(path, error.offset, str(error))\n",
         "",
-        World(nodes=(1,), faults=("lost disk",), seed=7001),
+        Script("damaged log"),
+        World(nodes=(1,), faults=("lost disk",)),
     ),
     mutant(
         "torn-taken-for-damage",

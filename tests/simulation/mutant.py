@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
@@ -13,7 +13,6 @@ class World:
     steps: int = 120
     nodes: tuple[int, ...] = (3,)
     faults: tuple[str, ...] | None = None
-    seed: int = 7_000
     hot_key_share: float = 0.0
 
 
@@ -22,7 +21,6 @@ class Backups:
     """Detection by simulations with a backup and restores. With ``rule``, other violations don't count."""
 
     seeds: int = 30
-    seed: int = 0
     rule: str = ""
 
 
@@ -32,7 +30,13 @@ class Core:
 
     seeds: int = 400
     steps: int = 2000
-    seed: int = 0
+
+
+@dataclass(frozen=True)
+class Script:
+    """Detection by a history of scripts.py, with each of its seeds."""
+
+    name: str
 
 
 @dataclass(frozen=True)
@@ -47,7 +51,10 @@ class Tests:
     where: str
 
 
-Finder = World | Backups | Core | Transcripts | Tests
+Finder = Script | Transcripts | Tests
+"""These need no luck."""
+Search = World | Backups | Core
+"""These draw their histories, which change with the product. So they may miss any one mutant."""
 
 
 @dataclass(frozen=True)
@@ -56,9 +63,11 @@ class Mutant:
     bug: str
     module: str
     changes: tuple[tuple[str, str], ...]
-    finder: Finder = field(default=Core())
+    finder: Finder
+    search: Search | None = None
+    """A random search that usually finds the bug too."""
     together_with: Mutant | None = None
-    """A bug in another module that is injected too."""
+    """A bug in another module without which the search can't reach this one."""
 
     def applied_to(self, source: str) -> str:
         for old, new in self.changes:
@@ -67,5 +76,7 @@ class Mutant:
         return source
 
 
-def mutant(name: str, bug: str, module: str, old: str, new: str, finder: Finder | None = None) -> Mutant:
-    return Mutant(name, bug, module, ((old, new),), finder or Core())
+def mutant(
+    name: str, bug: str, module: str, old: str, new: str, finder: Finder, search: Search | None = None
+) -> Mutant:
+    return Mutant(name, bug, module, ((old, new),), finder, search)

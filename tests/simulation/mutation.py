@@ -1,11 +1,13 @@
 """Injects one bug into this process and tries to detect it: ``python -m tests.simulation.mutation MUTANT``.
 
 The source of a module is changed as it is imported; no file is modified. The exit code is 0 if the bug was detected
-and 1 if it survived. Without an argument, the program lists the mutants.
+and 1 if it survived. Without an argument, the program lists the mutants. With ``--search``, the mutant's random
+search looks for the bug instead of its scripted history.
 """
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import importlib.machinery
 import io
@@ -16,7 +18,7 @@ from types import CodeType, ModuleType
 
 import pytest
 
-from tests.simulation.mutant import Backups, Core, Finder, Mutant, Tests, Transcripts, World
+from tests.simulation.mutant import Backups, Core, Finder, Mutant, Script, Search, Tests, Transcripts, World
 from tests.simulation.mutants import MUTANTS
 
 SURVIVED = 1
@@ -61,7 +63,7 @@ def inject(mutant: Mutant) -> MutatingFinder:
     return finder
 
 
-def find(finder: Finder) -> str | None:
+def find(finder: Finder | Search) -> str | None:
     """Return a description of how the bug was detected, or None if it survived."""
     match finder:
         case World():
@@ -70,10 +72,22 @@ def find(finder: Finder) -> str | None:
             return find_by_backups(finder)
         case Core():
             return find_by_core(finder)
+        case Script():
+            return find_by_script(finder)
         case Transcripts():
             return find_by_transcripts()
         case Tests():
             return find_by_tests(finder)
+
+
+def find_by_script(finder: Script) -> str | None:
+    from holdfast_partition_processor.simulation.world import run
+    from tests.simulation.scripts import plans_of
+
+    verdicts = [run(plan) for plan in plans_of(finder.name)]
+    if any(verdict.ok for verdict in verdicts):
+        return None
+    return f"script {finder.name!r}: {verdicts[0].rule}: {verdicts[0].what[:200]}"
 
 
 def find_by_world(finder: World) -> str | None:
@@ -81,10 +95,10 @@ def find_by_world(finder: World) -> str | None:
     from holdfast_partition_processor.simulation.world import run
 
     focus = Focus(nodes=finder.nodes, faults=finder.faults, hot_key_share=finder.hot_key_share)
-    for seed in range(finder.seed, finder.seed + finder.seeds):
+    for seed in range(finder.seeds):
         verdict = run(draw_plan(seed, finder.steps, focus))
         if not verdict.ok:
-            return f"world, seed {seed} of {finder.seed}: {verdict.rule}: {verdict.what[:200]}"
+            return f"world, seed {seed}: {verdict.rule}: {verdict.what[:200]}"
     return None
 
 
@@ -92,7 +106,7 @@ def find_by_backups(finder: Backups) -> str | None:
     from holdfast_log.simulation.history import Violation
     from tests.simulation.backup.run import run
 
-    for seed in range(finder.seed, finder.seed + finder.seeds):
+    for seed in range(finder.seeds):
         try:
             run(seed)
         except Violation as violation:
@@ -104,7 +118,7 @@ def find_by_backups(finder: Backups) -> str | None:
 def find_by_core(finder: Core) -> str | None:
     from tests.log.raft.simulation import run
 
-    for seed in range(finder.seed, finder.seed + finder.seeds):
+    for seed in range(finder.seeds):
         try:
             run(seed, finder.steps)
         except Exception as error:  # noqa: BLE001 - any exception reveals the bug
@@ -136,12 +150,8 @@ def listing() -> str:
 
 def describe_finder(finder: Finder) -> str:
     match finder:
-        case World(nodes=nodes):
-            return f"`holdfast simulate`, {'one node' if nodes == (1,) else 'several nodes'}"
-        case Backups():
-            return "simulated backups"
-        case Core():
-            return "random runs of the Raft core"
+        case Script():
+            return f"the script {finder.name!r}"
         case Transcripts():
             return "tests/transcripts/raft"
         case Tests():
@@ -166,17 +176,23 @@ def find_by_tests(finder: Tests) -> str | None:
     return seen.found
 
 
-def main(name: str) -> int:
+def main(name: str, *, searches: bool) -> int:
     mutant = next(mutant for mutant in MUTANTS if mutant.name == name)
-    injected = [inject(each) for each in (mutant, mutant.together_with) if each is not None]
-    found = find(mutant.finder)
+    injected = [inject(each) for each in (mutant, mutant.together_with if searches else None) if each is not None]
+    finder = mutant.search if searches else mutant.finder
+    assert finder is not None, f"{name} has no random search"
+    found = find(finder)
     assert all(each.applied for each in injected), f"{mutant.module} was never imported"
     print(f"{name}: {f'found by {found}' if found else 'survived'}")
     return 0 if found else SURVIVED
 
 
 if __name__ == "__main__":
-    if len(sys.argv) == 1:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("mutant", nargs="?")
+    parser.add_argument("--search", action="store_true")
+    options = parser.parse_args()
+    if options.mutant is None:
         print(listing())
     else:
-        sys.exit(main(sys.argv[1]))
+        sys.exit(main(options.mutant, searches=options.search))

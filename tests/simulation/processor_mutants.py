@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from tests.simulation.mutant import Mutant, Tests, Transcripts, World, mutant
+from tests.simulation.mutant import Mutant, Script, Tests, Transcripts, World, mutant
 
 LOG = "holdfast_log"
 PROCESSOR = "holdfast_partition_processor"
 
 STATE_MACHINE = Tests("tests/partition_processor/machine/test_transcripts.py")
-RANDOM_LOGS = Tests("tests/partition_processor/machine/test_random_logs.py")
 LEADERSHIP = Tests("tests/partition_processor/leader/test_processor.py")
 SNAPSHOTS = Tests("tests/partition_processor/tables/test_store_snapshots.py")
 STREAMS = Tests("tests/sdk/testing/test_streams.py")
@@ -50,6 +49,7 @@ PROCESSOR_MUTANTS = (
         f"{PROCESSOR}.machine.invocation.operations",
         "    locks.interrupt(context, group)\n",
         "",
+        Script("edits among queued calls"),
         HOT_KEY,
     ),
     mutant(
@@ -58,6 +58,7 @@ PROCESSOR_MUTANTS = (
         f"{PROCESSOR}.machine.invocation.lifecycle",
         "    if is_exclusive and not (by_end and row.attempt == 1) and row.status is not Status.SCHEDULED:\n",
         "    if False:\n",
+        Script("kills among queued calls"),
         HOT_KEY,
     ),
     mutant(
@@ -66,6 +67,7 @@ PROCESSOR_MUTANTS = (
         f"{PROCESSOR}.invoker.pipeline",
         "        self._invoker.assign_slot(attempt)\n",
         "        self._invoker.assign_slot(attempt)\n        _wire(attempt).send(_CONFIRM)\n",
+        Script("steps of queued calls"),
         HOT_KEY,
     ),
     mutant(
@@ -83,7 +85,8 @@ PROCESSOR_MUTANTS = (
         f"{PROCESSOR}.tables.write_back",
         "            self._log.trim(max(0, index - self._options.log_tail_entries))\n",
         "            self._log.trim(self._applied_index)\n",
-        World(nodes=(1,), faults=("crash", "power"), seed=7008),
+        Script("crashes during slow write-backs"),
+        World(nodes=(1,), faults=("crash", "power")),
     ),
     mutant(
         "index-apart-from-rows",
@@ -91,6 +94,7 @@ PROCESSOR_MUTANTS = (
         f"{PROCESSOR}.tables.store",
         "        self._frozen_index = applied_index\n",
         "        self._frozen_index = applied_index + 1\n",
+        Script("one call"),
         World(nodes=(1,)),
     ),
     mutant(
@@ -99,6 +103,7 @@ PROCESSOR_MUTANTS = (
         f"{PROCESSOR}.tables.store",
         "                if sub in rows:\n                    row: V = rows[sub]\n",
         "                if rows.get(sub, TOMBSTONE) is not TOMBSTONE:\n                    row: V = rows[sub]\n",
+        Script("object used again after a write-back"),
         World(nodes=(1,)),
     ),
     mutant(
@@ -130,7 +135,7 @@ PROCESSOR_MUTANTS = (
         f"{PROCESSOR}.machine.invocation.update",
         "            permits.leave_step(context, self.id, permit)\n",
         "            pass\n",
-        RANDOM_LOGS,
+        Tests("tests/sdk/testing/test_limits.py"),
     ),
     mutant(
         "leads-too-early",
@@ -154,7 +159,8 @@ PROCESSOR_MUTANTS = (
         f"{PROCESSOR}.leader.leadership",
         '        self._to_start = {sub: None for sub, _ in self._processor.storage.scan(t.RUNNING, b"")}\n',
         "        self._to_start = {}\n",
-        World(nodes=(1,), seed=7002),
+        Script("crash while a call runs"),
+        World(nodes=(1,)),
     ),
     mutant(
         "outbox-forgotten",
@@ -170,7 +176,8 @@ PROCESSOR_MUTANTS = (
         f"{PROCESSOR}.leader.timers",
         "        self._queues.read(self._clock_ms())\n        self._sleep()\n",
         "        self._queues._cursor = None\n",
-        World(nodes=(1,), seed=7002),
+        Script("crash while a call is suspended"),
+        World(nodes=(1,)),
     ),
     mutant(
         "timer-early",
@@ -178,6 +185,7 @@ PROCESSOR_MUTANTS = (
         f"{PROCESSOR}.leader.timers",
         "take_due(now, cleanup=False)",
         "take_due(now + 100, cleanup=False)",
+        Script("sleeps that end close together"),
         World(nodes=(1,)),
     ),
     mutant(
@@ -186,6 +194,7 @@ PROCESSOR_MUTANTS = (
         f"{PROCESSOR}.machine.schedules",
         "done_ms=max(row.done_ms, command.done_ms), ",
         "",
+        Script("crash during a schedule"),
         World(nodes=(1,)),
     ),
     mutant(
@@ -194,6 +203,7 @@ PROCESSOR_MUTANTS = (
         f"{PROCESSOR}.leader.schedule_planner",
         "recurrence.between(oldest_ms, now_ms)",
         "recurrence.between(max(oldest_ms, now_ms - 100), now_ms)",
+        Script("crash during a schedule"),
         World(nodes=(1,)),
     ),
     mutant(
@@ -202,6 +212,7 @@ PROCESSOR_MUTANTS = (
         f"{PROCESSOR}.machine.invocation.lifecycle",
         "        release_object(context, update.object, update.id)\n",
         "        pass\n",
+        Script("queue at an object"),
         World(nodes=(1,)),
     ),
     mutant(
@@ -210,6 +221,7 @@ PROCESSOR_MUTANTS = (
         f"{PROCESSOR}.machine.objects.locks",
         "    if lock is None:\n        context.storage.put",
         "    if True:\n        context.storage.put",
+        Script("queue at an object"),
         World(nodes=(1,)),
     ),
     mutant(
@@ -248,6 +260,7 @@ PROCESSOR_MUTANTS = (
         "journal = self._host.read_journal(invocation.id, attempt.known_entries)",
         "attempt.known_entries = max(1, attempt.known_entries - 1)\n"
         "            journal = self._host.read_journal(invocation.id, attempt.known_entries)",
+        Script("retry after steps"),
         World(nodes=(1,)),
     ),
     # ------------------------------------------------------------ streams and checkpoints
@@ -257,6 +270,7 @@ PROCESSOR_MUTANTS = (
         f"{PROCESSOR}.machine.journal.streams",
         "    if message.again:\n        stream = _retract(context, update, stream, step)\n",
         "",
+        Script("crashes during steps"),
         World(nodes=(1,), faults=("crash",)),
     ),
     mutant(

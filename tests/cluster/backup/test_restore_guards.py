@@ -93,6 +93,15 @@ async def test_a_bad_chunk_that_makes_a_snapshot_seem_ahead_is_named_instead_of_
         await archive.restore()
 
 
+async def test_a_message_that_waits_in_an_outbox_is_restored(archive):
+    place = t.OUTBOX, FROM_0, (1).to_bytes(8, "big")
+    archive.add_entries(1, 1, call(1))
+    archive.add_snapshot(1, 1, await archive.tables(1, 1, (*place, call(2))))
+    await archive.restore()
+    async with archive.restored_tables(1) as store:
+        assert store.get(*place) == call(2)
+
+
 async def test_a_snapshot_after_the_requested_time_is_not_used(archive):
     archive.add_entries(1, 1, call(1), call(2))
     archive.add_snapshot(1, 2, await archive.tables(1, 2))

@@ -21,7 +21,7 @@ from holdfast_log.raft.options import RaftOptions
 from holdfast_log.raft.progress import Inflight, Progress, ProgressState
 from holdfast_log.raft.quorum import VoterSet
 from holdfast_log.raft.raft_log import ENTRY_OVERHEAD_BYTES, RaftLog, Unstable
-from holdfast_log.raft.reads import Read, ReadRounds
+from holdfast_log.raft.reads import PendingReads, Read, ReadRounds, request_numbers
 from holdfast_log.types import Entry, EntryKind
 from tests.log.raft.world import Image
 
@@ -284,3 +284,15 @@ def test_invalid_options_are_refused() -> None:
         RaftOptions(election_ticks_min=2, heartbeat_ticks=2)
     with pytest.raises(ValueError, match="append_bytes_max must be at least 1, not 0"):
         RaftOptions(append_bytes_max=0)
+
+
+def test_a_restarted_node_ignores_the_reply_to_a_read_of_its_predecessor() -> None:
+    before, after = (PendingReads(10, request_numbers(start * 16)) for start in (b"a", b"b"))
+    answers: list[object] = []
+    earlier_read, read = before.add(answers.append), after.add(answers.append)
+    after.confirm(earlier_read, 1)
+    after.applied(1)
+    assert answers == []
+    after.confirm(read, 2)
+    after.applied(2)
+    assert answers == [None]

@@ -53,7 +53,7 @@ class Hello(msgspec.Struct, frozen=True):
     disk_reports: bool = False
     """Whether the sender can receive a `DiskMessage`; earlier releases can't."""
     standing_first: bool = False
-    """Whether the sender's `Standing` precedes its votes and acknowledgements. Release 0.5.0 may never send one."""
+    """Whether the sender's `Standing` precedes its votes and acknowledgements. All peers' do, but 0.6.0 still asks."""
 
 
 class HelloRefused(LogError):

@@ -99,17 +99,12 @@ class Readmission:
         self._trust.connected(peer)
         self._send_standing({peer.node})
 
-    def admits(self, hello: Hello, message: Message) -> bool:
+    def admits(self, message: Message) -> bool:
         """Return whether the core may process a message from a peer that is not `judged`."""
         if not counts_towards_quorum(message):
             return True
-        if hello.standing_first:
-            self._send_standing({hello.node})  # The peer's standing was lost, and this asks for it.
-            return False
-        was_distrusted = hello.node in self._trust.distrusted
-        self._trust.evaluate_hello(hello, self._settled, self._raft.configuration)
-        self._record_judgement(hello.node, was_distrusted=was_distrusted)
-        return True
+        self._send_standing({message.sender})  # The peer's standing was lost, and this asks for it.
+        return False
 
     def check_own_disk(self, message: Message) -> None:
         """Flag this node if ``message`` shows that the group which it waits to found is running already."""

@@ -189,7 +189,7 @@ class Trust:
         self.unanswered.discard(peer)
         self._hellos.pop(peer, None)  # it may be readmitted with another disk before it connects again
 
-    def _has_lost_data(self, hello: Hello, standing: Standing | None) -> bool:
+    def _has_lost_data(self, hello: Hello, standing: Standing) -> bool:
         """Return whether the sender's disk lacks something that this node remembers about it."""
         known = self._known.get(hello.node)
         if known is None:
@@ -199,17 +199,8 @@ class Trust:
         start, *earlier = _starts(hello)
         if known.boot == start:
             return False
-        is_less = standing is not None and self._is_less(standing, known)
+        is_less = self._is_less(standing, known)
         return (bool(known.boot) and known.boot not in earlier) or is_less
-
-    def evaluate_hello(self, hello: Hello, settled: Configuration, configuration: Configuration) -> None:
-        """Evaluate a peer of release 0.5.0 that has sent no standing, by the identity and the starts of its disk."""
-        peer = hello.node
-        self._hellos[peer] = hello
-        if peer not in self._known:
-            self._reset_note(peer)
-        elif _is_relied_on(peer, settled, configuration) and self._has_lost_data(hello, None):
-            self.distrusted.add(peer)
 
     def evaluate(self, hello: Hello, standing: Standing, settled: Configuration, configuration: Configuration) -> bool:
         """Evaluate a peer's standing and return whether its promises count. ``settled`` is the committed membership."""

@@ -77,20 +77,14 @@ class History(NamedTuple):
 
     @property
     def needs_witness(self) -> bool:
-        """Whether only the majority can detect the loss. Release 0.5.0 erases its notes about joiners in a replay."""
-        has_no_notes = LEADER in self.not_upgraded and self.absence is Absence.RESTARTED and VICTIM in self.joiners
-        return self.disk is Disk.LATE_COPY or (self.disk is Disk.EARLY_COPY and has_no_notes)
-
-    @property
-    def is_survivable(self) -> bool:
-        """A victim of release 0.5.0 acknowledges before a witness has replied, which no other node can prevent."""
-        return not (self.disk is Disk.LATE_COPY and VICTIM in self.not_upgraded)
+        """Whether only the majority can detect the loss."""
+        return self.disk is Disk.LATE_COPY
 
 
 def all_histories(not_upgraded: Iterable[tuple[str, ...]] = ((),)) -> list[History]:
     joiners = ((), (VICTIM,), (LEADER,), (WITNESS,), (LEADER, VICTIM))
     rows = product((2, 3, 5), joiners, Disk, (False, True), Change, Absence, permutations(LINKS), not_upgraded)
-    return [history for history in map(History._make, rows) if history.is_possible and history.is_survivable]
+    return [history for history in map(History._make, rows) if history.is_possible]
 
 
 def covering(histories: list[History], dimensions: int) -> Iterator[History]:
@@ -233,8 +227,7 @@ class Run:
         if members is None or members.returning:
             return False
         groups = [self._group(name) for name in members.members]
-        # Release 0.5.0 neither sends nor reads `Standing.readmitted`, so a node that missed that keeps its distrust.
-        if not self._history.not_upgraded and any(each.trust.distrusted for each in groups):
+        if any(each.trust.distrusted for each in groups):
             return False
         return all(each.settled_members == members and each.recovered for each in groups)
 

@@ -4,14 +4,10 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable
-from pathlib import Path
-
-import pytest
 
 from holdfast_log.network.messages import Content, Parcel, Standing, Verdict
 from holdfast_log.raft.membership import Configuration
-from tests.log.cluster import Cluster, settle_membership, settled
-from tests.log.rejoin.previous_release import previous_log_node
+from tests.log.cluster import Cluster, settled
 
 
 def drop(cluster: Cluster, is_lost: Callable[[Content], bool]) -> list[Content]:
@@ -192,22 +188,6 @@ def test_a_node_that_was_cut_off_during_a_readmission_does_not_expect_the_lost_d
     cluster.network.heal()
     cluster.run(0.1)
     assert restarted.recovered
-
-
-@pytest.mark.needs("git history")
-def test_a_node_of_the_previous_release_counts_without_a_standing(tmp_path: Path) -> None:
-    cluster = settled()
-    cluster.not_upgraded["b"] = previous_log_node(tmp_path)
-    cluster.restart("b")
-    settle_membership(cluster)
-    standings = drop(
-        cluster, lambda message: isinstance(message, Standing) and (message.sender, message.to) == ("b", "d")
-    )
-    replace_c_by_d(cluster)
-    lead(cluster, "d")
-    cluster.crash("a")
-    cluster.propose(b"acknowledged by b")
-    assert (cluster.leader(), standings) == ("d", [])
 
 
 def test_a_node_tells_its_leader_at_once_that_a_witness_has_flagged_it() -> None:

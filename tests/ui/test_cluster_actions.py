@@ -11,6 +11,10 @@ import pytest
 
 from examples.demo.processes import Process
 from holdfast import outbox
+from holdfast_partition_processor.model.release import WAITING_CHANGES
+from holdfast_proto.version import PREVIOUS_VERSION
+from tests.cluster.real_node import start_node
+from tests.system.releases import PREVIOUS, environment_of
 from tests.ui.conftest import open_dialog, open_page, press, wait_for_text, wait_until_closed
 
 pytestmark = pytest.mark.slow
@@ -74,3 +78,22 @@ def test_a_source_shows_its_lag_and_is_forgotten_after_its_process_died(node, pa
         reader.kill()
     press(open_dialog(row, "Forget…"), "Forget")
     wait_for_text(page, "There are no sources")
+
+
+@pytest.mark.needs("git history")
+def test_an_unfinished_upgrade_is_shown_and_finished(page, tmp_path):
+    previous = [f"{name}={value}" for name, value in environment_of(PREVIOUS, tmp_path).items()]
+    start_node(tmp_path, wrapper=("env", *previous)).process.stop()
+    upgraded = start_node(tmp_path)
+    try:
+        open_page(page, upgraded, "cluster")
+        for text in (f"Release {PREVIOUS_VERSION} can still open the data", *WAITING_CHANGES, "Healthy"):
+            wait_for_text(page, text)
+        dialog = open_dialog(page, "Finish the upgrade…")
+        wait_for_text(dialog, "Every node is connected")
+        assert upgraded.json("cluster", "status")["upgrade"]["phase"] == "reversible"
+        press(dialog, "Finish")
+        page.get_by_label("Upgrade", exact=True).wait_for(state="detached")
+        assert upgraded.json("cluster", "status")["upgrade"]["phase"] == "finished"
+    finally:
+        upgraded.process.kill()

@@ -467,3 +467,13 @@ async def test_an_outdated_peer_and_its_link_are_refused_until_it_is_upgraded(ne
     assert (await greet(format=3)).HasField("hello")
     assert (await greet(links=True)).HasField("hello")
     await links.close()
+
+
+async def test_a_connected_peer_of_an_earlier_format_is_shut_out_when_the_upgrade_is_finished(net: Net) -> None:
+    m, at_m = await net.node("m")
+    a, at_a = await net.node("a")
+    await until(connected((at_a, 1), (at_m, 1)))
+    m.format = 7
+    m.refuse_earlier_formats()
+    await until(lambda: any("can't read data format 7" in each for each in a.dial_failures()))
+    assert at_m.calls == ["connected a", "disconnected a"]

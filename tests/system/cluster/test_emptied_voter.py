@@ -1,4 +1,4 @@
-"""An emptied node regains its vote in the coordination from nodes of release 0.5.0, which report no standing."""
+"""An emptied node regains its vote in the coordination from nodes of the previous release."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from holdfast_cluster.core.coordination.member import CHANGE
 from holdfast_cluster.core.coordination.storage import CoordinationLog
 from holdfast_log.runtime.disk import FileDisk
 from tests.cluster.real_node import run_cli
-from tests.system.releases import FIFTH, environment_of
+from tests.system.releases import PREVIOUS, environment_of
 from tests.waiting import eventually
 
 
@@ -21,7 +21,7 @@ from tests.waiting import eventually
 @pytest.mark.timeout(400)
 @pytest.mark.needs("git history")
 def test_an_emptied_node_among_earlier_nodes_helps_to_elect_the_next_controller(tmp_path: Path) -> None:
-    earlier = Machine(environment=environment_of(FIFTH, tmp_path))
+    earlier = Machine(environment=environment_of(PREVIOUS, tmp_path))
     with serving("tests.app", tmp_path, (earlier, earlier, Machine())) as (cluster, _):
 
         def controller() -> str:

@@ -21,8 +21,9 @@ from holdfast_log.network.hello import outdated_release
 from holdfast_partition_processor.model.command import PEER_FORMAT_MIN
 from tests.cluster.real_node import run_cli
 from tests.system.cluster.upgrade_load import SECONDS_MAX, Load
+from tests.system.cluster.upgrading import ask, upgrade_status
 from tests.system.cluster.verification import verify
-from tests.system.releases import FIRST, FOURTH, PREVIOUS, SECOND, THIRD, environment_of, unexpected_tracebacks
+from tests.system.releases import FIFTH, FIRST, FOURTH, PREVIOUS, SECOND, THIRD, environment_of, unexpected_tracebacks
 from tests.system.tracing.collector import collecting
 from tests.waiting import eventually
 
@@ -171,7 +172,7 @@ def test_both_releases_install_each_others_snapshots(cluster: Cluster, tmp_path:
 @pytest.mark.slow(20)
 @pytest.mark.timeout(SECONDS_MAX + 60)
 @pytest.mark.parametrize(
-    "commit", [FOURTH, *(pytest.param(each, marks=pytest.mark.long) for each in (FIRST, SECOND, THIRD))]
+    "commit", [FIFTH, *(pytest.param(each, marks=pytest.mark.long) for each in (FIRST, SECOND, THIRD, FOURTH))]
 )
 def test_an_older_release_is_refused_and_its_data_opens_after_a_full_stop(
     cluster: Cluster, tmp_path: Path, commit: str
@@ -194,4 +195,10 @@ def test_an_older_release_is_refused_and_its_data_opens_after_a_full_stop(
         cluster.close()  # Killed nodes leave entries of the old format to apply.
         start(cluster, [{}] * 3)
         assert (add("before"), add("after")) == ([1] * KEYS, [2] * KEYS)
+        assert upgrade_status(cluster, "reversible")["data_format"] == PEER_FORMAT_MIN
+        ask(cluster.grpc[0], "cluster", "finish-upgrade")
+        cluster.close()
+        cluster.start()
+        upgrade_status(cluster, "finished")
+        assert (add("before"), add("after"), add("finished")) == ([1] * KEYS, [2] * KEYS, [3] * KEYS)
         check_replicas(cluster)

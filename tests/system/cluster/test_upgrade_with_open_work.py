@@ -6,7 +6,6 @@ import shutil
 from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -14,35 +13,13 @@ from examples.demo.cluster import Cluster, Machine
 from examples.demo.processes import Process, app_process, free_ports, register
 from tests.cluster.real_node import run_cli
 from tests.system.cluster.orders_round import FAILED, SECONDS_MAX, WAITING, Round
+from tests.system.cluster.upgrading import ask, install
 from tests.system.cluster.verification import verify
 from tests.system.releases import FOURTH, PREVIOUS, environment_of, unexpected_tracebacks
 from tests.waiting import eventually
 
 PARTITIONS = "node.partitions=3"
-USAGE = 2
 APPS = ("old", "new")
-
-
-def ask(address: str, *arguments: str) -> Any:
-    """Run a command until it succeeds, since it may fail while leaderships move."""
-    results = []
-
-    def succeeds() -> bool:
-        results.append(run_cli(*arguments, "--json", "--address", address))
-        assert results[-1].code != USAGE, results[-1]
-        print(results[-1].err, end="")
-        return not results[-1].code
-
-    eventually(succeeds, f"{arguments} succeeds at {address}", SECONDS_MAX)
-    return results[-1].json
-
-
-def install(cluster: Cluster, number: int, release: Mapping[str, str]) -> None:
-    node = cluster.nodes[number]
-    node.stop()
-    node.environment = release
-    node.start()
-    cluster.wait_until_ready(range(len(cluster.nodes)))
 
 
 def deploy(cluster: Cluster, stack: ExitStack, name: str, ledger: Path, release: Mapping[str, str]) -> Process:

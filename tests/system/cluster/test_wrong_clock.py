@@ -10,7 +10,7 @@ import pytest
 from examples.demo.client import Client
 from examples.demo.cluster import Machine, serving
 from tests.cluster.real_node import run_cli
-from tests.system.releases import FIFTH, environment_of
+from tests.system.releases import PREVIOUS, environment_of
 from tests.system.wrong_clock import WrongClock
 from tests.waiting import eventually
 
@@ -25,9 +25,9 @@ HISTORY = pytest.mark.needs("git history")
     ("others", "ahead_seconds"),
     [
         (None, 2 * HOUR),
-        pytest.param(FIFTH, 2 * HOUR, marks=HISTORY),
+        pytest.param(PREVIOUS, 2 * HOUR, marks=HISTORY),
         pytest.param(None, -2 * HOUR, marks=pytest.mark.long),
-        pytest.param(FIFTH, -2 * HOUR, marks=[HISTORY, pytest.mark.long]),
+        pytest.param(PREVIOUS, -2 * HOUR, marks=[HISTORY, pytest.mark.long]),
     ],
 )
 def test_a_wrong_clock_at_boot_moves_no_timer(tmp_path: Path, others: str | None, ahead_seconds: int) -> None:

@@ -15,13 +15,13 @@ from pathlib import Path
 import pytest
 
 from holdfast import SyncClient
-from holdfast_proto.version import VERSION
+from holdfast_proto.version import PREVIOUS_VERSION, VERSION
 from tests.system.production import paying_app
 from tests.system.production.api_server import ApiServer, api_server, controllers
 from tests.system.production.kubelet import Published, kubelet
 from tests.system.production.pod import Manifest
 from tests.system.production.shape import ProductionShape
-from tests.system.releases import FIFTH
+from tests.system.releases import PREVIOUS
 from tests.tools import ROOT, tool
 from tests.waiting import eventually
 
@@ -146,10 +146,12 @@ def test_a_healthy_release_an_idle_one_and_one_for_a_version_that_fails_too_comp
         assert set(versions) == {"v5"}
 
 
-def test_an_upgrade_from_the_first_chart_and_a_reinstallation_keep_data_secrets_and_values(tmp_path: Path) -> None:
-    archive = subprocess.check_output([tool("git history"), "archive", FIFTH, CHART], cwd=ROOT)
+def test_an_upgrade_from_the_previous_chart_a_rollback_and_a_reinstallation_keep_data_secrets_and_values(
+    tmp_path: Path,
+) -> None:
+    archive = subprocess.check_output([tool("git history"), "archive", PREVIOUS, CHART], cwd=ROOT)
     subprocess.run(["tar", "-x"], input=archive, cwd=tmp_path, check=True)
-    earlier = {"holdfast:0.5.0": Published(FIFTH), "orders:v1": Published(FIFTH, PROGRAM)}
+    earlier = {f"holdfast:{PREVIOUS_VERSION}": Published(PREVIOUS), "orders:v1": Published(PREVIOUS, PROGRAM)}
     values = app("v1") | {
         "backup": {"url": "file:///shared/backup"},
         "nodes": {"partitions": 2, "storage": {"size": "5Gi"}, "podAnnotations": {"team": "shop"}},
@@ -169,9 +171,14 @@ def test_an_upgrade_from_the_first_chart_and_a_reinstallation_keep_data_secrets_
         assert nodes["spec"]["template"]["metadata"]["annotations"]["team"] == "shop"
         assert (cluster.secrets(), cluster.credit(1)) == (secrets, 2)
 
-        values |= app("v2")
-        cluster.release(values)
+        api.run("helm", "rollback", "holdfast", "1", "--wait", f"--timeout={SECONDS_MAX}s")
+        assert list(cluster.images("holdfast").values()) == [f"holdfast:{PREVIOUS_VERSION}"] * 3
         assert (cluster.secrets(), cluster.credit(1)) == (secrets, 3)
+
+        values |= app("v2")
+        values["nodes"]["finishUpgradeAfter"] = "30d"
+        cluster.release(values)
+        assert (cluster.secrets(), cluster.credit(1)) == (secrets, 4)
 
         api.run("helm", "uninstall", "holdfast")
         eventually(lambda: not api.get("pods", "default"), "all pods have ended", SECONDS_MAX)
@@ -182,4 +189,4 @@ def test_an_upgrade_from_the_first_chart_and_a_reinstallation_keep_data_secrets_
         cluster.release(values)
         assert kept.items() <= cluster.secrets().items()
         assert cluster.secrets()["holdfast-tls"]["ca.crt"] == secrets["holdfast-tls"]["ca.crt"]
-        assert cluster.credit(1) == 4
+        assert cluster.credit(1) == 5

@@ -8,6 +8,7 @@ from itertools import chain, repeat
 from typing import Any
 
 from holdfast._values.changes import SCALARS, cached_by_class, field_names
+from holdfast._values.placeholder import Placeholder
 
 PLAIN = SCALARS | {dict, list}
 TEXT = frozenset({str})
@@ -57,6 +58,8 @@ def parts_of(value: Any) -> Iterator[Any]:
     parts, seen = [value], set[int]()
     for part in parts:  # The list grows.
         yield part
+        if type(part) is Placeholder:
+            continue
         kind = part.__class__
         container = kind if kind is dict or kind is list else container_of(kind)
         if container is dict:
@@ -69,7 +72,7 @@ def parts_of(value: Any) -> Iterator[Any]:
         else:
             continue
         for member in members:
-            if member.__class__ not in SCALARS:
+            if type(member) not in SCALARS:
                 parts.append(member)
 
 

@@ -35,7 +35,7 @@ def check_fields(fields: Iterable[ep.NewerField], content: bytes, value: Any) ->
     if not suspects:
         return
     try:
-        has_classes = content.startswith(CLASSES_MARK) and not isinstance(value, bytes | str)
+        has_classes = content.startswith(CLASSES_MARK) and not issubclass(type(value), bytes | str)
         dropped = (
             dropped_fields(content, value) if has_classes else dropped_members(msgspec.json.decode(content), value)
         )

@@ -16,6 +16,7 @@ from dataclasses import is_dataclass
 from typing import Any, Protocol, cast
 
 from holdfast._handler.sameness.walk import UNBOUND, Bindings, assigned_variables, bindings_of
+from holdfast._values.placeholder import Placeholder
 
 VALUES_MAX = 100_000
 """Most pairs of values that one comparison descends into. Beyond that, the steps count as different."""
@@ -61,6 +62,8 @@ def is_same_step(detached: IssuedStep, issued: IssuedStep, may_differ: bool) -> 
 
 def _parts(old: Any, new: Any, may_differ: bool) -> list[tuple[Any, Any]] | None:
     """Return the pairs on which the sameness of two values of one type depends, or None if they differ."""
+    if type(old) is Placeholder:
+        return []
     if (bindings := bindings_of(old)) is not None:
         return _bound_parts(bindings, bindings_of(new), may_differ)
     if isinstance(old, tuple) or (may_differ and isinstance(old, list)):

@@ -20,6 +20,7 @@ from uuid import UUID
 
 from holdfast._handler.sameness.walk import members_of, shape_of
 from holdfast._values.changes import field_names
+from holdfast._values.placeholder import Placeholder
 
 _SHOWN_AS_TEXT = (
     UUID, Decimal, Fraction, complex, range, date, time, timedelta, PurePath,
@@ -44,6 +45,8 @@ class Reducer:
     def reduce(self, value: Any) -> object:
         if type(value) in _PLAIN:
             return value
+        if type(value) is Placeholder:
+            return self.reduce_object(object())
         if isinstance(value, Enum):
             return "enum", value.name
         if isinstance(value, int):

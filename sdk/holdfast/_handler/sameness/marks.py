@@ -31,6 +31,7 @@ from msgspec.msgpack import Encoder
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.sameness.walk import bound_values, field_values, members_of, recorded_shape_of
 from holdfast._values.order import sorting_dicts
+from holdfast._values.placeholder import Placeholder
 from holdfast.errors import InvalidValue, UsageError
 from holdfast.serde import ANY
 from holdfast_proto.protocol_pb2 import IssuedAt
@@ -158,6 +159,8 @@ def _sample_of(args: tuple[Any, ...]) -> list[object]:
             sample.append(len(members))
             flat = chain.from_iterable(members) if shape == "mapping" else members
             pending += reversed([*islice(flat, PARTS_MAX)])
+        elif kind is Placeholder:
+            sample.append(None)
         elif isinstance(value, Enum):
             sample.append(value.name)
         else:

@@ -18,6 +18,7 @@ from zlib import crc32
 
 from holdfast._handler.sameness.marks import PARTS_MAX
 from holdfast._handler.sameness.walk import bound_values, members_of, recorded_shape_of
+from holdfast._values.placeholder import Placeholder
 from holdfast_proto.protocol_pb2 import IssuedAt
 
 CHARACTERS_MAX = 255
@@ -32,12 +33,16 @@ def checksums_of(function: Callable[..., Any], args: Iterable[Any], kwargs: Mapp
     """Return the texts that a step or an undo gets, by their checksums."""
     texts: list[str] = []
     for value in (*args, *kwargs.values(), *bound_values(function))[:PARTS_MAX]:
-        if isinstance(value, str | UUID):
+        if type(value) is not Placeholder and isinstance(value, str | UUID):
             texts.append(str(value))
         elif (shape := recorded_shape_of(type(value))) in ("mapping", "model"):
             members = members_of(value, shape)
             fields = map(_VALUE_OF_PAIR, members) if shape == "mapping" else members
-            strings = [str(each) for each in islice(fields, PARTS_MAX) if isinstance(each, str | UUID)]
+            strings = [
+                str(each)
+                for each in islice(fields, PARTS_MAX)
+                if type(each) is not Placeholder and isinstance(each, str | UUID)
+            ]
             texts += [each for each in strings if UUID_PATTERN.search(each, 0, CHARACTERS_MAX)]
     return {
         crc32(text.encode(errors="replace")).to_bytes(_CHECKSUM_BYTES): text

@@ -709,7 +709,10 @@ class AttemptSteps:
         The function has acted, so a result that can't be stored fails the step for good: a retry would act again.
         """
         try:
-            content, decoded = step.kind.result.write(value, step.function, self._rules, self.value_bytes_max)
+            try:
+                content, decoded = step.kind.result.write(value, step.function, self._rules, self.value_bytes_max)
+            except Exception as refusal:  # noqa: BLE001 - it is raised again, or a placeholder reports it
+                content, decoded = proposals.last_resort(step, value, refusal, self._rules, self.value_bytes_max)
             flags = 0 if self._keep_result is None else REQUESTED_ACK
             proposal = commands.proposal_frame(step.completion_id, content, flags)
             if step.invocation.notes is not None or (step.origin is not None and step.origin.has_used_reference):

@@ -29,6 +29,7 @@ from functools import partial
 from os import getpid
 from threading import local
 from time import monotonic
+from types import CoroutineType
 from typing import Any, Protocol
 
 from holdfast._handler.attempt.invocation import Invocation
@@ -51,6 +52,8 @@ from holdfast._handler.steps.stalls import Stalls
 from holdfast._handler.steps.step import CANCELLED, Step, StepDone
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.annotations import signature_of
+from holdfast._values.parts import PLAIN
+from holdfast._values.placeholder import Placeholder
 from holdfast.errors import UsageError
 
 logger = SdkLogger()
@@ -61,6 +64,8 @@ the event loop, so they set this to manage resources that belong to the step's t
 
 ON_PROGRESS: ContextVar[Callable[[], None] | None] = ContextVar("holdfast_on_progress", default=None)
 """Restarts the heartbeat timeout of the execution that runs in this context, if it has one."""
+
+_NEVER_AWAITABLE = PLAIN | {Placeholder}
 
 _thread_state = local()
 """Holds the ``step`` and ``job`` that the current thread is running."""
@@ -165,6 +170,10 @@ class _ThreadCall:
     @property
     def has_failed_to_open(self) -> bool:
         return self.has_returned and self._is_opening
+
+    @property
+    def has_awaitable(self) -> bool:
+        return type(self.value) not in _NEVER_AWAITABLE and inspect.isawaitable(self.value)
 
     def _note_open(self) -> None:
         self._is_opening = False
@@ -357,9 +366,9 @@ class Execution:
         call = self._call
         assert call is not None
         if self._step.phase is CANCELLED:
-            if inspect.iscoroutine(call.value):
+            if type(call.value) is CoroutineType:
                 call.value.close()
-        elif inspect.isawaitable(call.value):  # such as `lambda: charge(card)` with an async charge
+        elif call.has_awaitable:  # such as `lambda: charge(card)` with an async charge
             self._run_task(_awaited(call.value))
         else:
             self._done(self._step, call.value, call.take_error())
@@ -376,7 +385,7 @@ class Execution:
         except asyncio.CancelledError as cancellation:
             clear_ended_frames(cancellation)
             error = asyncio.CancelledError("the step was cancelled by its own code")
-            if self._call is not None and inspect.iscoroutine(self._call.value):
+            if self._call is not None and type(self._call.value) is CoroutineType:
                 self._call.value.close()  # It may never have started.
         if self._step.phase is not CANCELLED:
             self._done(self._step, task.result() if error is None else None, error)
@@ -631,7 +640,7 @@ class GuardedExecution(Execution):
             self._is_awaiting_thread = False
         if (error := call.take_error()) is not None:
             raise error
-        return await call.value if inspect.isawaitable(call.value) else call.value
+        return await call.value if call.has_awaitable else call.value
 
 
 async def _raise(error: Exception) -> Any:

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from holdfast._calls import wire
+from holdfast._handler.capacity.threads import describe
+from holdfast._handler.journal.rules import PLACEHOLDER_RULES
 from holdfast._handler.steps.exceptions import exception_metadata
 from holdfast._handler.steps.result_format import Oversized
 from holdfast._handler.steps.step import Step
 from holdfast._sdk_logger import SdkLogger
+from holdfast._values.open_types import WARNINGS_MAX, result_of
 from holdfast.codec import CodecFailed
 from holdfast.errors import InvalidValue, TerminalError
 from holdfast_proto import protocol_pb2 as pb
@@ -20,6 +25,8 @@ from holdfast_proto.framing import (
 
 logger = SdkLogger()
 _REMEDY = " Return a value that fits the declared type, such as a dataclass or an id."
+_warned: set[tuple[str, str]] = set()
+"""The functions whose placeholders were announced."""
 
 
 def failure_frame(step: Step, failure: TerminalError, raised: BaseException | None) -> bytes:
@@ -47,6 +54,42 @@ def with_details(proposal: bytes, step: Step, stacktrace: str, frame_bytes_max: 
     if size + len(field) > frame_bytes_max:
         return proposal
     return encode_frame(code, proposal[HEADER_BYTES:] + field, flags)
+
+
+def last_resort(step: Step, value: Any, refusal: Exception, rules: int, bytes_max: int) -> tuple[bytes, Any]:
+    """Return the bytes of a refused result with placeholders, and what the handler reads from them.
+
+    Raises Oversized, or the ``refusal`` if it stands."""
+    what = f"result of step {step.name!r}"
+    try:
+        written = None if isinstance(refusal, Oversized) else step.kind.result.write_with_placeholders(value, what)
+    except Exception as error:  # The value raises even when it is asked what it is.
+        raise refusal from error
+    if written is None:
+        raise refusal
+    size = len(written[0])
+    if rules < PLACEHOLDER_RULES:
+        if size <= bytes_max:  # The advice is only logged, because a handler may compare the failure's message.
+            logger.warning(
+                "%s (%s): step %r fails for its result, because the invocation follows the rules of an earlier "
+                "release. Invocations that begin after `holdfast cluster finish-upgrade` get a placeholder instead, "
+                "and fail only if they use it",
+                step.invocation.path,
+                step.invocation.id,
+                step.name,
+            )
+        raise refusal
+    if size > bytes_max:
+        raise Oversized(size, bytes_max)
+    if (function := (describe(step.function), result_of(step.function))) not in _warned and len(_warned) < WARNINGS_MAX:
+        _warned.add(function)
+        logger.warning(
+            "%s: %s. The step has succeeded, and the handler gets a placeholder for that part, which raises this error "
+            "when it is used. Return only what the handler needs, or None",
+            step.invocation.path,
+            wire.unserialisable(what, refusal).message.rstrip("."),
+        )
+    return written
 
 
 def report_unstorable(step: Step, error: Exception) -> TerminalError:

@@ -7,6 +7,7 @@ programs rely. Only the step's own handler reads the result, so the second form 
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
 from functools import cached_property, lru_cache, partial
 from typing import Any, TypeVar, get_args
 
@@ -19,6 +20,7 @@ from holdfast._handler.steps.result_conversions import with_classes_of, with_ope
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.changes import SCALARS
 from holdfast._values.classes.declared import has_lost_class, is_instance, why_unrecordable
+from holdfast._values.classes.last_resort import NotReplaceable, serialize_with_placeholders
 from holdfast._values.classes.results import CLASSES_MARK, TAGS, ClassSerde
 from holdfast._values.json import format_type
 from holdfast._values.mode import MODE, Mode, in_mode
@@ -124,6 +126,20 @@ class ResultFormat:
             except (ValueError, TypeError, Oversized) as error:
                 _warn_once(function, f"comes back with its declared classes instead of their subclasses: {error}")
         return plain
+
+    def write_with_placeholders(self, value: Any, what: str) -> tuple[bytes, Any] | None:
+        """Like `write`, for a value that it has refused. Return None if the refusal stands."""
+        if self._is_demanded or not self._has_classes:
+            return None
+        with suppress(Exception):  # The value's own code has raised, so a placeholder will report that.
+            value = self._converted(value)
+        try:
+            content = serialize_with_placeholders(
+                self._classes, value, lambda error: wire.unserialisable(what, error).message
+            )
+        except NotReplaceable:
+            return None
+        return content, self._classes.deserialize(content)
 
     def serde_of(self, content: bytes) -> Serde[Any]:
         return self._classes if self._has_classes and content.startswith(CLASSES_MARK) else self._serde

@@ -39,6 +39,10 @@ def is_secret(kind: Any) -> bool:
     return hasattr(kind, "get_secret_value")
 
 
+def is_mock(value: Any) -> bool:
+    return type(value).__module__ == "unittest.mock"
+
+
 def unrecordable(kind: Any) -> InvalidValue:
     advice = (
         "fetch a secret in the step that needs it"
@@ -93,7 +97,7 @@ class Writer(ABC):
         if (writer := self.tags.writer(kind)) is not None:
             tag, simplify = writer
             return {TAG: tag, "value": self.write(simplify(value))}
-        if type(value).__module__ == "unittest.mock":
+        if is_mock(value):
             raise InvalidValue("the value is a mock; give the mocked function a return_value that is real data")
         if not is_data_class(kind):
             if inspect.isawaitable(value):

@@ -32,6 +32,7 @@ from holdfast._values.classes.stripe_objects import register_stripe
 from holdfast._values.classes.tags import STANDARD, Tags
 from holdfast._values.open_types import WARNINGS_MAX
 from holdfast._values.parts import parts_of
+from holdfast._values.placeholder import PLACEHOLDER_TAG, Placeholder
 from holdfast.errors import InvalidValue
 
 logger = SdkLogger()
@@ -46,6 +47,7 @@ def _query_row(parts: list[Any]) -> Any:
 TAGS = Tags(STANDARD)
 register_arrays(TAGS)
 register_stripe(TAGS)
+TAGS.readers[PLACEHOLDER_TAG] = Placeholder  # Only `last_resort` writes it.
 TAGS.register(bytearray, "bytearray", bytes, lambda data: bytearray(memoryview(data)))
 TAGS.register(range, "range", lambda each: [each.start, each.stop, each.step], lambda parts: range(*parts))
 TAGS.register(Fraction, "Fraction", lambda each: list(each.as_integer_ratio()), lambda n: Fraction(n[0], n[1]))
@@ -79,7 +81,7 @@ class ClassSerde:
 
         Raises any error of the value's own code.
         """
-        return CLASSES_MARK + _Writer(self.declared, may_query, masks).encode(value)
+        return CLASSES_MARK + ResultWriter(self.declared, may_query, masks).encode(value)
 
     def deserialize(self, data: bytes) -> Any:
         return _Reader(self.declared).decode(data)
@@ -93,7 +95,11 @@ def dropped_fields(data: bytes, value: Any) -> Iterator[tuple[Any, str, Any]]:
     reader = _Reader(DeclaredClasses({kind for part in set(map(type, parts_of(value))) for kind in classes_in(part)}))
     reader.decode(data)
     for record, name, member in reader.dropped:
-        yield record, name, msgspec.to_builtins(member, str_keys=True, enc_hook=str)
+        yield record, name, msgspec.to_builtins(member, str_keys=True, enc_hook=_as_text)
+
+
+def _as_text(value: Any) -> str:
+    return PLACEHOLDER_TAG if type(value) is Placeholder else str(value)
 
 
 @lru_cache(maxsize=WARNINGS_MAX)
@@ -106,7 +112,7 @@ def _warn_of_omission(kind: str, name: str) -> None:
     )
 
 
-class _Writer(Writer):
+class ResultWriter(Writer):
     tags = TAGS
     root = ("$",)
 
@@ -236,7 +242,9 @@ class _Reader(Reader):
         """
         try:
             twin = objects.construct_like(value, deepcopy(fields))
-            before, after = (_Writer(self._declared).encode(objects.public_state(each)[0]) for each in (value, twin))
+            before, after = (
+                ResultWriter(self._declared).encode(objects.public_state(each)[0]) for each in (value, twin)
+            )
         except Exception:  # noqa: BLE001 - a validator may refuse what it has converted; the fields are all there
             logger.debug("a recorded %s can't be constructed again", type(value).__name__)
             return value

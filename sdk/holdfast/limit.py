@@ -5,11 +5,25 @@ from __future__ import annotations
 import math
 import re
 import sys
-from collections.abc import Hashable
+from itertools import count
+from typing import NamedTuple
 
 from holdfast._running import running_invocation_id
 
 _RATE = re.compile(r"\d+\s*(?:/|per)\s*\d*\s*[a-zA-Z]+")
+_TICKS = count()
+"""Orders the creations of limits and their uses."""
+
+
+class Origin(NamedTuple):
+    """The invocation, and the place in its code, that have created an unnamed limit of this size."""
+
+    invocation_id: str
+    file: str
+    function: str
+    line: int
+    instruction: int
+    at_once: int | None
 
 
 class Limit:
@@ -34,7 +48,7 @@ class Limit:
     object. Written inline, as in ``ctx.step(limit=Limit(2))``, it counts the steps that one invocation starts there.
     """
 
-    __slots__ = ("__weakref__", "_origin", "_steps", "at_once", "burst", "name", "rate")
+    __slots__ = ("__weakref__", "_created_tick", "_origin", "_steps", "_used_tick", "at_once", "burst", "name", "rate")
 
     def __init__(self, at_once: int | None = None, name: str = "", *, rate: str = "", burst: int = 0) -> None:
         """``at_once`` is the maximum concurrency. ``rate`` is how many may start per period, as in ``"300/m"`` or
@@ -61,11 +75,14 @@ class Limit:
         self.rate = rate
         self.burst = burst
         self._steps = 0
-        self._origin: Hashable | None = None
+        self._created_tick = self._used_tick = next(_TICKS)
+        self._origin: Origin | None = None
         if not name and (invocation_id := running_invocation_id()) is not None:
             frame = sys._getframe(1)  # pyright: ignore[reportPrivateUsage]
             code = frame.f_code
-            self._origin = (invocation_id, code.co_filename, code.co_qualname, frame.f_lineno, frame.f_lasti, at_once)
+            self._origin = Origin(
+                invocation_id, code.co_filename, code.co_qualname, frame.f_lineno, frame.f_lasti, at_once
+            )
 
     def __repr__(self) -> str:
         shown = [] if self.at_once is None else [repr(self.at_once)]
@@ -75,9 +92,15 @@ class Limit:
 
 def count_step(limit: Limit) -> None:
     limit._steps += 1  # pyright: ignore[reportPrivateUsage]
+    limit._used_tick = next(_TICKS)  # pyright: ignore[reportPrivateUsage]
 
 
-def inline_origin(limit: Limit) -> Hashable | None:
+def unused_span(limit: Limit) -> range:
+    """Return the ticks from the creation of a limit until a step got it. Those of inline limits never overlap."""
+    return range(limit._created_tick, limit._used_tick)  # pyright: ignore[reportPrivateUsage]
+
+
+def inline_origin(limit: Limit) -> Origin | None:
     """Return the invocation and the place in the code that have created an unnamed limit for a single step.
 
     Such a limit would limit nothing, so all of one origin count as one. A limit that several steps have is left alone:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import pytest
@@ -16,7 +16,7 @@ OF_THE_MODULE = [Limit(1) for _ in range(4)]
 
 
 async def most_at_once(
-    limits: Callable[[], list[Limit]], expected: int, *, calls: int = 1, is_def: bool = False
+    limits: Callable[[], Iterable[Limit]], expected: int, *, calls: int = 1, is_def: bool = False
 ) -> int:
     """Run one step for each limit. No step ends before ``expected`` have run at once."""
     service, reached = Service("work"), asyncio.Event()
@@ -63,7 +63,7 @@ async def test_only_a_shared_limit_can_make_the_worker_turn_other_invocations_aw
     assert pools
 
 
-DISTINCT: dict[str, Callable[[], list[Limit]]] = {
+DISTINCT: dict[str, Callable[[], Iterable[Limit]]] = {
     "two places": lambda: [each for _ in range(4) for each in (Limit(2), Limit(2))],
     "two sizes": lambda: [Limit(size) for size in (1, 3) * 4],
     "one for each host": lambda: [Limit(2) for _ in range(2)] * 4,
@@ -74,3 +74,21 @@ DISTINCT: dict[str, Callable[[], list[Limit]]] = {
 @pytest.mark.parametrize("name", DISTINCT)
 async def test_limits_that_guard_different_things_stay_apart(name: str) -> None:
     assert await most_at_once(DISTINCT[name], 4) == 4
+
+
+@pytest.mark.parametrize(
+    ("limits", "at_once", "warnings"),
+    [
+        (lambda: {host: Limit(1) for host in "abc"}.values(), 1, 1),
+        (lambda: reversed([Limit(1) for _ in "abc"]), 1, 1),
+        (lambda: (Limit(1) for _ in "abc"), 1, 0),
+        (lambda: [Limit(1, f"host:{host}") for host in "abc"], 3, 0),
+        (lambda: [Limit(1) for _ in "abc"] * 2, 3, 0),
+    ],
+    ids=["beforehand", "used in reverse", "inline", "named", "two steps each"],
+)
+async def test_merging_limits_that_were_built_beforehand_gets_one_warning(
+    limits: Callable[[], Iterable[Limit]], at_once: int, warnings: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert await most_at_once(limits, at_once) == at_once
+    assert sum(__file__ in each and 'Limit(1, f"host:{host}")' in each for each in caplog.messages) == warnings

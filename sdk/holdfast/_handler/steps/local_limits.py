@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Hashable
+from functools import lru_cache
 from time import monotonic
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
-from holdfast.limit import Limit, inline_origin
+from holdfast._sdk_logger import SdkLogger
+from holdfast.limit import Limit, Origin, inline_origin, unused_span
+
+logger = SdkLogger()
 
 
 class LocalLimit:
@@ -46,10 +49,36 @@ class LocalLimit:
         self._semaphore.release()
 
 
+class _MergedLimit(LocalLimit):
+    """The permits that the limits of one `inline_origin` share."""
+
+    def __init__(self, size: int, origin: Origin) -> None:
+        super().__init__(size, is_inline=True)
+        self._origin = origin
+        self._latest = range(0)  # the `unused_span` of the limit that has joined last
+
+    def join(self, limit: Limit) -> None:
+        """Warn if two of the limits existed before a step got either. They were probably meant to stay apart."""
+        previous, span = self._latest, unused_span(limit)
+        self._latest = span
+        if span != previous and (span.start in previous or previous.start in span):
+            _warn_of_merging(self._origin.file, self._origin.line, self.size)
+
+
+@lru_cache(maxsize=1_000)
+def _warn_of_merging(file: str, line: int, size: int) -> None:
+    logger.warning(
+        "the unnamed limits that are created in %(file)s:%(line)d count as a single Limit(%(size)d), because each is "
+        'used by only one step. To keep them apart, name them, as in Limit(%(size)d, f"host:{host}"), or create them '
+        "outside the handler. To share a limit, pass one object to all steps",
+        {"file": file, "line": line, "size": size},
+    )
+
+
 class LocalLimits:
     def __init__(self) -> None:
         self._limits: WeakKeyDictionary[Limit, LocalLimit] = WeakKeyDictionary()
-        self._inline: WeakValueDictionary[Hashable, LocalLimit] = WeakValueDictionary()  # by `inline_origin`
+        self._inline: WeakValueDictionary[Origin, _MergedLimit] = WeakValueDictionary()
 
     @property
     def waiting(self) -> int:
@@ -63,4 +92,6 @@ class LocalLimits:
             found = self._limits[limit] = LocalLimit(limit.at_once or 1)
         if (origin := inline_origin(limit)) is None:
             return [found]
-        return [found, self._inline.setdefault(origin, LocalLimit(found.size, is_inline=True))]
+        merged = self._inline.setdefault(origin, _MergedLimit(found.size, origin))
+        merged.join(limit)
+        return [found, merged]

@@ -14,6 +14,7 @@ _PHRASES = {
     Reason.PRIVATE: "is private: only other handlers may",
     Reason.UNKNOWN_HANDLER: "has no handler",
     Reason.TAKES_NO_BODY: "takes no body",
+    Reason.INVALID_INPUT: "the body does not match the input of",  # 0.6.0 does not send this reason either.
     Reason.NOTHING_CHANGED: "nothing was changed",
     Reason.UNKNOWN_METHOD: "this release does not know the method",
     Reason.UNKNOWN_COLUMNS: "this release does not know all columns",

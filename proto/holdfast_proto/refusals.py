@@ -24,6 +24,7 @@ class Reason(StrEnum):
     PRIVATE = "private"  # Only handlers and operators may address the handler.
     UNKNOWN_HANDLER = "unknown-handler"  # Its service is registered.
     TAKES_NO_BODY = "takes-no-body"
+    INVALID_INPUT = "invalid-input"  # The call would supersede another, and then fail for its input.
     NOTHING_CHANGED = "nothing-changed"  # An operation that is unavailable has certainly had no effect.
     UNKNOWN_METHOD = "unknown-method"  # The node that was asked runs an earlier release.
     UNKNOWN_COLUMNS = "unknown-columns"  # Likewise.

@@ -6,6 +6,7 @@ IngressError          the node refused the request; nothing was started. ``code`
                       invocation, 409 not possible in the invocation's status, 412 the cluster was restored
                       while a producer ran, 413 too large, 422 idempotency key used with another body, 470 no
                       result yet, 501 a node runs an earlier release
+InputRefused          400: an invalid input for ``debounce`` or ``cancel_running``; also a TerminalError
 Unavailable           503: no node responds, or it is not ready, and retries did not succeed in time; 429: the
                       service was overloaded until the timeout, and nothing was started
 CallTimeout           504: no result within the timeout; the invocation, if it was started, continues
@@ -15,6 +16,7 @@ InvocationPaused      424: under `Embedded`, a failure has paused the work that 
 
 from __future__ import annotations
 
+from holdfast.errors import TerminalError
 from holdfast_proto.refusals import WORK_PAUSED
 
 
@@ -34,6 +36,12 @@ class IngressError(Exception):
 
     def __reduce__(self) -> tuple[object, ...]:
         return type(self), (self.message, self.code, self.invocation_id)
+
+
+class InputRefused(IngressError, TerminalError):
+    """The node refused an invalid input before the call could supersede another. Any other handler fails such a call
+    itself, so this is also a `TerminalError`.
+    """
 
 
 class Unavailable(IngressError):

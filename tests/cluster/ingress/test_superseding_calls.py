@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import enum
 import json
 from collections.abc import AsyncIterator
@@ -28,7 +29,8 @@ from pydantic import (
     create_model,
 )
 
-from holdfast import Context, IngressError, Service
+from holdfast import Context, IngressError, Service, TerminalError
+from holdfast._client.ingress import ingress_error
 from holdfast.testing import Engine
 from holdfast_cluster.core.http.message import Request
 from holdfast_cluster.core.ingress.http_api import IngressHttp
@@ -94,6 +96,24 @@ async def test_a_wrong_input_is_refused_with_its_cause_and_the_earlier_call_runs
 async def test_what_the_handler_takes_is_accepted(engine: Engine, body: str) -> None:
     _, sent = await post(engine, "/carts/debounced/send", body)
     assert await engine.attach(sent["invocationId"]) == "1.5"
+
+
+@pytest.mark.parametrize("handler", ["debounced", "cancelling"])
+@pytest.mark.parametrize("method", ["call_by_name", "send_by_name"])
+async def test_the_refusal_is_a_terminal_error_and_an_ingress_error(engine: Engine, handler: str, method: str) -> None:
+    with pytest.raises(IngressError) as raised:
+        await getattr(engine, method)("carts", handler, {"owner": 7})
+    assert raised.value.reason == "invalid-input"
+    from_earlier_node = ingress_error(400, raised.value.message, None)
+    for error in (raised.value, copy.copy(raised.value), from_earlier_node):
+        assert isinstance(error, TerminalError)
+        assert (error.code, error.metadata, error.invocation_id, str(error)) == (400, {}, None, raised.value.message)
+
+
+async def test_other_refusals_are_not_terminal(engine: Engine) -> None:
+    with pytest.raises(IngressError) as raised:
+        await engine.call_by_name("carts", "hidden", json.loads(VALID))
+    assert (raised.value.code, isinstance(raised.value, TerminalError)) == (400, False)
 
 
 async def test_other_handlers_and_large_bodies_are_not_checked(engine: Engine) -> None:

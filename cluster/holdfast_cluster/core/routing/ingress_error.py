@@ -23,7 +23,7 @@ from __future__ import annotations
 
 from holdfast_cluster.core.http.message import STATUS_NOT_READY
 from holdfast_log.types import LogError, Overloaded, PayloadTooLarge
-from holdfast_partition_processor.catalog.catalog import CatalogError, UnknownHandler, UnknownService
+from holdfast_partition_processor.catalog.catalog import CatalogError, InvalidInput, UnknownHandler, UnknownService
 from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.namespaces import without_prefixes
 from holdfast_proto.refusals import NOTHING_STARTED, Reason
@@ -84,7 +84,7 @@ def from_catalog(error: CatalogError) -> IngressError:
     if isinstance(error, UnknownService | UnknownHandler):
         reason = Reason.UNKNOWN_HANDLER if isinstance(error, UnknownHandler) else ""
         return Unregistered(404, error.message, reason=reason)
-    return IngressError(400, error.message)
+    return bad_request(error.message, Reason.INVALID_INPUT if isinstance(error, InvalidInput) else "")
 
 
 def from_log(error: LogError) -> IngressError:

@@ -21,6 +21,7 @@ from holdfast._client.forks import Origin
 from holdfast._client.loop_thread import LoopThread
 from holdfast._embedded.advice import describe_retry, describe_work_left, for_script
 from holdfast._embedded.connection import ScriptConnection
+from holdfast._embedded.ctrl_c import CtrlCWatch
 from holdfast._embedded.journal import ScriptJournal
 from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._registration import ServiceBase
@@ -184,11 +185,20 @@ class _OwnEndpoint(Endpoint):
     """An endpoint that the variables of a deployed app can't turn into a worker, or register with another cluster."""
 
     _variables: Mapping[str, str] = {}
+    _ctrl_c: CtrlCWatch | None = None  # Set when it starts.
+
+    async def stop(self) -> None:
+        try:
+            await super().stop()
+        finally:
+            if self._ctrl_c is not None:
+                self._ctrl_c.close()
 
     def _may_stand_still(self) -> bool:
         return True  # No other process could take over its work, so the node gains nothing by giving up on it.
 
     def _environment_of(self, runtime: Runtime) -> AttemptEnvironment:
+        runtime.steps.watch = self._ctrl_c = CtrlCWatch(runtime.steps)
         return replace(runtime.environment, is_embedded=True, journal=partial(ScriptJournal, set[str]()))
 
 

@@ -35,6 +35,7 @@ from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.attempt.node_features import UNTIL_UPGRADED
 from holdfast._handler.diagnostics import sentry_scope
 from holdfast._handler.steps.execution import is_thread_abandoned
+from holdfast._handler.steps.interruption import raise_if_interrupted
 from holdfast._handler.steps.references import STEP_DRAWS, StepDraws
 from holdfast._handler.steps.result_format import ResultFormat
 from holdfast._sdk_logger import SdkLogger
@@ -326,6 +327,7 @@ class Transaction:
         values = {"reference": self._reference, "result": self._through_codec(encode, content)}
         if not await self._finish(driver, claim, values):  # The row has gone with the transaction that inserted it.
             raise TransactionEnded
+        raise_if_interrupted()
         if is_thread_abandoned():  # Its step may have failed for good, and been undone.
             raise TimeoutError(f"the transaction of step {self._name!r} was rolled back, as nothing waits for it")
         return result

@@ -964,7 +964,8 @@ class Attempt:
             may_wait = (in_time or environment.steps.is_draining) and not environment.suspends_eagerly
             if may_wait and self._awaits_proposal():
                 return
-            if environment.steps.is_draining and self._steps is not None and not self._steps.passes_barrier():
+            is_leaving = environment.steps.is_draining or self.has_withheld_steps
+            if is_leaving and self._steps is not None and not self._steps.passes_barrier():
                 return  # Elsewhere, retries that begin meanwhile could put the suspension off for ever.
             if self._steps is not None and self._steps.has_postponed and not self._awaits_proposal():
                 if not self.hand_back(NO_PLACE):  # No result would resume it after a suspension.

@@ -21,6 +21,7 @@ from holdfast._handler.steps import at_most_once, final_failures, proposals
 from holdfast._handler.steps.barrier import Barrier
 from holdfast._handler.steps.execution import NotBegun
 from holdfast._handler.steps.executor import PROPOSAL_OVERHEAD_BYTES, StepExecutor
+from holdfast._handler.steps.interruption import Interrupted
 from holdfast._handler.steps.isolation import is_last_execution
 from holdfast._handler.steps.items import move_items
 from holdfast._handler.steps.owner import StepOwner
@@ -125,7 +126,7 @@ class AttemptSteps:
         """Whether `UNINFORMED_WAIT_MS_MAX` applies."""
         self.has_postponed = False
         self.has_withheld = False
-        """Whether steps were left to another process, because this one drains."""
+        """Whether steps were left to the next attempt, because this process drains or Ctrl-C has interrupted them."""
         self.progress: ProgressSender | None = None
         """None until a step records progress."""
 
@@ -654,7 +655,10 @@ class AttemptSteps:
             if not isinstance(error, UsageError):  # The next execution may succeed.
                 step.origin.refusal = None
         if error is not None or step.invocation.notes is not None:
-            if type(error) is NotBegun:
+            if type(error) is Interrupted and not step.is_settled:  # A replay starts it again, and counts no failure.
+                self.has_withheld = True
+                self._owner.half_close()
+            if type(error) in (NotBegun, Interrupted):
                 self._drop(step)
                 return
             if type(error) is at_most_once.StartRefused:

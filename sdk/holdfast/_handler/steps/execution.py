@@ -38,6 +38,7 @@ from holdfast._handler.capacity.threads import HARD_LIMIT_ADVICE, Job, WorkerThr
 from holdfast._handler.steps.abandoned_threads import AbandonedThreads
 from holdfast._handler.steps.error_frames import clear_ended_frames
 from holdfast._handler.steps.hard_limit import HardLimit
+from holdfast._handler.steps.interruption import STEP_CHILDREN
 from holdfast._handler.steps.local_limits import LocalLimit, LocalLimits
 from holdfast._handler.steps.references import STEP_DRAWS
 from holdfast._handler.steps.resources import (
@@ -261,6 +262,10 @@ class Execution:
     @property
     def thread_runs(self) -> bool:
         return self._call is not None and not self._call.job.has_ended
+
+    @property
+    def has_got_ctrl_c(self) -> bool:
+        return (children := self._context.get(STEP_CHILDREN)) is not None and children.is_interrupted()
 
     @property
     def thread(self) -> Job | None:

@@ -88,6 +88,10 @@ class StepOwner(ActiveAttempt, AttachedAttempt, Protocol):
 
     def send_report(self, report: ep.StepReport) -> None: ...
 
+    def half_close(self) -> None:
+        """Let the attempt end as soon as no step runs."""
+        ...
+
     def end_if_idle(self) -> None:
         """Handle a step that has stopped without a result, after which the attempt may be able to suspend."""
         ...

@@ -11,6 +11,7 @@ from typing import Any, TypeVar, overload
 from holdfast._calls import wire
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.steps.execution import note_progress, step_cancelled
+from holdfast._handler.steps.interruption import raise_if_interrupted
 from holdfast._handler.steps.progress_sender import INCREMENT_BYTES_MAX
 from holdfast._handler.steps.reporting import notes_of, running_step
 from holdfast._values.type_form import TypeForm
@@ -95,6 +96,7 @@ def _too_large(size: int, bytes_max: int) -> TerminalError:
 
 def _report(invocation: Invocation, step: int, content: bytes | tuple[bytes, ...]) -> Awaitable[None]:
     """Replace a step's progress or its increments."""
+    raise_if_interrupted()
     notes = notes_of(invocation, step)
     if step_cancelled():
         if notes.is_cut_off:  # Lambda thaws this thread with the next request, which continues the same work.

@@ -213,6 +213,11 @@ class StepExecution(Protocol):
         ...
 
     @property
+    def has_got_ctrl_c(self) -> bool:
+        """Whether Ctrl-C has reached one of its child processes; see `interruption`."""
+        ...
+
+    @property
     def thread(self) -> Job | None:
         """The function's job, while `thread_runs`."""
         ...

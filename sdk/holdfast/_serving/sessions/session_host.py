@@ -12,6 +12,7 @@ from functools import partial
 from weakref import WeakSet
 
 from holdfast._handler.attempt.environment import AttemptEnvironment
+from holdfast._handler.steps.interruption import Interrupted
 from holdfast._handler.steps.step import RUNNING, Step
 from holdfast._sdk_logger import SdkLogger
 from holdfast._serving.protocol import STEP_HEARTBEAT_SECONDS
@@ -197,7 +198,9 @@ class SessionHost(ABC):
 
 def _cut_off(step: Step, deadline_seconds: float) -> None:
     """Report a step that outlasts the drain. If its policy limits its executions, this one must count."""
-    counts = step.holder is not None and step.retry is not None and step.retry.max_attempts is not None
+    has_got_ctrl_c = step.execution is not None and step.execution.has_got_ctrl_c
+    is_limited = step.retry is not None and step.retry.max_attempts is not None
+    counts = step.holder is not None and is_limited and not has_got_ctrl_c
     consequence = "its outcome is unknown" if step.policy.at_most_once else "it runs again"
     logger.warning(
         "step %s of %s (%s) is cut off by shutdown_deadline (%g s): %s",
@@ -207,7 +210,9 @@ def _cut_off(step: Step, deadline_seconds: float) -> None:
         deadline_seconds,
         "that uses up one of its attempts" if counts else consequence,
     )
-    if counts and step.phase is RUNNING:
+    if has_got_ctrl_c and step.phase is RUNNING:
+        step.cut_off(Interrupted())
+    elif counts and step.phase is RUNNING:
         step.cut_off(TimeoutError(f"step {step.name!r} was cut off by shutdown_deadline ({deadline_seconds:g} s)"))
 
 

@@ -43,6 +43,7 @@ from holdfast_partition_processor.model.invocation import Status
 from holdfast_partition_processor.tables.memory_store import MemoryStore
 from holdfast_proto import admin_pb2 as admin
 from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto.refusals import REASON_METADATA
 
 NAME = "test"
 DIRECTORY = "/data"
@@ -61,8 +62,8 @@ output.
 class ClientErrors(NamedTuple):
     """Converts the node's refusals into the exceptions that a client of a real node would raise."""
 
-    of_code: Callable[[int, str, str | None], Exception]
-    """Takes an HTTP status, a message and the id of an invocation."""
+    of_code: Callable[[int, str, str | None, str], Exception]
+    """Takes an HTTP status, a message, the id of an invocation, and a `Reason` if there is one."""
     code_of_admin_status: Callable[[grpc.StatusCode], int]
 
 
@@ -221,7 +222,9 @@ class InMemoryNode:
         try:
             return await self._admin.run(method, request)
         except AdminError as error:
-            raise self._errors.of_code(self._errors.code_of_admin_status(error.status), error.message, None) from None
+            raise self._errors.of_code(
+                self._errors.code_of_admin_status(error.status), error.message, None, ""
+            ) from None
 
     async def _first_response(self, method: str, request: object) -> object:
         """Return the first response of a streaming call."""
@@ -239,7 +242,7 @@ class InMemoryNode:
             await schedules.delete(request.name)
             return None
         except AdminError as error:
-            raise self._errors.of_code(404 if isinstance(error, NotFound) else 400, error.message, None) from None
+            raise self._errors.of_code(404 if isinstance(error, NotFound) else 400, error.message, None, "") from None
 
     def end(self) -> None:
         """Stop the node as if it were killed, except that waiting callers receive their invocation's id."""
@@ -272,7 +275,9 @@ class _ServicerContext:
 
     async def abort(self, status: object, message: str, metadata: tuple[tuple[str, str], ...]) -> None:
         details = dict(metadata)
-        raise self._errors.of_code(int(details[CODE_METADATA]), message, details.get(INVOCATION_ID_METADATA))
+        raise self._errors.of_code(
+            int(details[CODE_METADATA]), message, details.get(INVOCATION_ID_METADATA), details.get(REASON_METADATA, "")
+        )
 
 
 class _FirstResponseContext(_ServicerContext):

@@ -117,7 +117,7 @@ async def test_a_result_that_cannot_be_serialised_is_a_clear_500(make_driver: Ma
 @pytest.mark.parametrize(
     ("use", "text"),
     [
-        (lambda ctx: ctx.step(name="weird")(object), "result of step 'weird' can't be serialised"),
+        (lambda ctx: ctx.step(name="weird", type=Any)(object), "result of step 'weird' can't be serialised"),
         (lambda ctx: ctx.set("weird", object()), "state 'weird' can't be serialised"),
         (lambda ctx: ctx.call(p.greet, object()), "argument of things/greet .*`name`"),
     ],

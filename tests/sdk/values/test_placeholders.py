@@ -22,7 +22,8 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from holdfast import Context, ObjectContext, RetryPolicy, TerminalError, VirtualObject, saga
 from holdfast._handler.attempt.newer_fields import check_fields
-from holdfast._handler.journal.rules import PLACEHOLDER_RULES
+from holdfast._handler.journal import journal
+from holdfast._handler.journal.rules import PLACEHOLDER_RULES, rules_field
 from holdfast._handler.sameness.detached import is_same_step
 from holdfast._handler.sameness.digest import digest_of
 from holdfast._handler.steps import proposals
@@ -241,7 +242,8 @@ def test_the_checks_of_the_sdk_are_no_use(value):
 
 @pytest.mark.parametrize(("value", "is_advised"), [(RESPONSE, True), (Future(), False)])
 async def test_under_earlier_rules_the_step_fails_and_the_log_names_the_remedy(value, is_advised, caplog, monkeypatch):
-    monkeypatch.setattr(proposals, "PLACEHOLDER_RULES", PLACEHOLDER_RULES + 1)
+    monkeypatch.setattr(journal, "CURRENT_RULES", PLACEHOLDER_RULES - 1)
+    monkeypatch.setattr(journal, "RULES_FIELD", rules_field(PLACEHOLDER_RULES - 1))
     with pytest.raises(TerminalError, match=r"such as datetime and Decimal$"):
         await replayed(returning(value))
     assert ("holdfast cluster finish-upgrade" in caplog.text) is is_advised

@@ -159,7 +159,7 @@ def test_only_a_class_that_the_annotation_admits_derives_its_attributes_again():
 )
 async def test_what_can_never_be_stored_ends_the_step_and_if_declared_before_it_acts(hint, runs):
     with pytest.raises(TerminalError, match="can't be recorded"):
-        await replayed(function := returning(object(), hint))
+        await replayed(function := returning(map(print, [1]), hint))
     assert function.runs == runs
 
 

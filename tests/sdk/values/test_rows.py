@@ -134,23 +134,25 @@ def test_json_that_does_not_fit_the_table_is_refused(changes):
 
 
 @pytest.mark.parametrize("declared", [Customer, Customer | None, Any])
-async def test_a_step_that_returns_an_expired_row_inserts_it_once(database, declared, caplog):
+async def test_a_step_that_returns_an_expired_row_inserts_it_once(database, declared, caplog, monkeypatch):
+    monkeypatch.setattr("holdfast._handler.steps.proposals._warned", set())
+
     def create() -> declared:
         with Session(database) as session:
             session.add(customer := Customer(name="Bob"))
             session.commit()
             return customer
 
-    async def handler(ctx: Context) -> None:
-        await ctx.run(create)
+    async def handler(ctx: Context) -> int:
+        return (await ctx.run(create)).id
 
     made, target = service(handler)
     async with Engine([made]) as engine:
-        with pytest.raises(TerminalError, match=r"Customer\.id"):
+        with pytest.raises(TerminalError, match=r"Customer\.id.*session\.refresh"):
             await engine.call(target)
     with Session(database) as session:
         assert [each.name for each in session.exec(select(Customer))] == ["Ada", "Bob"]
-    [logged] = [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
+    [logged] = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
     assert "Customer.id" in logged
     assert "session.refresh" in logged
 

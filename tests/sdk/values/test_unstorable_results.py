@@ -1,4 +1,4 @@
-"""A step whose result can't be stored has one outcome: it runs once, fails, and logs an error."""
+"""A step whose result can neither be stored nor replaced has one outcome: it runs once, fails, and logs an error."""
 
 from datetime import date, datetime
 from typing import Any
@@ -76,7 +76,7 @@ async def test_a_commit_whose_result_is_unstorable_is_not_undone():
 
     def ship() -> int:
         effects.append("shipped")
-        return object()
+        return Login(token="a")
 
     async def handler(ctx: Context) -> str:
         try:

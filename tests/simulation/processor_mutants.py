@@ -135,7 +135,7 @@ PROCESSOR_MUTANTS = (
         f"{PROCESSOR}.machine.invocation.update",
         "            permits.leave_step(context, self.id, permit)\n",
         "            pass\n",
-        Tests("tests/sdk/testing/test_limits.py"),
+        STATE_MACHINE,
     ),
     mutant(
         "leads-too-early",

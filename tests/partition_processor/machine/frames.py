@@ -60,8 +60,8 @@ def frame_of(words: list[str], names: Names) -> StoredFrame:
     if isinstance(message, pb.CallCommandMessage | pb.OneWayCallCommandMessage) and "unresolved" not in arguments:
         retention = int(options.get("completion", 0)), int(options.get("journal", 0))
         resolved = ResolvedCall(target_of(arguments[1]), *retention)
-    if isinstance(message, pb.AcquirePermitCommandMessage):
-        use = Use(message.name, Limit(int(options.get("at-once", 1))))
+    if isinstance(message, pb.AcquirePermitCommandMessage | ep.StepLimit):
+        use = Use(arguments[0], Limit(int(options.get("at-once", 1))))
         resolved = ResolvedCall(target_of("greeter/greet"), flow=Flow((use,)))
     if code in (M.PUBLISH_EVENT, M.AWAIT_EVENT):
         resolved = ResolvedCall(target_of("greeter/greet"), event=ResolvedEvent(is_private="private" in arguments))
@@ -220,6 +220,7 @@ FRAMES: Mapping[str, tuple[int, Build]] = {
             key=a[0].encode(), result_completion_id=int(a[1]), **{name: int(o[name]) for name in o}
         ),
     ),
+    "step-limit": (M.STEP_LIMIT, lambda a, o, n: ep.StepLimit(limit=a[0], step=int(a[1]))),
     "acquire": (
         M.ACQUIRE_PERMIT,
         lambda a, o, n: pb.AcquirePermitCommandMessage(

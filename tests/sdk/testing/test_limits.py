@@ -348,20 +348,3 @@ async def test_unknown_template_field_is_refused() -> None:
 def test_invalid_limit_options_are_refused_at_definition(options: dict, problem: str) -> None:
     with pytest.raises(DefinitionError, match=problem):
         Service("worker", **options)
-
-
-async def test_a_killed_call_leaves_the_queue_and_the_permit_of_its_steps_to_the_next_call() -> None:
-    work, service = Work(), Service("worker")
-
-    @service.handler
-    async def do(ctx: Context, names: str) -> None:
-        await asyncio.gather(*(ctx.step(limit=Limit(1, "bank"))(work.do, name) for name in names))
-
-    async with Engine([service]) as engine:
-        killed = await engine.send(do, "ab")
-        await until(lambda: work.started)
-        await killed.kill()
-        await engine.send(do, "c")
-        await until(lambda: len(work.started) == 2)
-        assert work.started == ["a", "c"]
-        work.finish()

@@ -101,6 +101,16 @@ def test_the_later_batches_of_a_lost_machine_do_not_wait_again() -> None:
     assert after_another_crash.state == NO
 
 
+def test_a_suspect_that_is_asked_to_suspend_before_it_has_a_slot_waits_for_no_turn() -> None:
+    process = Process()
+    Suspect(process)  # It hangs.
+    late = Suspect(process, asks=False)
+    late.turns.hurry()
+    assert not late.turns.may_replay()
+    late.turns.answered(HANDLER_CODE)
+    assert (late.state, late.turns.may_replay()) == (SHARED, True)
+
+
 def test_a_suspect_that_waits_for_capacity_says_so() -> None:
     suspect = Suspect(Process(), asks=False)
     suspect.turns.report_held_up()

@@ -12,8 +12,8 @@ import time
 PROCESSES = 4
 TIMEOUT_SECONDS = 2
 HUNG_SECONDS = 1
-MEMORY_MIB_MAX = 250
-LARGE_BYTES = 100 << 20
+MEMORY_MIB_MAX = 200
+LARGE_MIB = 50
 HEALTHY = "healthy"
 FAULTS = ("hangs", "holds the GIL", "segfaults", "leaks", "fails")
 
@@ -37,11 +37,15 @@ def run_job(number: int) -> None:
             resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
             ctypes.string_at(0)
         case "leaks":
-            _leaked.append(b"x" * LARGE_BYTES)
+            _leaked.extend(_large_table())
         case "fails":
-            table = b"x" * LARGE_BYTES
-            raise ValueError(f"a table of {len(table)} bytes has a bad row")
+            table = _large_table()
+            raise ValueError(f"a table of {len(table)} MiB has a bad row")
     _note("completed", number)
+
+
+def _large_table() -> list[bytes]:
+    return [b"x" * (1 << 20) for _ in range(LARGE_MIB)]
 
 
 def _note(event: str, number: int) -> None:

@@ -242,6 +242,7 @@ class AttemptTurns:
         self._patient_since_ms = isolation.wave_start_ms() if opening.crashes == 1 else isolation.clock.now_ms()
         self._spread = 1 + crc32(b"%d %b" % (opening.crashes, opening.invocation_id.encode())) / 2**32
         self._turns: dict[int, Turn] = {}
+        self._is_hurried = False  # `hurry` may come while the attempt waits for a slot, and has no turn yet
         self._answers: set[int] = set()  # those that came with the request
         self._unproven: set[int] = {HANDLER_CODE} if opening.crashes else set()
         self.is_answered = isolation.serves_one_request or not opening.request_response
@@ -277,6 +278,8 @@ class AttemptTurns:
         if turn is None:
             turn = self._turns[HANDLER_CODE] = Turn(self._isolation, self, None)
             self._enqueue(turn, self._owner.advance)
+            if self._is_hurried:
+                self.hurry()
         return turn.phase is Phase.RUNNING
 
     def report_held_up(self) -> None:
@@ -286,6 +289,7 @@ class AttemptTurns:
 
     def hurry(self) -> None:
         """Let the replay start without waiting any longer, because the attempt is to suspend."""
+        self._is_hurried = True
         turn = self._turns.get(HANDLER_CODE)
         if turn is not None and turn.phase is Phase.WAITING:
             self._isolation.admit(turn)

@@ -81,6 +81,7 @@ nav:
       - integrations/mcp.md
       - integrations/typescript.md
   - Operations:
+      - operations/small-site.md
       - operations/cluster.md
       - operations/deploying.md
       - operations/monitoring.md

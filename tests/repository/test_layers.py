@@ -21,7 +21,7 @@ MAY_IMPORT = {
 FOLDERS = {
     "holdfast_log": "runtime raft health network wal rejoin node public simulation",
     "holdfast_partition_processor": "model catalog legacy machine tables endpoints invoker leader simulation",
-    "holdfast_cluster": "core admin node embedding programs cli",
+    "holdfast_cluster": "core admin node programs embedding cli",
     "holdfast_cluster.core": (
         "http routing coordination config security metrics troubles "
         "public_log placement backup recovery tracing ingress"
@@ -59,7 +59,7 @@ TESTING = "holdfast.testing"
 
 SERVER_ENTRY = {"holdfast_cluster", embedding.__name__, *(f"{embedding.__name__}.{name}" for name in embedding.__all__)}
 """All that the SDK may import of the server, in the parts that run a node."""
-NODE_OWNERS = ("holdfast.embedded", TESTING)
+NODE_OWNERS = ("holdfast.embedded", "holdfast._embedded.site", TESTING)
 
 IO_MODULES = {
     "asyncio", "concurrent", "grpc", "http", "httptools", "io", "lmdb", "multiprocessing", "os", "pathlib",

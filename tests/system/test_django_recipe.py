@@ -1,4 +1,4 @@
-"""Follows the recipe in docs/integrations/django.md from an empty folder, with a node on free ports."""
+"""Follows the recipe in docs/integrations/django.md from an empty folder."""
 
 import os
 import shlex
@@ -17,19 +17,14 @@ from tests.waiting import eventually
 
 @pytest.mark.slow
 @pytest.mark.long
-def test_the_recipe_runs_a_handler_and_a_task(running, tmp_path):
+def test_the_recipe_runs_a_handler_and_a_task(request, tmp_path):
     shown = [
         block.text for block in blocks(ROOT / "docs/integrations/django.md") if Path(__file__).name in block.argument
     ]
     create, services, start, send, backend, tasks, enqueue, tests = shown
     folder = tmp_path / "project"
     folder.mkdir()
-    address = f"127.0.0.1:{running.port + 1}"
-    environment = {
-        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
-        "HOLDFAST_CONNECT": address,
-        "HOLDFAST_ADDRESS": address,
-    }
+    environment = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
 
     def run(script):
         return subprocess.check_output(
@@ -44,10 +39,12 @@ def test_the_recipe_runs_a_handler_and_a_task(running, tmp_path):
     (folder / "shop/tasks.py").write_text(tasks.replace("django.tasks", package))
     (folder / "shop/tests.py").write_text(tests)
     assert b"Ran 1 test" in run("python manage.py test 2>&1")
-    for name, line in zip(("outbox", "worker"), start.splitlines()[1:], strict=True):
-        running.endpoints.append(Process(name, shlex.split(line), tmp_path / f"{name}.log", environment, folder))
-        running.endpoints[-1].start()
+    worker = Process("worker", shlex.split(start), tmp_path / "worker.log", environment, folder)
+    request.addfinalizer(worker.stop)
+    worker.start()
     run(send)
-    eventually(lambda: "activated user 1" in (tmp_path / "worker.log").read_text(), "the handler has run")
+    eventually(
+        lambda: "activated user 1" in (tmp_path / "worker.log").read_text(), "the handler has run", process=worker
+    )
     assert run(enqueue) == b"1\n"
     assert "serving accounts, django-tasks.default" in (tmp_path / "worker.log").read_text()

@@ -2,8 +2,8 @@
 
 Such a program is the *owner* of its node, and there are two kinds:
 
-* `NodeProcess`, for `holdfast.embedded`, runs a node on a `Folder`. `node_process` is the owner's side, and
-  `process_main` the node's; they exchange the lines of `messages`.
+* `NodeProcess`, for `holdfast.embedded` and ``serve(data_dir=...)``, runs a node on a `Folder`. `node_process` is the
+  owner's side, and `process_main` the node's; they exchange the lines of `messages`.
 * `InMemoryNode`, for `holdfast.testing`, runs in the owner's process, on a `VirtualClock` and a `SimulatedDisk`.
 
 The owner of a `NodeProcess` does not need the node's code, so the second kind is imported on first use.
@@ -12,8 +12,8 @@ The owner of a `NodeProcess` does not need the node's code, so the second kind i
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from holdfast_cluster.embedding.folder import Folder, FolderLocked, announce_stop_on_sigterm
-from holdfast_cluster.embedding.messages import Notice, UiOpened, WorkLeft
+from holdfast_cluster.embedding.folder import Folder, FolderLocked, announce_stop_on_sigterm, node_address_in
+from holdfast_cluster.embedding.messages import Notice, SiteOptions, UiOpened, WorkLeft
 from holdfast_cluster.embedding.node_process import NodeProcess, ServicesRefused
 
 _IN_MEMORY = {
@@ -49,8 +49,10 @@ __all__ = [
     "Process",
     "ServicesRefused",
     "SimulatedDisk",
+    "SiteOptions",
     "UiOpened",
     "VirtualClock",
     "WorkLeft",
     "announce_stop_on_sigterm",
+    "node_address_in",
 ]

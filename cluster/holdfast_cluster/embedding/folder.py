@@ -65,6 +65,8 @@ class Folder:
         self.node_address = f"unix:{sockets}/{NODE_SOCKET}"
         self.app_address = f"unix:{sockets}/{APP_SOCKET}"
         """Both addresses are valid only in this process."""
+        self.public_address = f"unix:{self.path / SOCKETS / NODE_SOCKET}"
+        """The node's address for other processes."""
 
     @classmethod
     async def acquire(cls, path: str | os.PathLike[str]) -> Folder:
@@ -109,6 +111,16 @@ class Folder:
         """In a forked child, give up the inherited lock, which would otherwise outlive the owner."""
         self._cleanup.pop_all()
         os.close(self._lock)
+
+
+def node_address_in(path: Path, stack: ExitStack) -> str:
+    """Return the address of a folder's node, for a process that need not own it. Raises OSError.
+
+    The address is valid in this process, until ``stack`` is closed."""
+    _create(path)
+    directory = _open_private(path / SOCKETS)
+    stack.callback(os.close, directory)
+    return f"unix:{_short_path(path / SOCKETS, directory, stack)}/{NODE_SOCKET}"
 
 
 def _create(path: Path) -> None:

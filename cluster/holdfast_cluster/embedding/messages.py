@@ -13,11 +13,20 @@ from typing import Literal
 import msgspec
 
 
+class SiteOptions(msgspec.Struct, frozen=True):
+    outboxes: tuple[str, ...]
+    """The URLs or files of the databases whose outboxes the node reads."""
+    directory: str
+    """The owner's working directory, from which relative files count."""
+
+
 class Start(msgspec.Struct, frozen=True, tag=True):
     folder: str
     settings: dict[str, str | int | float | bool]
     owner_pid: int
     has_ui: bool
+    site: SiteOptions | None = None
+    """Set for the node of ``serve(data_dir=...)``. It gets no `Serve`, because workers register themselves."""
 
 
 class Serve(msgspec.Struct, frozen=True, tag=True):

@@ -18,7 +18,18 @@ from contextlib import suppress
 import msgspec
 
 from holdfast_cluster.embedding.folder import Folder, FolderLocked
-from holdfast_cluster.embedding.messages import Done, Failed, Notice, Request, Response, Serve, Start, Stop, line_of
+from holdfast_cluster.embedding.messages import (
+    Done,
+    Failed,
+    Notice,
+    Request,
+    Response,
+    Serve,
+    SiteOptions,
+    Start,
+    Stop,
+    line_of,
+)
 from holdfast_proto.back_off import BackOff
 
 logger = logging.getLogger("holdfast.embedded")
@@ -57,21 +68,24 @@ class NodeProcess:
         *,
         has_ui: bool,
         on_notice: Callable[[Notice], None],
+        site: SiteOptions | None = None,
     ) -> None:
-        self._start = Start(str(folder.path), dict(settings), os.getpid(), has_ui)
+        self._start = Start(str(folder.path), dict(settings), os.getpid(), has_ui, site)
         self._on_notice = on_notice
         self._child = _Child(self._start, on_notice)
         self._supervising: asyncio.Task[None] | None = None
 
     async def serve(self) -> None:
-        """Return when the node runs the handlers that listen at the folder's ``app_address``.
+        """Return when the node runs the handlers that listen at the folder's ``app_address``, or, for a site, when
+        it accepts workers.
 
         Raises FolderLocked, ServicesRefused, ValueError for a setting, and OSError if the node can't start.
         """
         await self._child.response()
-        self._child.send(Serve())
-        for note in (await self._child.response()).notes:
-            logger.info("%s", note)
+        if self._start.site is None:
+            self._child.send(Serve())
+            for note in (await self._child.response()).notes:
+                logger.info("%s", note)
         self._supervising = asyncio.get_running_loop().create_task(self._supervise())
 
     async def _supervise(self) -> None:

@@ -1,6 +1,7 @@
 """An ordinary single node that listens only on a Unix socket, and runs the handlers of its owner.
 
-The owner is one deployment, which each start overwrites. So invocations continue with the code of the latest start.
+A script is one deployment, which each start overwrites. So invocations continue with the code of the latest start.
+A site's handlers are ordinary workers, and its node treats their work as a server does.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from holdfast_cluster.admin.invocations.listing import PAGE_MAX, list_invocation
 from holdfast_cluster.admin.invocations.steering import LATEST, resume_command
 from holdfast_cluster.core.backup.object_store import BackupError
 from holdfast_cluster.core.config.config import Config
-from holdfast_cluster.core.config.loading import ConfigError, load
+from holdfast_cluster.core.config.loading import ConfigError, describe, load
 from holdfast_cluster.core.config.log_format import set_up_logging
 from holdfast_cluster.core.routing.admin_error import AdminError, Refused
 from holdfast_cluster.embedding.folder import APP_SOCKET, NODE_SOCKET, SOCKETS
@@ -32,6 +33,7 @@ from holdfast_cluster.embedding.messages import (
     Request,
     Response,
     Serve,
+    SiteOptions,
     Start,
     UiOpened,
     WorkLeft,
@@ -51,6 +53,7 @@ from holdfast_partition_processor.tables.errors import StoreError
 from holdfast_proto import admin_pb2
 from holdfast_proto.identifiers import decode_invocation_id
 from holdfast_proto.memory import collect_garbage_when_heap_grows, release_freed_memory_periodically
+from holdfast_proto.text import Unreadable
 from holdfast_proto.wall_clock import wall_clock_ms
 
 logger = logging.getLogger(__name__)
@@ -61,6 +64,8 @@ never reaches the owner of the original.
 """
 DEFAULTS = {"logging.level": "error", "node.stop_grace": "0s", "log.segment_size": "4MiB", "upgrade.finish_after": "0s"}
 """The owner logs its handlers' failures itself. A new segment is filled with zeros, which delays the first start."""
+SITE_DEFAULTS = {"logging.level": "warning", "node.stop_grace": "0s"}
+"""A site's workers stop before its node, so no open request could finish in a grace period."""
 LEFT_NAMED_MAX = 3
 SERVER_SETTINGS = ("listen.", "cluster.", "security.", "node.data_dir", "node.processes", "node.role")
 """The prefixes of the settings that make no sense without ports."""
@@ -76,7 +81,7 @@ def main(start: Start, next_request: Callable[[], Request], respond: Callable[[R
     set_up_logging(config.logging, config.node.name)
     tune_interpreter()
     allow_open_files()
-    _exit(uvloop.new_event_loop().run_until_complete(_run(config, start.has_ui, next_request, respond)))
+    _exit(uvloop.new_event_loop().run_until_complete(_run(config, start, next_request, respond)))
 
 
 def _exit(code: int) -> NoReturn:
@@ -85,11 +90,15 @@ def _exit(code: int) -> NoReturn:
 
 
 def _config(start: Start) -> Config:
-    """Raises ConfigError. The environment is not read: its settings are meant for a server."""
+    """Raises ConfigError. Only a site reads the environment, whose settings are meant for a server."""
     for name in start.settings:
         if name.startswith(SERVER_SETTINGS):
             raise ConfigError(name, None, "settings", "only `holdfast server` has this setting")
-    config = load(env={}, overrides=start.settings, defaults=DEFAULTS)
+    environment, defaults = ({}, DEFAULTS) if start.site is None else (dict(os.environ), SITE_DEFAULTS)
+    for key in describe():
+        if key.variable in environment and key.name.startswith(SERVER_SETTINGS):
+            raise ConfigError(key.variable, None, "environment", "only `holdfast server` has this setting")
+    config = load(env=environment, overrides=start.settings, defaults=defaults)
     return replace(
         config,
         node=replace(config.node, data_dir=start.folder),
@@ -98,7 +107,7 @@ def _config(start: Start) -> Config:
 
 
 async def _run(
-    config: Config, has_ui: bool, next_request: Callable[[], Request], respond: Callable[[Response | Notice], None]
+    config: Config, start: Start, next_request: Callable[[], Request], respond: Callable[[Response | Notice], None]
 ) -> int:
     loop, began_ms = asyncio.get_running_loop(), wall_clock_ms()
     release_freed_memory_periodically(loop)
@@ -110,6 +119,39 @@ async def _run(
         respond(node)
         return EXIT_REFUSED
     node.fatal.add_done_callback(_exit_after_failure)
+    if start.site is None:
+        await _run_for_script(node, start.has_ui, began_ms, next_request, respond)
+    else:
+        await _run_for_site(node, start.site, next_request, respond)
+    await node.stop()
+    return EXIT_OK
+
+
+async def _run_for_site(
+    node: Node, site: SiteOptions, next_request: Callable[[], Request], respond: Callable[[Response], None]
+) -> None:
+    from holdfast_cluster.programs.sources.outbox import in_node  # The import would slow a script's start.
+
+    try:
+        tables = in_node.tables_of(site.outboxes, site.directory)
+    except Unreadable as error:
+        respond(Failed("settings", str(error)))
+        return
+    reading = asyncio.create_task(in_node.read_outboxes(tables, node.base.config.listen.host))
+    reading.add_done_callback(partial(_fail_with, node))
+    respond(Done())
+    await asyncio.to_thread(next_request)  # A site sends only `Stop`.
+    reading.cancel()
+    await asyncio.wait((reading,))
+
+
+async def _run_for_script(
+    node: Node,
+    has_ui: bool,
+    began_ms: int,
+    next_request: Callable[[], Request],
+    respond: Callable[[Response | Notice], None],
+) -> None:
     node.apps.attempts.on_failed = RetryNotices(respond).attempt_failed
     node.ingress.requests.marks_stored_results = True
     watch = asyncio.create_task(end_paused_waits(node.core, node.ingress.requests))
@@ -122,8 +164,6 @@ async def _run(
     watch.cancel()
     if (left := await _work_left(node, began_ms)).invocations:
         respond(left)
-    await node.stop()
-    return EXIT_OK
 
 
 async def _work_left(node: Node, began_ms: int) -> WorkLeft:
@@ -146,7 +186,7 @@ async def _start(config: Config) -> Node | Failed:
         return Failed("folder", describe_start_failure(error, config))
 
 
-def _fail_with(node: Node, task: asyncio.Task[NoReturn]) -> None:
+def _fail_with(node: Node, task: asyncio.Task[object]) -> None:
     if not task.cancelled() and (error := task.exception()) is not None:
         node.base.fail(error)
 

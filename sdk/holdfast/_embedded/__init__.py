@@ -1,1 +1,1 @@
-"""What `holdfast.embedded` does differently from a served app: a script has no operator and no older version."""
+"""What differs in a program that owns its node: a `site`, or a script, which has no operator and no older version."""

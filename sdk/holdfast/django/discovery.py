@@ -37,6 +37,16 @@ def find_services(group: str | None = None, *, with_stores: bool = False) -> lis
     return list(dict.fromkeys(found))
 
 
+def task_databases() -> list[str]:
+    """Return the aliases of the databases into whose outboxes tasks are enqueued."""
+    if not _has_task_backend():
+        return []
+    from holdfast.django.tasks import Backend
+    from holdfast.django.tasks._api import task_backends
+
+    return [backend.database for backend in task_backends.all() if isinstance(backend, Backend)]
+
+
 def project_version(services: Sequence[ServiceBase]) -> str:
     """Return a hash of the services and of the project's apps. Raises DefinitionError.
 

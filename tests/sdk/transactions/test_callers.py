@@ -234,3 +234,25 @@ async def test_a_changed_private_name_of_sqlalchemy_causes_one_warning(shop, is_
     step = transaction_step(shop.connect())(lambda session: session.connection().exec_driver_sql(TAKE).rowcount)
     assert await run_once(lambda: [step(), step()]) == [1, 1]
     assert caplog.text.count("private names") == is_renamed
+
+
+@pytest.mark.parametrize("shop", ["sqlite session", ON_POSTGRES[-3]], indirect=True)
+async def test_the_callers_own_block_survives_a_failure_and_refuses_changes_after_a_commit(shop):
+    async def take(db, fails):
+        await db.run(TAKE)
+        if fails:
+            raise ValueError
+
+    async def caller(db, step):
+        with db.given.begin(), db.given.begin_nested(), suppress(ValueError):
+            db.given.add(Note(id=2, text="kept"))
+            await step(True)
+        with db.given.begin():
+            note = db.given.get(Note, 1)
+            note.text = "paid"
+            await step(False)
+            with pytest.raises(sa.exc.InvalidRequestError, match="closed transaction"):
+                note.text = "too late"
+
+    await run_caller(shop, caller, take)
+    assert (notes(shop), shop.taken) == (["paid", "kept"], 1)

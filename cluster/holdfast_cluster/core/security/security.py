@@ -65,7 +65,7 @@ def open_security(config: Config) -> Security:
     """Raises TlsError, TokensError, IdentityError."""
     given = config.security
     missing = missing_security_settings(config)
-    if missing:
+    if missing and not config.listen.on_unix_socket:  # Only its user can open the socket of an embedded node.
         what = "everyone who reaches %s has the access that %s would restrict (security.insecure is set)"
         logger.warning(what, config.listen.host, ", ".join(missing))
     clients, nodes = (

@@ -31,8 +31,14 @@ _RESOLVER_SCHEME = re.compile(r"^(?:ipv4:|ipv6:|dns:(?:///)?)(?=.*:)")
 
 class Address(NamedTuple):
     target: str
-    """host:port"""
+    """host:port, or unix:path"""
     wants_tls: bool
+
+
+def _socket_path(target: str) -> str:
+    """Return the path of a Unix socket, or an empty string for another address. ``unix:8081`` names a host."""
+    scheme, _, path = target.partition(":")
+    return path if scheme == "unix" and not path.isdecimal() else ""
 
 
 def parse_addresses(given: str) -> list[Address]:
@@ -40,7 +46,7 @@ def parse_addresses(given: str) -> list[Address]:
     addresses: list[Address] = []
     for name in filter(None, re.split(r"[,;\s]+", text.strip_input(given))):
         try:
-            target = text.host_port(_RESOLVER_SCHEME.sub("", name))
+            target = name if _socket_path(name) else text.host_port(_RESOLVER_SCHEME.sub("", name))
             addresses.append(Address(target, name.lower().startswith(("grpcs://", "https://"))))
         except text.Unreadable as error:
             raise DefinitionError(f"can't connect to {name!r} (connect=..., HOLDFAST_CONNECT): it {error}") from None
@@ -70,12 +76,14 @@ class Dialer:
 
     async def connect(self, target: str, seconds_max: float = CONNECT_SECONDS_MAX) -> Http2Protocol:
         """Raises OSError, which includes TimeoutError."""
-        host, _, port = target.rpartition(":")
+        path = _socket_path(target)
+        host, _, port = ("localhost:0" if path else target).rpartition(":")
         try:
             async with asyncio.timeout(seconds_max):
                 return await http2.connect(
                     host.strip("[]"),
                     int(port),
+                    unix=path,
                     tls=self._tls_context(),
                     settings=SETTINGS,
                     keepalive_s=KEEPALIVE_SECONDS,

@@ -40,6 +40,10 @@ class Backend(BaseTaskBackend):
             raise ImproperlyConfigured(f"TASKS[{alias!r}] needs 'holdfast.django' in INSTALLED_APPS")
         self._options = parse_options(alias, self.options, self.queues)
 
+    @property
+    def database(self) -> str:
+        return self._options.database
+
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         from holdfast.django.models import TaskRecord
         from holdfast.django.tasks.results import result_of

@@ -94,8 +94,8 @@ def shape_of(record: pb.IngestRecord) -> Shape:
     return target.service, target.handler, target.HasField("key")
 
 
-def table_of(address: str) -> Table:
-    """Return the table for a SQLAlchemy-style URL or a file's path. Raises Unreadable."""
+def table_of(address: str, directory: Path = Path()) -> Table:
+    """Return the table for a SQLAlchemy-style URL or a file's path, relative to ``directory``. Raises Unreadable."""
     plain = strip_input(address).removeprefix("jdbc:")
     scheme, colon, rest = plain.partition("://")
     kind = scheme.partition("+")[0].lower()
@@ -104,10 +104,10 @@ def table_of(address: str) -> Table:
 
         return Table(PostgresDatabase(f"postgresql://{rest}"))
     if colon and kind == "sqlite":
-        return Table(SqliteDatabase(Path(unquote(rest.removeprefix("/").partition("?")[0]))))
+        return Table(SqliteDatabase(directory / unquote(rest.removeprefix("/").partition("?")[0])))
     if colon or not plain:
         raise Unreadable(f"the outbox supports PostgreSQL and SQLite, not {kind or 'nothing'!r}")
-    return Table(SqliteDatabase(Path(file_path(plain))))
+    return Table(SqliteDatabase(directory / file_path(plain)))
 
 
 class Table:

@@ -11,11 +11,12 @@ from django.core.management.base import BaseCommand, CommandError
 from django.db import connections
 
 from holdfast.discovery import check_services
+from holdfast.django._outbox_addresses import outbox_addresses
 from holdfast.django._settings import configured_codec, configured_interceptors
 from holdfast.django.connections import DatabaseConnections
 from holdfast.django.discovery import MODULE, find_services, project_version
 from holdfast.endpoint import HANDLER_THREADS_MAX, SHUTDOWN_SECONDS, STEP_THREADS_MAX, serve
-from holdfast.errors import DefinitionError
+from holdfast.errors import DefinitionError, FolderInUse
 from holdfast.retry_policy import to_ms
 from holdfast_proto.text import strip_input
 
@@ -30,6 +31,18 @@ class Command(BaseCommand):
             "--connect",
             metavar="HOST:PORT",
             help=f"gRPC addresses of nodes, separated by commas (default: HOLDFAST_CONNECT, or {DEFAULT_NODE})",
+        )
+        parser.add_argument(
+            "--data-dir",
+            metavar="FOLDER",
+            help="also run a node on this folder, and read the outboxes of the default database and of the tasks",
+        )
+        parser.add_argument(
+            "--outbox",
+            metavar="ALIAS",
+            action="append",
+            default=[],
+            help="with --data-dir, also read the outbox of this entry of DATABASES; may be repeated",
         )
         parser.add_argument(
             "--group",
@@ -66,6 +79,14 @@ class Command(BaseCommand):
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
+        has_node = options["data_dir"] is not None
+        if has_node and (options["connect"] or options["group"] is not None):
+            raise CommandError(
+                "--data-dir runs its own node, so it takes neither --connect nor --group; start a group's worker "
+                "beside it, with --connect unix:FOLDER/sockets/node.sock"
+            )
+        if options["outbox"] and not has_node:
+            raise CommandError("--outbox needs --data-dir; with a separate server, run `holdfast outbox` instead")
         if options["connect"]:
             os.environ["HOLDFAST_CONNECT"] = options["connect"]  # The variable overrides the argument of `serve`.
         try:
@@ -86,7 +107,9 @@ class Command(BaseCommand):
             connections.close_all()  # Checks and imports may have opened one in this thread, which runs no steps.
             serve(
                 services,
-                connect=DEFAULT_NODE,
+                connect=None if has_node else DEFAULT_NODE,
+                data_dir=options["data_dir"],
+                outbox=outbox_addresses(options["outbox"]) if has_node else None,
                 version=version,
                 interceptors=[DatabaseConnections(), *configured_interceptors()],
                 codec=configured_codec(),
@@ -99,7 +122,7 @@ class Command(BaseCommand):
                 calls_max=options["calls_max"],
                 replace_hung_after=options["replace_hung_after"],
             )
-        except (DefinitionError, ImproperlyConfigured) as error:
+        except (DefinitionError, FolderInUse, ImproperlyConfigured) as error:
             raise CommandError(str(error)) from error
 
 

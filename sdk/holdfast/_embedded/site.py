@@ -1,0 +1,98 @@
+"""The node of ``serve(data_dir=...)``, which lets a small site run with one background command.
+
+::
+
+    the command ─┬─ the node and the outbox readers ◀── a Unix socket ── web processes, the CLI
+                 └─ worker processes, if it supervises any; otherwise it is the worker itself
+
+The handlers are ordinary workers of that node. So all options of a worker apply, and changed code takes over an
+invocation only if it can replay its journal.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import os
+from collections.abc import Coroutine, Iterable
+from contextlib import ExitStack
+from pathlib import Path
+
+from holdfast._sdk_logger import SdkLogger
+from holdfast.errors import DefinitionError, FolderInUse
+from holdfast_proto.installation import require_server
+from holdfast_proto.namespaces import NAMESPACE_VARIABLE
+
+logger = SdkLogger()
+
+PathName = str | os.PathLike[str]
+CLUSTER_VARIABLES = "HOLDFAST_CONNECT", "HOLDFAST_REGISTER", NAMESPACE_VARIABLE
+"""They would send the handlers elsewhere, and leave the folder's work undone."""
+
+
+def site_of(
+    data_dir: PathName | None,
+    outbox: PathName | Iterable[PathName] | None,
+    *,
+    is_dev: bool,
+    **cluster_options: object,
+) -> Site | None:
+    """Return None unless `serve` must run a node. Raises DefinitionError, ImportError and OSError."""
+    if data_dir is None:
+        if outbox is not None:
+            raise DefinitionError("outbox needs data_dir; with a separate server, run `holdfast outbox` instead")
+        return None
+    if not os.fspath(data_dir):
+        raise DefinitionError("data_dir is empty; name the directory in which the node keeps its data")
+    given = [name for name, value in cluster_options.items() if value]
+    if given := given + [name for name in CLUSTER_VARIABLES if os.environ.get(name)]:
+        raise DefinitionError(f"data_dir runs a node of its own on a Unix socket, so remove {' and '.join(given)}")
+    if is_dev:
+        advice = "; run `holdfast outbox` to read the outbox" if outbox else ""
+        logger.warning("`holdfast dev` has its own node, so data_dir is not used%s", advice)
+        return None
+    os.environ.pop("HOLDFAST_CONNECT", None)  # An empty one would keep the handlers from connecting.
+    outboxes = [outbox] if isinstance(outbox, str | os.PathLike) else outbox or ()
+    return Site(Path(data_dir).expanduser().resolve(), tuple(dict.fromkeys(os.fspath(each) for each in outboxes)))
+
+
+class Site:
+    """Each worker process creates one for its `address`, but only the first process calls `run`."""
+
+    def __init__(self, path: Path, outboxes: tuple[str, ...]) -> None:
+        require_server("serve(data_dir=...)")
+        from holdfast_cluster.embedding import node_address_in
+
+        self._path = path
+        self._outboxes = outboxes
+        until_exit = ExitStack()
+        atexit.register(until_exit.close)
+        self.address = node_address_in(path, until_exit)
+
+    async def run(self, serving: Coroutine[object, None, int]) -> int:
+        """Run the node for as long as ``serving`` lasts, and return its result.
+
+        Raises FolderInUse, OSError, and DefinitionError for a setting or a database's address."""
+        from holdfast_cluster import embedding
+
+        with ExitStack() as cleanup:
+            cleanup.callback(serving.close)
+            try:
+                folder = await embedding.Folder.acquire(self._path)
+                cleanup.callback(folder.close)
+                options = embedding.SiteOptions(self._outboxes, os.getcwd())
+                node = embedding.NodeProcess(folder, {}, has_ui=False, on_notice=lambda _: None, site=options)
+                cleanup.callback(node.kill)
+                await node.serve()
+            except embedding.FolderLocked as error:
+                raise FolderInUse(str(error)) from None
+            except ValueError as error:
+                raise DefinitionError(str(error)) from None
+            logger.info("the node is ready; clients and commands need HOLDFAST_ADDRESS=%s", folder.public_address)
+            # `serving` installs its signal handlers before it first waits.
+            asyncio.get_running_loop().call_soon(embedding.announce_stop_on_sigterm)
+            try:
+                return await serving
+            finally:
+                folder.announce_stop()
+                await node.stop()

@@ -29,7 +29,6 @@ from functools import partial
 from os import getpid
 from threading import local
 from time import monotonic
-from types import CoroutineType
 from typing import Any, Protocol
 
 from holdfast._handler.attempt.invocation import Invocation
@@ -175,6 +174,10 @@ class _ThreadCall:
     @property
     def has_awaitable(self) -> bool:
         return type(self.value) not in _NEVER_AWAITABLE and inspect.isawaitable(self.value)
+
+    def close_coroutine(self) -> None:
+        if self.has_awaitable and inspect.iscoroutine(self.value):
+            self.value.close()
 
     def _note_open(self) -> None:
         self._is_opening = False
@@ -371,8 +374,7 @@ class Execution:
         call = self._call
         assert call is not None
         if self._step.phase is CANCELLED:
-            if type(call.value) is CoroutineType:
-                call.value.close()
+            call.close_coroutine()
         elif call.has_awaitable:  # such as `lambda: charge(card)` with an async charge
             self._run_task(_awaited(call.value))
         else:
@@ -390,8 +392,8 @@ class Execution:
         except asyncio.CancelledError as cancellation:
             clear_ended_frames(cancellation)
             error = asyncio.CancelledError("the step was cancelled by its own code")
-            if self._call is not None and type(self._call.value) is CoroutineType:
-                self._call.value.close()  # It may never have started.
+            if self._call is not None:
+                self._call.close_coroutine()  # It may never have started.
         if self._step.phase is not CANCELLED:
             self._done(self._step, task.result() if error is None else None, error)
         elif error is not None:

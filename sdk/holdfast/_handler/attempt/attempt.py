@@ -195,7 +195,8 @@ class Attempt:
         self._environment = environment
         invocation_id, is_queued = opening.invocation_id, opening.predecessor != 0
         self._journal = journal = environment.journal(invocation_id, frame_bytes_max)
-        journal.rules = min(journal.rules, opening.rules or UNANNOUNCED_RULES)  # A recorded command overrides this.
+        if opening.rules < journal.rules:
+            journal.limit_rules(opening.rules or UNANNOUNCED_RULES)
         # The `Journal.size` above which the app is warned. The input's size is subtracted when that arrives.
         self._warning_bytes = (opening.journal_bytes_max or JOURNAL_BYTES_DEFAULT) // WARNING_DIVISOR
         self._payloads = None if environment.codec is None else AttemptPayloads(environment.codec, opening.is_batch)

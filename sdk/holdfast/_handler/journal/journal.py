@@ -255,6 +255,10 @@ class Journal:
 
     # ---------------------------------------------------------------- from the node
 
+    def limit_rules(self, allowed: int) -> None:
+        """Begin under these rules at most. Call this before `load`, since a recorded journal keeps its own."""
+        self.rules = min(self.rules, allowed)
+
     def load(self, code: int, body: bytes) -> None:
         """Take a recorded entry, in journal order, before the handler starts. Raises DecodeError, ProtocolError."""
         if is_command(code):

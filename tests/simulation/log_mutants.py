@@ -275,8 +275,8 @@ LOG_MUTANTS = (
         "unjudged-peer-counts",
         "a node counts the promises of a peer whose standing it has not judged",
         f"{LOG}.rejoin.readmission",
-        "asks for it.\n            return False",
-        "asks for it.\n            return True",
+        "asks for it.\n        return False",
+        "asks for it.\n        return True",
         Tests("tests/log/rejoin/test_standings.py"),
     ),
     mutant(

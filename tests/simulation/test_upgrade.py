@@ -143,7 +143,11 @@ def test_a_finish_that_may_still_commit_is_not_reported_as_reversible():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("going_back", [(0,), (1,), (2,), (0, 1), (0, 1, 2)], ids=str)
+@pytest.mark.parametrize(
+    "going_back",
+    [(0, 1), *(pytest.param(each, marks=pytest.mark.long) for each in [(0,), (1,), (2,), (0, 1, 2)])],
+    ids=str,
+)
 def test_nodes_go_back_at_each_moment_of_a_finish(going_back):
     settings, reached = p.Settings(nodes=3, voters=3, finish_after_ms=4_000), set()
     work = [p.ClientCall(3.99 + n * 0.004, 4 * n, g.Program((g.Read(), g.Write(1))), "abc"[n % 3]) for n in range(6)]

@@ -27,7 +27,8 @@ from sqlalchemy.orm.exc import DetachedInstanceError
 from sqlmodel import Field, Relationship, Session, SQLModel, create_engine, select
 
 from holdfast import InvalidValue, TerminalError
-from holdfast.agents import _activity, _data, _objects, _shared, _working_copy
+from holdfast._values import handles
+from holdfast.agents import _activity, _data, _shared, _working_copy
 from holdfast.agents._shared import Shared
 from holdfast.agents._values import decode, encode
 
@@ -716,7 +717,7 @@ async def test_an_installed_class_is_data_if_it_holds_only_data_or_is_of_the_app
         cart.items, cart.lock = [], threading.Lock() if has_lock else None
         return {"cart": cart}
 
-    monkeypatch.setattr(_objects, "OWN_PACKAGES", {"httpx"} if is_own else set())
+    monkeypatch.setattr(handles, "OWN_PACKAGES", {"httpx"} if is_own else set())
     await step(Shared(new(), ()), lambda deps: deps["cart"].items.append(1), journal := [])
     assert replayed(new(), journal)["cart"].items == [1]
 

@@ -31,9 +31,9 @@ from pydantic import BaseModel
 
 from holdfast import InvalidValue
 from holdfast._values.classes.rows import is_row_class
+from holdfast._values.handles import attribute_reader, is_from_library, is_ordinary, is_resource
 from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents import _rows
-from holdfast.agents._objects import attribute_reader, is_from_library, is_ordinary, is_resource
 from holdfast.agents._values import AGENT_RULES, CLASSES_MAX, encode
 
 T = TypeVar("T")

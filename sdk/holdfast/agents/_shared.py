@@ -22,10 +22,10 @@ from types import coroutine
 from typing import Any, Self, TypeVar, cast
 from weakref import WeakValueDictionary
 
+from holdfast._values.handles import is_python_class
 from holdfast.agents._activity import Threads, follow
 from holdfast.agents._changes import Changes, apply_changes
 from holdfast.agents._data import is_data, is_object, is_shared_client, parts_among
-from holdfast.agents._objects import is_python_class
 from holdfast.agents._working_copy import WorkingCopy
 
 T = TypeVar("T")

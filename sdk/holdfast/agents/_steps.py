@@ -18,6 +18,8 @@ from hashlib import sha256
 from typing import Any, TypeAlias, cast
 
 from holdfast import Context, ExceptionType, Limit, RetryPolicy, TerminalError, set_step_details, settle_weight
+from holdfast._handler.sameness.mutable_data import retried_in_place
+from holdfast._values.handles import OWN_PACKAGES
 from holdfast.adapters import began_on_earlier_sdk, current_step, handler_module, skip_frames
 from holdfast.agents._approvals import ASKING_AGENT, request_approval
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
@@ -25,7 +27,6 @@ from holdfast.agents._items import ToolEnded, ToolStarted, shown_arguments
 from holdfast.agents._live_text import LiveText
 from holdfast.agents._model_errors import UnknownFailures, classify_provider_error
 from holdfast.agents._nesting import ENCLOSING_STEP, EnclosingStep, HandlerNeeded, needs_handler
-from holdfast.agents._objects import OWN_PACKAGES
 from holdfast.agents._options import AgentOptions, is_handler_code, tool_options
 from holdfast.agents._turn import ApprovalRequest, Approver, Decision
 from holdfast.context import StepOptions
@@ -81,8 +82,10 @@ _RECORD: Any = _RecordSerde()
 
 
 def _as_bytes(run: Callable[..., Awaitable[bytes | Exception]]) -> Callable[..., Awaitable[bytes]]:
-    """The handler gets only bytes, because the serde raises an exception instead of recording it."""
-    return cast("Callable[..., Awaitable[bytes]]", run)
+    """The handler gets only bytes, because the serde raises an exception instead of recording it.
+
+    An agent's step changes only a working copy of its data, so its retry needs no replay."""
+    return cast("Callable[..., Awaitable[bytes]]", retried_in_place(run))
 
 
 class AgentSteps:

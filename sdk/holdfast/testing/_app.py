@@ -93,6 +93,7 @@ class EngineApp:
             telemetry=telemetry,
             monotonic_ms=clock.now_ms,
             suspends_eagerly=replays,
+            replays_always=replays,
             is_strict=True,
         )
         self._wake = wake
@@ -104,8 +105,6 @@ class EngineApp:
         """Serve ``services`` at a new address, and return their manifest and that address. Raises DefinitionError."""
         checked = check_services(services)
         answer = with_encoded_inputs(manifest(checked), self._environment.codec)
-        if self._replays:
-            _suspend_at_every_await(answer)
         address = f"{HOST}:{FIRST_PORT + len(self._served)}"
         self._served[address] = served = _Served(handlers_of(checked, self._interceptors))
         self._start_session(served)
@@ -278,11 +277,3 @@ class EngineSteps(StepExecutor):
     def cancel(self, step: Step) -> None:
         self.running.pop(step, None)
         super().cancel(step)
-
-
-def _suspend_at_every_await(answer: ep.DiscoverResponse) -> None:
-    """Set all inactivity timeouts to zero, so that handlers are suspended and replayed at every await."""
-    for service in answer.services:
-        service.options.inactivity_timeout_ms = 0
-        for handler in service.handlers:
-            handler.options.inactivity_timeout_ms = 0

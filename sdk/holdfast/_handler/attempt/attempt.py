@@ -165,6 +165,7 @@ class Attempt:
         "_journal",
         "_known",
         "_may_adopt",
+        "_may_await_retry",
         "_opening",
         "_payloads",
         "_replayed",
@@ -209,6 +210,9 @@ class Attempt:
         self._known: KnownEntries | None = KnownEntries(opening, self._invocation, journal, environment.telemetry)
         self._replayed = 0  # notifications that had been replayed at the last heartbeat
         self._suspend_by_ms: int | None = None  # set when the node requests a suspension
+        self._may_await_retry = environment.replays_always  # until the node requests a suspension itself
+        if self._may_await_retry:
+            self._suspend_by_ms = 0
         self._held: list[bytes] = []  # commands that wait for the result of a step
         self._steps: AttemptSteps | None = None  # created with the first step
         self._may_adopt = not is_queued  # until the handler first blocks
@@ -315,6 +319,7 @@ class Attempt:
     def half_close(self) -> None:
         """Handle the node's request to suspend as soon as the handler is blocked and no step runs."""
         self._suspend_by_ms = self._environment.monotonic_ms() + SUSPEND_GRACE_MS
+        self._may_await_retry = False
         if self.turns is not None:
             self.turns.hurry()
 
@@ -638,7 +643,8 @@ class Attempt:
             if journal.cancels and self._steps is not None and runner.outcome is None:  # An epilogue lets steps end.
                 self._steps.interrupt(journal.cancelled_from, issuer.new_steps)
             steps: list[Step] = []
-            if issuer.new_steps:
+            failed = self._steps if self._steps is not None and self._steps.may_need_replay else None
+            if issuer.new_steps and not (failed is not None and failed.is_replay_due):
                 if self._is_speculative:
                     return  # No step starts before the calls ahead are durable; the confirmation leads here again.
                 # A recorded step that the handler has abandoned since, by a timeout or cancellation, is not restarted.
@@ -659,7 +665,7 @@ class Attempt:
                 self.send_frames(frames)
             if adopts and self._steps is not None:
                 self._steps.resume_adopted()
-            if self._suspend_by_ms is not None or runner.should_suspend:
+            if self._suspend_by_ms is not None or runner.should_suspend or failed is not None:
                 self.end_if_idle()
             if journal.signals is not None and (report := journal.signals.take_report()):
                 self._send_notice(report)
@@ -701,7 +707,7 @@ class Attempt:
         elif self._steps is None or self._steps.is_idle:
             self.suspend()
         else:  # The running steps finish first.
-            self._suspend_by_ms = self._environment.monotonic_ms()
+            self._suspend_by_ms, self._may_await_retry = self._environment.monotonic_ms(), False
             self.send_frames(self._journal.take_outgoing())
 
     def _create_steps(self) -> AttemptSteps:
@@ -948,18 +954,26 @@ class Attempt:
         return encode_frame(MessageType.LOG, self._invocation.take_lines())
 
     def end_if_idle(self) -> None:
-        """End an attempt that is failing or was asked to suspend, unless work is in progress."""
+        """End an attempt that is failing, was asked to suspend or needs a replay, unless work is in progress."""
         if self.phase is RUNNING:
             runner = self._runner
             assert runner is not None, "the handler has blocked, or has issued a step"
             if self._suspend_by_ms is not None or runner.should_suspend:
                 self._suspend_if_idle(runner)
+            elif (steps := self._steps) is not None and steps.may_need_replay and steps.needs_replay:
+                # Nobody is waiting for this attempt to end, so its results and failures become durable first.
+                is_durable = not steps.is_working and steps.passes_barrier()
+                if is_durable:
+                    self._suspend_if_idle(runner)
         elif self.phase is FAILING:
             self._fail_if_idle()
 
     def _suspend_if_idle(self, runner: Runner) -> None:
-        """Suspend, as the node or a handler that needs a thread has requested."""
+        """Suspend, as the node, a retry or a handler that needs a thread has requested."""
         if runner.is_blocked and (self._steps is None or self._steps.is_idle):
+            may_await_retry = self._may_await_retry and not runner.should_suspend
+            if may_await_retry and self._steps is not None and self._steps.retries_in_place:
+                return
             environment = self._environment
             in_time = self._suspend_by_ms is None or environment.monotonic_ms() < self._suspend_by_ms
             may_wait = (in_time or environment.steps.is_draining) and not environment.suspends_eagerly

@@ -39,6 +39,8 @@ class AttemptEnvironment:
     monotonic_ms: Callable[[], int] = monotonic_ms
     suspends_eagerly: bool = False
     """Suspend on request even if a step's result is about to arrive. Tests use this to replay at every await."""
+    replays_always: bool = False
+    """Suspend at every wait without a request, except for a retry in place: a replay would hide its faults in tests."""
     is_strict: bool = False
     """Treat an undo whose arguments have changed as a mismatch, as tests and checks do. Otherwise it is logged."""
     is_embedded: bool = False

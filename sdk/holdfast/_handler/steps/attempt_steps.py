@@ -17,7 +17,7 @@ from holdfast._handler.attempt.node_features import UNTIL_UPGRADED
 from holdfast._handler.diagnostics.failure import is_programming_error, with_advice
 from holdfast._handler.journal import commands
 from holdfast._handler.sameness.detached import is_same_step
-from holdfast._handler.steps import at_most_once, final_failures, proposals
+from holdfast._handler.steps import at_most_once, final_failures, proposals, retry_arguments
 from holdfast._handler.steps.barrier import Barrier
 from holdfast._handler.steps.execution import NotBegun
 from holdfast._handler.steps.executor import PROPOSAL_OVERHEAD_BYTES, StepExecutor
@@ -86,6 +86,7 @@ class AttemptSteps:
         "executing",
         "has_postponed",
         "has_withheld",
+        "may_need_replay",
         "postpones",
         "progress",
         "value_bytes_max",
@@ -125,6 +126,8 @@ class AttemptSteps:
         self.postpones = False
         """Whether `UNINFORMED_WAIT_MS_MAX` applies."""
         self.has_postponed = False
+        self.may_need_replay = False
+        """Whether a step with mutable data has failed. Until then, nobody has to ask `needs_replay`."""
         self.has_withheld = False
         """Whether steps were left to the next attempt, because this process drains or Ctrl-C has interrupted them."""
         self.progress: ProgressSender | None = None
@@ -188,6 +191,21 @@ class AttemptSteps:
     def awaiting_retry(self) -> list[int]:
         """The completion ids of the failed steps whose results the handler still needs."""
         return [number for number, step in self._backing_off.items() if not step.is_settled]
+
+    @property
+    def needs_replay(self) -> bool:
+        """Whether no step runs, and a failed one is left to the next attempt; see `retry_arguments`."""
+        return self.is_idle and any(step.needs_replay and not step.is_settled for step in self._backing_off.values())
+
+    @property
+    def is_replay_due(self) -> bool:
+        """Whether that retry is due. Then no step may begin, or a loop of steps could put it off for ever."""
+        return self.is_idle and any(step.is_due and not step.is_settled for step in self._backing_off.values())
+
+    @property
+    def retries_in_place(self) -> bool:
+        """Whether a step has failed in this attempt, and a worker would keep the attempt open for its retry."""
+        return any(step.error and not step.is_settled for step in self._backing_off.values()) and not self.needs_replay
 
     def continue_back_offs(self, issued: list[Step], recorded: Sequence[ep.StepReport]) -> list[Step]:
         """Resume the back-offs that an earlier attempt started. Return the other issued steps."""
@@ -268,6 +286,8 @@ class AttemptSteps:
                 steps = self._without_waiting(steps)
                 break
         self.executing.update(steps)
+        if len(self.executing) > 1:
+            retry_arguments.watch(steps, self._owner.definition.function)
         for step in steps:
             if step.phase is CANCELLED:
                 continue  # An earlier step failed immediately and ended the attempt.
@@ -773,10 +793,14 @@ class AttemptSteps:
         if step.is_settled:  # A replay would not start it again either.
             self._drop(step)
             return
+        needs_replay = retry_arguments.needs_replay(step, self._owner.definition.function)
         message = self._owner.describe_failure(error, step, own_delay_ms(step, self._elapsed_ms(step)))
         if step.phase is CANCELLED:
             return  # An observer of the failure has ended the attempt.
         step.back_off(self._executor.now_ms(), error=message.SerializeToString())
+        if needs_replay:
+            step.require_replay()
+            self.may_need_replay = True
         self._backing_off[step.completion_id] = step
         self._release_permit(step)
         self._report_failure(step)
@@ -804,15 +828,26 @@ class AttemptSteps:
 
     def retry(self, number: int) -> None:
         """Run a failed step again, as the node allows it."""
-        step = self._backing_off.pop(number, None)
-        if step is None:
+        step = self._backing_off.get(number)
+        if step is None or (self.may_need_replay and not step.is_settled and self._hold_retry(step)):
             self._report_if_idle()
             return
+        del self._backing_off[number]
         if step.is_settled:
             self._ended(step)
             self._report_if_idle()
             return
+        if len(self.executing) > 1 and not step.error:  # It has failed in an earlier attempt, so its arguments are new.
+            retry_arguments.watch([step], self._owner.definition.function)
         self._restart(step)
+
+    def _hold_retry(self, step: Step) -> bool:
+        """Leave a retry that is due to the next attempt, if that is necessary. Return whether it is."""
+        if self.needs_replay:
+            step.hold_retry("")
+        elif step.needs_replay and (name := retry_arguments.changed_argument(step, self._owner.definition.function)):
+            step.hold_retry(name)
+        return step.is_due
 
     def _report_if_idle(self) -> None:
         """Report when only failed steps remain, so that the node knows that ending the attempt interrupts nothing."""
@@ -836,8 +871,9 @@ class AttemptSteps:
     def _retry_unrecorded(self, step: Step, error: BaseException) -> None:
         """Retry for a node that records only failed attempts.
 
-        The attempt ends, unless other steps run: they must not be repeated, so the step is retried here."""
-        if len(self.executing) == 1:
+        The attempt ends, unless other steps run: they must not be repeated, so the step is retried here. If it has
+        changed its arguments, the attempt ends after those steps."""
+        if len(self.executing) == 1 or retry_arguments.changed_argument(step, self._owner.definition.function):
             self._owner.fail(error, step, own_delay_ms(step, self._elapsed_ms(step)))
             return
         delay_ms = own_delay_ms(step, self._elapsed_ms(step))

@@ -8,12 +8,16 @@ from holdfast._handler.attempt.invocation import ActiveAttempt
 from holdfast._handler.steps.detached import AttachedAttempt
 from holdfast._handler.steps.isolation import AttemptTurns
 from holdfast._handler.steps.step import Step
+from holdfast.handler import HandlerDefinition
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 
 
 class StepOwner(ActiveAttempt, AttachedAttempt, Protocol):
     """The interface that `AttemptSteps` needs from its attempt."""
+
+    @property
+    def definition(self) -> HandlerDefinition: ...
 
     def encode_ahead(self, frame: bytes) -> None:
         """Apply the codec, if there is one, to a frame that is about to be proposed. Raises CodecFailed."""

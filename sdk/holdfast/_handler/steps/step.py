@@ -14,7 +14,7 @@ An *execution* is one pass from QUEUED to FINISHED, which a retry repeats.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextvars import Context
 from enum import IntEnum, auto
 from functools import partial
@@ -29,6 +29,7 @@ from holdfast._handler.attempt.interception import AroundStep
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.capacity.threads import Job, describe
 from holdfast._handler.diagnostics.location import caller
+from holdfast._handler.sameness.fingerprint import Argument
 from holdfast._handler.steps.error_frames import clear_ended_frames
 from holdfast._handler.steps.exceptions import DeclaredExceptions
 from holdfast._handler.steps.notes import StepNotes
@@ -298,6 +299,10 @@ class Step(msgspec.Struct, eq=False):
     outcome: tuple[Any, BaseException | None] | None = None  # in FINISHED, while it is detached
     retry_timer: Cancellable | None = None  # in BACKING_OFF, if this process times the back-off
     error: bytes = b""  # in BACKING_OFF: its last failure as an ErrorMessage, unless the node had recorded that
+    needs_replay: bool = False  # in BACKING_OFF: its retry is left to the next attempt; see `retry_arguments`
+    is_due: bool = False  # with `needs_replay`: its back-off is over
+    changed_argument: str = ""  # with `is_due`: why it is not retried beside the steps that still run
+    watched: Sequence[Argument] = ()  # its arguments as the handler passed them, if it began beside other steps
     proposal: bytes = b""  # in PROPOSED: the frame with its result
     start_token: int = 0  # the token with which it has asked to start, as long as its function may not have been called
     is_start_allowed: bool = False  # with `start_token`: the node has accepted it, in this attempt
@@ -417,7 +422,7 @@ class Step(msgspec.Struct, eq=False):
 
     def end_back_off(self) -> None:
         self._enter(ISSUED)
-        self.retry_timer, self.error, self.queued_ms = None, b"", None
+        self.retry_timer, self.error, self.queued_ms, self.needs_replay = None, b"", None, False
 
     def cancel(self) -> None:
         """Stop its execution or its back-off. A thread can't be stopped, so its result is dropped."""
@@ -527,6 +532,16 @@ class Step(msgspec.Struct, eq=False):
 
     def request_delay(self, delay_ms: int | None) -> None:
         self.requested_ms = delay_ms
+
+    def watch(self, arguments: Sequence[Argument]) -> None:
+        self.watched = arguments
+
+    def require_replay(self) -> None:
+        self.needs_replay = True
+
+    def hold_retry(self, changed_argument: str) -> None:
+        """Stay in BACKING_OFF until the attempt ends, although the retry is due."""
+        self.needs_replay, self.is_due, self.changed_argument = True, True, changed_argument
 
     def forbid_retries(self) -> None:
         self.is_last_attempt = True

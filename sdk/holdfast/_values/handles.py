@@ -17,8 +17,8 @@ from pathlib import PurePath
 from types import MemberDescriptorType
 from typing import Any, cast
 
-from holdfast.agents._values import CLASSES_MAX
-
+CLASSES_MAX = 1_000
+"""Limit on the classes whose properties are cached."""
 OWN_PACKAGES: set[str] = set()
 """The top-level packages of the handlers that have run agents. They are no libraries, even if they are installed."""
 
@@ -37,11 +37,25 @@ def is_resource(value: object) -> bool:
 
 def is_python_class(kind: Any) -> bool:
     """Return whether a class is no handle's, and has all state in attributes, unlike a C type or a proxy."""
-    is_own = _HANDLE_PACKAGES.isdisjoint(map(_package_of, kind.__mro__)) and not is_from_library(kind)
-    if _has_method(kind, _HANDLE_METHODS if is_own else _RESOURCE_METHODS):
+    if is_client_class(kind, OWN_PACKAGES):
         return False
     if any({"__call__", "__class__"} & vars(base).keys() for base in kind.__mro__[:-1]):
         return False
+    return has_only_attributes(kind)
+
+
+def is_own_class(kind: Any, own_packages: set[str]) -> bool:
+    """Return whether a class and all its bases are the application's."""
+    return _HANDLE_PACKAGES.isdisjoint(map(package_of, kind.__mro__)) and _installed_packages(kind) <= own_packages
+
+
+def is_client_class(kind: Any, own_packages: set[str]) -> bool:
+    """Return whether the methods of a class show that its instances are handles."""
+    return _has_method(kind, _HANDLE_METHODS if is_own_class(kind, own_packages) else _RESOURCE_METHODS)
+
+
+def has_only_attributes(kind: Any) -> bool:
+    """Return whether no base of a class keeps state in C. This creates an instance, so it must have no finalizer."""
     try:
         object.__new__(kind)
     except TypeError:
@@ -50,7 +64,7 @@ def is_python_class(kind: Any) -> bool:
 
 
 def is_ordinary(kind: Any) -> bool:
-    return is_python_class(kind) and _HANDLE_PACKAGES.isdisjoint(map(_package_of, kind.__mro__))
+    return is_python_class(kind) and _HANDLE_PACKAGES.isdisjoint(map(package_of, kind.__mro__))
 
 
 def is_from_library(kind: Any) -> bool:
@@ -76,7 +90,7 @@ def _has_method(kind: Any, names: tuple[str, ...]) -> bool:
     return any(callable(getattr(kind, name, None)) for name in names)
 
 
-def _package_of(kind: Any) -> str:
+def package_of(kind: Any) -> str:
     return str(kind.__module__).partition(".")[0]
 
 
@@ -86,4 +100,4 @@ def _installed_packages(kind: Any) -> frozenset[str]:
         file = getattr(sys.modules.get(base.__module__), "__file__", None) or ""
         return not {"site-packages", "dist-packages"}.isdisjoint(PurePath(file).parts)
 
-    return frozenset(map(_package_of, filter(is_installed, kind.__mro__))) - {"typing_extensions"}
+    return frozenset(map(package_of, filter(is_installed, kind.__mro__))) - {"typing_extensions"}

@@ -1,0 +1,129 @@
+"""Which values make a failed step need a replay, and which changes a fingerprint notices."""
+
+import asyncio
+import io
+import logging
+import queue
+import random
+import socket
+import tempfile
+import threading
+from collections import UserDict, deque
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from decimal import Decimal
+from email.message import EmailMessage
+from functools import cache, partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import httpx
+import msgspec
+import numpy as np
+import pandas as pd
+import pydantic
+import pytest
+
+from holdfast._handler.sameness.fingerprint import BYTES_MAX, fingerprint_arguments, may_have_changed, name_of
+from holdfast._handler.sameness.mutable_data import holds_mutable_data, retried_in_place
+
+
+@dataclass(frozen=True)
+class Frozen:
+    value: Any
+
+
+class Model(pydantic.BaseModel, extra="allow"):
+    amount: int = 1
+
+
+class Struct(msgspec.Struct):
+    amount: int = 1
+
+
+class Ticket:
+    def __init__(self) -> None:
+        self.is_open, self.lock, self.itself = True, threading.Lock(), self
+
+    def close(self) -> None:
+        self.is_open = False
+
+
+def load(first: Any = None, second: Any = None) -> None:
+    pass
+
+
+def table() -> pd.DataFrame:
+    return pd.DataFrame({"amount": [1.5, None], "day": pd.to_datetime(["2030-01-01", None]), "name": ["a", "b"]})
+
+
+def is_data(value: Any) -> set[bool]:
+    """Return the answers for all the ways in which a step can hold a value."""
+    calls = [(load, [value]), (load, [(1, Frozen(value))]), (partial(load, second=value), []), (lambda: value, [])]
+    return {holds_mutable_data(function, arguments, "tests") for function, arguments in calls}
+
+
+CHANGES = {
+    "nested list": (lambda: {"rows": [(1, [2])]}, lambda it: it["rows"][0][1].append(3)),
+    "type of a number": (lambda: [1], lambda it: it.append(float(it.pop()))),
+    "key": (lambda: {"a": 1}, lambda it: it.update(b=it.pop("a"))),
+    "set": (lambda: {1}, set.pop),
+    "deque": (lambda: deque([1, 2]), deque.rotate),
+    "mapping": (lambda: UserDict(a=1), lambda it: it.update(a=2)),
+    "namespace": (SimpleNamespace, lambda it: setattr(it, "amount", 2)),
+    "model": (Model, lambda it: setattr(it, "amount", 2)),
+    "extra field": (Model, lambda it: setattr(it, "other", 2)),
+    "struct": (Struct, lambda it: setattr(it, "amount", 2)),
+    "object": (Ticket, Ticket.close),
+    "method": (lambda: Ticket().close, lambda it: it()),
+    "built-in method": (lambda: [1].pop, lambda it: it()),
+    "mail": (EmailMessage, lambda it: it.add_header("To", "ada@example.com")),
+    "bytes": (lambda: bytearray(b"ab"), bytearray.reverse),
+    "array": (lambda: np.ones((2, 2)).T, lambda it: it.fill(2)),
+    "table": (table, lambda it: it.update({"amount": [2.5, 1]})),
+    "column names": (table, lambda it: setattr(it, "columns", ["a", "b", "c"])),
+    "file": (lambda: io.BytesIO(b"ab"), io.BytesIO.read),
+}
+
+
+@pytest.mark.parametrize("name", CHANGES)
+def test_a_change_of_data_is_noticed(name: str) -> None:
+    create, change = CHANGES[name]
+    value = create()
+    assert is_data(value) == {True}
+    [argument] = fingerprint_arguments(load, (value,), {}, "tests", {})
+    assert not may_have_changed(argument, "tests")
+    change(value)
+    assert may_have_changed(argument, "tests")
+
+
+def test_data_that_is_large_or_unreadable_counts_as_changed() -> None:
+    large = [bytearray(BYTES_MAX + 1), [0] * BYTES_MAX, [[] for _ in range(2_000)]]
+    with tempfile.NamedTemporaryFile() as file:
+        for value in (*large, iter([1]), random.Random(), file):
+            assert is_data(value) == {True}
+            assert may_have_changed(*fingerprint_arguments(load, (value,), {}, "tests", {}), "tests")
+
+
+def test_constants_and_handles_are_no_data() -> None:
+    constants = ["a", Decimal(1), datetime.now(UTC), Path(), frozenset({1}), Ticket, print, load, cache(load)]
+    handles = [mock.MagicMock(), mock.AsyncMock(), threading.Lock(), asyncio.Event(), queue.Queue(), logging.root]
+    with httpx.Client() as client, socket.socket() as connection:
+        for value in (*constants, *handles, client, client.get, connection):
+            assert is_data(value) == {False}, value
+
+
+def test_a_step_with_a_working_copy_needs_no_replay() -> None:
+    function = retried_in_place(lambda rows: None)
+    assert not holds_mutable_data(function, [[]], "tests")
+    assert fingerprint_arguments(function, ([],), {}, "tests", {}) == []
+
+
+@pytest.mark.parametrize(
+    ("function", "names"),
+    [(partial(load, []), ["first", "second"]), ([].insert, ["index", "self"]), (lambda *_: None, ["#1"])],
+)
+def test_arguments_are_named_after_their_parameters(function: Any, names: list[str]) -> None:
+    assert [name_of(each, function) for each in fingerprint_arguments(function, ([],), {}, "tests", {})] == names

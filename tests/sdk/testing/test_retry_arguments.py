@@ -1,0 +1,127 @@
+"""When a failed step with mutable data is retried beside other work. The steps run on virtual time."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from holdfast import Context, RetryPolicy, Service
+from tests.cluster.troubles.watched_rig import WatchedRig, play
+
+Handler = Callable[[Context], Awaitable[None]]
+SHARED = [2500]
+
+
+class Warehouse:
+    """Its ledger has the second and the amount of each execution."""
+
+    def __init__(self, directory: Path) -> None:
+        self.ledger: list[tuple[int, Any]] = []
+        self.starts, self.failures, self.is_loaded = 0, 1, asyncio.Event()
+        self._directory = directory
+
+    def connect(self) -> None:
+        """This makes it a client."""
+
+    def _note(self, entry: Any) -> None:
+        self.ledger.append((int(asyncio.get_running_loop().time()), entry))
+
+    async def load(self, amounts: list[int], divisor: int = 10, seconds: int = 0) -> None:
+        amounts[0] //= divisor
+        self._note(amounts[0])
+        await asyncio.sleep(seconds)
+        if self.failures:
+            self.failures -= 1
+            raise ConnectionError
+        self.is_loaded.set()
+
+    async def work(self, seconds: int) -> None:
+        self._note("work")
+        await asyncio.sleep(seconds)
+
+    def run(self, body: Handler) -> list[tuple[int, Any]]:
+        jobs = Service("jobs")
+
+        @jobs.handler(retry=RetryPolicy(initial_interval=1, factor=1))
+        async def job(ctx: Context) -> None:
+            self.starts += 1
+            await body(ctx)
+
+        async def scenario(rig: WatchedRig) -> None:
+            await rig.deploy([jobs], take_over=False)
+            await asyncio.wait_for(rig.client.call(job), 50)
+
+        play(scenario, 0, self._directory)
+        return self.ledger
+
+
+@pytest.fixture
+def house(tmp_path: Path) -> Warehouse:
+    return Warehouse(tmp_path)
+
+
+def test_each_failure_costs_one_replay_and_keeps_its_delay(house: Warehouse) -> None:
+    house.failures = 2
+    assert house.run(lambda ctx: ctx.run(house.load, [2500])) == [(0, 250), (1, 250), (2, 250)]
+    assert house.starts == 3
+
+
+@pytest.mark.parametrize(("amounts", "divisor"), [([2500], 10), ([250] * 10_000, 1)], ids=["changed", "large"])
+def test_the_retry_waits_for_a_parallel_step(house: Warehouse, amounts: list[int], divisor: int) -> None:
+    async def body(ctx: Context) -> None:
+        await asyncio.gather(ctx.run(house.load, amounts.copy(), divisor), ctx.run(house.work, 20))
+
+    assert house.run(body) == [(0, 250), (0, "work"), (20, 250)]
+
+
+def test_a_back_off_from_an_earlier_attempt_is_protected_too(house: Warehouse) -> None:
+    async def body(ctx: Context) -> None:
+        loaded = ctx.run(house.load, [2500])
+        await ctx.sleep(0.5)
+        await asyncio.gather(loaded, ctx.run(house.work, 20))
+
+    house.failures = 2
+    assert house.run(body) == [(0, 250), (0, "work"), (1, 250), (20, 250)]
+
+
+@pytest.mark.parametrize("case", ["unchanged", "closure", "module-level", "later neighbour"])
+def test_a_neighbour_that_waits_for_the_retry_does_not_block_it(house: Warehouse, case: str) -> None:
+    async def body(ctx: Context) -> None:
+        amounts = [2500]
+
+        async def closure() -> None:
+            await house.load(amounts)
+
+        if case == "later neighbour":
+            loaded = ctx.run(house.load, amounts, seconds=5)
+            await ctx.sleep(1)
+        elif case == "closure":
+            loaded = ctx.run(closure)
+        else:
+            loaded = ctx.run(house.load, amounts, 1) if case == "unchanged" else ctx.run(house.load, SHARED)
+        await asyncio.gather(loaded, ctx.run(house.is_loaded.wait))
+
+    house.failures = 2
+    assert (len(house.run(body)), house.starts) == (3, 1)
+
+
+def test_a_loop_of_steps_does_not_put_the_retry_off(house: Warehouse) -> None:
+    async def body(ctx: Context) -> None:
+        loaded = ctx.run(house.load, [2500])
+        while not loaded.done():
+            await ctx.step(at_most_once=True)(house.work, 5)
+
+    assert house.run(body) == [(0, 250), (0, "work"), (5, 250), (5, "work")]
+
+
+def test_a_retry_that_the_handler_has_given_up_needs_no_replay(house: Warehouse) -> None:
+    async def body(ctx: Context) -> None:
+        working = ctx.run(house.work, 10)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(ctx.run(house.load, [2500]), 5)
+        await working
+        await ctx.run(house.work, 0)
+
+    assert (house.run(body), house.starts) == ([(0, "work"), (0, 250), (10, "work")], 1)

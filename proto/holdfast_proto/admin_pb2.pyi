@@ -2085,6 +2085,8 @@ class Cause(_message.Message):
     DETAIL_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     IS_CANARY_FIELD_NUMBER: _builtins.int
+    STEP_WAIT_FIELD_NUMBER: _builtins.int
+    ARGUMENT_FIELD_NUMBER: _builtins.int
     text: _builtins.str
     """"it sleeps until 2026-01-01 08:00:00.000 UTC" """
     since_ms: _builtins.int
@@ -2117,6 +2119,10 @@ class Cause(_message.Message):
     """For a failure or a pause, the version of workers that the invocation is on."""
     is_canary: _builtins.bool
     """True if that version is ramped, even to 0, and is not the version in use."""
+    step_wait: _protocol_pb2.StepWait.Kind.ValueType
+    """For STEP and STEP_RETRY, if the app reports such a wait."""
+    argument: _builtins.str
+    """If step_wait is RETRY, the parameter whose value may have changed."""
     @_builtins.property
     def usage(self) -> Global___LimitUsage: ...
     def __init__(
@@ -2146,10 +2152,12 @@ class Cause(_message.Message):
         detail: _builtins.str = ...,
         version: _builtins.str = ...,
         is_canary: _builtins.bool = ...,
+        step_wait: _protocol_pb2.StepWait.Kind.ValueType = ...,
+        argument: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_failure_code", b"_failure_code", "_number", b"_number", "failure_code", b"failure_code", "number", b"number", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_failure_code", b"_failure_code", "_number", b"_number", "address", b"address", "at_ms", b"at_ms", "awaited", b"awaited", "count", b"count", "deployment_id", b"deployment_id", "detail", b"detail", "failure_code", b"failure_code", "handler", b"handler", "is_canary", b"is_canary", "is_uncovered", b"is_uncovered", "key", b"key", "kind", b"kind", "leads_to", b"leads_to", "limit", b"limit", "name", b"name", "number", b"number", "other_id", b"other_id", "remedy", b"remedy", "service", b"service", "similar", b"similar", "since_ms", b"since_ms", "text", b"text", "usage", b"usage", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_failure_code", b"_failure_code", "_number", b"_number", "address", b"address", "argument", b"argument", "at_ms", b"at_ms", "awaited", b"awaited", "count", b"count", "deployment_id", b"deployment_id", "detail", b"detail", "failure_code", b"failure_code", "handler", b"handler", "is_canary", b"is_canary", "is_uncovered", b"is_uncovered", "key", b"key", "kind", b"kind", "leads_to", b"leads_to", "limit", b"limit", "name", b"name", "number", b"number", "other_id", b"other_id", "remedy", b"remedy", "service", b"service", "similar", b"similar", "since_ms", b"since_ms", "step_wait", b"step_wait", "text", b"text", "usage", b"usage", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__failure_code: _TypeAlias = _typing.Literal["failure_code"]  # noqa: Y015
     _WhichOneofArgType__failure_code: _TypeAlias = _typing.Literal["_failure_code", b"_failure_code"]  # noqa: Y015
@@ -5152,6 +5160,8 @@ class Trouble(_message.Message):
         """An operator has paused the service."""
         LIMIT_STOPPED: Trouble._Kind.ValueType  # 26
         """Calls wait for a limit of 0."""
+        SAGA_WAITING: Trouble._Kind.ValueType  # 28
+        """A saga has long been waiting for a running step, before it can be undone."""
         EMPTY_BESIDE_BACKUP: Trouble._Kind.ValueType  # 59
         """Of the cluster:
         The nodes started empty, although backup.url holds an archive of this cluster.
@@ -5232,6 +5242,8 @@ class Trouble(_message.Message):
     """An operator has paused the service."""
     LIMIT_STOPPED: Trouble.Kind.ValueType  # 26
     """Calls wait for a limit of 0."""
+    SAGA_WAITING: Trouble.Kind.ValueType  # 28
+    """A saga has long been waiting for a running step, before it can be undone."""
     EMPTY_BESIDE_BACKUP: Trouble.Kind.ValueType  # 59
     """Of the cluster:
     The nodes started empty, although backup.url holds an archive of this cluster.
@@ -5293,6 +5305,8 @@ class Trouble(_message.Message):
         """MOSTLY_FAILING: the codes of the failures blame the callers."""
         HAS_STAND_IN: Trouble._Circumstance.ValueType  # 9
         """RELEASE_CRASHING: the version has no worker, and another one completes its calls."""
+        IN_COMMIT: Trouble._Circumstance.ValueType  # 12
+        """SAGA_WAITING: the step is a commit, for which even a second cancellation waits."""
 
     class Circumstance(_Circumstance, metaclass=_CircumstanceEnumTypeWrapper):
         """What tells apart the troubles of one kind that need different remedies."""
@@ -5316,6 +5330,8 @@ class Trouble(_message.Message):
     """MOSTLY_FAILING: the codes of the failures blame the callers."""
     HAS_STAND_IN: Trouble.Circumstance.ValueType  # 9
     """RELEASE_CRASHING: the version has no worker, and another one completes its calls."""
+    IN_COMMIT: Trouble.Circumstance.ValueType  # 12
+    """SAGA_WAITING: the step is a commit, for which even a second cancellation waits."""
 
     KIND_FIELD_NUMBER: _builtins.int
     CIRCUMSTANCE_FIELD_NUMBER: _builtins.int
@@ -5343,6 +5359,7 @@ class Trouble(_message.Message):
     PARTITIONS_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
     INVOLVED_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
     kind: Global___Trouble.Kind.ValueType
     circumstance: Global___Trouble.Circumstance.ValueType
     severity: Global___Finding.Severity.ValueType
@@ -5383,6 +5400,8 @@ class Trouble(_message.Message):
     """True if new invocations go to the deployment that does not respond."""
     limit: _builtins.str
     """The limit that is stuck. Service, handler and invocation_id are those of its next waiter."""
+    step: _builtins.str
+    """The name of the step of invocation_id that a saga waits for."""
     @_builtins.property
     def nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The nodes that observe the problem."""
@@ -5424,10 +5443,11 @@ class Trouble(_message.Message):
         partitions: _abc.Iterable[_builtins.int] | None = ...,
         limit: _builtins.str = ...,
         involved: _abc.Iterable[Global___InvocationRef] | None = ...,
+        step: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "circumstance", b"circumstance", "deployment_id", b"deployment_id", "ended_invocations", b"ended_invocations", "handler", b"handler", "invocation_id", b"invocation_id", "invocations", b"invocations", "involved", b"involved", "is_latest", b"is_latest", "kind", b"kind", "limit", b"limit", "namespace", b"namespace", "nodes", b"nodes", "partitions", b"partitions", "previous_version", b"previous_version", "reason", b"reason", "remedy", b"remedy", "schedule", b"schedule", "schedules", b"schedules", "service", b"service", "severity", b"severity", "since_ms", b"since_ms", "source", b"source", "subject", b"subject", "summary", b"summary", "waiting_since_ms", b"waiting_since_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "circumstance", b"circumstance", "deployment_id", b"deployment_id", "ended_invocations", b"ended_invocations", "handler", b"handler", "invocation_id", b"invocation_id", "invocations", b"invocations", "involved", b"involved", "is_latest", b"is_latest", "kind", b"kind", "limit", b"limit", "namespace", b"namespace", "nodes", b"nodes", "partitions", b"partitions", "previous_version", b"previous_version", "reason", b"reason", "remedy", b"remedy", "schedule", b"schedule", "schedules", b"schedules", "service", b"service", "severity", b"severity", "since_ms", b"since_ms", "source", b"source", "step", b"step", "subject", b"subject", "summary", b"summary", "waiting_since_ms", b"waiting_since_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

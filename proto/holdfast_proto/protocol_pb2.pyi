@@ -478,6 +478,7 @@ class AwaitingOnMessage(_message.Message):
     EXECUTING_SIDE_EFFECTS_FIELD_NUMBER: _builtins.int
     NOTE_FIELD_NUMBER: _builtins.int
     HAS_PROGRESS_FIELD_NUMBER: _builtins.int
+    STEP_WAITS_FIELD_NUMBER: _builtins.int
     executing_side_effects: _builtins.bool
     note: _builtins.str
     """Holdfast extension: why the handler's steps have not started for a long time"""
@@ -485,6 +486,10 @@ class AwaitingOnMessage(_message.Message):
     """Holdfast extension: a step has reported progress, or is within its heartbeat timeout"""
     @_builtins.property
     def awaiting_on(self) -> Global___Future: ...
+    @_builtins.property
+    def step_waits(self) -> _containers.RepeatedCompositeFieldContainer[Global___StepWait]:
+        """Holdfast extension: it replaces those of the previous heartbeat"""
+
     def __init__(
         self,
         *,
@@ -492,14 +497,73 @@ class AwaitingOnMessage(_message.Message):
         executing_side_effects: _builtins.bool = ...,
         note: _builtins.str = ...,
         has_progress: _builtins.bool = ...,
+        step_waits: _abc.Iterable[Global___StepWait] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["awaiting_on", b"awaiting_on"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaiting_on", b"awaiting_on", "executing_side_effects", b"executing_side_effects", "has_progress", b"has_progress", "note", b"note"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaiting_on", b"awaiting_on", "executing_side_effects", b"executing_side_effects", "has_progress", b"has_progress", "note", b"note", "step_waits", b"step_waits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AwaitingOnMessage: _TypeAlias = AwaitingOnMessage  # noqa: Y015
+
+@_typing.final
+class StepWait(_message.Message):
+    """Holdfast extension: a wait that lasts as long as a step runs. It is only shown to operators."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Kind:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _KindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[StepWait._Kind.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        KIND_UNSPECIFIED: StepWait._Kind.ValueType  # 0
+        UNDOS: StepWait._Kind.ValueType  # 1
+        """The undos of a saga, perhaps a caller's, wait for this step."""
+        CANCELLATION: StepWait._Kind.ValueType  # 2
+        """A cancellation or a deadline waits for this step, which is a saga's commit."""
+        RETRY: StepWait._Kind.ValueType  # 3
+        """This step's retry needs a replay, and so waits for the other steps."""
+
+    class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
+    KIND_UNSPECIFIED: StepWait.Kind.ValueType  # 0
+    UNDOS: StepWait.Kind.ValueType  # 1
+    """The undos of a saga, perhaps a caller's, wait for this step."""
+    CANCELLATION: StepWait.Kind.ValueType  # 2
+    """A cancellation or a deadline waits for this step, which is a saga's commit."""
+    RETRY: StepWait.Kind.ValueType  # 3
+    """This step's retry needs a replay, and so waits for the other steps."""
+
+    STEP_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    WAITED_MS_FIELD_NUMBER: _builtins.int
+    ARGUMENT_FIELD_NUMBER: _builtins.int
+    step: _builtins.int
+    """its completion id"""
+    name: _builtins.str
+    kind: Global___StepWait.Kind.ValueType
+    waited_ms: _builtins.int
+    argument: _builtins.str
+    """for RETRY: the parameter whose value may have changed"""
+    def __init__(
+        self,
+        *,
+        step: _builtins.int = ...,
+        name: _builtins.str = ...,
+        kind: Global___StepWait.Kind.ValueType = ...,
+        waited_ms: _builtins.int = ...,
+        argument: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["argument", b"argument", "kind", b"kind", "name", b"name", "step", b"step", "waited_ms", b"waited_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StepWait: _TypeAlias = StepWait  # noqa: Y015
 
 @_typing.final
 class ErrorMessage(_message.Message):

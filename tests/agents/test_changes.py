@@ -27,7 +27,7 @@ from sqlalchemy.orm.exc import DetachedInstanceError
 from sqlmodel import Field, Relationship, Session, SQLModel, create_engine, select
 
 from holdfast import InvalidValue, TerminalError
-from holdfast._values import handles
+from holdfast._values.classes import handles
 from holdfast.agents import _activity, _data, _shared, _working_copy
 from holdfast.agents._shared import Shared
 from holdfast.agents._values import decode, encode

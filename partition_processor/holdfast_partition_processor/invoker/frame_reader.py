@@ -52,6 +52,7 @@ from holdfast_proto.framing import (
     HEADER_BYTES,
     REQUESTED_ACK,
     SIGNAL_CANCEL,
+    STEP_WAITS_MAX,
     MalformedFrame,
     encode_frame,
     is_command,
@@ -126,6 +127,7 @@ class FrameReader(msgspec.Struct, eq=False):
     earlier_output: bytes | None  # The Output of an earlier attempt that failed; this one may repeat it once.
     awaiting: pb.Future | None = None  # The futures that the handler last reported waiting for.
     note: str = ""  # The endpoint's explanation of why the steps don't start.
+    step_waits: tuple[pb.StepWait, ...] = ()  # Those of the latest heartbeat.
     heartbeat_ms: int = 0  # When a running step last reported progress.
     open_steps: int = 0  # Steps that have started and have no outcome yet.
     unacknowledged_steps: int = 0  # Proposed outcomes that the endpoint retains until they are acknowledged.
@@ -461,7 +463,7 @@ class FrameReader(msgspec.Struct, eq=False):
                 raise InvalidFrame(f"more than {AWAITED_MAX} AwaitingOn frames in a row")
             awaiting = (_parse_recurring_awaiting if len(body) <= RECURRING_BYTES_MAX else _parse_awaiting)(body)
             if isinstance(awaiting, tuple):
-                self.note, has_progress = awaiting
+                self.note, has_progress, self.step_waits = awaiting
                 received.has_heartbeat |= has_progress
             else:
                 self.awaiting = awaiting
@@ -527,13 +529,19 @@ def _acknowledgement(step: int) -> bytes:
     return encode_frame(_ACK, pb.Notification(completion_id=step).SerializeToString())  # Both have it in field 1.
 
 
-def _parse_awaiting(body: bytes) -> pb.Future | tuple[str, bool] | None:
-    """Return the futures in an AwaitingOn frame, None if they are too many, or the note of a heartbeat and whether a
-    step makes progress. Raises DecodeError."""
+def _parse_awaiting(body: bytes) -> pb.Future | tuple[str, bool, tuple[pb.StepWait, ...]] | None:
+    """Return the futures in an AwaitingOn frame, None if they are too many, or the note of a heartbeat, whether a
+    step makes progress, and the waits for steps. Raises DecodeError."""
     message = pb.AwaitingOnMessage.FromString(body)
     if not message.HasField("awaiting_on"):
-        return message.note[:NOTE_CHARACTERS_MAX], message.has_progress
+        waits = tuple(map(_bounded_wait, message.step_waits[:STEP_WAITS_MAX]))
+        return message.note[:NOTE_CHARACTERS_MAX], message.has_progress, waits
     return message.awaiting_on if len(body) <= AWAITED_BYTES_MAX else None
+
+
+def _bounded_wait(wait: pb.StepWait) -> pb.StepWait:
+    name, argument = wait.name[:STEP_NAME_CHARACTERS_MAX], wait.argument[:STEP_NAME_CHARACTERS_MAX]
+    return pb.StepWait(step=wait.step, name=name, kind=wait.kind, waited_ms=wait.waited_ms, argument=argument)
 
 
 _parse_recurring_awaiting = lru_cache(maxsize=1_024)(_parse_awaiting)

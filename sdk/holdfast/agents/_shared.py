@@ -22,7 +22,7 @@ from types import coroutine
 from typing import Any, Self, TypeVar, cast
 from weakref import WeakValueDictionary
 
-from holdfast._values.handles import is_python_class
+from holdfast._values.classes.handles import is_python_class
 from holdfast.agents._activity import Threads, follow
 from holdfast.agents._changes import Changes, apply_changes
 from holdfast.agents._data import is_data, is_object, is_shared_client, parts_among

@@ -18,8 +18,7 @@ from hashlib import sha256
 from typing import Any, TypeAlias, cast
 
 from holdfast import Context, ExceptionType, Limit, RetryPolicy, TerminalError, set_step_details, settle_weight
-from holdfast._handler.sameness.mutable_data import retried_in_place
-from holdfast._values.handles import OWN_PACKAGES
+from holdfast._values.classes.handles import OWN_PACKAGES, retried_in_place
 from holdfast.adapters import began_on_earlier_sdk, current_step, handler_module, skip_frames
 from holdfast.agents._approvals import ASKING_AGENT, request_approval
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE

@@ -33,7 +33,7 @@ from msgspec import Struct
 
 from holdfast import InvalidValue
 from holdfast._values.classes.encoding import is_secret
-from holdfast._values.handles import is_from_library, is_resource
+from holdfast._values.classes.handles import is_from_library, is_resource
 from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._aliases import AliasWriter, occurrences
 from holdfast.agents._changes import NUMBERS, Change, Changes, differences, merge, moved_keys, perform, target_of

@@ -27,7 +27,8 @@ import pydantic
 import pytest
 
 from holdfast._handler.sameness.fingerprint import BYTES_MAX, fingerprint_arguments, may_have_changed, name_of
-from holdfast._handler.sameness.mutable_data import holds_mutable_data, retried_in_place
+from holdfast._handler.sameness.mutable_data import holds_mutable_data
+from holdfast._values.classes.handles import retried_in_place
 
 
 @dataclass(frozen=True)

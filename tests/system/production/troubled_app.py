@@ -5,7 +5,7 @@ import math
 import os
 import signal
 
-from holdfast import Context, Limit, ObjectContext, RetryPolicy, Service, TerminalError, VirtualObject, serve
+from holdfast import Context, Limit, ObjectContext, RetryPolicy, Service, TerminalError, VirtualObject, saga, serve
 
 VERSION = os.environ.get("HOLDFAST_VERSION", "")
 OFTEN = RetryPolicy(initial_interval=0.2, max_interval=2, max_attempts=math.inf)
@@ -57,6 +57,13 @@ async def linger(ctx: Context) -> None:
 @orders.handler(limit=Limit(1, "pdf"))
 async def render(ctx: Context) -> None:
     return
+
+
+@mail.handler
+async def dispatch(ctx: Context) -> None:
+    async with saga(ctx) as steps:
+        steps.undo(check)
+        await asyncio.wait_for(ctx.run(hang), 1)
 
 
 @mail.handler(limit=Limit(1, "smtp"))

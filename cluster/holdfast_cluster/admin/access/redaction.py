@@ -57,7 +57,7 @@ _VISIBLE: Mapping[str, str] = {
     "LogLine": "level",
     "Awaited": "awakeable_id signal",
     "Explanation": "deadlock",
-    "Cause": "remedy leads_to other_id service handler key name awaited limit deployment_id address version",
+    "Cause": "remedy leads_to other_id service handler key name awaited limit deployment_id address version argument",
     "LimitUsage": "allows",
     "WaitSample": "",
     "SampledWait": "service handler key limit",
@@ -93,7 +93,7 @@ _VISIBLE: Mapping[str, str] = {
     "StatusResponse": "version node cluster",
     "NodeUsage": "node",
     "ListTroublesResponse": "silent",
-    "Trouble": "service handler address deployment_id invocation_id nodes source schedule limit"
+    "Trouble": "service handler address deployment_id invocation_id nodes source schedule limit step"
     " previous_version subject namespace summary remedy",  # The last two are made again from the other fields.
     "ClusterStatus": "cluster controller",
     "UpgradeStatus": "summary previous_release older_nodes absent_nodes waiting_changes",

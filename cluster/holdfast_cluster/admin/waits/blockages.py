@@ -1,4 +1,4 @@
-"""Watches the partitions that this node leads for stuck or stopped limits, stuck objects, and deadlocks.
+"""Watches the partitions that this node leads for stuck or stopped limits, stuck objects, deadlocks and waiting sagas.
 
 None makes an attempt fail, so nothing else would report them. A limit is *stuck* if it is full, calls wait for it,
 and for a while no permit has changed hands and no running holder has made progress. An object is stuck if calls wait
@@ -28,6 +28,7 @@ from holdfast_partition_processor.model.ids import limit_id, partition_of_id
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
+from holdfast_proto.protocol_pb2 import StepWait
 from holdfast_proto.wall_clock import wall_clock_ms
 
 logger = logging.getLogger(__name__)
@@ -50,6 +51,9 @@ GRAPH_BYTES_MAX = 100_000
 """Enough for a few hundred invocations behind one holder."""
 JOURNAL_ENTRIES_MAX = 2_000
 """A holder with a longer journal is not examined, because every check would read all of it."""
+SAGA_WAIT_MS = 30_000
+"""A saga that has waited this long for a step is reported. It waits on, since a refund must not overtake its charge."""
+_OF_SAGAS = (StepWait.UNDOS, StepWait.CANCELLATION)
 _WAITING = (Status.INVOKED, Status.SUSPENDED)
 
 
@@ -109,6 +113,7 @@ class BlockageWatch:
             *await self._blocked_objects(holders, now_ms),
             *await self._stuck_limits(now_ms),
             *await self._stopped_limits(stopped),
+            *self._waiting_sagas(now_ms),
         ]
 
     def _active(self, partition: int) -> PartitionProcessor | None:
@@ -133,6 +138,29 @@ class BlockageWatch:
 
     def _graph(self) -> WaitGraph:
         return WaitGraph(inquiry_at(self._node), lambda _: True, GRAPH_BYTES_MAX)
+
+    # ------------------------------------------------------------ sagas
+
+    def _waiting_sagas(self, now_ms: int) -> Iterator[pb.Trouble]:
+        """Yield a trouble for each handler that a saga waits for, which names the longest wait."""
+        by_handler: dict[tuple[str, str], list[tuple[StepWait, bytes]]] = {}
+        for attempt in (each for invoker in self._node.invokers.values() for each in invoker.with_step_waits()):
+            row = attempt.invocation
+            for wait in attempt.step_waits:
+                if wait.kind in _OF_SAGAS and wait.waited_ms >= SAGA_WAIT_MS:
+                    by_handler.setdefault((row.target.service, row.target.handler), []).append((wait, row.id))
+        for (service, handler), waits in by_handler.items():
+            longest, invocation_id = max(waits, key=lambda each: each[0].waited_ms)
+            yield pb.Trouble(
+                kind=pb.Trouble.SAGA_WAITING,
+                circumstance=pb.Trouble.IN_COMMIT if longest.kind == StepWait.CANCELLATION else pb.Trouble.ORDINARY,
+                service=service,
+                handler=handler,
+                step=longest.name,
+                invocation_id=encode_invocation_id(invocation_id),
+                invocations=len({each for _, each in waits}),
+                since_ms=max(0, now_ms - longest.waited_ms),
+            )
 
     # ------------------------------------------------------------ objects
 

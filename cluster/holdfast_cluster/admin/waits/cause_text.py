@@ -12,10 +12,12 @@ from urllib.parse import quote
 
 from holdfast_cluster.admin.display import format_target, format_time
 from holdfast_cluster.core.troubles.activity import NO_SLOT
+from holdfast_cluster.core.troubles.work_wording import END_WAIT_FOR_COMMIT, END_WAIT_FOR_STEP
 from holdfast_partition_processor.invoker.frame_reader import UNKNOWN_TARGET
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.admin_pb2 import Cause
 from holdfast_proto.namespaces import local_name
+from holdfast_proto.protocol_pb2 import StepWait
 
 SILENCE_CODE = 504
 """The failure code with which the invoker aborts an attempt that has been silent for too long."""
@@ -145,7 +147,7 @@ _TEMPLATES: Mapping[int, tuple[str, str]] = {
     Cause.RESULT: ("it waits for the result of {awaited}", ""),
     Cause.STEP: (
         "its step {name!r} has no outcome yet{progress}",
-        "it continues when the step ends; if it hangs, `cancel` and `kill` do not wait for it",
+        "it continues when the step ends; `kill` does not wait for it, but in a saga `cancel` does",
     ),
     Cause.PROMISE: (
         "it waits for the promise {name!r} of {object}",
@@ -192,6 +194,16 @@ _TEMPLATES: Mapping[int, tuple[str, str]] = {
 }
 """The text and the remedy of each kind. A placeholder names one of `_PHRASES`, or else a field of the cause."""
 assert {Cause.KIND_UNSPECIFIED, *_TEMPLATES} == set(Cause.Kind.values()), "every kind has its wording"
+_STEP_WAITS: Mapping[int, tuple[str, str]] = {
+    StepWait.UNDOS: ("; a saga waits for that step, so that no undo overtakes it", END_WAIT_FOR_STEP),
+    StepWait.CANCELLATION: ("; its cancellation waits for that step, which is a saga's commit", END_WAIT_FOR_COMMIT),
+    StepWait.RETRY: (
+        "; the retry waits for the other steps, because its argument {argument!r} has changed or can't be compared",
+        "when no step runs, a replay builds the argument again; if the other steps wait for this one, pass it a small "
+        "value that it does not change",
+    ),
+}
+"""What each kind of wait adds to the text of a step's cause, and the remedy that it has instead."""
 
 
 def put_into_words(explained: pb.ExplainedInvocation) -> None:
@@ -208,6 +220,9 @@ def _templates(cause: Cause, invocation: pb.Invocation) -> tuple[str, str]:
     if cause.usage.is_stopped_by_rule and local_name(cause.limit) == local_name(invocation.service):
         return _SERVICE_PAUSED
     text, remedy = _TEMPLATES[cause.kind]
+    if cause.step_wait in _STEP_WAITS:
+        addition, remedy = _STEP_WAITS[cause.step_wait]
+        return text + addition, remedy
     if cause.kind == Cause.CANCELLED and invocation.status != pb.RUNNING:
         return text, _CANCELLED_AND_WAITING
     is_mismatch = cause.kind in _MAY_MISMATCH and cause.HasField("number")

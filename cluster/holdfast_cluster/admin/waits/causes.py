@@ -29,6 +29,7 @@ from holdfast_proto import protocol_pb2
 from holdfast_proto.admin_pb2 import Cause
 from holdfast_proto.framing import HANDLER_CODE, SIGNAL_CANCEL, SIGNAL_FIRST_AWAKEABLE, MessageType
 from holdfast_proto.identifiers import encode_awakeable_id, encode_invocation_id
+from holdfast_proto.journal_commands import WAIT_STEP_PREFIX
 from holdfast_proto.namespaces import namespace_of
 from holdfast_proto.workflow_messages import UPDATE_SIGNAL
 
@@ -146,7 +147,7 @@ def _status_causes(row: Invocation, storage: TableReader, known: Circumstances) 
         case Status.INVOKED:
             if attempt is not None and attempt.note:
                 yield Cause(kind=Cause.NO_THREAD, since_ms=row.modified_ms, detail=attempt.note)
-            yield from _running(row, storage, None if attempt is None else attempt.awaited)
+            yield from _running(row, storage, attempt)
 
 
 def _cancellation(row: Invocation) -> Cause:
@@ -240,26 +241,36 @@ def _not_started(row: Invocation, attempt: Attempt | None) -> Cause:
     return _with_failure(cause, row) if row.retry_count else cause
 
 
-def _running(row: Invocation, storage: TableReader, signals: protocol_pb2.Future | None) -> Iterator[Cause]:
-    """Yield the causes for an attempt at its endpoint. ``signals`` are those that its handler reports awaiting."""
+def _running(row: Invocation, storage: TableReader, attempt: Attempt | None) -> Iterator[Cause]:
+    """Yield the causes for an attempt at its endpoint. Only the leader knows what its handler reports awaiting."""
     if row.pause_requested:
         yield Cause(kind=Cause.PAUSING, since_ms=row.modified_ms)
     awaited = open_commands(row, storage, frames_max=row.journal_length)
-    reported = signals or protocol_pb2.Future()
+    reported = (None if attempt is None else attempt.awaited) or protocol_pb2.Future()
+    step_waits = {} if attempt is None else {each.step: each for each in attempt.step_waits}
     yield from _signals(row, row.modified_ms, reported.waiting_signals, reported.waiting_named_signals)
     if not (awaited or reported.waiting_signals or reported.waiting_named_signals):
         yield Cause(kind=Cause.RUNNING, since_ms=row.status_ms, deployment_id=row.deployment)
     waits = {step.step: step for step in row.steps if step.waits_since_ms}
     failures = {step.step: step for step in row.failed_steps if step.failures}
+    is_saga_waiting = any(each.kind == protocol_pb2.StepWait.UNDOS for each in step_waits.values())
     for number, command in awaited.items():
         name = command.shown.name
+        if is_saga_waiting and command.code == MessageType.RUN and name.startswith(WAIT_STEP_PREFIX):
+            continue  # This is the SDK's own entry for that wait.
         if number in failures:
-            yield _failed_step(row, name, failures[number])
+            yield _with_wait(_failed_step(row, name, failures[number]), step_waits.get(number))
         if step := waits.get(number):
             since = step.waits_since_ms
             yield Cause(kind=Cause.STEP_PERMIT, since_ms=since, limit=step.name, name=name, number=step.weight)
         elif number not in failures:
-            yield _command(row, storage, command)
+            yield _with_wait(_command(row, storage, command), step_waits.get(number))
+
+
+def _with_wait(cause: Cause, wait: protocol_pb2.StepWait | None) -> Cause:
+    if wait is not None:
+        cause.step_wait, cause.argument = wait.kind, wait.argument
+    return cause
 
 
 def _failed_step(row: Invocation, name: str, step: FailedStep) -> Cause:

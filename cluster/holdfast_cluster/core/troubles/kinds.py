@@ -257,6 +257,7 @@ KINDS: Mapping[int, Kind] = {
     pb.Trouble.RELEASE_CRASHING: _of_work(ERROR, quotes_payloads=False),
     pb.Trouble.QUEUE_STUCK: _of_work(WARNING, error_after_ms=STANDSTILL_MS),
     pb.Trouble.OBJECT_STUCK: _of_work(WARNING, quotes_payloads=False),
+    pb.Trouble.SAGA_WAITING: _of_work(WARNING, quotes_payloads=False),
     pb.Trouble.SERVICE_PAUSED: _of_work(WARNING, quotes_payloads=False),
     pb.Trouble.LIMIT_STOPPED: _of_work(WARNING, quotes_payloads=False),
     pb.Trouble.UNREACHABLE: _of_work(WARNING, quotes_payloads=False, settle_ms=3_000),

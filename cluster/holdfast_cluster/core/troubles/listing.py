@@ -49,7 +49,7 @@ def _add(known: pb.Trouble, report: pb.Trouble) -> None:
     known.partitions[:] = sorted({*known.partitions, *report.partitions})
     if report.since_ms and (not known.since_ms or report.since_ms < known.since_ms):
         known.since_ms, known.reason, known.invocation_id = report.since_ms, report.reason, report.invocation_id
-        known.circumstance = report.circumstance
+        known.circumstance, known.step = report.circumstance, report.step
 
 
 class TroubleLog:

@@ -18,6 +18,14 @@ REASON_CHARACTERS_MAX = 200
 DIFFERENCE_CHARACTERS_MAX = 500
 """The reason of a stranded invocation is longer, because it names the recorded line and the present one."""
 HOLDERS_MAX = 3
+END_WAIT_FOR_STEP = (
+    "give the step a `timeout`. After a second cancellation, the saga waits only five more minutes, and the step may "
+    "then act after its undo: run `holdfast invocations cancel {id}`, twice if it was not cancelled before"
+)
+END_WAIT_FOR_COMMIT = (
+    "give the step a `timeout` and a limit on its attempts. A second cancellation waits for a commit too; "
+    "`holdfast invocations kill {id}` ends the invocation without its undos"
+)
 _SCHEDULE_CONDITIONS = {
     pb.Trouble.SCHEDULE_BLOCKED: "cannot be planned",
     pb.Trouble.SCHEDULE_FAILED: "failed in its latest run",
@@ -84,6 +92,10 @@ def summary(trouble: pb.Trouble) -> str:
             return f"service {trouble.service} is paused{_since(trouble)}: its calls are accepted, and wait"
         case pb.Trouble.QUEUE_STUCK:
             return f"the queue of {name} has not moved{_since(trouble)}, and {_counted(count)}: {_reason(trouble)}"
+        case pb.Trouble.SAGA_WAITING:
+            step = f"the step {one_line(trouble.step)!r} of {trouble.invocation_id} of {name}"
+            others = f" (one of {count:,} such invocations)" if count > 1 else ""
+            return f"a saga has been waiting{_since(trouble)} for {step}{others}, and undoes nothing meanwhile"
         case pb.Trouble.OBJECT_STUCK:
             holder = f"{trouble.invocation_id} of {name} holds its object without progress{_since(trouble)}"
             return f"{holder}, and {_counted(count)} behind it or others of its handler"
@@ -199,6 +211,9 @@ def _repair(trouble: pb.Trouble) -> str:
                 f"`{running}` shows what uses the capacity; cancel or kill those that hang, or add workers. A hung "
                 "thread keeps its place even then, unless the worker has `replace_hung_after`"
             )
+        case pb.Trouble.SAGA_WAITING:
+            advice = END_WAIT_FOR_COMMIT if trouble.circumstance == pb.Trouble.IN_COMMIT else END_WAIT_FOR_STEP
+            return advice.format(id=trouble.invocation_id)
         case pb.Trouble.OBJECT_STUCK:
             return f"`holdfast invocations why {trouble.invocation_id}` shows what it waits for; end that, or cancel it"
         case pb.Trouble.RELEASE_CRASHING:
@@ -241,6 +256,8 @@ def resolved(trouble: pb.Trouble) -> str:
             return f"the limit {one_line(trouble.limit)} stops no call any more"
         case pb.Trouble.SERVICE_PAUSED:
             return f"service {trouble.service} is no longer paused"
+        case pb.Trouble.SAGA_WAITING:
+            return f"no saga is reported as waiting for a step of {trouble.service}/{trouble.handler} any more"
         case pb.Trouble.QUEUE_STUCK | pb.Trouble.OBJECT_STUCK:
             return f"the calls that waited for {trouble.service}/{trouble.handler} move again, or have ended"
         case pb.Trouble.RELEASE_CRASHING:

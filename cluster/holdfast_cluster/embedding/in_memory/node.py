@@ -174,8 +174,8 @@ class InMemoryNode:
         """Describe each invocation that has used up its attempts, with its last error."""
         rows = [row for _, row in self.storage.scan(t.INVOCATIONS, b"") if row.status is Status.PAUSED]
         return [
-            f"{row.target.service}/{row.target.handler} after {max(row.attempt, row.retry_count)} attempts, the last of which failed with "
-            f"{row.last_failure.failure.message}"
+            f"{row.target.service}/{row.target.handler} after {max(row.attempt, row.retry_count)} attempts, "
+            f"the last of which failed with {row.last_failure.failure.message}"
             for row in rows
             if row.last_failure is not None
         ]

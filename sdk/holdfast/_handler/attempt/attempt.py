@@ -69,6 +69,7 @@ from holdfast._handler.steps.progress_sender import ProgressSender, increment_by
 from holdfast._handler.steps.reporting import notes_of
 from holdfast._handler.steps.retry_rules import restore_failures
 from holdfast._handler.steps.step import Step
+from holdfast._handler.steps.waits import StepWaits
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.mode import MODE
 from holdfast.codec import CodecFailed
@@ -879,15 +880,28 @@ class Attempt:
                 self._send_notice([EXECUTING])
             return
         self._steps.release_recorded()
-        if self._steps.executing:
+        if self._steps.executing or (self._steps.waits is not None and self._steps.waits.has_reported):
+            waits = self._step_waits(self._steps)
             stuck = self._environment.steps.stuck
             has_progress, self._invocation.has_progress = self._invocation.has_progress, False
             has_progress = has_progress or any(step.is_within_heartbeat_timeout for step in self._steps.executing)
-            if stuck or has_progress:
-                message = pb.AwaitingOnMessage(executing_side_effects=True, note=stuck, has_progress=has_progress)
+            if stuck or has_progress or waits:
+                message = pb.AwaitingOnMessage(
+                    executing_side_effects=True, note=stuck, has_progress=has_progress, step_waits=waits
+                )
                 self._send_notice([encode_frame(MessageType.AWAITING_ON, message.SerializeToString())])
             else:
                 self._send_notice([EXECUTING])
+
+    def _step_waits(self, steps: AttemptSteps) -> list[pb.StepWait]:
+        gate, sagas = self._journal.cancel_gate, () if self._core is None else self._core.steps.saga_waits
+        is_postponed = gate is not None and bool(gate.postponed)
+        if not (steps.waits or sagas or is_postponed or steps.may_need_replay):
+            return []
+        steps.waits = steps.waits or StepWaits()
+        awaited = {number for ended, numbers in sagas if not ended.done() for number in numbers}
+        now_ms = self._environment.monotonic_ms()
+        return steps.waits.report(steps.executing, awaited, is_cancel_postponed=is_postponed, now_ms=now_ms)
 
     # ---------------------------------------------------------------- to the node
 

@@ -22,11 +22,10 @@ from holdfast._handler.sameness.mutable_data import (
     attributes_of,
     bound_members,
     frozen_members,
-    is_retried_in_place,
     nature_of,
 )
 from holdfast._values.annotations import signature_of
-from holdfast._values.handles import package_of
+from holdfast._values.classes.handles import is_retried_in_place, package_of
 
 BYTES_MAX = 64 * 1024
 """Limit on the fingerprint of one argument, which a parallel step pays for even if it succeeds."""

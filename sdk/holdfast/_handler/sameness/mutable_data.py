@@ -26,15 +26,20 @@ from types import (
     NoneType,
     SimpleNamespace,
 )
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 from uuid import UUID
 
 from holdfast._handler.sameness.walk import assigned_variables, bindings_of, field_values
 from holdfast._values.changes import field_names
+from holdfast._values.classes.handles import (
+    attribute_reader,
+    has_only_attributes,
+    is_client_class,
+    is_own_class,
+    is_retried_in_place,
+    package_of,
+)
 from holdfast._values.classes.rows import is_row_class
-from holdfast._values.handles import attribute_reader, has_only_attributes, is_client_class, is_own_class, package_of
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 Nature = Literal["constant", "handle", "frozen", "function", "container", "object", "library object", "opaque"]
 """A frozen value and a function can't change, but may hold data. Opaque data has state outside of its attributes."""
@@ -49,17 +54,6 @@ _DATA_PROTOCOLS = (
     ("__array__",), ("__array_interface__",), ("read", "seek"), ("__iter__", "__next__"), ("__aiter__", "__anext__"),
 )  # fmt: skip
 """Tables, images, files and iterators are data, although many can be closed like a client."""
-_RETRIES_IN_PLACE = "_holdfast_retries_in_place"
-
-
-def retried_in_place(function: F) -> F:
-    """Declare that a step's function discards the changes of a failed execution itself, as those of agents do."""
-    vars(function)[_RETRIES_IN_PLACE] = True
-    return function
-
-
-def is_retried_in_place(function: object) -> bool:
-    return type(function) is FunctionType and hasattr(function, _RETRIES_IN_PLACE)
 
 
 def holds_mutable_data(

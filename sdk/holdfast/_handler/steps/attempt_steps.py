@@ -42,6 +42,7 @@ from holdfast._handler.steps.step import (
     Cancellable,
     Step,
 )
+from holdfast._handler.steps.waits import StepWaits
 from holdfast.errors import RetryableError, TerminalError, UsageError
 from holdfast.retry_policy import RetryPolicy
 from holdfast_proto import endpoint_pb2 as ep
@@ -90,6 +91,7 @@ class AttemptSteps:
         "postpones",
         "progress",
         "value_bytes_max",
+        "waits",
     )  # fmt: skip
 
     def __init__(
@@ -132,6 +134,8 @@ class AttemptSteps:
         """Whether steps were left to the next attempt, because this process drains or Ctrl-C has interrupted them."""
         self.progress: ProgressSender | None = None
         """None until a step records progress."""
+        self.waits: StepWaits | None = None
+        """None until a heartbeat may have a wait to report."""
 
     @property
     def is_idle(self) -> bool:

@@ -10,7 +10,7 @@ their first use, so each must leave the fields of the others alone.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextvars import copy_context
 from functools import partial
 from typing import Any, cast
@@ -92,6 +92,8 @@ class StepIssuer(msgspec.Struct, eq=False):
     was_reset: bool = False
     """Whether the recorded commands have passed through a reset."""
     wrappers: list[StepWrapper] = []
+    saga_waits: Sequence[tuple[Future[None], Sequence[int]]] = ()
+    """The futures of `abandon_for_saga`, with the steps that they wait for."""
     _counts: dict[tuple[int | bytes, str], int] = {}  # The latest `StepOrigin.number`, by item or task, and name.
 
     def wrap(self, wrapper: StepWrapper) -> None:
@@ -206,6 +208,12 @@ class StepIssuer(msgspec.Struct, eq=False):
         for waiter in waiters.values():
             cast("Future[Any]", waiter).cancel()
         return self.start_empty(f"{WAIT_STEP_PREFIX}other steps)", after=frozenset(waiters))
+
+    def abandon_for_saga(self, steps: Sequence[int]) -> Future[None] | None:
+        """Like `abandon`, and let the heartbeats report that undos wait for the steps."""
+        if (ended := self.abandon(steps)) is not None:
+            self.saga_waits = [*(each for each in self.saga_waits if not each[0].done()), (ended, tuple(steps))]
+        return ended
 
 
 async def _no_op() -> None:

@@ -86,6 +86,8 @@ function trouble(one, load) {
 		case "empty_beside_backup":
 		case "cluster_unavailable":
 			return asWorded(one);
+		case "saga_waiting":
+			return asWorded(one, button(`invocations/${one.invocation_id}`, "Show the step"));
 		case "object_stuck":
 			return asWorded(one, button(`invocations/${one.invocation_id}`, "Show the holder"));
 		case "limit_stopped": {

@@ -55,7 +55,7 @@ class WorkStopper:
 
     def wait_for_steps(self, cancels_max: int) -> Iterator[Future[Any]]:
         """Let the running steps end. A cancellation beyond ``cancels_max`` limits the wait."""
-        yield from self._until_done_or_cancelled(self._core.steps.abandon(self._steps), cancels_max)
+        yield from self._until_done_or_cancelled(self._core.steps.abandon_for_saga(self._steps), cancels_max)
         if not self._has_given_up(cancels_max):
             threads = self._wait_for_threads()
             yield from self._until_done_or_cancelled(threads, cancels_max)
@@ -139,7 +139,7 @@ class BlockStopper(WorkStopper):
 
     def stop_steps(self) -> Iterator[Future[Any]]:
         """Do all that a saga does before `TASK_RULES`."""
-        if self._block.undos and (steps := self._core.steps.abandon(self._steps)) is not None:
+        if self._block.undos and (steps := self._core.steps.abandon_for_saga(self._steps)) is not None:
             yield from until_done(steps)
 
 

@@ -14,8 +14,10 @@ import sys
 from collections.abc import Callable
 from functools import lru_cache
 from pathlib import PurePath
-from types import MemberDescriptorType
-from typing import Any, cast
+from types import FunctionType, MemberDescriptorType
+from typing import Any, TypeVar, cast
+
+F = TypeVar("F", bound=Callable[..., Any])
 
 CLASSES_MAX = 1_000
 """Limit on the classes whose properties are cached."""
@@ -28,6 +30,17 @@ _RESOURCE_METHODS = (*_HANDLE_METHODS, "close", "aclose", "dispose", "shutdown",
 _PLAIN_BASES = frozenset({"builtins", "abc", "typing", "collections", "argparse"})
 _HANDLE_PACKAGES = (sys.stdlib_module_names - _PLAIN_BASES) | {"holdfast", "pydantic"}
 """Their classes, such as loggers, queues and secrets, hide their state."""
+_RETRIES_IN_PLACE = "_holdfast_retries_in_place"
+
+
+def retried_in_place(function: F) -> F:
+    """Declare that a step's function discards the changes of a failed execution itself, as those of agents do."""
+    vars(function)[_RETRIES_IN_PLACE] = True
+    return function
+
+
+def is_retried_in_place(function: object) -> bool:
+    return type(function) is FunctionType and hasattr(function, _RETRIES_IN_PLACE)
 
 
 def is_resource(value: object) -> bool:

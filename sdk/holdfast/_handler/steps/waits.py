@@ -1,0 +1,55 @@
+"""Tells the node, with each heartbeat, about the waits for running steps that have no time limit.
+
+A journal does not show which steps a saga waits for, or why a retry that is due has not begun.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable
+from operator import attrgetter
+
+from holdfast._handler.steps.step import RUNNING, Step
+from holdfast_proto.framing import STEP_WAITS_MAX
+from holdfast_proto.protocol_pb2 import StepWait
+
+NAME_CHARACTERS_MAX = 200
+"""A step's name may be as long as a frame, and a heartbeat repeats it every second."""
+
+
+class StepWaits:
+    """The waits of one attempt. Each is timed from the first heartbeat that has it."""
+
+    def __init__(self) -> None:
+        self._since_ms: dict[tuple[int, int], int] = {}  # by completion id and kind
+
+    @property
+    def has_reported(self) -> bool:
+        """Whether the node knows of a wait, which only a further heartbeat can end."""
+        return bool(self._since_ms)
+
+    def report(
+        self, steps: Iterable[Step], before_undos: Container[int], *, is_cancel_postponed: bool, now_ms: int
+    ) -> list[StepWait]:
+        """``before_undos`` has the completion ids of the steps that a saga waits for."""
+        waits: list[StepWait] = []
+        for step in steps:
+            if step.changed_argument and not step.is_settled:
+                kind = StepWait.RETRY
+            elif step.phase is RUNNING and step.is_commit and is_cancel_postponed:
+                kind = StepWait.CANCELLATION
+            elif step.phase is RUNNING and step.completion_id in before_undos:
+                kind = StepWait.UNDOS
+            else:
+                continue
+            waited_ms = now_ms - self._since_ms.get((step.completion_id, kind), now_ms)
+            waits.append(
+                StepWait(
+                    step=step.completion_id,
+                    name=step.name[:NAME_CHARACTERS_MAX],
+                    kind=kind,
+                    waited_ms=waited_ms,
+                    argument=step.changed_argument,
+                )
+            )
+        self._since_ms = {(each.step, each.kind): now_ms - each.waited_ms for each in waits}
+        return sorted(waits, key=attrgetter("kind", "step"))[:STEP_WAITS_MAX]

@@ -1,0 +1,127 @@
+"""A wait that lasts as long as a step runs is explained by `why`, and that of a saga becomes a trouble."""
+
+import asyncio
+import operator
+import re
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from holdfast import Context, Service, TerminalError, saga
+from holdfast_cluster.admin.waits.explanation import explain
+from holdfast_proto import admin_pb2 as pb
+from holdfast_proto import ingress_pb2
+from holdfast_proto.identifiers import decode_invocation_id
+from holdfast_proto.protocol_pb2 import StepWait
+from tests.cluster.troubles.watched_rig import WatchedRig, play
+
+pytestmark = pytest.mark.slow
+
+
+async def step_causes(rig: WatchedRig, invocation_id: str) -> list[pb.Cause]:
+    with mock.patch.object(asyncio, "to_thread", mock.AsyncMock(side_effect=operator.call)):
+        explanation = await explain(rig._blockages._graph(), decode_invocation_id(invocation_id))
+    causes = [cause for each in explanation.invocations for cause in each.causes]
+    return [each for each in causes if each.kind in (pb.Cause.STEP, pb.Cause.STEP_RETRY)]
+
+
+class Rides:
+    """A saga charges a rider and looks for a driver. After a minute, its deadline passes or it fails."""
+
+    def __init__(self, shape: str) -> None:
+        self.service, self.has_driver, self.is_refunded = Service("rides"), asyncio.Event(), False
+
+        async def find_driver() -> None:
+            await self.has_driver.wait()
+
+        async def refund() -> None:
+            self.is_refunded = True
+
+        @self.service.handler
+        async def dispatch(ctx: Context) -> None:
+            await ctx.run(find_driver)
+
+        @self.service.handler(deadline="1h" if shape == "failure" else "1m")
+        async def ride(ctx: Context) -> None:
+            try:
+                async with saga(ctx) as steps:
+                    steps.undo(refund)
+                    if shape == "callee":
+                        await ctx.call(dispatch)
+                    elif shape == "commit":
+                        await steps.commit(find_driver)
+                    else:
+                        await asyncio.wait_for(ctx.run(find_driver), 60 if shape == "failure" else None)
+            except (TerminalError, TimeoutError):
+                await ctx.sleep("1h")  # The attempt stays open, without any step.
+
+        self._ride = ride
+
+    async def start(self, rig: WatchedRig) -> str:
+        await rig.deploy([self.service], take_over=False)
+        return (await rig.client.send(self._ride)).id
+
+
+@pytest.mark.parametrize("shape", ["own step", "callee", "failure", "commit"])
+def test_a_saga_is_reported_from_30_seconds_of_waiting_until_its_step_ends(shape: str, tmp_path: Path) -> None:
+    async def scenario(rig: WatchedRig) -> None:
+        rides, is_commit = Rides(shape), shape == "commit"
+        ride = await rides.start(rig)
+        await asyncio.sleep(88)
+        assert await rig.troubles() == []
+        [cause] = await step_causes(rig, ride)
+        assert (cause.name, cause.step_wait) == ("find_driver", StepWait.CANCELLATION if is_commit else StepWait.UNDOS)
+        await asyncio.sleep(25)
+        [trouble] = await rig.troubles()
+        assert (trouble.step, trouble.handler) == ("find_driver", "dispatch" if shape == "callee" else "ride")
+        assert trouble.remedy == cause.remedy
+        assert [(each.word, each.kind, "find_driver" in each.text) for each in rig.lines] == [
+            ("WARNING", "saga_waiting", True)
+        ]
+        assert not rides.is_refunded
+        rides.has_driver.set()
+        await asyncio.sleep(20)
+        assert (await rig.troubles(), rides.is_refunded) == ([], not is_commit)
+
+    play(scenario, 0, tmp_path)
+
+
+@pytest.mark.parametrize(("shape", "cancellations"), [("own step", 1), ("callee", 1), ("failure", 2)])
+def test_the_advised_cancellation_leads_to_the_refund(shape: str, cancellations: int, tmp_path: Path) -> None:
+    async def scenario(rig: WatchedRig) -> None:
+        rides = Rides(shape)
+        await rides.start(rig)
+        await asyncio.sleep(110)
+        [trouble] = await rig.troubles()
+        [advised] = re.findall(r"`holdfast invocations cancel (\w+)`", trouble.remedy)
+        for _ in range(cancellations):
+            await rig.ask("Cancel", ingress_pb2.AttachRequest(invocation_id=advised))
+            await asyncio.sleep(1)
+        await asyncio.sleep(320)
+        assert (await rig.troubles(), rides.is_refunded) == ([], True)
+
+    play(scenario, 0, tmp_path)
+
+
+def test_why_names_the_argument_for_which_a_retry_waits(tmp_path: Path) -> None:
+    reports = Service("reports")
+
+    async def load(day: int, sales: list[int]) -> None:
+        sales.pop()
+        raise ConnectionError
+
+    @reports.handler
+    async def nightly(ctx: Context) -> None:
+        await asyncio.gather(ctx.run(load, 1, [2500]), ctx.run(asyncio.sleep, 1_000))
+
+    async def scenario(rig: WatchedRig) -> None:
+        await rig.deploy([reports], take_over=False)
+        run = await rig.client.send(nightly)
+        await asyncio.sleep(50)
+        [cause] = [each for each in await step_causes(rig, run.id) if each.step_wait]
+        assert (cause.name, cause.step_wait, cause.argument) == ("load", StepWait.RETRY, "sales")
+        assert "'sales'" in cause.text
+        assert pb.Trouble.SAGA_WAITING not in [each.kind for each in await rig.troubles()]
+
+    play(scenario, 0, tmp_path)

@@ -4892,6 +4892,7 @@ class GetStatusRequest(_message.Message):
     EMPTY_IF_LIMITED_FIELD_NUMBER: _builtins.int
     WITH_ALL_TROUBLES_FIELD_NUMBER: _builtins.int
     WITH_USAGE_FIELD_NUMBER: _builtins.int
+    ACCEPTS_UNKNOWN_KINDS_FIELD_NUMBER: _builtins.int
     with_findings: _builtins.bool
     """Also query the other nodes, which may take seconds while some are down."""
     empty_if_limited: _builtins.bool
@@ -4900,6 +4901,8 @@ class GetStatusRequest(_message.Message):
     """List the troubles of nodes and of the cluster in troubles too, not only in findings."""
     with_usage: _builtins.bool
     """Also ask every node for its NodeUsage."""
+    accepts_unknown_kinds: _builtins.bool
+    """Without this, with_all_troubles leaves out SAGA_WAITING, since the CLI before 0.7.0 fails on that kind."""
     def __init__(
         self,
         *,
@@ -4907,10 +4910,11 @@ class GetStatusRequest(_message.Message):
         empty_if_limited: _builtins.bool = ...,
         with_all_troubles: _builtins.bool = ...,
         with_usage: _builtins.bool = ...,
+        accepts_unknown_kinds: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["empty_if_limited", b"empty_if_limited", "with_all_troubles", b"with_all_troubles", "with_findings", b"with_findings", "with_usage", b"with_usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_unknown_kinds", b"accepts_unknown_kinds", "empty_if_limited", b"empty_if_limited", "with_all_troubles", b"with_all_troubles", "with_findings", b"with_findings", "with_usage", b"with_usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

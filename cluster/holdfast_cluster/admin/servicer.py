@@ -534,6 +534,8 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
             status.queues.extend(workers.queues)
         else:
             troubles, _ = await self.troubles.reported()
+        if request.with_all_troubles and not request.accepts_unknown_kinds:
+            troubles = [each for each in troubles if each.kind != pb.Trouble.SAGA_WAITING]
         status.troubles.extend(each for each in troubles if request.with_all_troubles or is_of_work(each))
         return status
 

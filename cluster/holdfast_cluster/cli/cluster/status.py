@@ -39,7 +39,9 @@ def status(address: str, as_json: bool) -> None:
 
     from holdfast_proto import admin_pb2
 
-    request = admin_pb2.GetStatusRequest(with_findings=True, empty_if_limited=True, with_all_troubles=True)
+    request = admin_pb2.GetStatusRequest(
+        with_findings=True, empty_if_limited=True, with_all_troubles=True, accepts_unknown_kinds=True
+    )
     with connect(address) as node:
         response = node.rpc(node.admin.GetStatus, request)
         if not response.node:
@@ -53,7 +55,7 @@ def status(address: str, as_json: bool) -> None:
 
 
 def _print_status(response: admin_pb2.StatusResponse) -> None:
-    from holdfast_cluster.core.troubles.kinds import is_of_work
+    from holdfast_cluster.core.troubles.kinds import KINDS, is_of_work
     from holdfast_proto import admin_pb2
 
     troubles = [each for each in _described(response.troubles) if each.kind != admin_pb2.Trouble.CLUSTER_PAUSED]
@@ -77,7 +79,7 @@ def _print_status(response: admin_pb2.StatusResponse) -> None:
     if response.findings or troubles:
         click.echo("\nneeds attention:")
     # The findings repeat the troubles of the cluster and its nodes. A node before 0.5.0 sends those only as findings.
-    if all(map(is_of_work, troubles)):
+    if all(each.kind in KINDS and is_of_work(each) for each in troubles):
         for finding in response.findings:
             click.echo(printable(f"  {advice(finding.message)}"))
     _print_troubles(troubles)

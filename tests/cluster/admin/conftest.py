@@ -223,6 +223,7 @@ class MemoryNode:
             Config(),
             deployments=self.deployment_admin,
             cluster=ClusterAdmin(self, current_steps={}, replace_after_ms=0),
+            upgrade=None,
             kafka=KafkaAdmin(self.partitions, self.deployments.current),
             sources=SourceRegistry(self.partitions, tuple),
             backups=(backups := BackupAdmin(self, None, 0)),

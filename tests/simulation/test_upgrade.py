@@ -89,6 +89,19 @@ def test_restarts_on_this_release_do_not_move_the_end_of_the_period(nodes):
     site.check_finish_after(PERIOD - 9)
 
 
+def test_a_leader_that_is_elected_while_all_nodes_stop_does_not_move_the_end_of_the_period():
+    site = upgraded(3)
+    state, leader = site.ask("state"), site.cluster.leader(0)
+    for node in site.nodes:
+        node.process.run(node.components.upgrade.close)
+    leader.stop(down_seconds=3)
+    site.wait(2)
+    for node in site.nodes:
+        node.stop(down_seconds=1)
+    site.wait(4)
+    assert site.ask("state") == state
+
+
 def test_an_empty_disk_neither_ends_nor_restarts_the_period():
     site = upgraded(3)
     state = site.ask("state")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from functools import partial
 
@@ -30,8 +31,10 @@ from holdfast_cluster.core.troubles.webhook import Webhook
 from holdfast_cluster.node.apps import Apps
 from holdfast_cluster.node.foundation import Foundation, clock_ms
 from holdfast_partition_processor.endpoints.discovery import discover
-from holdfast_proto.version import VERSION
+from holdfast_proto.version import PREVIOUS_VERSION, VERSION
 from holdfast_proto.wall_clock import wall_clock_ms
+
+logger = logging.getLogger(__name__)
 
 
 class Administration:
@@ -108,7 +111,7 @@ class Administration:
             core,
             finish_after_ms=config.upgrade.finish_after_ms,
             on_finished=(lambda: None) if base.fabric is None else base.fabric.transport.refuse_earlier_formats,
-            on_period_ended=self._audit_automatic_finish,
+            on_period_ended=self._report_automatic_finish,
         )
         self.servicer = AdminServicer(
             core,
@@ -134,7 +137,8 @@ class Administration:
         self._versions.start()
         self.upgrade.start()
 
-    def _audit_automatic_finish(self) -> None:
+    def _report_automatic_finish(self) -> None:
+        logger.warning("the upgrade has finished by itself: release %s can no longer open the data", PREVIOUS_VERSION)
         self.audit.event("FinishUpgrade", VERSION, "the time of upgrade.finish_after has passed")
 
     def leadership_changed(self) -> None:

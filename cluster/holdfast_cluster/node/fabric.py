@@ -49,6 +49,7 @@ from holdfast_log.runtime.tls import Tls
 from holdfast_log.types import LogError, server_of
 from holdfast_log.wal.identity import NodeIdentity
 from holdfast_partition_processor.model.command import FORMAT_VERSION, PEER_FORMAT_MIN
+from holdfast_partition_processor.model.upgrade import start_mark
 
 SPACE_CHECK_SECONDS = 1.0
 """How soon a node notices that another program has filled or freed its volume."""
@@ -161,7 +162,11 @@ async def open_log(
             ),
             partitions=partitions,
             public_logs=config.log.public_logs,
-            options=LogOptions(segment_bytes=config.log.segment_size_bytes, space_check_seconds=SPACE_CHECK_SECONDS),
+            options=LogOptions(
+                segment_bytes=config.log.segment_size_bytes,
+                space_check_seconds=SPACE_CHECK_SECONDS,
+                start_mark=start_mark(FORMAT_VERSION),
+            ),
             transport=None if fabric is None else fabric.transport,
             members=lambda group: configuration,
             on_fatal=on_fatal,

@@ -56,6 +56,11 @@ class Hello(msgspec.Struct, frozen=True):
     """Whether the sender's `Standing` precedes its votes and acknowledgements. All peers' do, but 0.6.0 still asks."""
 
 
+def split_starts(boot: bytes) -> list[bytes]:
+    """Return the start identifiers in a `Hello.boot`, latest first. There is at least one, which may be empty."""
+    return [boot[at : at + START_BYTES] for at in range(0, max(1, len(boot)), START_BYTES)]
+
+
 class HelloRefused(LogError):
     """The peer is not a node that this one may connect with."""
 

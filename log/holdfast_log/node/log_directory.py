@@ -85,7 +85,7 @@ def open_log_directory(
                 _require_first(path, identity, partitions, wal)
             if not has_peers or identity.standalone:
                 _require_no_others(path, identity, partitions, wal)
-            starts = record_start(disk, path) if has_peers else b""
+            starts = record_start(disk, path, options.start_mark) if has_peers else b""
         except BaseException:
             wal.close()
             raise
@@ -169,7 +169,7 @@ STARTS_MAX = (SLOT_BYTES - _HEAD.size) // START_BYTES
 # ---------------------------------------------------------------- starts
 
 
-def record_start(disk: Disk, directory: str) -> bytes:
+def record_start(disk: Disk, directory: str, mark: bytes = b"") -> bytes:
     """Record a random identifier for this process start, and return all retained identifiers, latest first.
 
     This lets peers detect that a disk was replaced by an older copy. The identifier is durable before the node contacts
@@ -186,7 +186,7 @@ def record_start(disk: Disk, directory: str) -> bytes:
         write_file(disk, path, bytes(2 * SLOT_BYTES))
     content = read_file(disk, path)
     number, before = max(_decode(content[at : at + SLOT_BYTES]) for at in (0, SLOT_BYTES))
-    starts = (os.urandom(START_BYTES) + before)[: START_BYTES * STARTS_MAX]
+    starts = (os.urandom(START_BYTES - len(mark)) + mark + before)[: START_BYTES * STARTS_MAX]
     handle = disk.open(path)
     try:
         with with_filename(path):

@@ -42,7 +42,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from holdfast_log.network.hello import START_BYTES, Hello
+from holdfast_log.network.hello import Hello, split_starts
 from holdfast_log.network.messages import Standing, Verdict
 from holdfast_log.raft.membership import Configuration
 from holdfast_log.raft.message import (
@@ -196,7 +196,7 @@ class Trust:
             return False
         if known.incarnation != hello.incarnation:
             return True
-        start, *earlier = _starts(hello)
+        start, *earlier = split_starts(hello.boot)
         if known.boot == start:
             return False
         is_less = self._is_less(standing, known)
@@ -219,7 +219,7 @@ class Trust:
         else:
             term = standing.term if known is None else max(known.term, standing.term)
             note = known or PeerNote(peer, hello.incarnation, b"")
-            start = _starts(hello)[0]
+            start = split_starts(hello.boot)[0]
             if known is None or known.boot != start:
                 self._remember(msgspec.structs.replace(note, boot=start, term=term))
         return peer not in self.distrusted
@@ -262,7 +262,7 @@ class Trust:
             del self._known[peer]
             self._unsaved[peer] = PeerNote(peer, b"", b"")
         else:
-            self._remember(PeerNote(peer, hello.incarnation, _starts(hello)[0]))
+            self._remember(PeerNote(peer, hello.incarnation, split_starts(hello.boot)[0]))
 
     def _remember(self, note: PeerNote) -> None:
         self._known[note.node] = self._unsaved[note.node] = note
@@ -326,9 +326,3 @@ def _has_durable_term(message: Message) -> bool:
             return True
         case _:
             return False
-
-
-def _starts(hello: Hello) -> list[bytes]:
-    """Return the start identifiers in ``hello``, latest first. There is always at least one, which may be empty."""
-    boot = hello.boot
-    return [boot[at : at + START_BYTES] for at in range(0, max(1, len(boot)), START_BYTES)]

@@ -24,8 +24,9 @@ from holdfast_partition_processor.model.upgrade import (
     Laggards,
     RollbackPeriod,
     UpgradePhase,
-    inherited_start,
-    period_start,
+    advance_period,
+    inherit_period,
+    stored_period,
 )
 
 logger = logging.getLogger(__name__)
@@ -46,9 +47,9 @@ class _Term(msgspec.Struct):
     """What the leader of partition 0 knows of the rollback period."""
 
     number: int
-    since_ms: int
-    submitted_ms: int | None = 0
-    """The start that the next leader inherits once the submitted documents commit; None if one has failed."""
+    period: RollbackPeriod
+    submitted: RollbackPeriod | None
+    """The period that the tables hold once the submitted documents commit; None if one of those has failed."""
 
 
 class UpgradeKeeper:
@@ -125,9 +126,9 @@ class UpgradeKeeper:
         if self._leader().writes_format(FORMAT_VERSION):
             return UpgradeState(UpgradePhase.FINISHING)
         assert self._term is not None, "`update` has seen this leader"
-        if not self._term.since_ms:
+        if not (since_ms := self._term.period.since_ms):
             return UpgradeState(UpgradePhase.ROLLING, self.laggards())
-        return UpgradeState(UpgradePhase.REVERSIBLE, self.laggards(), self._term.since_ms + self._finish_after_ms)
+        return UpgradeState(UpgradePhase.REVERSIBLE, self.laggards(), since_ms + self._finish_after_ms)
 
     def finish(self, durable: Callable[[], None] | None = None) -> Laggards:
         """Propose the finish, or return the members that prevent it. Raises LogError, and has then changed nothing."""
@@ -150,19 +151,22 @@ class UpgradeKeeper:
     def _keep_period(self, leader: PartitionProcessor) -> None:
         """Begin, restart, renew or end the rollback period. Raises LogError."""
         term, laggards, now_ms = self._term, self.laggards(), leader.clock_ms()
+        starts = self._log.known_starts()
         if term is None or term.number != leader.term:
+            stored = stored_period(leader.storage)
             previous_term = self._log.wal.index(CATALOG_PARTITION).term_at(leader.term_start_index - 1)
-            self._term = term = _Term(leader.term, inherited_start(leader.storage, previous_term))
+            period = inherit_period(stored, sole_term=0 if starts else leader.term, previous_term=previous_term)
+            self._term = term = _Term(leader.term, period, stored)
             if _is_new_cluster(leader) and not laggards.older:
                 leader.raise_format(FORMAT_VERSION)
                 return
-        term.since_ms = period_start(term.since_ms, laggards, now_ms)
-        if term.since_ms and now_ms >= term.since_ms + self._finish_after_ms and not laggards:
+        term.period = period = advance_period(term.period, laggards, starts, now_ms)
+        if period.since_ms and now_ms >= period.since_ms + self._finish_after_ms and not laggards:
             self.finish(self._on_period_ended)
-        elif term.since_ms != term.submitted_ms:
-            content = msgspec.json.encode(RollbackPeriod(FORMAT_VERSION, term.number, term.since_ms))
-            leader.submit(PutDocument(PERIOD_DOCUMENT, content), failed=partial(setattr, term, "submitted_ms", None))
-            term.submitted_ms = term.since_ms
+        elif period != term.submitted:
+            command = PutDocument(PERIOD_DOCUMENT, msgspec.json.encode(period))
+            leader.submit(command, failed=partial(setattr, term, "submitted", None))
+            term.submitted = period
 
 
 def _is_new_cluster(leader: PartitionProcessor) -> bool:

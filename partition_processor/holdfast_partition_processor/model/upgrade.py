@@ -12,26 +12,33 @@ from collections.abc import Iterable
 from enum import Enum
 
 import msgspec
+from msgspec.structs import replace
 
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import FIRST_FORMAT, FORMAT_VERSION, PEER_FORMAT_MIN
+from holdfast_partition_processor.model.history import HISTORY_START
 
 PERIOD_DOCUMENT = "upgrade/rollback-period"
 """The document of partition 0 that holds the `RollbackPeriod`, as JSON."""
 
 
 class RollbackPeriod(msgspec.Struct, frozen=True):
-    """Each leader of partition 0 that runs this release stores the period again with its own term.
+    """The start of the period, with the facts that reveal a return to the previous release.
 
-    The previous release leaves no note that it has run, and ignores this document. So a term that has entries but
-    did not renew the document shows that the cluster went back, or that it was restored or recovered.
+    That release ignores this document, and may run while no node of this release is there to see it. But it leaves a
+    trace: a node with peers records each of its starts, and a node without peers begins a term at each start.
     """
 
     format: int
     """The format that waits. A later release begins a period of its own."""
-    term: int
-    since_ms: int
+    history_start_ms: int
+    """So does a cluster that was restored or recovered."""
+    since_ms: int = 0
     """Since when all members have run this release; 0 if they have not."""
+    older_starts: tuple[bytes, ...] = ()
+    """The starts of earlier releases that were known by then, sorted."""
+    sole_term: int = 0
+    """The term in which a node without peers has stored this, which it does at each start. It is 0 in a cluster."""
 
 
 class UpgradePhase(Enum):
@@ -56,23 +63,39 @@ class Laggards(msgspec.Struct, frozen=True):
         return bool(self.older or self.absent)
 
 
-def inherited_start(storage: t.Storage, previous_term: int | None) -> int:
-    """Return the start of the rollback period that a new leader of partition 0 continues, or 0 if there is none.
+def start_mark(format: int) -> bytes:
+    """Return the `LogOptions.start_mark` of the release with this format. Those before format 7 have none."""
+    return format.to_bytes(2, "big")
 
-    ``previous_term`` is the term of the entry before the leader's first, or None if that entry is trimmed.
-    """
+
+def stored_period(storage: t.Storage) -> RollbackPeriod:
+    """Return the period in the tables of partition 0, or else one that has not begun."""
+    new = RollbackPeriod(FORMAT_VERSION, storage.get(t.META, b"", HISTORY_START) or 0)
     content = storage.get(t.DOCUMENTS, b"", PERIOD_DOCUMENT.encode())
-    if content is None:
-        return 0
-    period = msgspec.json.decode(content, type=RollbackPeriod)
-    return period.since_ms if (period.format, period.term) == (FORMAT_VERSION, previous_term) else 0
+    stored = new if content is None else msgspec.json.decode(content, type=RollbackPeriod)
+    return stored if (stored.format, stored.history_start_ms) == (new.format, new.history_start_ms) else new
 
 
-def period_start(since_ms: int, laggards: Laggards, now_ms: int) -> int:
-    """Return the start of the rollback period, given the start so far. An absent member does not restart it."""
-    if laggards.older:
-        return 0
-    return since_ms or (0 if laggards else now_ms)
+def inherit_period(period: RollbackPeriod, *, sole_term: int, previous_term: int | None) -> RollbackPeriod:
+    """Return the period that a new leader continues. ``previous_term`` is that of the entry before its first."""
+    is_unbroken = not (sole_term or period.sole_term) or period.sole_term == previous_term
+    return replace(period, since_ms=period.since_ms if is_unbroken else 0, sole_term=sole_term)
+
+
+def advance_period(
+    period: RollbackPeriod, laggards: Laggards, starts: Iterable[Iterable[bytes]], now_ms: int
+) -> RollbackPeriod:
+    """Begin or restart the period. ``starts`` has those of each connected node, latest first.
+
+    A member that is absent, is new or has an empty disk does not restart it.
+    """
+    mark = start_mark(FORMAT_VERSION)
+    latest_older = {next((each for each in of_node if not each.endswith(mark)), b"") for of_node in starts} - {b""}
+    if period.since_ms and not laggards.older and latest_older.issubset(period.older_starts):
+        return period
+    if laggards:
+        return replace(period, since_ms=0)
+    return replace(period, since_ms=now_ms, older_starts=tuple(sorted(latest_older.union(period.older_starts))))
 
 
 def recorded_format(storage: t.Storage) -> int:

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, cast
 
+from msgspec.structs import replace
+
 from holdfast_log.health.report import DiskPart
 from holdfast_log.network.transport import Transport
 from holdfast_log.node.log_node import LogNode
@@ -30,6 +32,7 @@ from holdfast_partition_processor.leader.upgrade_keeper import UpgradeKeeper
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model.command import FORMAT_VERSION, PEER_FORMAT_MIN
 from holdfast_partition_processor.model.counts import AttemptCounts
+from holdfast_partition_processor.model.upgrade import start_mark
 from holdfast_partition_processor.simulation.endpoint import EndpointSessions
 from holdfast_partition_processor.simulation.environment import Environment
 from holdfast_partition_processor.simulation.plan import Settings
@@ -108,7 +111,7 @@ class NodeComponents:
             identity=NodeIdentity(CLUSTER, resources.name),
             partitions=settings.partitions,
             public_logs=1,
-            options=log_options(settings),
+            options=replace(log_options(settings), start_mark=start_mark(resources.format)),
             disk=resources.disk,
             scheduler=resources.process,
             transport=resources.transport,

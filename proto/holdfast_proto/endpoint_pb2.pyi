@@ -672,6 +672,7 @@ class Hello(_message.Message):
     LISTS_HELD_FIELD_NUMBER: _builtins.int
     HEARTBEATS_FIELD_NUMBER: _builtins.int
     READS_OUTCOMES_FIELD_NUMBER: _builtins.int
+    RULES_FIELD_NUMBER: _builtins.int
     INVITATIONS_FIELD_NUMBER: _builtins.int
     CONCURRENCY_FIELD_NUMBER: _builtins.int
     session_version: _builtins.int
@@ -707,6 +708,8 @@ class Hello(_message.Message):
     """node to worker: it sends a message every 2 s, for as long as it hears the worker"""
     reads_outcomes: _builtins.bool
     """worker only: it understands OutcomeReport"""
+    rules: _builtins.int
+    """endpoint only: the newest rules that it can replay; see Open.rules"""
     invitations: _builtins.bool
     """it understands Waiting, Invite and Capacity"""
     concurrency: _builtins.int
@@ -733,12 +736,13 @@ class Hello(_message.Message):
         lists_held: _builtins.bool = ...,
         heartbeats: _builtins.bool = ...,
         reads_outcomes: _builtins.bool = ...,
+        rules: _builtins.int = ...,
         invitations: _builtins.bool = ...,
         concurrency: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "checks_journals", b"checks_journals", "concurrency", b"concurrency", "fetches_state", b"fetches_state", "finds_steps", b"finds_steps", "frame_bytes_max", b"frame_bytes_max", "heartbeats", b"heartbeats", "invitations", b"invitations", "isolates_suspects", b"isolates_suspects", "lists_held", b"lists_held", "log_level", b"log_level", "peer", b"peer", "pipelines", b"pipelines", "reads_outcomes", b"reads_outcomes", "session_credit_bytes", b"session_credit_bytes", "session_version", b"session_version", "stream_credit_bytes", b"stream_credit_bytes", "streams_max", b"streams_max", "watches_threads", b"watches_threads"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "checks_journals", b"checks_journals", "concurrency", b"concurrency", "fetches_state", b"fetches_state", "finds_steps", b"finds_steps", "frame_bytes_max", b"frame_bytes_max", "heartbeats", b"heartbeats", "invitations", b"invitations", "isolates_suspects", b"isolates_suspects", "lists_held", b"lists_held", "log_level", b"log_level", "peer", b"peer", "pipelines", b"pipelines", "reads_outcomes", b"reads_outcomes", "rules", b"rules", "session_credit_bytes", b"session_credit_bytes", "session_version", b"session_version", "stream_credit_bytes", b"stream_credit_bytes", "streams_max", b"streams_max", "watches_threads", b"watches_threads"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -873,7 +877,8 @@ class Open(_message.Message):
     """the size of the journal at which the invocation is paused; 0 before 0.6.0"""
     rules: _builtins.int
     """The newest rules of the SDK under which a journal may begin; see IssuedAt.rules. Until an upgrade is finished, they
-    are those of the previous release, so that apps can go back. Nodes before 0.7.0 send 0, which stands for 4.
+    are those of the previous release, so that apps can go back. All connected workers of the version can replay them.
+    Releases before 0.7.0 send 0, which stands for 4.
     """
     @_builtins.property
     def absent_state(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:

@@ -106,6 +106,7 @@ class Limits(msgspec.Struct, frozen=True):
     lists_held: bool = False  # Whether an app answers ListHeld.
     reads_outcomes: bool = False  # Whether an app understands OutcomeReport.
     heartbeats: bool = False  # Whether a node sends its worker a message in each heartbeat interval.
+    rules: int = 0  # The newest rules that an app can replay; 0 if it does not say.
 
 
 class StreamUser(Protocol):
@@ -402,7 +403,10 @@ class Session(Flow):
             lists_held=own.lists_held,
             reads_outcomes=own.reads_outcomes,
             heartbeats=own.heartbeats,
+            rules=own.rules,
         )
+        self.common_rules = 0
+        """The newest rules that all workers of the peer's version can replay; 0 unless the peer is a worker."""
         self._unexpected_logged = False
         self._own_silence_ms: int | None = None  # An announcement that waits for `take`.
         self._peer_silence_ms = 0  # The peer's latest announcement.
@@ -602,6 +606,7 @@ class Session(Flow):
             lists_held=hello.lists_held,
             reads_outcomes=hello.reads_outcomes,
             heartbeats=hello.heartbeats,
+            rules=hello.rules,
         )
         self.peer_name = hello.peer
         self.piece_bytes_max = min(PIECE_BYTES_MAX, self.peer.frame_bytes_max)

@@ -176,6 +176,7 @@ class Opener:
         body = opening.SerializeToString() + _handler_fields(
             target.service, target.handler, settings.retry_max_attempts, settings.retry_on_max_attempts,
             deployment.id, self._term, self._cluster_id, self._journal_bytes_max, self._host.committed_format(),
+            0 if stream.session is None else stream.session.common_rules,
         )  # fmt: skip
         return b"".join((pack_header(_OPEN, 0, len(body)), body, start, journal))
 
@@ -201,6 +202,7 @@ def _handler_fields(
     cluster_id: int,
     journal_bytes_max: int,
     committed_format: int,
+    common_rules: int,
 ) -> bytes:
     """Encode the fields of Open that all attempts of a handler share. Protobuf merges messages that are joined."""
     opening = ep.Open(
@@ -211,7 +213,8 @@ def _handler_fields(
     if term.number:
         opening.log, opening.term = term.log_at(deployment_id), term.number
     opening.max_attempts, opening.stores_increments = max_attempts, True
-    opening.rules = SDK_RULES_BY_FORMAT[max(committed_format, PEER_FORMAT_MIN)]
+    rules = SDK_RULES_BY_FORMAT[max(committed_format, PEER_FORMAT_MIN)]
+    opening.rules = min(rules, common_rules or rules)
     if on_max_attempts != "pause":
         opening.on_max_attempts = ep.FAIL if on_max_attempts == "fail" else ep.KILL
     return opening.SerializeToString()

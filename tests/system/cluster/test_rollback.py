@@ -58,8 +58,8 @@ class Shop:
     def ask(self, *arguments):
         return ask(self.cluster.grpc[0], *arguments)
 
-    def deploy(self, version, release):
-        """Start a worker, and stop the one before it."""
+    def deploy(self, version, release, *, replaces=True):
+        """Start a worker. With ``replaces``, stop the one before it."""
         name = f"worker-{len(self.workers)}"
         variables = {"HOLDFAST_CONNECT": ",".join(self.cluster.grpc), "HOLDFAST_VERSION": version, **release}
         command = [sys.executable, "-m", "tests.system.cluster.rollback_app"]
@@ -74,7 +74,7 @@ class Shop:
             return f":{worker.pid}:" in str(self.ask("workers", "list"))
 
         eventually(is_connected, f"{name} is connected", SECONDS_MAX)
-        if self.workers:
+        if self.workers and replaces:
             self.workers[-1].stop()
         self.workers.append(worker)
 
@@ -285,6 +285,19 @@ def test_a_single_server_reports_its_period_which_a_restore_and_a_recovery_begin
     eventually(lambda: "FinishUpgrade" in str(shop.ask("audit")), "the finish is audited")
     assert not shop.ask("cluster", "finish-upgrade")["changed"]
     assert shop.end("open-0") == {False}
+
+
+@pytest.mark.slow
+def test_after_the_finish_a_version_gets_new_features_once_all_its_workers_have_them(tmp_path, stack, previous):
+    shop = Shop(stack, tmp_path / "shop", 1, CURRENT)
+    shop.cluster.start()
+    shop.deploy("v1", previous)
+    shop.deploy("v1", CURRENT, replaces=False)
+    for key in (keys := [f"mixed-{number}" for number in range(6)]):
+        shop.begin(key)
+    shop.workers[0].stop()
+    shop.begin("alone-0")
+    assert [shop.end(key) for key in (*keys, "alone-0")] == [{False}] * 6 + [{True}]
 
 
 SCRIPT = """

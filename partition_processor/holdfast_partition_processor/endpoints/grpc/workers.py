@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from holdfast_partition_processor.endpoints.grpc.bursts import BURST_MICROSECONDS, Call, CallTimes
 from holdfast_partition_processor.endpoints.health import EndpointHealth
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import MessageType, encode_frame
+from holdfast_proto.framing import UNANNOUNCED_RULES, MessageType, encode_frame
 from holdfast_proto.namespaces import namespace_of, qualify
 from holdfast_proto.session import Limits, Session, SessionViolation
 from holdfast_proto.text import one_line
@@ -364,6 +364,7 @@ class WorkerPool:
             if self.outcomes is not None and self._last_said_goodbye and not self._accepting:
                 self.outcomes.restarted(self)
             self._accepting.append(session)
+            self._agree_on_rules()
             self.joined_ms = session.connected_at_ms
             self._cancel_arrival()
             self.health.reached()
@@ -372,6 +373,12 @@ class WorkerPool:
             broadcast(session)
         self.admit()
         self.wake_invocations()
+
+    def _agree_on_rules(self) -> None:
+        """A version's name does not depend on its SDK, and any of its workers may get an invocation's next attempt."""
+        rules = min((each.mux.peer.rules or UNANNOUNCED_RULES for each in self._accepting), default=0)
+        for session in self.sessions:
+            session.mux.common_rules = rules
 
     def on_down(self, session: WorkerSession) -> None:
         self.sessions.remove(session)
@@ -393,6 +400,7 @@ class WorkerPool:
         """Stop choosing a session that is draining or has ended."""
         if session in self._accepting:
             self._accepting.remove(session)
+            self._agree_on_rules()
             self._burst = None
             self._last_said_goodbye = session.mux.drain_stays
             self._inform_draining(skip=session)

@@ -53,7 +53,7 @@ from holdfast._handler.attempt.state_fetching import StateFetcher
 from holdfast._handler.diagnostics import sentry_scope
 from holdfast._handler.diagnostics.failure import error_message, is_group_failure, with_advice
 from holdfast._handler.journal.journal import CheckpointTaken, ProtocolError, ReplayNeeded, StateNeeded
-from holdfast._handler.journal.rules import CONVERSION_RULES, UNANNOUNCED_RULES, VARIABLE_RULES
+from holdfast._handler.journal.rules import CONVERSION_RULES, VARIABLE_RULES
 from holdfast._handler.journal.size import WARNING_DIVISOR, warn_of_large_journal
 from holdfast._handler.runners.async_runner import AsyncRunner
 from holdfast._handler.runners.clock import HandlerClock
@@ -83,6 +83,7 @@ from holdfast_proto.framing import (
     FRAME_BYTES_MAX,
     JOURNAL_BYTES_DEFAULT,
     SIGNAL_CANCEL,
+    UNANNOUNCED_RULES,
     MessageType,
     encode_frame,
     is_notification,

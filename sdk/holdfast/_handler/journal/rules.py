@@ -52,8 +52,6 @@ INCREMENT_RULES = 4
 PLACEHOLDER_RULES = 5
 """A part of a step's result that can't be recorded is replaced with a placeholder, instead of failing the step."""
 CURRENT_RULES = 5
-UNANNOUNCED_RULES = 4
-"""The newest rules that a node allows if it names none."""
 
 
 @lru_cache(maxsize=CURRENT_RULES + 1)

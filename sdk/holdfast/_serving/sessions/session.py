@@ -18,6 +18,7 @@ from holdfast._handler.assembly import HandlerAttempt
 from holdfast._handler.attempt.attempt import END, LOADING, SHUTTING_DOWN, Attempt
 from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._handler.journal.journal import ProtocolError
+from holdfast._handler.journal.rules import CURRENT_RULES
 from holdfast._handler.replay.journal_check import JournalCheck
 from holdfast._handler.steps.execution import LAG_SECONDS
 from holdfast._sdk_logger import SdkLogger
@@ -57,6 +58,7 @@ LIMITS = Limits(
     finds_steps=True,
     lists_held=True,
     reads_outcomes=True,
+    rules=CURRENT_RULES,
     checks_journals=True,
     isolates_suspects=True,
     fetches_state=True,

@@ -22,6 +22,7 @@ from holdfast_proto.framing import (
     MessageType,
     encode_frame,
 )
+from holdfast_proto.version import FINISH_UPGRADE
 
 logger = SdkLogger()
 _REMEDY = " Return a value that fits the declared type, such as a dataclass or an id."
@@ -72,11 +73,12 @@ def last_resort(step: Step, value: Any, refusal: Exception, rules: int, bytes_ma
         if size <= bytes_max:  # The advice is only logged, because a handler may compare the failure's message.
             logger.warning(
                 "%s (%s): step %r fails for its result, because the invocation follows the rules of an earlier "
-                "release. Invocations that begin after `holdfast cluster finish-upgrade` get a placeholder instead, "
-                "and fail only if they use it",
+                "release. After %s, and once all workers of this version have this SDK, new invocations get a "
+                "placeholder instead, and fail only if they use it",
                 step.invocation.path,
                 step.invocation.id,
                 step.name,
+                FINISH_UPGRADE,
             )
         raise refusal
     if size > bytes_max:

@@ -14,7 +14,7 @@ from hypothesis.internal.conjecture import providers
 from tests.agents.offline import OFFLINE
 from tests.durations import longest_first
 
-pytest_plugins = ["tests.disk_space", "tests.seeds", "tests.skips", "tests.tiers", "tests.tools"]
+pytest_plugins = ["tests.disk_space", "tests.seeds", "tests.shared_nodes", "tests.skips", "tests.tiers", "tests.tools"]
 
 SLOW_TIMEOUT_SECONDS = 600
 """Timeout of a slow test that sets none itself. On a busy machine, starting three nodes can take a minute."""

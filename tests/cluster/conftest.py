@@ -12,6 +12,7 @@ import pytest
 import uvloop
 
 from tests.cluster.real_node import RealNode, start_node
+from tests.shared_nodes import shared
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -29,7 +30,7 @@ def node_and_app() -> Iterator[RealNode]:
             app = real.app(socket, "-m tests.app")
             try:
                 real.done("deployments", "register", f"unix:{socket}")
-                yield real
+                yield shared(real, real.address)
             finally:
                 app.stop()
         finally:

@@ -37,6 +37,11 @@ class Site:
         self.close()
         print(self.logs())  # pytest shows it for a failed test only
 
+    @property
+    def address(self) -> str:
+        """The node's gRPC address."""
+        return f"127.0.0.1:{self.port + 1}"
+
     def start_node(self) -> None:
         self.node.start()
         self.wait_until_healthy()

@@ -7,6 +7,7 @@ import json
 import subprocess
 import sys
 from contextlib import ExitStack
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from importlib import import_module
 from io import StringIO
@@ -35,6 +36,7 @@ from tests.cluster.real_node import RealNode, start_node
 from tests.cluster.workers.helpers import listed
 from tests.repository.documents import blocks
 from tests.repository.sources import ROOT
+from tests.shared_nodes import shared
 from tests.system.site import create
 from tests.system.sources import postgres
 from tests.waiting import eventually
@@ -81,14 +83,19 @@ def shop(database, tmp_path_factory):
         for process in (site.node, *site.endpoints):
             process.start()
         wait_until_healthy(site.node, site.port, services=5)
+        node = RealNode(site.directory, site.node, grpc=site.port + 1)
+        eventually(lambda: node.json("sources", "list")["sources"], "the outbox's reader has reported")
         with SyncClient(address, codec=settings.HOLDFAST_CODEC()) as client:
-            yield SimpleNamespace(
-                client=client,
-                site=site,
-                worker=site.endpoints[0],
-                node=RealNode(site.directory, site.node, grpc=site.port + 1),
-                services=import_module(f"{PROJECT}.shop.services"),
-                tasks=import_module(f"{PROJECT}.shop.tasks"),
+            yield shared(
+                SimpleNamespace(
+                    client=client,
+                    site=site,
+                    worker=site.endpoints[0],
+                    node=node,
+                    services=import_module(f"{PROJECT}.shop.services"),
+                    tasks=import_module(f"{PROJECT}.shop.tasks"),
+                ),
+                address,
             )
 
 
@@ -156,6 +163,7 @@ def test_rows_and_calls_with_one_idempotency_key_share_an_invocation(shop):
     assert notes("keyed:") == ["keyed: 0"]
 
 
+@pytest.mark.discards_work
 def test_a_delayed_row_becomes_a_scheduled_invocation(shop):
     due = datetime(2099, 1, 1, tzinfo=UTC)
     outbox.options(delay=due, idempotency_key="later").send(shop.services.add, "delayed")
@@ -235,6 +243,7 @@ def test_a_failed_task_has_its_error(shop):
     assert reaches(shop.tasks.unserialisable.enqueue(), "FAILED").errors[0].exception_class is TypeError
 
 
+@pytest.mark.discards_work
 def test_tasks_are_retried_by_the_policy_and_purged_after_the_retention(shop):
     from holdfast.django.tasks._api import exceptions
 
@@ -279,15 +288,21 @@ def test_a_task_that_spans_a_database_restart_runs_once(shop, database, tmp_path
     assert (reaches(result, "SUCCESSFUL").return_value, result.attempts) == ("released", 1)
 
 
+@pytest.mark.discards_work
 def test_a_task_whose_worker_is_replaced_runs_again_on_the_new_version(shop, tmp_path):
     result = reaches(shop.tasks.wait_for.enqueue(str(tmp_path / "go")), "RUNNING")
     shop.worker.kill()
     (tmp_path / "go").touch()
-    shop.worker.environment = {**shop.worker.environment, "HOLDFAST_VERSION": "next"}
-    shop.worker.start()
-    assert reaches(result, "SUCCESSFUL").attempts == 2
+    successor = replace(shop.worker, environment={**shop.worker.environment, "HOLDFAST_VERSION": "next"})
+    successor.start()
+    try:
+        assert reaches(result, "SUCCESSFUL").attempts == 2
+    finally:
+        successor.kill()
+        shop.worker.start()
 
 
+@pytest.mark.discards_work
 def test_cancelling_a_running_task_fails_it(shop, tmp_path):
     result = reaches(shop.tasks.wait_for.enqueue(str(tmp_path / "go")), "RUNNING")
     (invocation,) = shop.client.find(task_id=result.id)
@@ -298,6 +313,7 @@ def test_cancelling_a_running_task_fails_it(shop, tmp_path):
         (tmp_path / "go").touch()
 
 
+@pytest.mark.discards_work
 def test_a_task_that_is_cancelled_before_it_starts_fails_at_the_next_check(shop):
     deferred = shop.tasks.divide.using(run_after=datetime(2099, 1, 1, tzinfo=UTC))
     cancelled, waiting = deferred.enqueue(1, 1), deferred.enqueue(1, 1)
@@ -315,6 +331,7 @@ def test_a_running_task_holds_no_connection_that_it_has_not_used(shop):
     assert reaches(shop.tasks.open_connections.enqueue(), "SUCCESSFUL").return_value == []
 
 
+@pytest.mark.discards_work
 def test_only_the_workers_of_its_group_serve_a_queue(shop):
     environment = {**shop.worker.environment, "HOLDFAST_VERSION": "release"}
     command = [*MANAGE, "holdfast_worker", "--connect", shop.node.address, "--group", "gpu", "--processes", "1"]

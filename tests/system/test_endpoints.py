@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from tests.shared_nodes import shared
 from tests.system import misbehaving_app
 from tests.system.misbehaving_app import release, runs
 from tests.system.site import Site, create
@@ -21,7 +22,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     with create(tmp_path_factory.mktemp("endpoints")) as site:
         site.start_node()
         misbehaving_app.start(site)
-        yield site
+        yield shared(site, site.address)
 
 
 def assert_other_calls_succeed(site: Site) -> None:
@@ -59,6 +60,7 @@ def test_an_invocation_resumes_when_the_code_matches_its_journal_again(site: Sit
     assert site.result(invocation) == 1
 
 
+@pytest.mark.discards_work
 def test_code_that_blocks_the_event_loop_is_logged_and_other_processes_continue(site: Site) -> None:
     site.start_endpoint("tests.app")
     log = site.endpoints[0].log

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from holdfast_proto import admin_pb2
+from tests.shared_nodes import shared
 from tests.system import misbehaving_app
 from tests.system.misbehaving_app import release, runs
 from tests.system.site import Site, create
@@ -26,7 +27,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     with create(tmp_path_factory.mktemp("steps")) as site:
         site.start_node()
         misbehaving_app.start(site)
-        yield site
+        yield shared(site, site.address)
 
 
 def start_step(site: Site, key: str, handler: str = "long_step") -> str:

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from holdfast_proto import admin_pb2
+from tests.shared_nodes import shared
 from tests.system.site import Site, create
 from tests.waiting import eventually
 
@@ -25,7 +26,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     with create(directory) as site:
         site.start_node()
         site.start_endpoint("tests.system.model", MARKS=str(directory))
-        yield site
+        yield shared(site, site.address)
 
 
 @pytest.fixture(params=["", "_replayed"], ids=["live", "replayed"])
@@ -225,6 +226,7 @@ WAITING = [
 
 @pytest.mark.parametrize("how", ["cancel", "kill"])
 @pytest.mark.parametrize("path", WAITING)
+@pytest.mark.discards_work
 def test_a_waiting_invocation_can_be_cancelled_or_killed(site: Site, suffix: str, path: str, how: str) -> None:
     service, _, handler = path.partition("/")
     name = f"{handler.rpartition('/')[2]}-{how}{suffix}"

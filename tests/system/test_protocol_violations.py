@@ -18,6 +18,7 @@ from holdfast_proto.framing import FRAME_BYTES_MAX, HEADER
 from holdfast_proto.framing import MessageType as M
 from tests.partition_processor.invoker.fake_endpoint import Connection, Script, Seen, end, error, output
 from tests.partition_processor.invoker.test_hostile_endpoints import BAD_FRAMES
+from tests.shared_nodes import shared
 from tests.system import misbehaving_app
 from tests.system.scripted_endpoint import IMPATIENT, ScriptedEndpoint, manifest, scripted_endpoint
 from tests.system.site import Site, create
@@ -31,7 +32,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     with create(tmp_path_factory.mktemp("violations")) as site:
         site.start_node()
         misbehaving_app.start(site)
-        yield site
+        yield shared(site, site.address)
 
 
 @pytest.fixture(scope="module")
@@ -175,6 +176,7 @@ async def leaves_its_output_without_end(connection: Connection, seen: Seen) -> N
 
 
 @pytest.mark.parametrize("script", [sends_nothing, leaves_its_output_without_end])
+@pytest.mark.discards_work
 def test_a_silent_stream_times_out_and_is_retried(site: Site, script: Script) -> None:
     with scripted_endpoint(manifest(IMPATIENT, "silent")) as impatient:
         impatient.register(site)
@@ -190,6 +192,7 @@ def test_a_silent_stream_times_out_and_is_retried(site: Site, script: Script) ->
         (ep.Hello(session_version=1), "gives no credit"),
     ],
 )
+@pytest.mark.discards_work
 def test_an_endpoint_without_a_valid_hello_is_reported_and_retried(
     site: Site, hello: ep.Hello | bytes | None, words: str
 ) -> None:

@@ -8,6 +8,7 @@ import pytest
 from holdfast.testing import Engine
 from tests.sdk import retrying_app
 from tests.sdk.retrying_app import EXPECTED
+from tests.shared_nodes import shared
 from tests.system.site import Site, create
 
 pytestmark = pytest.mark.parametrize("name", EXPECTED)
@@ -18,7 +19,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     with create(tmp_path_factory.mktemp("retries")) as site:
         site.start_node()
         site.start_endpoint(retrying_app.__name__)
-        yield site
+        yield shared(site, site.address)
 
 
 @pytest.mark.slow

@@ -18,6 +18,7 @@ from examples.demo.cluster import serving
 from examples.demo.processes import Process
 from tests.cluster.real_node import RealNode, start_node
 from tests.cluster.workers.helpers import listed
+from tests.shared_nodes import shared
 from tests.tools import tool
 from tests.ui.hostile import HOSTILE
 from tests.waiting import SECONDS_MAX, eventually
@@ -59,7 +60,7 @@ def shop() -> Iterator[RealNode]:
         try:
             node.done("deployments", "register", f"unix:{name}/app.sock", "-m", f"note={HOSTILE}")
             populate_shop(node)
-            yield node
+            yield shared(node, node.address)
         finally:
             app.stop()
             node.process.stop()
@@ -81,10 +82,13 @@ def nodes() -> Iterator[list[RealNode]]:
             "workers.grace=1h",
         )
         with serving("tests.ui.shop", directory, settings=settings) as (cluster, _):
-            yield [
-                RealNode(directory, process, port, port + 1, port + 2)
-                for process, port in zip(cluster.nodes, cluster.ports, strict=True)
-            ]
+            yield shared(
+                [
+                    RealNode(directory, process, port, port + 1, port + 2)
+                    for process, port in zip(cluster.nodes, cluster.ports, strict=True)
+                ],
+                cluster.grpc[0],
+            )
 
 
 @pytest.fixture
@@ -169,7 +173,7 @@ def populate_shop(node: RealNode, hostile: str = HOSTILE) -> str:
     send(node, "refund/r-17/run", 40)
     daily = ("--cron", "0 7 * * 1-5", "--time-zone", "Europe/Berlin")
     node.done("schedules", "create", f"recount {hostile}", "stock/teapot/recount", *daily)
-    eventually(lambda: len(node.cli("status", "--json").json["troubles"]) >= 1, "the invoices are paused")
+    eventually(lambda: len(node.json("status")["troubles"]) >= 1, "the invoices are paused")
     return waits
 
 

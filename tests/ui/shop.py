@@ -78,7 +78,8 @@ async def book(ctx: Context, city: str) -> str:
     return f"arrives in {await ctx.run(offers, city)} h"
 
 
-@invoices.handler(retry=RetryPolicy(initial_interval=0.05, max_attempts=3), on_max_attempts="pause")
+# With more attempts, the failures of two bills would be an error or a warning, depending on their speed.
+@invoices.handler(retry=RetryPolicy(initial_interval=0.05, max_attempts=2), on_max_attempts="pause")
 async def bill(ctx: Context, customer: dict[str, str]) -> str:
     return f"VAT {customer['vat_id']}"
 

@@ -18,6 +18,7 @@ import pytest
 from examples.demo.processes import ROOT, Process, free_ports
 from holdfast import Credentials, SyncClient
 from tests.cluster.security.tenants import FOREIGN, SECRET, Tenants, http, serving_tenants
+from tests.shared_nodes import shared
 from tests.tools import tool
 from tests.waiting import SECONDS_MAX, eventually
 
@@ -47,7 +48,7 @@ def site(app_port: int) -> Iterator[Tenants]:
     ):
         site.populate(site.own)
         site.populate(site.other)
-        yield site
+        yield shared(site, site.node.address, token=site.tokens["admin"])
 
 
 @pytest.fixture(scope="module")

@@ -31,7 +31,7 @@ def test_the_cluster_is_paused_and_resumed(node, page):
         wait_for_text(page, "The cluster is paused")
         press(open_dialog(page, "Resume…"), "Resume")
         wait_until_closed(page)
-        assert "cluster_paused" not in [each["kind"] for each in node.cli("status", "--json").json["troubles"]]
+        assert "cluster_paused" not in [each["kind"] for each in node.json("status")["troubles"]]
     finally:
         node.done("cluster", "resume")
 

@@ -15,6 +15,7 @@ from examples.demo.processes import Process
 from tests.cluster.real_node import RealNode, start_node
 from tests.cluster.security.tenants import http
 from tests.cluster.workers.helpers import listed
+from tests.shared_nodes import shared
 from tests.ui.conftest import open_dialog, open_page, press, send, wait_for_status, wait_for_text
 from tests.ui.hostile import HOSTILE
 from tests.waiting import eventually
@@ -37,7 +38,7 @@ def desk() -> Iterator[RealNode]:
         worker = start_worker(node, "v1")
         try:
             eventually(lambda: listed(node, "v1"), "the worker has connected", process=worker)
-            yield node
+            yield shared(node, node.address)
         finally:
             worker.kill()
             node.process.stop()
@@ -97,6 +98,7 @@ def test_work_that_stands_is_explained(desk, page):
     wait_for_text(page, "was not undone: a saga has committed")
 
 
+@pytest.mark.discards_work
 def test_an_id_leads_to_its_namespace_and_an_unknown_namespace_is_reported(desk, page):
     open_page(page, desk, "ns/staging/invocations")
     wait_for_text(page, "There is no namespace 'staging'")
@@ -129,6 +131,7 @@ def test_a_version_shows_its_queue(desk, page):
         desk.done("invocations", "kill", "--service", "desk", "--yes")
 
 
+@pytest.mark.discards_work
 def test_a_crashing_release_offers_a_rollback(desk, page):
     def is_crashing() -> bool:
         return any(each["kind"] == "release_crashing" for each in http(desk.admin, "GET", "/troubles").json["troubles"])

@@ -93,6 +93,7 @@ def test_a_double_click_or_a_held_key_does_not_confirm_the_preview_that_it_asked
     wait_for_text(dialog, "Renamed 1")
 
 
+@pytest.mark.discards_work
 def test_a_conversation_takes_plain_text_from_its_form_and_from_the_command_line(node, page):
     with TemporaryDirectory(prefix="holdfast-ui-") as directory:
         app = node.app(Path(directory) / "app.sock", "-m tests.ui.chat_app")

@@ -15,6 +15,7 @@ from examples.demo.cluster import serving
 from examples.demo.processes import Process
 from tests.cluster.real_node import RealNode
 from tests.cluster.workers.helpers import listed
+from tests.shared_nodes import shared
 from tests.ui.conftest import open_dialog, open_page, press, send, wait_for_status, wait_for_text, wait_until_closed
 from tests.ui.hostile import hostile
 from tests.waiting import SECONDS_MAX, eventually
@@ -29,7 +30,7 @@ def cluster():
         TemporaryDirectory(prefix="holdfast-ui-", ignore_cleanup_errors=True) as name,
         serving("tests.ui.incidents", Path(name), settings=("node.partitions=2", "log.public_logs=0")) as (nodes, _),
     ):
-        yield nodes
+        yield shared(nodes, nodes.grpc[0])
 
 
 @pytest.fixture
@@ -149,6 +150,7 @@ def test_a_key_of_dots_is_called_and_opened(node, page, key):
     assert json.loads(page.locator("main textarea").input_value()) == {"label": f"label of {key}!"}
 
 
+@pytest.mark.discards_work
 def test_a_backlog_names_the_full_workers_and_ends_with_another_one(node, page, request):
     def start_worker(seconds):
         environment = {"HOLDFAST_CONNECT": node.address, "HOLDFAST_VERSION": "v1", "HOLDFAST_CONCURRENCY": "1"}

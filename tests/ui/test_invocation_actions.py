@@ -130,6 +130,7 @@ def test_an_awakeable_is_resolved_or_rejected_once(node, page):
     wait_for_text(dialog, "Nothing was sent")
 
 
+@pytest.mark.discards_work
 def test_a_call_is_sent_with_a_delay_and_an_idempotency_key(node, page):
     open_page(page, node, "services/desk/echo")
     page.get_by_text("Options").click()

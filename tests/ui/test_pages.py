@@ -59,6 +59,7 @@ def test_the_home_page_lists_the_handlers_that_have_recently_completed_calls(sho
     wait_for_text(page.locator("section", has=page.get_by_role("heading", name="Activity")), "stock/reserve")
 
 
+@pytest.mark.discards_work
 def test_long_names_make_no_page_wider_than_the_window(shop: RealNode, page: Any) -> None:
     key = "k" * 250
     for _ in range(5):
@@ -115,7 +116,7 @@ def test_the_invocation_page_names_the_calling_service(shop: RealNode, page: Any
 def test_a_paused_invocation_shows_its_cause_and_can_be_resumed_killed_and_purged(shop: RealNode, page: Any) -> None:
     bill = send(shop, "invoices/bill", {"name": HOSTILE})
     open_page(page, shop, f"invocations/{bill}")
-    wait_for_text(page, "It is paused, because attempt 3 failed")
+    wait_for_text(page, "It is paused, because attempt 2 failed")
     wait_for_text(page, "return f\"VAT {customer['vat_id']}\"")
     wait_for_text(page, HOSTILE)
     dialog = open_dialog(page, "Resume…")

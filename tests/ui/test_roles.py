@@ -8,6 +8,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from tests.cluster.real_node import RealNode, start_node
+from tests.shared_nodes import shared
 from tests.ui.conftest import open_page
 
 pytestmark = pytest.mark.slow
@@ -45,7 +46,7 @@ def site():
             node.done("limits", "set", "stock/left", "--at-once", "5")
             node.done("schedules", "create", "yearly", "stock/mug/offer", f'"{SECRET}"', "--cron", "0 0 1 1 *")
             node.done("call", "stock/mug/offer", f'"{SECRET}"')
-            yield node, tokens, node.done("send", "stock/mug/recount")
+            yield shared((node, tokens, node.done("send", "stock/mug/recount")), node.address, token=tokens["admin"])
         finally:
             app.stop()
             node.process.stop()

@@ -7,16 +7,18 @@ from urllib.parse import urlencode
 import pytest
 
 from tests.cluster.selection.site import FILTERS, parameters_of, populate, running_site, selected_by
+from tests.shared_nodes import shared
 from tests.ui.conftest import open_page
 
 
 @pytest.fixture(scope="module")
 def site():
     with running_site() as running:
-        yield running
+        yield shared(running, running.node.address)
 
 
 @pytest.mark.slow
+@pytest.mark.discards_work
 def test_the_list_shows_what_the_command_line_selects(site, page):
     labels = populate(site)
     page.set_viewport_size({"width": 1440, "height": 2400})

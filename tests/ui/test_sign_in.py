@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from tests.cluster.real_node import RealNode, start_node
+from tests.shared_nodes import shared
 from tests.ui.conftest import open_page
 
 
@@ -40,7 +41,7 @@ def guarded() -> Iterator[tuple[RealNode, dict[str, str]]]:
         app = node.app(Path(name) / "app.sock", "-m tests.ui.shop")
         node.environment["HOLDFAST_TOKEN"] = tokens["admin"]
         node.done("deployments", "register", f"unix:{name}/app.sock")
-        yield node, tokens
+        yield shared((node, tokens), node.address, token=tokens["admin"])
         app.stop()
         node.process.stop()
 

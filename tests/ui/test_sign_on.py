@@ -24,6 +24,7 @@ from tests.cluster.real_node import start_node
 from tests.cluster.security.fake_provider import write_sign_on
 from tests.cluster.security.tenants import http
 from tests.cluster.security.test_tokens import entry
+from tests.shared_nodes import shared
 from tests.system.mcp_gateway.gateways import APP, HttpGateway
 from tests.tools import tool
 from tests.ui.conftest import press
@@ -55,7 +56,7 @@ def site():
         as_root = ("--token-file", f"{name}/root.token")
         node.done("deployments", "register", f"unix:{name}/app.sock", "--namespace", "staging", *as_root)
         eventually(lambda: "listening" in provider.log.read_text(), "the provider listens", process=provider)
-        yield SimpleNamespace(node=node, ui=ui, file=file, as_root=as_root)
+        yield shared(SimpleNamespace(node=node, ui=ui, file=file, as_root=as_root), node.address, token=token)
 
 
 def identify(page, user):

@@ -12,6 +12,7 @@ import pytest
 from examples.demo.cluster import serving
 from tests.cluster.real_node import RealNode
 from tests.durations import short_and_long
+from tests.shared_nodes import shared
 from tests.ui.conftest import open_dialog, open_page, press, send, wait_for_status, wait_for_text
 from tests.ui.hostile import HOSTILE
 
@@ -27,7 +28,7 @@ def node() -> Iterator[RealNode]:
         serving("tests.ui.stuck_app", Path(name), settings=settings) as (cluster, _),
     ):
         port = cluster.ports[-1]
-        yield RealNode(Path(name), cluster.nodes[-1], port, port + 1, port + 2)
+        yield shared(RealNode(Path(name), cluster.nodes[-1], port, port + 1, port + 2), cluster.grpc[0])
 
 
 def on_home(page: Any, node: RealNode, text: str) -> Any:
@@ -72,6 +73,7 @@ def test_a_failing_child_among_many(node: RealNode, page: Any, tmp_path: Path, r
     assert_succeeds(node, parent)
 
 
+@pytest.mark.discards_work
 def test_a_stuck_limit(node: RealNode, page: Any) -> None:
     holders = [send(node, "mail/post", 3_600) for _ in range(2)]
     for holder in holders:

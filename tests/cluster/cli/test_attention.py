@@ -13,6 +13,7 @@ import pytest
 
 from examples.demo.processes import Process
 from tests.cluster.real_node import RealNode, start_node
+from tests.shared_nodes import shared
 from tests.waiting import eventually
 
 
@@ -26,7 +27,7 @@ def directory() -> Iterator[Path]:
 def node(directory: Path) -> Iterator[RealNode]:
     """A separate node, because the problems that these tests cause would appear in other tests' listings."""
     started = start_node(directory)
-    yield started
+    yield shared(started, started.address)
     started.process.stop()
 
 
@@ -40,6 +41,7 @@ def count_in_log(node: RealNode, text: str) -> int:
     return node.process.log.read_text().count(text)
 
 
+@pytest.mark.discards_work
 def test_paused_invocations_and_dead_endpoints_are_reported_everywhere(node: RealNode, directory: Path) -> None:
     socket = directory / "app.sock"
     app = node.app(socket, "-m tests.app")

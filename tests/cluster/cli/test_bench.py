@@ -25,6 +25,7 @@ from holdfast_cluster.cli.bench.report import Report
 from tests.cluster.real_node import RealNode, run_cli, start_node
 from tests.cluster.security.certificates import Authority
 from tests.durations import short_and_long
+from tests.shared_nodes import shared
 from tests.system.bad_disk import LOG, BadDisk
 from tests.waiting import eventually
 
@@ -76,7 +77,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealNode]:
     }
     try:
         with worker(directory, real.environment):
-            yield real
+            yield shared(real, real.address, token=(directory / "admin").read_text().strip(), ca=files.ca)
     finally:
         real.process.stop()
 
@@ -265,6 +266,7 @@ def test_a_search_stays_below_its_ceiling_and_fails_without_an_answer(node: Real
 @pytest.mark.long
 @pytest.mark.timeout(1_200)
 @pytest.mark.parametrize(("connections", "seconds"), [(2, 0.04), (1, 0.5), (6, 1.5)])
+@pytest.mark.discards_work
 def test_a_search_finds_the_capacity_of_a_pool(node: RealNode, connections: int, seconds: float):
     run = measured(node, "shop/pooled", json.dumps({"connections": connections, "seconds": seconds}), "--p99", "10s")
     assert run["highest_rate"] == pytest.approx(connections / seconds, rel=0.15), run["trials"]

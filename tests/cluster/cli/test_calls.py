@@ -111,6 +111,7 @@ def test_a_send_prints_the_id_to_attach_to(real: RealNode) -> None:
     assert real.json("invocations", "attach", result.out.strip())["value"] == "Hello Ada"
 
 
+@pytest.mark.discards_work
 def test_a_delayed_send_prints_its_start_time(real: RealNode) -> None:
     result = real.cli("send", "greeter/greet", '"later"', "--delay", "2h 30m")
     assert result.err.startswith("starts at 20")

@@ -12,6 +12,8 @@ from tests.cluster.cli.conftest import Deploy
 from tests.cluster.real_node import RealNode
 from tests.waiting import eventually
 
+pytestmark = pytest.mark.discards_work
+
 
 def register(real: RealNode, address: str, *options: str) -> tuple[str, str]:
     """Register an endpoint, and return the outcome and the deployment's id."""

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.cluster.cli.conftest import Deploy
 from tests.cluster.real_node import RealNode
 from tests.waiting import eventually
+
+pytestmark = pytest.mark.discards_work
 
 
 def status_of(real: RealNode, invocation: str) -> str:

@@ -122,6 +122,7 @@ def test_a_real_invocation_is_replayed_by_the_app(real: RealNode, key: str, capf
     assert "the app serves only greeter/greet" in capfd.readouterr().err
 
 
+@pytest.mark.discards_work
 def test_interceptors_are_replayed_too(real: RealNode, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     program = tmp_path / "surrounded.py"
     program.write_text(INTERCEPTED)

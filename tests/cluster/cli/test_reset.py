@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.cluster.real_node import RealNode
 
 APP = """
@@ -30,6 +32,7 @@ serve([orders])
 """
 
 
+@pytest.mark.discards_work
 def test_failed_workflows_are_reset_by_id_by_filter_and_by_restart(real: RealNode, key: str, tmp_path: Path) -> None:
     name, charges, fixed = f"orders_{key}".replace("-", "_"), tmp_path / "charges", tmp_path / "fixed"
     (tmp_path / "app.py").write_text(APP)

@@ -13,7 +13,10 @@ import pytest
 
 from holdfast import Client, Context, Endpoint, Service, TerminalError
 from tests.cluster.real_node import RealNode, start_node
+from tests.shared_nodes import shared
 from tests.waiting import eventually
+
+pytestmark = pytest.mark.discards_work
 
 
 class Cipher:
@@ -29,7 +32,7 @@ class Cipher:
 @pytest.fixture(scope="module")
 def node(tmp_path_factory) -> Iterator[RealNode]:
     started = start_node(tmp_path_factory.mktemp("payloads"))
-    yield started
+    yield shared(started, started.address)
     started.process.kill()
 
 

@@ -46,6 +46,7 @@ def test_a_schedule_is_created_run_paused_resumed_and_deleted(real: RealNode, na
     assert real.cli("schedules", "describe", name).code == 3
 
 
+@pytest.mark.discards_work
 def test_a_listing_for_a_service_has_only_its_schedules(real: RealNode, name: str) -> None:
     assert [name in real.done("schedules", "list", "--service", each) for each in ("greeter", "counter")] == [
         True,
@@ -66,6 +67,7 @@ def test_due_runs_start_and_appear_in_sql(real: RealNode, key: str) -> None:
     real.done("schedules", "delete", key, "--yes")
 
 
+@pytest.mark.discards_work
 def test_backfill_runs_past_due_times(real: RealNode, key: str) -> None:
     real.done("schedules", "create", key, "greeter/greet", '"Ada"', *DAILY)
     period = ("--from", "2026-11-02", "--until", "2026-11-06")  # --until includes the whole day.
@@ -82,6 +84,7 @@ def test_backfill_runs_past_due_times(real: RealNode, key: str) -> None:
     assert len(real.json("schedules", "backfill", key, *period, "--dry-run")["due"]) >= 4
 
 
+@pytest.mark.discards_work
 def test_backfill_of_a_paused_schedule_explains_that_runs_are_queued(real: RealNode, name: str) -> None:
     real.done("schedules", "pause", name)
     result = real.cli("schedules", "backfill", name, "--from", "2016-01-01", "--until", "2025-01-01")
@@ -121,6 +124,7 @@ def test_a_misspelt_due_placeholder_causes_a_warning(real: RealNode, key: str) -
         assert (done.code, "only {due} is replaced" in done.err) == (0, warns), done
 
 
+@pytest.mark.discards_work
 def test_an_existing_schedule_is_replaced_only_on_request(real: RealNode, name: str) -> None:
     again = ("schedules", "create", name, "greeter/greet", '"Bob"', *DAILY)
     assert "already" in real.cli(*again).err

@@ -12,6 +12,7 @@ import pytest
 
 from holdfast import ObjectContext, SharedContext, VirtualObject, serve
 from tests.cluster.real_node import start_node
+from tests.shared_nodes import shared
 
 APP = f"{__name__}:board"
 board = VirtualObject("board")
@@ -34,7 +35,7 @@ def node():
         stack.callback(started.process.kill)
         stack.callback(started.app(Path(name, "app.sock"), f"-m {__name__}").kill)
         started.done("deployments", "register", f"unix:{name}/app.sock")
-        yield started
+        yield shared(started, started.address)
 
 
 @pytest.fixture

@@ -57,6 +57,7 @@ def test_the_location_of_a_failure_is_in_the_users_own_code() -> None:
     assert user_code_location("") == ""
 
 
+@pytest.mark.discards_work
 def test_an_app_registers_itself_again_after_its_code_changes(real: RealNode, tmp_path: Path) -> None:
     source = (
         "from holdfast import *\ns = Service('itself')\n"

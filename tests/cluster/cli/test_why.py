@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import pytest
+
 from examples.demo.processes import Process
 from tests.cluster.cli.conftest import Deploy
 from tests.cluster.real_node import RealNode
@@ -33,6 +35,7 @@ def test_the_holder_of_a_key_is_named_and_explained(real: RealNode, key: str) ->
     assert "it has ended with 409: killed" in explanation
 
 
+@pytest.mark.discards_work
 def test_an_unreachable_endpoint_is_named(real: RealNode, deploy: Deploy, processes: dict[str, Process]) -> None:
     name, address = deploy("one")
     real.done("deployments", "register", address)

@@ -17,6 +17,7 @@ import pytest
 from holdfast_proto.identifiers import encode_awakeable_id
 from tests.cluster.ingress.raw_http import ask, connect
 from tests.cluster.real_node import RealNode, start_node
+from tests.shared_nodes import shared
 from tests.waiting import eventually
 
 JSON = {"content_type": "application/json"}
@@ -240,7 +241,7 @@ def tight(node_and_app: RealNode) -> Iterator[RealNode]:
         node = start_node(Path(name), *options)
         try:
             node.done("deployments", "register", node_and_app.app_address)
-            yield node
+            yield shared(node, node.address)
         finally:
             node.process.stop()
 
@@ -284,6 +285,7 @@ async def test_the_limits_are_those_of_the_configuration(
     await assert_serves(tight)
 
 
+@pytest.mark.discards_work
 async def test_a_timed_out_call_receives_its_invocation_id(tight: RealNode, key: str) -> None:
     answer = await ask(tight.http, "POST", f"/desk/{key}/wait", b'"x"', content_type="application/json")
     assert (answer.status, answer.json["source"]) == (503, "ingress")

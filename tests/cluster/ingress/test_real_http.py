@@ -378,6 +378,7 @@ async def test_the_admin_listener_answers_probes(real: RealNode) -> None:
     assert (await ask(real.admin, "POST", "/health")).status == 405
 
 
+@pytest.mark.discards_work
 async def test_a_bare_delay_is_in_milliseconds_and_lookup_returns_the_id_before_a_run(real: RealNode, key: str) -> None:
     started = time.time()
     answer = await post(real, f"/counter/{key}/add/send?delay=60000", b"1")

@@ -193,6 +193,7 @@ def test_state_is_written_as_text_or_bytes_and_within_a_scope(ask, key):
     assert ask("POST", "/services/greeter/state", {"object_key": key, "new_state": {}})[0] == 400
 
 
+@pytest.mark.discards_work
 def test_a_failure_is_shown_with_its_traceback_and_a_long_journal_in_pages(real, ask, key):
     failed = ask("GET", f"/invocations/{paused(real, ask, key)}/journal")[1]
     assert key in failed["events"][0]["message"]
@@ -262,6 +263,7 @@ def test_the_audit_log_names_the_caller_and_the_change_but_no_values(real, ask, 
     assert "private" not in edit
 
 
+@pytest.mark.discards_work
 def test_a_dry_run_lists_the_selected_invocations_without_changing_them(real, ask, key):
     invocation_id = paused(real, ask, key)
     condition = f"last_failure like '%{key}'"

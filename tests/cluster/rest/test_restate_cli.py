@@ -73,6 +73,7 @@ def test_services_deployments_and_state_are_listed_and_described(real, restate, 
     restate("whoami")
 
 
+@pytest.mark.discards_work
 def test_invocations_are_found_and_steered(real, restate, key):
     invocation_id = real.json("send", "greeter/give_up", json.dumps(key))["invocation_id"]
     eventually(lambda: invocation_id in restate("invocations", "list", "--status", "paused"), "it is paused")

@@ -25,6 +25,7 @@ from holdfast_log.runtime.tls import TlsFiles
 from tests.cluster.ingress.raw_http import Answer, connect
 from tests.cluster.real_node import CommandResult, RealNode, start_node
 from tests.cluster.security.certificates import Authority
+from tests.shared_nodes import shared
 from tests.waiting import eventually
 
 JSON = "application/json"
@@ -72,7 +73,7 @@ def guarded(node_and_app: RealNode) -> Iterator[Guarded]:
         try:
             guarded = Guarded(node, files, tokens, by_role)
             assert guarded.cli("operator", "deployments", "register", node_and_app.app_address).code == 0
-            yield guarded
+            yield shared(guarded, node.address, token=by_role["admin"], ca=files.ca)
             log = node.process.log.read_text()
             assert not [token for token in by_role.values() if token in log], "tokens are never logged"
         finally:
@@ -232,6 +233,7 @@ async def tell(ctx: Context) -> str:
     return "only to nodes"
 
 
+@pytest.mark.discards_work
 async def test_endpoints_and_nodes_verify_each_others_certificates(guarded: Guarded, real: RealNode) -> None:
     files = guarded.files
     certificate = Certificate(files.certificate, files.key, nodes_ca=files.ca)
@@ -246,6 +248,7 @@ async def test_endpoints_and_nodes_verify_each_others_certificates(guarded: Guar
             assert (refused.code, "can't be reached" in refused.err) == (1, True), "this node has no certificate"
 
 
+@pytest.mark.discards_work
 async def test_a_handler_that_asks_for_the_authorization_header_gets_no_token(guarded: Guarded) -> None:
     curious = Service("curious", metadata={"holdfast.headers": "authorization"})
 

@@ -8,6 +8,9 @@ import pytest
 from holdfast import Client, Context, Credentials, IngressError, Limit, Service
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import command, refusal, soon, worker
+from tests.shared_nodes import shared
+
+pytestmark = pytest.mark.discards_work
 
 
 @pytest.fixture(scope="module")
@@ -24,7 +27,9 @@ def teams(tmp_path_factory, node_and_app):
     tokens = {name: node_and_app.done("token", name, "--file", file, "--role", *role) for name, role in roles.items()}
     node = start_node(directory, "--set", f"security.tokens={file}", "--set", "node.partitions=1")
     node.environment = {"HOLDFAST_TOKEN": tokens["admin"]}
-    yield node, {name: Credentials(token=token) for name, token in tokens.items()}
+    yield shared(
+        (node, {name: Credentials(token=token) for name, token in tokens.items()}), node.address, token=tokens["admin"]
+    )
     node.process.kill()
     assert "Traceback" not in node.process.log.read_text()
 
@@ -48,7 +53,7 @@ PAYMENTS = service(
 async def test_a_limited_worker_can_share_a_limit_of_the_cluster_but_not_redefine_one(teams):
     node, by = teams
     foreign = "payments", "payments/charge", "payments/bank", "payments/{input}", "pay{input}", "{input}", "@payments"
-    async with worker(node, "payments", PAYMENTS, credentials=by["payments"]):
+    async with worker(node, "payments-sharing", PAYMENTS, credentials=by["payments"]):
         for name in (*foreign, "model", "mo{input}", "tenant:42", "tenant:4{input}"):
             reports = service("reports", run=Limit(50, name))
             assert repr(name) in await refusal(node, "refused", reports, credentials=by["reports"])
@@ -72,7 +77,7 @@ async def test_a_step_of_a_limited_worker_does_not_run_under_the_limit_of_anothe
         return await ctx.step(limit=Limit(50, name))(str.upper, name)
 
     async with (
-        worker(node, "payments", PAYMENTS, credentials=by["payments"]),
+        worker(node, "payments-steps", PAYMENTS, credentials=by["payments"]),
         worker(node, "steps", reports, credentials=by["reports"]),
         Client(node.address, credentials=by["client"]) as client,
         asyncio.timeout(60),
@@ -100,7 +105,7 @@ async def test_a_limited_client_enters_only_the_limits_of_its_own_services(teams
         ("ask", "x", {}),
     ]
     async with (
-        worker(node, "payments", PAYMENTS, credentials=by["payments"]),
+        worker(node, "payments-calls", PAYMENTS, credentials=by["payments"]),
         worker(node, "calls", reports, credentials=by["any"]),
         Client(node.address, credentials=by["client"]) as client,
         httpx.AsyncClient(base_url=f"http://127.0.0.1:{node.http}", timeout=60, trust_env=False) as http,

@@ -19,6 +19,7 @@ from holdfast_cluster.core.config.log_format import JsonFormatter, TextFormatter
 from holdfast_cluster.core.security.tokens import digest, make_token
 from holdfast_proto import ingress_pb2
 from tests.cluster.real_node import start_node
+from tests.shared_nodes import shared
 from tests.waiting import eventually
 
 CLIENT, OPERATOR = make_token("shop"), make_token("ada")
@@ -40,7 +41,7 @@ def node():
             app = node.app(Path(name) / "app.sock", "-m tests.cluster.security.guarded_app")
             try:
                 node.done("deployments", "register", f"unix:{name}/app.sock")
-                yield node
+                yield shared(node, node.address, token=OPERATOR)
             finally:
                 app.kill()
         finally:
@@ -120,6 +121,7 @@ def assert_not_forged(text, where):
     assert not {"\x1b", "\x9b", "\r"} & set(text), where
 
 
+@pytest.mark.discards_work
 def test_a_clients_text_forges_no_line_of_any_command_or_of_the_apps_log(node):
     def send(key, handler):
         return json.loads(ask(node, "POST", f"/echo/{quote(key)}/{handler}/send", FORGING)[1])["invocationId"]

@@ -7,13 +7,14 @@ from uuid import uuid4
 import pytest
 
 from tests.cluster.selection.site import PARTITIONS, SLOTS, running_site
+from tests.shared_nodes import shared
 from tests.waiting import eventually
 
 
 @pytest.fixture(scope="module")
 def site():
     with running_site() as running:
-        yield running
+        yield shared(running, running.node.address)
 
 
 def in_any_partition():

@@ -15,12 +15,13 @@ from holdfast_partition_processor.model.scope import within
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.quantity import parse_duration
 from tests.cluster.selection.site import FILTERS, parameters_of, populate, running_site, selected_by
+from tests.shared_nodes import shared
 
 
 @pytest.fixture(scope="module")
 def site():
     with running_site() as running:
-        yield running
+        yield shared(running, running.node.address)
 
 
 @pytest.fixture(scope="module")

@@ -62,6 +62,7 @@ def paused(real, key):
     return invocation_id
 
 
+@pytest.mark.discards_work
 def test_an_invocation_is_found_by_its_id_with_its_failure(real, key, paused):
     (row,) = rows(real, f"select * from sys_invocation where id = '{paused}'")
     assert row["target"] == "greeter/give_up"
@@ -96,6 +97,7 @@ def test_the_lock_holder_and_queue_of_an_object_are_listed(real, key):
         real.done("invocations", "kill", invocation_id)
 
 
+@pytest.mark.discards_work
 def test_times_compare_in_whatever_form_they_are_written(real, key, paused):
     (row,) = rows(real, f"select created_at from sys_invocation where id = '{paused}'")
     day = row["created_at"].partition("T")[0]
@@ -113,6 +115,7 @@ def test_times_compare_in_whatever_form_they_are_written(real, key, paused):
         assert not rows(real, f"select id from sys_invocation where id = '{paused}' and created_at < {moment}"), moment
 
 
+@pytest.mark.discards_work
 def test_the_time_between_two_moments_is_in_seconds(real, paused):
     of = f"from sys_invocation i where id = '{paused}'"
     (row,) = rows(real, f"select modified_at - created_at as took, now() - i.created_at as age {of}")
@@ -152,6 +155,7 @@ def test_an_invalid_statement_is_refused_with_the_reason(real, statement, why):
     assert re.search(why, refusal(real, statement))
 
 
+@pytest.mark.discards_work
 def test_arrow_has_the_types_that_restate_has(real, key, paused):
     statement = (
         "select id, created_at, retry_count, journal_size, journal_retention, suspended_waiting_for_completions, "
@@ -178,6 +182,7 @@ def test_the_command_prints_tables_json_and_files_for_spreadsheets(real):
     assert real.done("sql", statement, "--csv").splitlines()[1] == "'=1+1,1,5"
 
 
+@pytest.mark.discards_work
 def test_invocations_are_selected_by_a_condition(real, key, paused):
     listed = real.json(
         "invocations", "list", "--where", f"last_failure like '%{key}' -- a comment", "--status", "paused"
@@ -230,6 +235,7 @@ def test_partition_keys_are_unsigned(real, key):
     ]
 
 
+@pytest.mark.discards_work
 def test_an_invalid_condition_kills_no_invocation(real, paused):
     for condition in ("created_at < 'yesterday'", "\"target_service\" != 'greeter'", "status <> 'failed'"):
         assert real.cli("invocations", "kill", "--where", f"id = '{paused}' AND {condition}", "--yes").code == 2
@@ -290,6 +296,7 @@ def test_a_shortcut_gives_the_same_result_as_the_plain_statement(real, key, stat
 # ---------------------------------------------------------------- the newest
 
 
+@pytest.mark.discards_work
 def test_the_newest_are_the_same_as_after_sorting_all(real, key):
     """The invocations start in every way: called, delayed, queued on an object, called by a handler, and restarted."""
     real.json("send", "greeter/greet", '"a"', "--delay", "1h")
@@ -542,6 +549,7 @@ def test_a_key_is_found_in_all_scopes_that_are_asked_for(real, key):
         assert [row["scope"] for row in rows(real, f"select scope from {source} order by 1")] == expected, source
 
 
+@pytest.mark.discards_work
 def test_a_lock_names_its_scope(real, key):
     with contextlib.closing(http.client.HTTPConnection("127.0.0.1", real.http, timeout=20)) as connection:
         connection.request(

@@ -17,6 +17,7 @@ from holdfast_proto import worker_pb2, worker_pb2_grpc
 from tests.cluster.real_node import start_node
 from tests.cluster.security.certificates import Authority
 from tests.cluster.workers.helpers import call, labelled, listed, refusal, soon, worker
+from tests.shared_nodes import shared
 from tests.system.releases import SECOND, environment_of
 from tests.waiting import until
 
@@ -55,7 +56,7 @@ class Guarded:
             ("authorization", f"Bearer {credentials.token}"),
             ("holdfast-deployment", deployment),
             ("holdfast-worker", "scripted"),
-            ("holdfast-node", (await asyncio.to_thread(self.node.cli, "status", "--json")).json["node"]),
+            ("holdfast-node", (await asyncio.to_thread(self.node.json, "status"))["node"]),
         )
         async with self.channel() as channel:
             session = channel.stream_stream("/holdfast.worker.v1.Workers/Session")(
@@ -72,11 +73,12 @@ class Guarded:
 @pytest.fixture(scope="module")
 def guarded(tmp_path_factory, node_and_app):
     made = Guarded(tmp_path_factory.mktemp("guarded"), node_and_app)
-    yield made
+    yield shared(made, made.node.address, token=made.node.environment["HOLDFAST_TOKEN"], ca=made.files.ca)
     made.node.process.kill()
     assert "Traceback" not in made.node.process.log.read_text()
 
 
+@pytest.mark.discards_work
 async def test_a_worker_token_serves_its_own_services_and_permits_nothing_else(guarded):
     node, services = guarded.node, (labelled("shop", "a"), labelled("shop.cart", "a"))
     async with worker(node, "shop", *services, credentials=guarded.shop):
@@ -109,6 +111,7 @@ async def test_a_wrong_token_or_certificate_is_refused_with_the_next_step(guarde
 
 
 @pytest.mark.parametrize("situation", ["accepted", "refused", "outage"])
+@pytest.mark.discards_work
 async def test_a_web_app_fails_to_start_only_if_its_worker_is_refused(guarded, monkeypatch, situation):
     monkeypatch.setattr("holdfast.endpoint.ADMISSION_SECONDS_MAX", 0.1 if situation == "outage" else 60)
     endpoint = Endpoint(
@@ -146,6 +149,7 @@ async def test_any_program_fails_to_start_a_refused_worker(guarded, monkeypatch)
     assert not endpoint.is_ready
 
 
+@pytest.mark.discards_work
 async def test_a_client_follows_its_token_file(guarded, tmp_path):
     """The file is a link that is replaced, as in a secret that Kubernetes mounts."""
     link = tmp_path / "token"
@@ -174,6 +178,7 @@ async def test_a_client_follows_its_token_file(guarded, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.discards_work
 async def test_revoking_a_token_disconnects_its_worker(guarded):
     async with worker(guarded.node, "revoked", labelled("revoked", "a"), credentials=guarded.revoked):
         content = guarded.file.read_text()
@@ -189,6 +194,7 @@ def test_a_worker_token_needs_valid_services(real, options):
     assert "--service" in result.err
 
 
+@pytest.mark.discards_work
 async def test_garbage_from_one_worker_ends_only_its_own_session(guarded):
     node = guarded.node
     async with worker(node, "garbage", labelled("other", "a"), credentials=guarded.other):

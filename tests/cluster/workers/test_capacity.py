@@ -24,8 +24,11 @@ from holdfast.errors import DefinitionError
 from holdfast_proto.framing import HAND_BACK_SECONDS
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import command, listed, soon, worker
+from tests.shared_nodes import shared
 from tests.system.releases import THIRD, environment_of
 from tests.waiting import SECONDS_MAX, until
+
+pytestmark = pytest.mark.discards_work
 
 TRANSPORTS = ["worker", "dialled", "asgi"]
 SHORTAGES = {
@@ -40,7 +43,7 @@ SHORTAGES = {
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
     started = start_node(tmp_path_factory.mktemp("capacity"))
-    yield started
+    yield shared(started, started.address)
     started.process.kill()
     assert "Traceback" not in started.process.log.read_text()
 
@@ -282,7 +285,7 @@ async def test_a_new_worker_takes_what_it_has_room_for_and_operators_see_the_res
             assert await sql(node, f"SELECT length FROM queues WHERE service = '{first.name}'") == [{"length": 16}]
             rows = await sql(node, f"SELECT sum(capacity) AS n FROM workers WHERE version = '{first.name}'")
             assert rows == [{"n": 4}]
-            status = [line.split() for line in (await asyncio.to_thread(node.cli, "status")).out.splitlines()]
+            status = [line.split() for line in (await command(node, "status")).splitlines()]
             assert [first.name, first.name, "16"] in [words[:3] for words in status]
             assert "its app is full" in await command(node, "invocations", "why", ids[-1])
             second.let_end()
@@ -453,7 +456,7 @@ async def test_with_a_node_of_format_3_work_waits_in_the_app(tmp_path, monkeypat
             assert await results(old, ids) == numbered(8)
             assert await results(old, await send(old, jobs, "parent", 5)) == [5]
         assert (len(jobs.begun), jobs.most_running) == (8, 2)
-        assert "WARNING" not in old.process.log.read_text()
+        assert {old.json("invocations", "describe", each)["invocation"]["attempt"] for each in ids} == {1}
     finally:
         old.process.kill()
 

@@ -12,9 +12,10 @@ from holdfast._serving.worker import continuation
 from holdfast._serving.worker.continuation import SETTLE_SECONDS
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import listed, soon, worker
+from tests.shared_nodes import shared
 from tests.waiting import SECONDS_MAX, until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.discards_work]
 
 CALLS = 3
 
@@ -64,7 +65,7 @@ class Site:
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
     site = Site(tmp_path_factory.mktemp("draining"))
-    yield site
+    yield shared(site, site.node.address)
     site.release.set()
     site.node.process.kill()
     assert "Traceback" not in site.node.process.log.read_text()

@@ -9,7 +9,7 @@ from tests.cluster.workers.helpers import command, soon, worker
 from tests.cluster.workers.test_moves import AN_HOUR, QUICK, node, reach, rolled  # noqa: F401
 
 # ruff: noqa: F811
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.discards_work]
 
 
 def release(name, steps, ran, retry=AN_HOUR):

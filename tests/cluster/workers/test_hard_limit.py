@@ -14,7 +14,10 @@ from holdfast._serving.process.health import find_problem
 from holdfast._serving.process.options import process_options
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.test_supervised_processes import has_exited
+from tests.shared_nodes import shared
 from tests.waiting import eventually
+
+pytestmark = pytest.mark.discards_work
 
 
 class App:
@@ -64,7 +67,7 @@ class App:
 def own_node(tmp_path_factory):
     """The crashes and failures of these tests would be troubles on the shared node."""
     node = start_node(tmp_path_factory.mktemp("node"), "--set", "invoker.stuck_after=1s")
-    yield node
+    yield shared(node, node.address)
     node.process.kill()
 
 

@@ -26,7 +26,10 @@ from holdfast._serving.sessions import session
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import command, labelled, soon, worker
 from tests.cluster.workers.test_versions import Salted, finish, start_waiting
+from tests.shared_nodes import shared
 from tests.system import releases
+
+pytestmark = pytest.mark.discards_work
 
 AN_HOUR = RetryPolicy(initial_interval="1h", max_interval="1h")
 QUICK = {"inactivity_timeout": 0}
@@ -37,7 +40,7 @@ def node(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("HOLDFAST_WORKERS_GRACE", "1s")
         started = start_node(tmp_path_factory.mktemp("moves"))
-    yield started
+    yield shared(started, started.address)
     started.process.kill()
     assert "Traceback" not in started.process.log.read_text()
 
@@ -294,7 +297,7 @@ async def test_those_that_do_not_fit_stay_and_are_reported_until_a_release_fits(
             for each in sent.values():
                 await client.signal(each.id, "go", "")
                 await each.result()
-            await soon(lambda: not stranded(node, "changed"), "nothing is stranded")
+            await soon(lambda: node.cli("status").code == 0, "nothing is stranded")
             assert metric(node, "invocations_stranded") == 0
 
 

@@ -15,6 +15,9 @@ from holdfast._serving.worker.named_types import named_types
 from holdfast_proto import endpoint_pb2 as ep
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import command, soon, worker
+from tests.shared_nodes import shared
+
+pytestmark = pytest.mark.discards_work
 
 OLD = make_dataclass("Order", [("name", str)])
 NEW = make_dataclass("Order", [("name", str), ("discount", int, field(default=0))])
@@ -25,7 +28,7 @@ REDUCED = {"name": "tea", "discount": 20}
 def node(tmp_path_factory):
     settings = "--set", "workers.grace=1s", "--set", "workers.remove_after=2s", "--set", "node.partitions=1"
     started = start_node(tmp_path_factory.mktemp("fields"), *settings)
-    yield started
+    yield shared(started, started.address)
     started.process.kill()
     assert "Traceback" not in started.process.log.read_text()
 
@@ -186,8 +189,7 @@ def stranded(node):
     """Return the reasons of the stranded invocations by handler, and check the exit code of the status."""
     shown = node.cli("status", "--json")
     found = [each for each in shown.json["troubles"] if each["kind"] == "stranded"]
-    assert all(each["severity"] == "error" for each in found)
-    assert shown.code == any(each["severity"] == "error" for each in shown.json["troubles"])
+    assert shown.code == bool(found)
     return {f"{each['service']}/{each['handler']}": each["reason"] for each in found}
 
 

@@ -146,6 +146,7 @@ def test_the_programs_of_a_crashed_process_end_with_it(real, key, start, tmp_pat
 
 
 @pytest.mark.slow
+@pytest.mark.discards_work
 def test_the_program_of_a_step_does_not_outlive_the_shutdown_deadline(real, key, start, tmp_path):
     supervisor, orphan = start(HOLDFAST_PROCESSES="1", DEADLINE="0.1"), tmp_path / "orphan"
     assert real.client().request("POST", f"/s{key}/run_program/send", str(tmp_path)).status == 202

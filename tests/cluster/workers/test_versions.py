@@ -13,7 +13,10 @@ from examples.demo.processes import PORTS_PER_NODE, free_ports
 from holdfast import Client, Context, Endpoint, RetryPolicy, Service, VirtualObject
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import call, command, labelled, listed, refusal, soon, worker
+from tests.shared_nodes import shared
 from tests.waiting import until
+
+pytestmark = pytest.mark.discards_work
 
 ONE_ATTEMPT = {
     "retry": RetryPolicy(max_attempts=1, initial_interval="1h", max_interval="1h"),
@@ -25,7 +28,7 @@ ONE_ATTEMPT = {
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
     started = start_node(tmp_path_factory.mktemp("workers"), "--set", "workers.grace=1h")  # No version takes over.
-    yield started
+    yield shared(started, started.address)
     started.process.kill()
     assert "Traceback" not in started.process.log.read_text()
 

@@ -10,14 +10,17 @@ import pytest
 from holdfast import Client, Context, Endpoint, ObjectContext, RetryPolicy, Service, VirtualObject
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import command, labelled, listed, soon, worker
+from tests.shared_nodes import shared
 from tests.waiting import until
+
+pytestmark = pytest.mark.discards_work
 
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
     settings = "--set", "workers.grace=1s", "--set", "workers.remove_after=2s", "--set", "node.partitions=1"
     started = start_node(tmp_path_factory.mktemp("following"), *settings)
-    yield started
+    yield shared(started, started.address)
     started.process.kill()
     assert "Traceback" not in started.process.log.read_text()
 

@@ -9,6 +9,7 @@ from itertools import count
 import pytest
 
 from holdfast import Client, SyncClient
+from tests.shared_nodes import shared
 from tests.system.site import Site, create
 
 _numbers = count()
@@ -26,7 +27,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     with create(directory) as site:
         site.start_node()
         site.start_endpoint("tests.app", RUNS=str(directory))
-        yield site
+        yield shared(site, site.address)
 
 
 @pytest.fixture

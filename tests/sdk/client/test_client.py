@@ -235,6 +235,7 @@ async def test_a_cancelled_call_leaves_the_connection_to_others(client: Client) 
     assert await client.call(greet, "Ada") == "Hello Ada"
 
 
+@pytest.mark.discards_work
 async def test_close_cancels_pending_calls_and_refuses_new_ones(address: str) -> None:
     client = Client(address)
     waiting = asyncio.ensure_future(client.call(nap, 3600))

@@ -19,6 +19,7 @@ from tests.repository.sources import ROOT
 from tests.system.site import Site
 
 
+@pytest.mark.discards_work
 async def test_a_web_application_serves_and_calls_handlers(
     site: Site, address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

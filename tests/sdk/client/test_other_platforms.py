@@ -94,6 +94,7 @@ serve([portable])
 """
 
 
+@pytest.mark.discards_work
 def test_a_worker_and_a_client_need_nothing_that_only_unix_has(site: Site, tmp_path):
     (tmp_path / "app.py").write_text(WITHOUT_UNIX)
     health = tmp_path / "health"

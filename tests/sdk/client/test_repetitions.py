@@ -24,6 +24,7 @@ from holdfast_proto.ingress_pb2_grpc import IngressStub
 from holdfast_proto.namespaces import qualify
 from tests.sdk.client.ledger_app import book, job, limited, payees, place
 from tests.sdk.client.relay import Relay, Route, relaying
+from tests.shared_nodes import shared
 from tests.system.releases import FOURTH, environment_of
 from tests.system.site import Site, create
 from tests.waiting import until
@@ -51,7 +52,7 @@ def serving(directory: Path, ledger: Path, **environment: str) -> Iterator[Site]
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory, ledger: Path) -> Iterator[Site]:
     with serving(tmp_path_factory.mktemp("new"), ledger) as site:
-        yield site
+        yield shared(site, site.address)
 
 
 @pytest.fixture(scope="module")
@@ -133,6 +134,7 @@ async def test_a_repeated_rerun_starts_no_third_run(
     assert runs(ledger, unique) == 2
 
 
+@pytest.mark.discards_work
 async def test_a_repeated_send_reports_the_first_start_time(client: Client, relay: Relay, unique: str) -> None:
     lost_at_ms = []
 

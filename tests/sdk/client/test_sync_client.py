@@ -117,6 +117,7 @@ def test_threads_share_one_client(sync_client: SyncClient, unique: str) -> None:
     assert sorted(totals) == list(range(1, 201))
 
 
+@pytest.mark.discards_work
 def test_close_fails_a_call_that_waits_in_another_thread(address: str, site: Site, unique: str) -> None:
     client = SyncClient(address)
     seen: list[BaseException] = []

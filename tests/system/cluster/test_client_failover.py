@@ -20,6 +20,7 @@ from holdfast import Client, SyncClient
 from holdfast._client import channels, ingress
 from tests.sdk.client.ledger_app import book, chatty, job, limited, place
 from tests.sdk.client.listed_order import use_listed_order
+from tests.shared_nodes import shared
 from tests.tools import tool
 from tests.waiting import until
 
@@ -35,7 +36,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("failover")
     (directory / "ledger").touch()
     with serving("tests.sdk.client.ledger_app", directory, LEDGER=str(directory / "ledger")) as (cluster, _):
-        yield cluster
+        yield shared(cluster, cluster.grpc[0])
 
 
 @pytest.fixture(params=["grpcio", "forked"])

@@ -5,6 +5,7 @@ import pytest
 
 from holdfast import transactions
 from tests.durations import short_and_long
+from tests.shared_nodes import shared
 from tests.system.site import create
 from tests.system.sources import postgres
 from tests.waiting import eventually
@@ -47,7 +48,7 @@ def site(url, tmp_path_factory):
         site.start_node()
         (site.directory / "kill_at").write_text(KILL_POINTS[0])
         site.start_endpoint("tests.system.crud.app", BANK_URL=url, BANK_FOLDER=str(site.directory))
-        yield site
+        yield shared(site, site.address)
 
 
 @pytest.fixture(scope="module")

@@ -28,6 +28,7 @@ from holdfast._handler.steps import retry_rules
 from holdfast._serving.http.attempt_request import AttemptRequest
 from holdfast_proto.framing import MessageType, split_frames
 from tests.cluster.real_node import start_node
+from tests.shared_nodes import shared
 from tests.system.http_apps import lambda_runtime
 from tests.system.restate.test_official_sdks import AWS
 from tests.waiting import eventually
@@ -171,7 +172,7 @@ def deployed(tmp_path_factory):
         node = start_node(tmp_path_factory.mktemp("lambda"))
         try:
             node.done("deployments", "register", ARN)
-            yield node, platform
+            yield shared((node, platform), node.address)
         finally:
             node.process.stop()
             server.shutdown()
@@ -253,6 +254,7 @@ def test_the_functions_time_limit_ends_the_wait_for_a_timed_out_thread(node, sho
     assert "is retried although its thread still runs" in caplog.text
 
 
+@pytest.mark.discards_work
 def test_a_journal_above_lambdas_limit_pauses_at_once(node):
     invocation = node.done("send", "shop/hoard")
     text = eventually(lambda: "paused" in (why := node.done("invocations", "why", invocation)) and why, "it is paused")
@@ -293,6 +295,7 @@ handler = aws_lambda.handler([orders])
 
 @pytest.mark.skipif(sys.platform != "linux", reason="awslambdaric runs on Linux only")
 @pytest.mark.parametrize("log_format", ["Text", "JSON"])
+@pytest.mark.discards_work
 def test_a_function_in_the_real_runtime(node, platform, tmp_path, monkeypatch, log_format):
     with lambda_runtime.running(tmp_path, FUNCTION, {"AWS_LAMBDA_LOG_FORMAT": log_format}) as function:
         monkeypatch.setattr(platform, "function", function)

@@ -27,6 +27,7 @@ from tests.durations import short_and_long
 from tests.programs.interpreter import layers
 from tests.programs.model import ProgramGenerator, World
 from tests.programs.operators import read_all
+from tests.shared_nodes import shared
 from tests.system.http_apps import services
 from tests.system.restate.test_official_sdks import AWS, asking, node, serving
 from tests.system.test_programs_on_three_nodes import KEYS, stored_counts
@@ -99,7 +100,7 @@ def deployed(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
         stack.callback(app.stop if transport == "gunicorn" else app.kill)  # Only gunicorn can stop its workers.
         found = Deployed(transport, ingress.port, port)
         assert found.register("main").deployment.http.bidirectional == (transport == "hypercorn")
-        yield found
+        yield shared(found, f"127.0.0.1:{ingress.port + 1}")
 
 
 @pytest.fixture
@@ -109,6 +110,7 @@ async def client(deployed: Deployed) -> AsyncIterator[Client]:
 
 
 @short_and_long("count", PROGRAMS_SHORT, 100)
+@pytest.mark.discards_work
 async def test_random_programs_match_the_model(client: Client, count: int, seed: int) -> None:
     rng, before = Random(seed), await stored_counts(client)
     generator, world = ProgramGenerator(rng, KEYS), World()
@@ -224,6 +226,7 @@ async def test_output_larger_than_windows_and_lambda_responses_arrives(deployed:
         assert await client.call(services.large, 5_000_000) == 5_000_000
 
 
+@pytest.mark.discards_work
 async def test_codec_and_interceptor_apply_and_registering_again_changes_nothing(deployed: Deployed) -> None:
     first = await asyncio.to_thread(deployed.register, "coded")
     again = await asyncio.to_thread(deployed.register, "coded")
@@ -251,6 +254,7 @@ async def test_a_kill_ends_the_invocation_and_its_request(deployed: Deployed, cl
         await until((tmp_path / "stopped").exists)
 
 
+@pytest.mark.discards_work
 async def test_a_large_object_is_sent_in_part_and_read_whole_in_few_requests(deployed: Deployed, client: Client):
     await client.call(services.fill["large"], 2_600)
     found = [await client.call(services.look_up["large"], str(number)) for number in range(5)]

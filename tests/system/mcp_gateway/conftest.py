@@ -11,6 +11,7 @@ import pytest
 from holdfast import Client, Credentials
 from holdfast_cluster.core.security.tokens import digest, make_token
 from tests.cluster.real_node import RealNode, start_node
+from tests.shared_nodes import shared
 from tests.system.mcp_gateway.gateways import APP, HttpGateway, RawClient
 
 ROLES = {
@@ -61,7 +62,7 @@ def deployed():
                 node.done("deployments", "register", f"unix:{directory / 'app.sock'}")
                 options = ["--tokens", str(directory / "tokens.toml"), "--token-file", str(directory / "gateway.token")]
                 with HttpGateway(directory, node.grpc, *options, "--allow-origin", "https://chat.example") as gateway:
-                    yield Deployment(node, gateway, tokens)
+                    yield shared(Deployment(node, gateway, tokens), node.address, token=tokens["root"])
             finally:
                 app.kill()
         finally:

@@ -51,6 +51,7 @@ async def test_a_refusal_leads_to_the_provider(gateway, provider):
     assert (metadata["resource"], metadata["authorization_servers"]) == (gateway.url, [provider.issuer])
 
 
+@pytest.mark.discards_work
 async def test_each_caller_stays_in_its_namespace_and_services(gateway, provider, deployed):
     tester, owner = (RawClient(gateway.url, provider.token(each, aud=gateway.url)) for each in ("testers", "platform"))
     tools = {tool["name"] for tool in (await tester.result("tools/list"))["tools"]}

@@ -58,6 +58,7 @@ async def test_a_task_is_asked_answered_and_retained(deployed):
     assert (await ada.get(task_id))["status"] == "completed"
 
 
+@pytest.mark.discards_work
 async def test_a_question_disappears_when_it_times_out_or_is_abandoned_at_a_checkpoint(deployed):
     ada, tag = deployed.raw(), uuid4().hex
     async with deployed.client() as cluster:
@@ -91,6 +92,7 @@ async def test_a_failure_is_a_completed_task_with_a_tool_error(deployed):
     assert (result["isError"], result["content"][0]["text"]) == (True, "not enough money (error 402)")
 
 
+@pytest.mark.discards_work
 async def test_a_task_id_reaches_only_its_own_invocation_for_its_own_caller(deployed):
     ada, bob = deployed.raw("ada"), deployed.raw("bob")
     task_id, bobs = await ada.start("shop-deliver", tag="t"), await bob.start("shop-deliver", tag="t")

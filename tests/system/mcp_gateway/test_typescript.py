@@ -13,6 +13,7 @@ import pytest
 
 from holdfast import Client
 from tests.cluster.real_node import RealNode, start_node
+from tests.shared_nodes import shared
 from tests.system.mcp_gateway.gateways import HOLDFAST, HttpGateway, RawClient, invocation_of, tagged
 from tests.system.mcp_gateway.results_app import VALUES
 from tests.system.mcp_gateway.typescript import Thrown, handle_in, typescript_client
@@ -51,7 +52,7 @@ def gateways():
                     HttpGateway(directory, node.grpc, "--wait", "500ms", "--max-result", "20KB") as hasty,
                     HttpGateway(directory, node.grpc) as usual,
                 ):
-                    yield Gateways(node, hasty, usual)
+                    yield shared(Gateways(node, hasty, usual), node.address)
             finally:
                 app.kill()
         finally:

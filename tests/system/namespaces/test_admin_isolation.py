@@ -155,8 +155,8 @@ def check_choice(own: Tenants, other: Tenants, own_name: str, other_name: str) -
     assert (status("both"), status("earlier", holdfast_namespace="staging")) == (200, 403)
     assert http(own.node.admin, "GET", "/services", None, own.tokens["both"]).status == 400
     root = replace(own.node, environment={"HOLDFAST_TOKEN": own.tokens["root"], "HOLDFAST_NAMESPACE": other_name})
-    assert FOREIGN in root.cli("status").out
-    shown = root.cli("status", "--namespace", own_name).out
+    assert FOREIGN in root.done("status")
+    shown = root.done("status", "--namespace", own_name)
     assert f"--namespace {own_name}" in shown
     assert not leaks(shown, marks_of(other))
     for command in (("cluster", "pause"), ("log", "append", "x")):

@@ -31,10 +31,11 @@ from holdfast_partition_processor.endpoints.http.request_identity import make_ke
 from holdfast_proto import admin_pb2, admin_pb2_grpc
 from holdfast_proto.endpoint_pb2 import Options
 from tests.durations import short_and_long
+from tests.shared_nodes import shared
 from tests.system.restate.sdks import HERE, MODES, endpoint, node_sdk, python_sdk
 from tests.waiting import eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.discards_work]
 
 SECONDS_MAX = 60
 TYPESCRIPT_ONLY = "TypeScript"
@@ -211,7 +212,7 @@ AWS = {
 def ingress(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ingress]:
     """The ingress of a node that is shared by tests that don't disturb it. The latest deployment gets new calls."""
     with node(tmp_path_factory.mktemp("node")) as (_, ingress):
-        yield ingress
+        yield shared(ingress, f"127.0.0.1:{ingress.port + 1}")
 
 
 @pytest.mark.parametrize("mode", [mode for mode in MODES if not mode.endswith("Lambda")])

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from tests.shared_nodes import shared
 from tests.system.restate.scripted import PLACES, ScriptedEndpoint
 from tests.system.restate.test_official_sdks import Ingress, node, register
 
@@ -96,7 +97,7 @@ def ingress(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ingress]:
     with node(tmp_path_factory.mktemp("node")) as (_, ingress), ScriptedEndpoint() as endpoint:
         for place in PLACES:
             register(ingress.port, "", f"{endpoint.port}/{place}")  # type: ignore[arg-type]
-        yield ingress
+        yield shared(ingress, f"127.0.0.1:{ingress.port + 1}")
 
 
 def test_a_deployments_connection_settings_are_updated_individually(ingress: Ingress) -> None:

@@ -17,6 +17,7 @@ from tests.waiting import eventually
 pytest.importorskip("opentelemetry.exporter.otlp.proto.http", reason="make install brings it")
 
 from holdfast_proto import admin_pb2, ingress_pb2, ingress_pb2_grpc
+from tests.shared_nodes import shared
 from tests.system.site import Site, create
 from tests.system.tracing.collector import Collector, ReceivedSpan, collecting
 
@@ -45,7 +46,7 @@ def site(tmp_path_factory: pytest.TempPathFactory, collector: Collector) -> Iter
             OTEL_SERVICE_NAME="app",
             OTEL_EXPORTER_OTLP_ENDPOINT=collector.url,
         )
-        yield site
+        yield shared(site, site.address)
 
 
 def ask(site: Site, path: str, body: Any = None, **headers: str) -> tuple[int, Any]:

@@ -16,9 +16,10 @@ from holdfast._serving.worker import membership
 from holdfast._serving.worker.dialer import Dialer
 from tests.cluster.real_node import RealNode, start_node
 from tests.cluster.workers.helpers import labelled, listed, soon, worker
+from tests.shared_nodes import shared
 from tests.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.discards_work]
 
 
 @pytest.fixture(scope="module")
@@ -26,7 +27,7 @@ def cluster(tmp_path_factory):
     made = Cluster(tmp_path_factory.mktemp("reaching"))
     try:
         made.start()
-        yield made
+        yield shared(made, made.grpc[0])
     finally:
         made.close()
         print(made.logs())

@@ -36,6 +36,7 @@ OF_THE_CLUSTER = re.compile(
     r"Log/.*|\w+ /(metrics|cluster.*|backup.*)"
     r"|Admin/(GetStatus|FindGoneInvocations|SetNodeState|AcceptFreshStart|\w+Cluster\w*|\w+Partition|\w+Backup\w*)"
     r"|\w+ /namespaces/.*|Admin/(PreviewPlacement|SetNamespaceQuotas|PreviewNamespaceDeletion|DeleteNamespace)"
+    r"|Admin/FinishUpgrade"
 )
 CLUSTER_TABLES = {"nodes", "partitions"}
 ALWAYS_EMPTY = {"sys_scheduler", "sys_vqueues", "sys_vqueue_meta", "sys_vqueue_entry_status"}

@@ -76,6 +76,17 @@ def test_the_retry_waits_for_a_parallel_step(house: Warehouse, amounts: list[int
     assert house.run(body) == [(0, 250), (0, "work"), (20, 250)]
 
 
+def test_the_first_step_of_a_staggered_fan_out_is_protected_too(house: Warehouse) -> None:
+    async def body(ctx: Context) -> None:
+        async def later() -> None:
+            await ctx.sleep(1)
+            await ctx.run(house.work, 20)
+
+        await asyncio.gather(ctx.run(house.load, [2500], seconds=5), later())
+
+    assert house.run(body) == [(0, 250), (1, "work"), (21, 250)]
+
+
 def test_a_back_off_from_an_earlier_attempt_is_protected_too(house: Warehouse) -> None:
     async def body(ctx: Context) -> None:
         loaded = ctx.run(house.load, [2500])
@@ -95,7 +106,7 @@ def test_a_neighbour_that_waits_for_the_retry_does_not_block_it(house: Warehouse
             await house.load(amounts)
 
         if case == "later neighbour":
-            loaded = ctx.run(house.load, amounts, seconds=5)
+            loaded = ctx.run(house.load, amounts, 1, seconds=5)
             await ctx.sleep(1)
         elif case == "closure":
             loaded = ctx.run(closure)

@@ -419,6 +419,10 @@ class Attempt:
         return self._invocation.created_ms
 
     @property
+    def has_several_waits(self) -> bool:
+        return self._journal.has_several_waits
+
+    @property
     def works_for_saga(self) -> bool:
         """Whether a caller's saga waits for the handler's steps before its undos."""
         return self._core is not None and self._core.epilogue is not None

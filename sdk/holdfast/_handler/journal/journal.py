@@ -519,6 +519,11 @@ class Journal:
     def awaited_completions(self) -> list[int]:
         return [number for number, waiter in self._waiting.items() if waiter.awaited]
 
+    @property
+    def has_several_waits(self) -> bool:
+        """Whether the handler may go on while one step runs, because another result or a signal can arrive."""
+        return len(self._waiting) > 1 or self.signals is not None
+
     def open_steps(self) -> list[int]:
         """Return the completion ids of the steps whose results were not delivered."""
         return [number for number, waiter in self._waiting.items() if getattr(waiter, "is_step", False)]

@@ -290,7 +290,7 @@ class AttemptSteps:
                 steps = self._without_waiting(steps)
                 break
         self.executing.update(steps)
-        if len(self.executing) > 1:
+        if self._owner.has_several_waits:
             retry_arguments.watch(steps, self._owner.definition.function)
         for step in steps:
             if step.phase is CANCELLED:
@@ -841,7 +841,7 @@ class AttemptSteps:
             self._ended(step)
             self._report_if_idle()
             return
-        if len(self.executing) > 1 and not step.error:  # It has failed in an earlier attempt, so its arguments are new.
+        if self._owner.has_several_waits and not step.error:  # It failed in an earlier attempt: its arguments are new.
             retry_arguments.watch([step], self._owner.definition.function)
         self._restart(step)
 

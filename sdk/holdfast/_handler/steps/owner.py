@@ -19,6 +19,11 @@ class StepOwner(ActiveAttempt, AttachedAttempt, Protocol):
     @property
     def definition(self) -> HandlerDefinition: ...
 
+    @property
+    def has_several_waits(self) -> bool:
+        """See `Journal.has_several_waits`."""
+        ...
+
     def encode_ahead(self, frame: bytes) -> None:
         """Apply the codec, if there is one, to a frame that is about to be proposed. Raises CodecFailed."""
         ...

@@ -6,10 +6,11 @@
     no mutable data          any            any                           runs in place
     mutable data             none run       any                           follows a replay
     mutable data             run            may have changed              waits for those steps, and for a replay
-    mutable data             run            unchanged, or not watched     runs in place
+    mutable data             run            unchanged                     runs in place
 
 A replay must wait for the other steps, which may in turn wait for this one. So the last row does without it. Only a
-step that begins beside others has its arguments watched; one that runs alone pays nothing unless it fails.
+step beside which others run or can begin has its arguments watched. A step that is all that its handler waits for pays
+nothing unless it fails.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ HandlerFunction = Callable[..., Any]
 
 
 def watch(steps: Iterable[Step], handler: HandlerFunction) -> None:
-    """Fingerprint the arguments of steps that begin beside others."""
+    """Fingerprint the arguments of steps that may run beside others."""
     known: dict[int, Fingerprint] = {}
     for step in steps:
         if type(step.function) is FunctionType and not step.kwargs and SCALARS.issuperset(map(type, step.args)):

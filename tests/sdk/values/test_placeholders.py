@@ -247,3 +247,20 @@ async def test_under_earlier_rules_the_step_fails_and_the_log_names_the_remedy(v
     with pytest.raises(TerminalError, match=r"such as datetime and Decimal$"):
         await replayed(returning(value))
     assert ("holdfast cluster finish-upgrade" in caplog.text) is is_advised
+
+
+async def test_an_undo_runs_although_its_annotation_cannot_be_recorded():
+    refunds = []
+
+    def refund() -> httpx.Response:
+        refunds.append(1)
+        return RESPONSE
+
+    async def order(ctx: Context) -> None:
+        async with saga(ctx) as steps:
+            steps.undo(refund)
+            raise TerminalError("no stock")
+
+    with pytest.raises(TerminalError) as failed:
+        await outcome(order)
+    assert (failed.value.message, refunds) == ("no stock", [1])

@@ -520,6 +520,10 @@ class Journal:
         return [number for number, waiter in self._waiting.items() if waiter.awaited]
 
     @property
+    def is_issuing_undo(self) -> bool:
+        return IssuedAt.FromString(self.annotation).HasField("undo")
+
+    @property
     def has_several_waits(self) -> bool:
         """Whether the handler may go on while one step runs, because another result or a signal can arrive."""
         return len(self._waiting) > 1 or self.signals is not None

@@ -23,6 +23,7 @@ from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.journal import commands
 from holdfast._handler.journal.draws import has_shifted, may_have_shifted
 from holdfast._handler.journal.journal import Journal
+from holdfast._handler.journal.rules import PLACEHOLDER_RULES
 from holdfast._handler.runners.clock import HandlerClock
 from holdfast._handler.runners.runner import DurableFuture, Runner
 from holdfast._handler.sameness.marks import arguments_field, identity_field
@@ -159,7 +160,8 @@ class StepIssuer(msgspec.Struct, eq=False):
             if has_result:
                 return future
 
-        if refusal:
+        # Nobody reads the result of an undo, and refusing it would leave the work standing.
+        if refusal and not (journal.rules >= PLACEHOLDER_RULES and journal.is_issuing_undo):
             kind, function = refusing(kind, refusal, UsageError if self._is_embedded else TerminalError)
         policy = DEFAULT_POLICY if failures is None else policy_of(new.options, failures)
         retry = options.get("retry")

@@ -3,18 +3,23 @@
 import asyncio
 import operator
 import re
+import sys
+from contextlib import ExitStack
 from pathlib import Path
 from unittest import mock
 
 import pytest
 
+from examples.demo.processes import Process
 from holdfast import Context, Service, TerminalError, saga
 from holdfast_cluster.admin.waits.explanation import explain
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import ingress_pb2
 from holdfast_proto.identifiers import decode_invocation_id
 from holdfast_proto.protocol_pb2 import StepWait
+from tests.cluster.real_node import start_node
 from tests.cluster.troubles.watched_rig import WatchedRig, play
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -125,3 +130,34 @@ def test_why_names_the_argument_for_which_a_retry_waits(tmp_path: Path) -> None:
         assert pb.Trouble.SAGA_WAITING not in [each.kind for each in await rig.troubles()]
 
     play(scenario, 0, tmp_path)
+
+
+HANGING_WORKER = """
+import time
+from holdfast import Context, RetryPolicy, Service, saga, serve
+rides = Service("rides")
+@rides.handler
+async def ride(ctx: Context) -> None:
+    async with saga(ctx) as steps:
+        steps.undo(print)
+        await ctx.step(name="find_driver", timeout=2, retry=RetryPolicy(max_attempts=1))(time.sleep, 600)
+serve([rides])
+"""
+
+
+def test_the_wait_for_the_thread_of_a_step_that_has_timed_out_names_that_step(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        node = start_node(tmp_path)
+        stack.callback(node.process.kill)
+        variables = {"HOLDFAST_CONNECT": node.address, "HOLDFAST_VERSION": "1"}
+        worker = Process("worker", [sys.executable, "-c", HANGING_WORKER], tmp_path / "worker.log", variables)
+        stack.callback(worker.kill)
+        worker.start()
+        eventually(lambda: "rides" in node.done("services", "list"), "the worker is registered", process=worker)
+        ride = node.client().request("POST", "/rides/ride/send").json()["invocationId"]
+
+        def waits() -> list[tuple[str, str]]:
+            [explained] = node.json("invocations", "why", ride)["invocations"]
+            return [(each["name"], each["step_wait"]) for each in explained["causes"]]
+
+        eventually(lambda: waits() == [("find_driver", "undos")], "why names the step")

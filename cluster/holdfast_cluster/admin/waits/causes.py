@@ -254,6 +254,9 @@ def _running(row: Invocation, storage: TableReader, attempt: Attempt | None) -> 
     waits = {step.step: step for step in row.steps if step.waits_since_ms}
     failures = {step.step: step for step in row.failed_steps if step.failures}
     is_saga_waiting = any(each.kind == protocol_pb2.StepWait.UNDOS for each in step_waits.values())
+    for wait in step_waits.values():
+        if wait.kind == protocol_pb2.StepWait.UNDOS and wait.step not in awaited:  # Its thread has outlived it.
+            yield _with_wait(Cause(kind=Cause.STEP, since_ms=row.modified_ms, name=wait.name), wait)
     for number, command in awaited.items():
         name = command.shown.name
         if is_saga_waiting and command.code == MessageType.RUN and name.startswith(WAIT_STEP_PREFIX):

@@ -19,7 +19,8 @@ DIFFERENCE_CHARACTERS_MAX = 500
 """The reason of a stranded invocation is longer, because it names the recorded line and the present one."""
 HOLDERS_MAX = 3
 END_WAIT_FOR_STEP = (
-    "give the step a `timeout`. After a second cancellation, the saga waits only five more minutes, and the step may "
+    "give the step a `timeout`, and for a plain `def` also give its worker `replace_hung_after`. "
+    "After a second cancellation, the saga waits only five more minutes, and the step may "
     "then act after its undo: run `holdfast invocations cancel {id}`, twice if it was not cancelled before"
 )
 END_WAIT_FOR_COMMIT = (

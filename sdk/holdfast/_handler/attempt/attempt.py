@@ -906,7 +906,8 @@ class Attempt:
         steps.waits = steps.waits or StepWaits()
         awaited = {number for ended, numbers in sagas if not ended.done() for number in numbers}
         now_ms = self._environment.monotonic_ms()
-        return steps.waits.report(steps.executing, awaited, is_cancel_postponed=is_postponed, now_ms=now_ms)
+        threads = self._environment.steps.abandoned.step_names(self._invocation.id)
+        return steps.waits.report(steps.executing, threads, awaited, is_cancel_postponed=is_postponed, now_ms=now_ms)
 
     # ---------------------------------------------------------------- to the node
 

@@ -22,10 +22,13 @@ class UnwantedThread(NamedTuple):
     description: str
     since: float
     """The monotonic time of its step's timeout or cancellation."""
+    step_name: str
 
     @classmethod
     def of(cls, step: Step) -> UnwantedThread:
-        return cls(f"the thread of step {step.name} of {step.invocation.path} ({step.invocation.id})", monotonic())
+        return cls(
+            f"the thread of step {step.name} of {step.invocation.path} ({step.invocation.id})", monotonic(), step.name
+        )
 
 
 class AbandonedThreads:
@@ -63,6 +66,10 @@ class AbandonedThreads:
     def has_any(self, invocation_id: str, steps: Container[int]) -> bool:
         """Return whether a thread of one of these steps runs. A handler's thread may call this too."""
         return any(step in steps for step in list(self._jobs.get(invocation_id, {}).values()))
+
+    def step_names(self, invocation_id: str) -> dict[int, str]:
+        """Return the names of the steps that have such a thread, by completion id."""
+        return {step: self.threads[job].step_name for job, step in self._jobs.get(invocation_id, {}).items()}
 
     def count(self, invocation_id: str, step: int) -> int:
         return list(self._jobs.get(invocation_id, {}).values()).count(step)

@@ -93,8 +93,8 @@ class StepIssuer(msgspec.Struct, eq=False):
     was_reset: bool = False
     """Whether the recorded commands have passed through a reset."""
     wrappers: list[StepWrapper] = []
-    saga_waits: Sequence[tuple[Future[None], Sequence[int]]] = ()
-    """The futures of `abandon_for_saga`, with the steps that they wait for."""
+    saga_waits: Sequence[tuple[Future[Any], Sequence[int]]] = ()
+    """The futures of `note_saga_wait`, with the steps that they wait for."""
     _counts: dict[tuple[int | bytes, str], int] = {}  # The latest `StepOrigin.number`, by item or task, and name.
 
     def wrap(self, wrapper: StepWrapper) -> None:
@@ -214,8 +214,12 @@ class StepIssuer(msgspec.Struct, eq=False):
     def abandon_for_saga(self, steps: Sequence[int]) -> Future[None] | None:
         """Like `abandon`, and let the heartbeats report that undos wait for the steps."""
         if (ended := self.abandon(steps)) is not None:
-            self.saga_waits = [*(each for each in self.saga_waits if not each[0].done()), (ended, tuple(steps))]
+            self.note_saga_wait(ended, steps)
         return ended
+
+    def note_saga_wait(self, ended: Future[Any], steps: Iterable[int]) -> None:
+        """Let the heartbeats report that undos wait for these steps or their threads, until ``ended`` is done."""
+        self.saga_waits = [*(each for each in self.saga_waits if not each[0].done()), (ended, tuple(steps))]
 
 
 async def _no_op() -> None:

@@ -1,11 +1,11 @@
-"""Tells the node, with each heartbeat, about the waits for running steps that have no time limit.
+"""Tells the node, with each heartbeat, about the waits for running steps and their threads.
 
 A journal does not show which steps a saga waits for, or why a retry that is due has not begun.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Mapping
 from operator import attrgetter
 
 from holdfast._handler.steps.step import RUNNING, Step
@@ -28,10 +28,17 @@ class StepWaits:
         return bool(self._since_ms)
 
     def report(
-        self, steps: Iterable[Step], before_undos: Container[int], *, is_cancel_postponed: bool, now_ms: int
+        self,
+        steps: Iterable[Step],
+        threads: Mapping[int, str],
+        before_undos: Container[int],
+        *,
+        is_cancel_postponed: bool,
+        now_ms: int,
     ) -> list[StepWait]:
-        """``before_undos`` has the completion ids of the steps that a saga waits for."""
-        waits: list[StepWait] = []
+        """``before_undos`` has the completion ids of the steps that a saga waits for. ``threads`` has the names of
+        the steps whose threads have outlived their timeouts."""
+        found = {(number, StepWait.UNDOS): (name, "") for number, name in threads.items() if number in before_undos}
         for step in steps:
             if step.changed_argument and not step.is_settled:
                 kind = StepWait.RETRY
@@ -41,15 +48,16 @@ class StepWaits:
                 kind = StepWait.UNDOS
             else:
                 continue
-            waited_ms = now_ms - self._since_ms.get((step.completion_id, kind), now_ms)
-            waits.append(
-                StepWait(
-                    step=step.completion_id,
-                    name=step.name[:NAME_CHARACTERS_MAX],
-                    kind=kind,
-                    waited_ms=waited_ms,
-                    argument=step.changed_argument,
-                )
+            found[step.completion_id, kind] = step.name, step.changed_argument
+        self._since_ms = {key: self._since_ms.get(key, now_ms) for key in found}
+        waits = [
+            StepWait(
+                step=number,
+                name=name[:NAME_CHARACTERS_MAX],
+                kind=kind,
+                waited_ms=now_ms - self._since_ms[number, kind],
+                argument=argument,
             )
-        self._since_ms = {(each.step, each.kind): now_ms - each.waited_ms for each in waits}
+            for (number, kind), (name, argument) in found.items()
+        ]
         return sorted(waits, key=attrgetter("kind", "step"))[:STEP_WAITS_MAX]

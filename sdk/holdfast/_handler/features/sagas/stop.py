@@ -74,7 +74,9 @@ class WorkStopper:
             return None
         wait = partial(_have_threads_ended, threads, journal.invocation_id, numbers)
         name = f"{WAIT_STEP_PREFIX}timed-out steps)"
-        return self._core.steps.start({"name": name, "type": bool}, wait, (), {}, after=numbers)
+        ended = self._core.steps.start({"name": name, "type": bool}, wait, (), {}, after=numbers)
+        self._core.steps.note_saga_wait(ended, numbers)
+        return ended
 
     def _until_done_or_cancelled(self, future: Future[Any] | None, cancels_max: int) -> Iterator[Future[Any]]:
         if future is None:

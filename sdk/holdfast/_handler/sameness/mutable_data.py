@@ -44,7 +44,21 @@ from holdfast._values.classes.rows import is_row_class
 Nature = Literal["constant", "handle", "frozen", "function", "container", "object", "library object", "opaque"]
 """A frozen value and a function can't change, but may hold data. Opaque data has state outside of its attributes."""
 SCALARS = frozenset((str, bytes, int, float, bool, NoneType))
-_CONSTANTS = (*SCALARS, Number, Enum, date, time, timedelta, tzinfo, UUID, PurePath, Pattern, range, type, ModuleType)
+_CONSTANTS: tuple[type, ...] = (
+    *SCALARS,
+    Number,
+    Enum,
+    date,
+    time,
+    timedelta,
+    tzinfo,
+    UUID,
+    PurePath,
+    Pattern,
+    range,
+    type,
+    ModuleType,
+)
 _FUNCTIONS = (FunctionType, MethodType, BuiltinMethodType, MethodWrapperType, partial)
 _HANDLE_PACKAGES = frozenset((
     "_asyncio", "_contextvars", "_queue", "_thread", "anyio", "asyncio", "concurrent", "holdfast", "logging", "mock",

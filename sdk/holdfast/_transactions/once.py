@@ -153,7 +153,7 @@ class Transaction:
         """Return the result of ``call``, which gets the connection."""
         placement = self._placement
         if placement.needs_earlier_calls:
-            placement.keep_earlier_calls(await self._commit(connect, self._earlier_calls_in))
+            placement.keep_earlier_calls(await self._find_earlier_calls(connect))
         if (earlier := placement.earlier_reference()) is None:
             result = await self._run_once(connect, call)
         else:
@@ -171,6 +171,17 @@ class Transaction:
         self._placement.check_record((await self._committed_row(driver, self._reference))[0])
         return True
 
+    async def _find_earlier_calls(self, connect: _Connect) -> EarlierCalls:
+        """A conflict here repeats the calling step. As an error of the caller's, it could end half-done work."""
+        try:
+            found: EarlierCalls = await self._commit(connect, self._earlier_calls_in)
+        except Exception as error:
+            if not is_conflict(error):
+                raise
+            problem = f"step {self._name!r} could not find out which calls have committed: {format_error(error)}"
+            raise self._placement.stop(RetryableError(problem)) from error
+        return found
+
     async def _earlier_calls_in(self, driver: Driver) -> EarlierCalls:
         async def read(references: list[str]) -> dict[str, Record | None]:
             statement = table.SQLITE_READ_MANY if driver.is_sqlite else table.POSTGRES_READ_MANY
@@ -179,6 +190,9 @@ class Transaction:
             lines = [each.partition(" ") for each in str(row[0]).split("\n")] if row and row[0] else []
             return {reference: Record.parse(record) if space else None for reference, space, record in lines}
 
+        if driver.is_sqlite:
+            with self._needing_table():
+                await driver.change(table.SQLITE_LOCK, {})
         return await self._placement.read_earlier_calls(read, lambda each: self._fence(driver, reference=each))
 
     async def _run_once(self, connect: _Connect, call: Callable[[Any], Any]) -> Any:

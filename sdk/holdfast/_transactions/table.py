@@ -53,6 +53,8 @@ CLAIM = _WRITE.format(unfinished="1")
 FENCE = _WRITE.format(unfinished="NULL")
 READ = f"SELECT arguments, result, fence FROM {TABLE} WHERE reference = :reference"
 _LINE = "reference || CASE WHEN fence IS NULL THEN ' ' || coalesce(arguments, '') ELSE '' END"
+SQLITE_LOCK = f"DELETE FROM {TABLE} WHERE 0"
+"""Takes the write lock. SQLite waits for that only in a transaction that has read nothing yet."""
 SQLITE_READ_MANY = (
     f"SELECT group_concat({_LINE}, char(10)) FROM {TABLE} WHERE reference IN (SELECT value FROM json_each(:many))"
 )

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import sqlite3
-from contextlib import nullcontext, suppress
+from contextlib import closing, nullcontext, suppress
 
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, scoped_session, sessionmaker
 
 from holdfast import RetryPolicy, TerminalError, transaction_step
+from holdfast._transactions import once
 from holdfast._transactions.drivers import resolved
 from holdfast._transactions.libraries import sqlalchemy_names
 from holdfast._transactions.wrapper import _run_here
@@ -256,3 +257,58 @@ async def test_the_callers_own_block_survives_a_failure_and_refuses_changes_afte
 
     await run_caller(shop, caller, take)
     assert (notes(shop), shop.taken) == (["paid", "kept"], 1)
+
+
+@with_sessions
+@pytest.mark.parametrize("has_changes", [False, True])
+async def test_a_helper_that_closes_the_session_leaves_the_callers_rows_in_it(shop, has_changes):
+    shop.query("INSERT INTO note VALUES (2, 'due')")
+
+    async def take(db):
+        await db.run(TAKE)
+        await db.call("commit")
+        (await db.call("get", Note, 2)).text = "discarded"
+        await db.call("close")
+
+    async def caller(db, step):
+        rows = [await db.call("get", Note, number) for number in (1, 2)]
+        if has_changes:
+            rows[0].text = "paying"
+        await step()
+        rows[0].text = "paid"
+        await db.call("commit")
+
+    await run_caller(shop, caller, take)
+    assert (notes(shop), shop.taken) == (["paid", "due"], 1)
+
+
+async def test_a_helper_that_removes_the_scoped_session_leaves_it_to_the_caller(shop):
+    sessions = scoped_session(sessionmaker(shop.engine()))
+
+    def caller() -> None:
+        note = sessions.get(Note, 1)
+        transaction_step(sessions)(lambda _: sessions.remove())()
+        note.text = "paid"
+        sessions.commit()
+
+    await run_once(caller, retry=ONCE)
+    assert notes(shop) == ["paid"]
+
+
+async def test_a_locked_file_repeats_a_caller_that_looks_for_its_earlier_calls(shop, monkeypatch):
+    monkeypatch.setattr(once, "TRIES_MAX", 1)
+    runs = []
+
+    @transaction_step(lambda: sqlite3.connect(shop.address, timeout=0), identity=lambda number: number)
+    def take(db, number: int) -> None:
+        db.execute(TAKE)
+
+    def caller() -> None:
+        runs.append(1)
+        with closing(sqlite3.connect(shop.address)) as other, suppress(Exception):  # Django's tasks catch all errors.
+            if len(runs) == 1:
+                other.execute("BEGIN IMMEDIATE")
+            take(1)
+
+    await run_once(caller, retry=RetryPolicy(max_attempts=2))
+    assert (len(runs), shop.taken) == (2, 1)

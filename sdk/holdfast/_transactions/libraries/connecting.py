@@ -108,7 +108,9 @@ def _session_of(scoped: Any, stack: AsyncExitStack) -> Any:
 
     if not scoped.registry.has():
         stack.callback(scoped.registry.clear)
-    elif isinstance(scoped.registry, ThreadLocalRegistry):
+        return scoped()
+    stack.callback(scoped.registry.set, scoped())  # A helper's `remove` must not take the caller's session away.
+    if isinstance(scoped.registry, ThreadLocalRegistry):
         clean_up_after_step(scoped.remove)  # The thread's next step must not inherit its locks and pending changes.
     return scoped()
 

@@ -8,8 +8,8 @@ aside while the function runs, and a `_Savepoint` takes its place.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Generator, Sequence
-from contextlib import AbstractContextManager, asynccontextmanager, closing, contextmanager, nullcontext
-from functools import cache
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, closing, contextmanager, nullcontext
+from functools import cache, partial
 from typing import Any, TypeVar, cast
 from weakref import WeakKeyDictionary
 
@@ -347,9 +347,23 @@ class _Session(_SqlAlchemy):
 
     @asynccontextmanager
     async def lend(self) -> AsyncGenerator[None]:
-        with self._reloading_rows() if self.is_shared and len(self._given.identity_map) else nullcontext():
+        with ExitStack() as stack:
+            if self.is_shared and (rows := list(self._given.identity_map.values())):
+                stack.enter_context(self._reloading_rows())
+                stack.enter_context(overriding(self._given, close=partial(self._close_except, rows, self._given.close)))
             async with super().lend():
                 yield
+
+    def _close_except(self, callers_rows: list[Any], plain_close: Callable[[], None]) -> None:
+        """Close the session for a helper. The caller's rows stay in it, or its later changes to them would be lost."""
+        session, changed = self._given, self._given.dirty
+        kept = [row for row in callers_rows if row in session]
+        for row in kept:
+            if row in changed:
+                session.expire(row)  # Closing discards what the helper has not committed.
+        with overriding(session, _close_state=getattr(session, "_close_state", None)):
+            plain_close()
+        session.add_all(kept)
 
     @contextmanager
     def _reloading_rows(self) -> Generator[None]:

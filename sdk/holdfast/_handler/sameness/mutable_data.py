@@ -43,7 +43,7 @@ from holdfast._values.classes.rows import is_row_class
 
 Nature = Literal["constant", "handle", "frozen", "function", "container", "object", "library object", "opaque"]
 """A frozen value and a function can't change, but may hold data. Opaque data has state outside of its attributes."""
-SCALARS = frozenset((str, bytes, int, float, bool, NoneType))
+SCALARS: frozenset[type] = frozenset((str, bytes, int, float, bool, NoneType))
 _CONSTANTS: tuple[type, ...] = (
     *SCALARS,
     Number,

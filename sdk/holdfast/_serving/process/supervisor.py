@@ -125,7 +125,7 @@ class Supervisor:
         gap_seconds, self._checked_at = now - self._checked_at, now
         for child in self._children:
             if gap_seconds > REPORT_SECONDS:  # The supervisor has stood still, and perhaps the whole machine has.
-                child.kill_at = max(child.kill_at, now + REPORT_SECONDS)
+                child.kill_at = max(child.kill_at + gap_seconds, now + REPORT_SECONDS)
             elif now >= child.kill_at:
                 child.kill_at = math.inf
                 logger.error(

@@ -37,6 +37,7 @@ GOOD = {
     "read-list": ["read-list", "log", "1"],
     "acquire": ["acquire", "lock", "1"],
     "release": ["release", "1"],
+    "step-limit": ["step-limit", "lock", "1"],
     "eager": ["eager", "a", "1"],
     "eager-keys": ["eager-keys", "a"],
     "promise": ["promise", "p", "1"],

@@ -275,7 +275,7 @@ async def test_a_commit_that_fails_but_may_have_acted_is_not_undone(cause):
             await (
                 steps.commit(asyncio.sleep, 60, timeout=0.01, retry=RetryPolicy(max_attempts=1))
                 if cause == "timeout"
-                else steps.commit(lambda: [threading.Lock()])
+                else steps.commit(lambda: [threading.Thread()])  # Unfinished work gets no placeholder.
             )
         raise raised.value
 

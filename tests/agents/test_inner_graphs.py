@@ -16,8 +16,9 @@ from holdfast import last_progress, record_progress
 from holdfast._handler.steps import progress_sender
 from holdfast.agents.langgraph import _nested_progress, durable
 from holdfast.agents.langgraph._change_log import SLACK_BYTES, ChangeLog
-from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.invoker import attempt_opening
 from holdfast_partition_processor.machine.journal import step_records as machine
+from holdfast_proto.endpoint_pb2 import Open
 from tests.agents.differential.graphs import calling, line
 from tests.agents.runs import complete, started
 from tests.sdk.testing.step_tools import pass_time, row_of, step_records
@@ -177,7 +178,14 @@ async def test_beyond_the_limit_only_the_later_pages_are_repeated_with_a_warning
 @pytest.mark.parametrize("earlier", ["node", "run"])
 async def test_what_an_earlier_release_may_have_to_read_keeps_its_form(earlier, reports, monkeypatch):
     if earlier == "node":
-        monkeypatch.setattr(PartitionProcessor, "behind", lambda _, needed: ["old"] if needed >= 6 else [])
+        encode = attempt_opening._handler_fields
+
+        def without_increments(*fields):
+            opening = Open.FromString(encode(*fields))
+            opening.stores_increments = False
+            return opening.SerializeToString()
+
+        monkeypatch.setattr(attempt_opening, "_handler_fields", without_increments)
     else:
         monkeypatch.setattr(_nested_progress, "INCREMENT_RULES", 1_000)
     fail = failing_once_at(1, 3)

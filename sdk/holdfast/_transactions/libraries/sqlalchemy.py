@@ -32,7 +32,6 @@ from holdfast._transactions.drivers import (
     resolved,
     unsupported_database,
 )
-from holdfast._transactions.libraries.sqlalchemy_names import warn_of_missing_names
 from holdfast._transactions.libraries.sqlite import sqlite_guard
 from holdfast.errors import UsageError
 
@@ -40,6 +39,8 @@ T = TypeVar("T")
 
 
 def sqlalchemy_driver(given: Any, isolation: str | None) -> Driver:
+    from holdfast._transactions.libraries.sqlalchemy_names import warn_of_missing_names  # It is slow to import.
+
     warn_of_missing_names()
     return (_Session if hasattr(given, "flush") else _Connection)(given, isolation)
 

@@ -28,6 +28,8 @@ from tests.waiting import until
 async def node(tmp_path: Path) -> AsyncIterator[Node]:
     settings = {"node.data_dir": str(tmp_path), "listen.port_base": 0, "node.partitions": 1, "log.segment_size": "1MiB"}
     node = await Node.start(load(None, {}, settings))
+    # A test that blocks the disk must not catch the node's own first entry, behind which its appends would wait.
+    await until(lambda: node.administration.upgrade.keeper.is_finished and not node.log.busy())
     await until(lambda: not node.status.write_problems())
     yield node
     await node.stop()

@@ -28,8 +28,6 @@ from tests.waiting import until
 async def node(tmp_path: Path) -> AsyncIterator[Node]:
     settings = {"node.data_dir": str(tmp_path), "listen.port_base": 0, "node.partitions": 1, "log.segment_size": "1MiB"}
     node = await Node.start(load(None, {}, settings))
-    # A test that blocks the disk must not catch the node's own first entry, behind which its appends would wait.
-    await until(lambda: node.administration.upgrade.keeper.is_finished and not node.log.busy())
     await until(lambda: not node.status.write_problems())
     yield node
     await node.stop()
@@ -68,7 +66,8 @@ async def test_a_public_log_that_commits_nothing_fails_readiness(node: Node, mon
     disk_ready = Event()
 
     def write(disk: FileDisk, handle: int, buffers: Sequence[bytes], offset: int) -> None:
-        disk_ready.wait(60)
+        if b"waits" in b"".join(buffers):  # Behind a blocked write of the node's own, the append would get no entry.
+            disk_ready.wait(60)
         write_all(disk, handle, buffers, offset)
 
     monkeypatch.setattr(write_troubles, "STALLED_SECONDS", 0.05)

@@ -23,7 +23,7 @@ STARVATION_WARNING_SECONDS = 3.0
 """If work is queued and no job ends for this long, a warning lists the running jobs. It repeats at doubling intervals.
 """
 HOLDERS_SHOWN_MAX = 5
-HARD_LIMIT_ADVICE = "serve(replace_hung_after=...) replaces a worker process whose threads outlive their steps"
+HARD_LIMIT_ADVICE = "if this is a worker, its option replace_hung_after replaces a process that has such threads"
 
 logger = SdkLogger()
 

@@ -70,7 +70,7 @@ def test_a_voter_that_lost_its_disk_does_not_complete_its_own_removal_without_th
 @pytest.mark.slow
 def test_the_short_form_finds_a_split_if_promises_need_no_standing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("holdfast_log.node.peers.counts_towards_quorum", lambda message: False)
-    monkeypatch.setattr(Readmission, "admits", lambda self, hello, message: True)
+    monkeypatch.setattr(Readmission, "admits", lambda *_: True)
     emptied = (history for history in covering(all_histories(), 3) if history.disk is Disk.EMPTY)
     assert any(reason.startswith(SPLIT) for _, reason in failures(emptied))
 

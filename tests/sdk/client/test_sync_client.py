@@ -170,7 +170,8 @@ async def test_sync_client_works_in_a_thread_with_a_running_event_loop(address: 
         assert await asyncio.to_thread(client.call, greet, "Bob") == "Hello Bob"
 
 
-def test_a_client_leaves_no_thread_behind(address: str) -> None:
+def test_a_client_leaves_no_thread_behind(address: str, sync_client: SyncClient) -> None:
+    sync_client.call(ping)  # The first channel of a process starts gRPC's polling thread, which all clients share.
     before = set(threading.enumerate())
     with SyncClient(address) as client:
         client.call(greet, "Ada")

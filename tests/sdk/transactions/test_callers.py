@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 import sqlite3
+import threading
 from contextlib import closing, nullcontext, suppress
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, scoped_session, sessionmaker
 
-from holdfast import RetryPolicy, TerminalError, transaction_step
-from holdfast._transactions import once
+from holdfast import Context, RetryPolicy, TerminalError, transaction_step
+from holdfast._transactions import once, turns
 from holdfast._transactions.drivers import resolved
 from holdfast._transactions.libraries import sqlalchemy_names
 from holdfast._transactions.wrapper import _run_here
-from holdfast.testing import HandlerFailed
-from tests.sdk.transactions.shops import ON_POSTGRES, ON_SQLITE, TAKE, Db
+from holdfast.testing import Engine, HandlerFailed
+from tests.sdk.transactions.shops import ON_POSTGRES, ON_SQLITE, TAKE, Db, service_of
 from tests.sdk.transactions.test_libraries import run_once
 
 ONCE = RetryPolicy(max_attempts=1)
@@ -224,6 +227,53 @@ async def test_new_connections_are_closed_and_only_one_is_opened_to_find_that_ou
     for each in opened:
         with pytest.raises(sqlite3.ProgrammingError, match="closed"):
             each.cursor()
+
+
+async def test_after_the_first_call_connections_are_opened_in_parallel(shop):
+    meetings = []
+
+    def connect():
+        for each in meetings:
+            each.wait(turns.WAIT_SECONDS_MAX / 2)
+        return closing(sqlite3.connect(shop.address))
+
+    step = transaction_step(connect)(lambda db: db.execute(TAKE).rowcount)
+
+    async def order(ctx: Context):
+        await ctx.run(lambda: [step()])
+        meetings[:] = meetings or [threading.Barrier(2)]
+        await asyncio.gather(*(ctx.step(retry=ONCE)(lambda: [step()]) for _ in range(2)))
+
+    services, handler = service_of(order)
+    async with Engine(services) as engine:
+        await engine.call(handler)
+    assert shop.taken == 3
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_finding_that_out_does_not_wait_for_a_pool_of_one_connection(shop, is_async):
+    pool, timeouts = {"pool_size": 1, "max_overflow": 0, "pool_timeout": 0.01}, []
+    engine = sa.create_engine(f"sqlite:///{shop.address}", **pool)
+    async_engine = create_async_engine(f"sqlite+aiosqlite:///{shop.address}", **pool)
+
+    async def connect():
+        try:
+            return async_engine.connect() if is_async else engine.connect()
+        except sa.exc.TimeoutError as error:
+            timeouts.append(error)
+            raise
+
+    async def take(db) -> None:
+        await resolved(db.exec_driver_sql(TAKE))
+
+    async def caller() -> None:
+        await transaction_step(connect)(take)()
+
+    step = transaction_step(lambda: _run_here(connect()))(lambda db: _run_here(take(db)))
+    await run_once(caller if is_async else lambda: [step()])
+    assert (timeouts, shop.taken, engine.pool.checkedout(), async_engine.pool.checkedout()) == ([], 1, 0, 0)
+    engine.dispose()
+    await async_engine.dispose()
 
 
 @pytest.mark.parametrize("shop", ["sqlite session"], indirect=True)

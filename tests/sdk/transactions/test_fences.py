@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
+from contextlib import closing
 from contextvars import copy_context
 from copy import deepcopy
 
@@ -94,7 +95,7 @@ async def test_a_commit_just_after_the_rollback_replaces_the_failure(shop):
     def connect():
         if between:
             between.pop()()
-        return shop.connect()()
+        return closing(shop.connect()())  # For a bare connection, this function would be called once more.
 
     step = failing(shop, [TerminalError("declined")], connect)
 

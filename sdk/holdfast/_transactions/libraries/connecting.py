@@ -13,12 +13,13 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
+from contextvars import ContextVar
 from functools import cache
 from typing import Any
 
 from holdfast._handler.steps.execution import clean_up_after_step
 from holdfast._sdk_logger import SdkLogger
-from holdfast._transactions.drivers import Driver, resolved
+from holdfast._transactions.drivers import Driver, overriding, resolved
 from holdfast._transactions.libraries.asyncpg import Asyncpg
 from holdfast._transactions.libraries.psycopg import Psycopg
 from holdfast._transactions.libraries.sqlalchemy import sqlalchemy_driver
@@ -64,14 +65,16 @@ class Connections:
     def __init__(self, isolation: str | None) -> None:
         self._isolation = isolation
         self._opens_new = False  # Two calls of `connect` have returned different objects.
-        self._comparisons = Turns()  # Each takes two connections, so many at once could exhaust a pool.
+        self._has_compared = False
+        self._comparisons = Turns()  # The first may take two connections, so many at once could exhaust a pool.
 
     @asynccontextmanager
     async def open(self, connect: Callable[[], Any], is_async: bool, is_direct: bool) -> AsyncGenerator[Driver]:
         """Provide a connection or session for one transaction. Raises UsageError."""
         may_be_shared = is_direct and not _is_library_factory(connect)
+        takes_turn = may_be_shared and not self._has_compared
         async with AsyncExitStack() as stack:
-            async with self._comparisons.turn(is_async) if may_be_shared and not self._opens_new else nullcontext():
+            async with self._comparisons.turn(is_async) if takes_turn else nullcontext():
                 made = await _call(connect, is_async)
                 if _is_scoped_session(made):
                     is_shared = may_be_shared and made.registry.has()
@@ -80,6 +83,7 @@ class Connections:
                     is_shared = may_be_shared and await self._returns_again(connect, made, is_async)
                 else:
                     is_shared = may_be_shared
+                self._has_compared |= may_be_shared
             if is_shared and _is_connection(made):
                 _require_kind(made, is_async)
             else:
@@ -93,14 +97,45 @@ class Connections:
             return False
         second = None
         try:
-            if (second := await _call(connect, is_async)) is not made:
+            async with _without_checkouts(made, is_async):
+                second = await _call(connect, is_async)
+            if second is not made:
                 async with AsyncExitStack() as stack:
                     await _enter(stack, second, is_async)
-        except Exception as error:  # noqa: BLE001 - it has tried to open another one, which answers the question
+        except (Exception, _CheckoutRefused) as error:  # noqa: BLE001 - it has tried to open another one, which answers the question
             logger.debug("a second connection could not be opened: %s", type(error).__name__)
         finally:  # The step may also time out while it waits for a second connection.
             self._opens_new = second is not made
         return second is made
+
+
+class _CheckoutRefused(BaseException):
+    """It is no `Exception`, so that a ``connect`` with retries of its own lets it pass."""
+
+
+_IS_COMPARING = ContextVar("holdfast_is_comparing_connections", default=False)
+_POOL_OVERRIDES = Turns()
+
+
+@asynccontextmanager
+async def _without_checkouts(made: Any, is_async: bool) -> AsyncGenerator[None]:
+    """Keep this task from waiting for the pool of SQLAlchemy's connection ``made``, which may be its only one."""
+    if (pool := getattr(getattr(made, "engine", None), "pool", None)) is None:
+        yield
+        return
+
+    def check_out() -> Any:
+        if _IS_COMPARING.get():
+            raise _CheckoutRefused
+        return plain_check_out()
+
+    async with _POOL_OVERRIDES.turn(is_async):
+        plain_check_out, token = pool.connect, _IS_COMPARING.set(True)
+        try:
+            with overriding(pool, connect=check_out):
+                yield
+        finally:
+            _IS_COMPARING.reset(token)
 
 
 def _session_of(scoped: Any, stack: AsyncExitStack) -> Any:

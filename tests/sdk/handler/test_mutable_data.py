@@ -18,6 +18,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
+from zipfile import ZipFile
 
 import httpx
 import msgspec
@@ -25,8 +26,16 @@ import numpy as np
 import pandas as pd
 import pydantic
 import pytest
+from werkzeug.datastructures import FileStorage
 
-from holdfast._handler.sameness.fingerprint import BYTES_MAX, fingerprint_arguments, may_have_changed, name_of
+from holdfast._handler.sameness.fingerprint import (
+    BYTES_PER_MEMBER,
+    LARGE_MEMBERS_MAX,
+    Fingerprints,
+    fingerprint_arguments,
+    may_have_changed,
+    name_of,
+)
 from holdfast._handler.sameness.mutable_data import holds_mutable_data
 from holdfast._values.classes.handles import retried_in_place
 
@@ -60,6 +69,24 @@ def table() -> pd.DataFrame:
     return pd.DataFrame({"amount": [1.5, None], "day": pd.to_datetime(["2030-01-01", None]), "name": ["a", "b"]})
 
 
+def large_table() -> pd.DataFrame:
+    rows = pd.concat([table()] * 10_000, keys=range(10_000))
+    return rows.assign(
+        kind=rows.name.astype("category"), units=rows.amount.round().astype("Int64"), at=rows.day.dt.tz_localize("UTC")
+    )
+
+
+def set_last(column: int, value: Any):
+    def change(rows: pd.DataFrame) -> None:
+        rows.iloc[-1, column] = value
+
+    return change
+
+
+def fingerprints() -> Fingerprints:
+    return Fingerprints("tests", lambda _: False)
+
+
 def is_data(value: Any) -> set[bool]:
     """Return the answers for all the ways in which a step can hold a value."""
     calls = [(load, [value]), (load, [(1, Frozen(value))]), (partial(load, second=value), []), (lambda: value, [])]
@@ -86,6 +113,19 @@ CHANGES = {
     "table": (table, lambda it: it.update({"amount": [2.5, 1]})),
     "column names": (table, lambda it: setattr(it, "columns", ["a", "b", "c"])),
     "file": (lambda: io.BytesIO(b"ab"), io.BytesIO.read),
+    "upload": (lambda: FileStorage(io.BytesIO(b"ab")), lambda it: it.read()),
+    "archive": (lambda: ZipFile(io.BytesIO(), "w"), lambda it: it.writestr("a", "b")),
+    "moved item": (lambda: [[1, 2], [3]], lambda it: it[1].insert(0, it[0].pop())),
+    "many rows": (lambda: [{"amount": each} for each in range(20_000)], lambda it: it[-1].update(amount=0)),
+    "many models": (lambda: [Model() for _ in range(2_000)], lambda it: setattr(it[-1], "amount", 2)),
+    "large array": (lambda: np.ones(1_000_000), lambda it: it[-1:].fill(2)),
+    "array of objects": (lambda: np.array([{}]), lambda it: it[0].update(a=1)),
+    "column": (lambda: table().amount, lambda it: it.fillna(0, inplace=True)),
+    "row labels": (table, lambda it: setattr(it, "index", [1, 0])),
+    "number in a large table": (large_table, set_last(0, 7.0)),
+    "text in a large table": (large_table, set_last(2, "c")),
+    "category in a large table": (large_table, set_last(3, "a")),
+    "missing value in a large table": (large_table, set_last(4, 1)),
 }
 
 
@@ -94,18 +134,32 @@ def test_a_change_of_data_is_noticed(name: str) -> None:
     create, change = CHANGES[name]
     value = create()
     assert is_data(value) == {True}
-    [argument] = fingerprint_arguments(load, (value,), {}, "tests", {})
+    [argument] = fingerprint_arguments(load, (value,), {}, fingerprints(), {})
     assert not may_have_changed(argument, "tests")
     change(value)
     assert may_have_changed(argument, "tests")
 
 
 def test_data_that_is_large_or_unreadable_counts_as_changed() -> None:
-    large = [bytearray(BYTES_MAX + 1), [0] * BYTES_MAX, [[] for _ in range(2_000)]]
+    large = [bytearray(LARGE_MEMBERS_MAX * BYTES_PER_MEMBER), [0] * LARGE_MEMBERS_MAX]
+    for value in (*large, iter([1]), random.Random()):
+        assert is_data(value) == {True}
+        assert may_have_changed(*fingerprint_arguments(load, (value,), {}, fingerprints(), {}), "tests")
+
+
+def test_a_temporary_file_is_compared_by_its_position() -> None:
     with tempfile.NamedTemporaryFile() as file:
-        for value in (*large, iter([1]), random.Random(), file):
-            assert is_data(value) == {True}
-            assert may_have_changed(*fingerprint_arguments(load, (value,), {}, "tests", {}), "tests")
+        [argument] = fingerprint_arguments(load, (file,), {}, fingerprints(), {})
+        assert not may_have_changed(argument, "tests")
+        file.write(b"a")
+        assert may_have_changed(argument, "tests")
+
+
+def test_an_attempt_reads_a_limited_amount_of_large_arguments_and_none_that_outlives_it() -> None:
+    lasting, large = [0] * 200_000, [0] * 200_000
+    attempt = Fingerprints("tests", lambda value: value is lasting)
+    are_read = [attempt.take(each) is not None for each in (lasting, large, large, large, [0])]
+    assert are_read == [False, True, True, False, True]
 
 
 def test_constants_and_handles_are_no_data() -> None:
@@ -119,7 +173,7 @@ def test_constants_and_handles_are_no_data() -> None:
 def test_a_step_with_a_working_copy_needs_no_replay() -> None:
     function = retried_in_place(lambda rows: None)
     assert not holds_mutable_data(function, [[]], "tests")
-    assert fingerprint_arguments(function, ([],), {}, "tests", {}) == []
+    assert fingerprint_arguments(function, ([],), {}, fingerprints(), {}) == []
 
 
 @pytest.mark.parametrize(
@@ -127,4 +181,4 @@ def test_a_step_with_a_working_copy_needs_no_replay() -> None:
     [(partial(load, []), ["first", "second"]), ([].insert, ["index", "self"]), (lambda *_: None, ["#1"])],
 )
 def test_arguments_are_named_after_their_parameters(function: Any, names: list[str]) -> None:
-    assert [name_of(each, function) for each in fingerprint_arguments(function, ([],), {}, "tests", {})] == names
+    assert [name_of(each, function) for each in fingerprint_arguments(function, ([],), {}, fingerprints(), {})] == names

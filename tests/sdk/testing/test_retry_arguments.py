@@ -68,7 +68,7 @@ def test_each_failure_costs_one_replay_and_keeps_its_delay(house: Warehouse) -> 
     assert house.starts == 3
 
 
-@pytest.mark.parametrize(("amounts", "divisor"), [([2500], 10), ([250] * 10_000, 1)], ids=["changed", "large"])
+@pytest.mark.parametrize(("amounts", "divisor"), [([2500], 10), ([250] * 600_000, 1)], ids=["changed", "too large"])
 def test_the_retry_waits_for_a_parallel_step(house: Warehouse, amounts: list[int], divisor: int) -> None:
     async def body(ctx: Context) -> None:
         await asyncio.gather(ctx.run(house.load, amounts.copy(), divisor), ctx.run(house.work, 20))
@@ -97,10 +97,10 @@ def test_a_back_off_from_an_earlier_attempt_is_protected_too(house: Warehouse) -
     assert house.run(body) == [(0, 250), (0, "work"), (1, 250), (20, 250)]
 
 
-@pytest.mark.parametrize("case", ["unchanged", "closure", "module-level", "later neighbour"])
+@pytest.mark.parametrize("case", ["unchanged", "large", "closure", "module-level", "later neighbour"])
 def test_a_neighbour_that_waits_for_the_retry_does_not_block_it(house: Warehouse, case: str) -> None:
     async def body(ctx: Context) -> None:
-        amounts = [2500]
+        amounts = [2500] * (100_000 if case == "large" else 1)
 
         async def closure() -> None:
             await house.load(amounts)
@@ -111,7 +111,7 @@ def test_a_neighbour_that_waits_for_the_retry_does_not_block_it(house: Warehouse
         elif case == "closure":
             loaded = ctx.run(closure)
         else:
-            loaded = ctx.run(house.load, amounts, 1) if case == "unchanged" else ctx.run(house.load, SHARED)
+            loaded = ctx.run(house.load, SHARED) if case == "module-level" else ctx.run(house.load, amounts, 1)
         await asyncio.gather(loaded, ctx.run(house.is_loaded.wait))
 
     house.failures = 2

@@ -3,34 +3,40 @@
 Those are the arguments of its call and of its partials, and a method's object. The variables of a closure are left out,
 because parallel steps often share them on purpose.
 
-A fingerprint is a flat list of all that an argument holds. It refers to texts and numbers instead of hashing them.
+A fingerprint is a flat list of all that an argument holds. It refers to texts and numbers, and hashes only arrays.
 Pickling would be faster, but runs the application's code, which may query a database.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
+from hashlib import sha256
 from inspect import Parameter
 from io import BytesIO, IOBase, StringIO
+from itertools import chain, groupby
 from types import BuiltinMethodType, FunctionType, MethodType, MethodWrapperType
 from typing import Any, NamedTuple
 
 from holdfast._handler.sameness.mutable_data import (
     SCALARS,
-    Nature,
     attributes_of,
     bound_members,
+    class_of,
     frozen_members,
     nature_of,
+    nature_of_class,
 )
 from holdfast._values.annotations import signature_of
 from holdfast._values.classes.handles import is_retried_in_place, package_of
 
-BYTES_MAX = 64 * 1024
-"""Limit on the fingerprint of one argument, which a parallel step pays for even if it succeeds."""
-_MEMBER_BYTES, _OBJECT_BYTES = 8, 64
-_MEMBERS_MAX = BYTES_MAX // _MEMBER_BYTES
+SMALL_MEMBERS_MAX = 8_192
+"""An argument with up to this many members is always read. A parallel step pays for that even if it succeeds."""
+LARGE_MEMBERS_MAX = 500_000
+"""Limit on all larger arguments of one attempt together, since a loop may pass one table to thousands of steps."""
+BYTES_PER_MEMBER = 64
+"""Hashing this much of an array takes about as long as reading one member of a list."""
+_MEMBERS_PER_OBJECT, _MEMBERS_PER_COLUMN, _LABEL_BYTES = 8, 64, 8
 
 Fingerprint = list[Any] | None
 """None for a value that is too large, or whose state can't be read. It always counts as changed."""
@@ -42,8 +48,32 @@ class Argument(NamedTuple):
     fingerprint: Fingerprint
 
 
+class Fingerprints:
+    """Takes the fingerprints of one attempt. ``is_lasting`` says whether a value would outlive a replay."""
+
+    def __init__(self, app: str, is_lasting: Callable[[object], bool]) -> None:
+        self._app = app
+        self._is_lasting = is_lasting
+        self._members_left = LARGE_MEMBERS_MAX
+
+    def take(self, value: Any) -> Fingerprint:
+        small = _Reader(self._app, SMALL_MEMBERS_MAX)
+        if (found := small.read(value)) is not None or not small.is_too_large:
+            return found
+        if self._members_left <= SMALL_MEMBERS_MAX or self._is_lasting(value):
+            return None
+        large = _Reader(self._app, self._members_left)
+        found = large.read(value)
+        self._members_left = large.members_left
+        return found
+
+
 def fingerprint_arguments(
-    function: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any], app: str, known: dict[int, Fingerprint]
+    function: Any,
+    args: tuple[Any, ...],
+    kwargs: Mapping[str, Any],
+    fingerprints: Fingerprints,
+    known: dict[int, Fingerprint],
 ) -> list[Argument]:
     """``known`` collects fingerprints by the id of their value, for steps that begin together and share arguments."""
     if is_retried_in_place(function):
@@ -58,14 +88,16 @@ def fingerprint_arguments(
     for key, value in named:
         if type(value) not in SCALARS:
             if id(value) not in known:
-                known[id(value)] = _fingerprint(value, app)
+                known[id(value)] = fingerprints.take(value)
             arguments.append(Argument(key, value, known[id(value)]))
     return arguments
 
 
 def may_have_changed(argument: Argument, app: str) -> bool:
-    before, now = argument.fingerprint, _fingerprint(argument.value, app)
-    if before is None or now is None or len(before) != len(now):
+    if (before := argument.fingerprint) is None:
+        return True
+    now = _Reader(app, LARGE_MEMBERS_MAX).read(argument.value)
+    if now is None or len(before) != len(now):
         return True
     return not all(old is new or _are_equal_constants(old, new, app) for old, new in zip(before, now, strict=True))
 
@@ -91,62 +123,98 @@ def _are_equal_constants(old: Any, new: Any, app: str) -> bool:
     return old == new if type(old) in (str, bytes, int) else repr(old) == repr(new)
 
 
-def _fingerprint(argument: Any, app: str) -> Fingerprint:
-    found: list[Any] = []
-    pending, seen, size = [argument], set[int](), 0
-    while pending:
-        if id(value := pending.pop()) in seen:
-            continue
-        seen.add(id(value))
+class _Reader:
+    """Reads one value level by level, so that the rows of a list are read together by loops that run in C."""
+
+    def __init__(self, app: str, members_max: int) -> None:
+        self._app = app
+        self._found: list[Any] = []
+        self.members_left = members_max
+        self.is_too_large = False
+
+    def read(self, value: Any) -> Fingerprint:
+        level, seen = [value], set[int]()
         try:
-            nature = nature_of(value, app)
-            if nature in ("constant", "handle"):
-                continue
-            members = _members(value, nature)
-        except Exception:  # noqa: BLE001 - it has no buffer, or a thread is changing it, so it counts as changed
+            while kinds := {
+                each for each in set(map(class_of, level)) if nature_of_class(each, self._app) != "constant"
+            }:
+                new = {id(each): each for each in level if type(each) in kinds and id(each) not in seen}
+                self._count(_MEMBERS_PER_OBJECT * len(new))
+                seen.update(new)
+                level = []
+                for _, values in groupby(new.values(), class_of):
+                    level += self._members_of_all([*values])
+                self._found += level
+        except Exception:  # noqa: BLE001 - it is too large, has no buffer, or is being changed by a thread
             return None
-        if members is None:
-            return None
-        size += _OBJECT_BYTES + _MEMBER_BYTES * len(members)
+        return self._found
+
+    def _count(self, members: int) -> None:
+        """Raises OverflowError, before those members are read."""
+        if members > self.members_left:
+            self.is_too_large = True
+            raise OverflowError
+        self.members_left -= members
+
+    def _members_of_all(self, values: list[Any]) -> list[Any]:
+        """Return what some values of one type hold, and note how much each holds."""
+        kind = class_of(values[0])
+        if kind is tuple or nature_of_class(kind, self._app) == "container":
+            self._count(sum(map(len, values)))
+        else:
+            values = [*map(self._members, values)]
+        self._found += map(len, values)
+        return [*chain.from_iterable([*values, *map(kind.values, values)] if dict in kind.__mro__ else values)]
+
+    def _members(self, value: Any) -> list[Any]:
+        nature = nature_of(value, self._app)
         if nature == "opaque":
-            size += sum(len(each) for each in members if type(each) is bytes)
-        if size > BYTES_MAX:
-            return None
-        found.append(len(members))
-        found += members
-        if not SCALARS.issuperset(map(type, members)):
-            pending += [each for each in members if type(each) not in SCALARS]
-    return found
+            return self._opaque_state(value)
+        if nature == "handle" or type(value) is FunctionType:
+            return []
+        if nature == "object":
+            attributes = attributes_of(value)
+            members = [*attributes, *attributes.values()]
+        else:
+            members = frozen_members(value) if nature == "frozen" else bound_members(value)
+        self._count(len(members))
+        return members
 
+    def _opaque_state(self, value: Any) -> list[Any]:
+        """Read a table, a file or an array. Raises TypeError for any other value, such as an iterator."""
+        if package_of(type(value)) == "pandas":
+            return self._table_state(value)
+        if package_of(type(value)) == "numpy" and type(value).__name__ == "ndarray":
+            return self._array_state(value)
+        if isinstance(value, BytesIO | StringIO):
+            self._count(len(content := value.getvalue()) // BYTES_PER_MEMBER)
+            return [value.tell(), content]
+        if package_of(type(value)) == "tempfile" or isinstance(value, IOBase):
+            return [value.tell()]
+        with memoryview(value) as view:
+            if "O" in view.format:
+                raise TypeError("the buffer holds pointers")
+            return [str(view.shape), view.format, self._digest(view)]
 
-def _members(value: Any, nature: Nature) -> Collection[Any] | None:
-    """Return what a value holds, or None if that is too much."""
-    if nature == "container":
-        if len(value) > _MEMBERS_MAX:
-            return None
-        return [*value, *value.values()] if issubclass(type(value), dict) else [*value]
-    if nature == "object":
-        attributes = attributes_of(value)
-        return [*attributes, *attributes.values()]
-    if nature == "frozen":
-        return frozen_members(value)
-    if nature == "function":
-        return () if type(value) is FunctionType else bound_members(value)
-    return _opaque_state(value)
+    def _table_state(self, table: Any) -> list[Any]:
+        """Read the labels and the columns. Times with a zone are read as the integers in their ``asi8``."""
+        self._count(len(table) * _LABEL_BYTES // BYTES_PER_MEMBER)  # Reading a range of labels creates them.
+        labels = (axis.get_level_values(number) for axis in table.axes for number in range(axis.nlevels))
+        columns = (column for _, column in table.items()) if hasattr(class_of(table), "columns") else [table]
+        state: list[Any] = []
+        for each in chain(labels, columns):
+            self._count(_MEMBERS_PER_COLUMN)
+            array = each.to_numpy() if package_of(class_of(each.dtype)) == "numpy" else each.array
+            state += (repr(each.name), str(each.dtype), *self._array_state(getattr(array, "asi8", array)))
+        return state
 
+    def _array_state(self, array: Any) -> list[Any]:
+        """Read an array of numpy, or one of pandas' own types."""
+        if not getattr(array.dtype, "hasobject", True):
+            return [str(array.shape), str(array.dtype), self._digest(array)]
+        self._count(array.size)
+        return [str(array.shape), *array.astype(object).ravel().tolist()]
 
-def _opaque_state(value: Any) -> list[Any] | None:
-    """Read a table, a file or an array. Raises TypeError for any other value, such as an iterator."""
-    if package_of(type(value)) == "pandas":
-        if value.size > _MEMBERS_MAX:
-            return None
-        labels = [repr(axis.tolist()) for axis in value.axes]
-        return [*labels, *value.to_numpy(dtype=object).ravel().tolist()]
-    if isinstance(value, BytesIO | StringIO):
-        content = value.getvalue()
-        return [value.tell(), content] if len(content) <= BYTES_MAX else None
-    if isinstance(value, IOBase):
-        return [value.tell()]
-    with memoryview(value) as view:
-        has_pointers = "O" in view.format
-        return None if has_pointers or view.nbytes > BYTES_MAX else [str(view.shape), view.format, view.tobytes()]
+    def _digest(self, array: Any) -> bytes:
+        self._count(array.nbytes // BYTES_PER_MEMBER)
+        return sha256(array.tobytes()).digest()

@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Iterable
 from datetime import date, time, timedelta, tzinfo
 from enum import Enum
 from functools import lru_cache, partial
+from io import BufferedIOBase
 from numbers import Number
 from pathlib import PurePath
 from re import Pattern
@@ -41,8 +42,11 @@ from holdfast._values.classes.handles import (
 )
 from holdfast._values.classes.rows import is_row_class
 
-Nature = Literal["constant", "handle", "frozen", "function", "container", "object", "library object", "opaque"]
-"""A frozen value and a function can't change, but may hold data. Opaque data has state outside of its attributes."""
+Nature = Literal[
+    "constant", "handle", "client", "frozen", "function", "container", "object", "library object", "opaque"
+]
+"""A frozen value and a function can't change, but may hold data. Opaque data has state outside of its attributes.
+Only a class is a "client" or a "library object": the attributes of each instance decide what that is."""
 SCALARS: frozenset[type] = frozenset((str, bytes, int, float, bool, NoneType))
 _CONSTANTS: tuple[type, ...] = (
     *SCALARS,
@@ -101,20 +105,33 @@ def holds_mutable_data(
 
 
 def nature_of(value: Any, app: str) -> Nature:
-    """Classify a value. A library's object that refers to a handle is a part of that, like ``client.invoices``."""
-    nature = _nature_of_class(_class_of(value), app)
+    """Classify a value. A library's object that refers to a handle is a part of that, like ``client.invoices``.
+
+    What looks like a client but wraps a file, such as a ``ZipFile`` or an upload, is data."""
+    nature = nature_of_class(class_of(value), app)
+    if nature == "client":
+        return "object" if _wraps_file(value) else "handle"
     if nature != "library object":
         return nature
-    has_handle = any(_nature_of_class(_class_of(each), app) == "handle" for each in attributes_of(value).values())
-    return "handle" if has_handle else "object"
+    natures = {nature_of_class(class_of(each), app) for each in attributes_of(value).values()}
+    return "object" if natures.isdisjoint(("handle", "client")) else "handle"
 
 
-_class_of: Callable[[Any], Any] = type
+def _wraps_file(value: Any) -> bool:
+    """Return whether an attribute is a binary file. The sockets and pipes of a client can't seek."""
+    try:
+        files = [each for each in attributes_of(value).values() if issubclass(type(each), BufferedIOBase)]
+        return any(each.closed or each.seekable() for each in files)
+    except Exception:  # noqa: BLE001 - it is a proxy that has no target outside of the step
+        return False
+
+
+class_of: Callable[[Any], Any] = type
 
 
 @lru_cache(maxsize=4_096)
-def _nature_of_class(kind: Any, app: str) -> Nature:
-    if kind is object or issubclass(kind, _CONSTANTS):
+def nature_of_class(kind: Any, app: str) -> Nature:
+    if kind is object or issubclass(kind, _CONSTANTS) or (package_of(kind), kind.__name__) == ("pandas", "NAType"):
         return "constant"
     if issubclass(kind, _FUNCTIONS):
         return "function"
@@ -134,7 +151,7 @@ def _nature_of_other_class(kind: Any, app: str) -> Nature:
         return "opaque"
     is_collection = _has_all(kind, ("__iter__", "__getitem__"))  # such as a workbook
     if is_client_class(kind, {app}):
-        return "opaque" if is_collection else "handle"
+        return "opaque" if is_collection else "client"
     if not has_only_attributes(kind) and kind is not SimpleNamespace:
         is_compiled_function = any("__call__" in vars(base) for base in kind.__mro__)
         return "constant" if is_compiled_function else "opaque"
@@ -159,7 +176,7 @@ def _is_module_level(function: FunctionType) -> bool:
 
 
 def frozen_members(value: Any) -> list[Any]:
-    kind = _class_of(value)
+    kind = class_of(value)
     if kind is MappingProxyType:
         return [*value.values()]
     return [*value] if issubclass(kind, tuple | frozenset) else field_values(value)
@@ -175,7 +192,7 @@ def bound_members(function: Any) -> list[Any]:
 
 def attributes_of(value: Any) -> dict[str, Any]:
     """Return a copy of an object's attributes, without calling its properties."""
-    return _attribute_copier(_class_of(value))(value)
+    return _attribute_copier(class_of(value))(value)
 
 
 @lru_cache(maxsize=4_096)

@@ -17,6 +17,7 @@ from holdfast._handler.attempt.node_features import UNTIL_UPGRADED
 from holdfast._handler.diagnostics.failure import is_programming_error, with_advice
 from holdfast._handler.journal import commands
 from holdfast._handler.sameness.detached import is_same_step
+from holdfast._handler.sameness.fingerprint import Fingerprints
 from holdfast._handler.steps import at_most_once, final_failures, proposals, retry_arguments
 from holdfast._handler.steps.barrier import Barrier
 from holdfast._handler.steps.execution import NotBegun
@@ -70,6 +71,7 @@ class AttemptSteps:
         "_backing_off",
         "_detached",
         "_executor",
+        "_fingerprints",
         "_frame_bytes_max",
         "_grace",
         "_invocation",
@@ -105,6 +107,7 @@ class AttemptSteps:
         """``keep_result`` is `Journal.keep_result`, if the node only acknowledges results."""
         self._keep_result = keep_result
         self._owner = owner
+        self._fingerprints: Fingerprints | None = None
         self._executor = executor
         self._invocation = invocation
         self._rules = invocation.rules
@@ -291,7 +294,7 @@ class AttemptSteps:
                 break
         self.executing.update(steps)
         if self._owner.has_several_waits:
-            retry_arguments.watch(steps, self._owner.definition.function)
+            self._watch(steps)
         for step in steps:
             if step.phase is CANCELLED:
                 continue  # An earlier step failed immediately and ended the attempt.
@@ -842,8 +845,13 @@ class AttemptSteps:
             self._report_if_idle()
             return
         if self._owner.has_several_waits and not step.error:  # It failed in an earlier attempt: its arguments are new.
-            retry_arguments.watch([step], self._owner.definition.function)
+            self._watch([step])
         self._restart(step)
+
+    def _watch(self, steps: list[Step]) -> None:
+        if self._fingerprints is None:
+            self._fingerprints = retry_arguments.fingerprints_for(self._owner.definition.function)
+        retry_arguments.watch(steps, self._fingerprints)
 
     def _hold_retry(self, step: Step) -> bool:
         """Leave a retry that is due to the next attempt, if that is necessary. Return whether it is."""

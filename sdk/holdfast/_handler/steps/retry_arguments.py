@@ -21,7 +21,13 @@ from inspect import unwrap
 from types import FunctionType
 from typing import Any
 
-from holdfast._handler.sameness.fingerprint import Fingerprint, fingerprint_arguments, may_have_changed, name_of
+from holdfast._handler.sameness.fingerprint import (
+    Fingerprint,
+    Fingerprints,
+    fingerprint_arguments,
+    may_have_changed,
+    name_of,
+)
 from holdfast._handler.sameness.mutable_data import SCALARS, holds_mutable_data
 from holdfast._handler.sameness.walk import bindings_of
 from holdfast._handler.steps.step import Step
@@ -29,14 +35,18 @@ from holdfast._handler.steps.step import Step
 HandlerFunction = Callable[..., Any]
 
 
-def watch(steps: Iterable[Step], handler: HandlerFunction) -> None:
+def fingerprints_for(handler: HandlerFunction) -> Fingerprints:
+    return Fingerprints(_app_of(handler), lambda value: _outlives_replay(value, handler))
+
+
+def watch(steps: Iterable[Step], fingerprints: Fingerprints) -> None:
     """Fingerprint the arguments of steps that may run beside others."""
     known: dict[int, Fingerprint] = {}
     for step in steps:
         if type(step.function) is FunctionType and not step.kwargs and SCALARS.issuperset(map(type, step.args)):
             continue
         if not step.policy.at_most_once:
-            step.watch(fingerprint_arguments(step.function, step.args, step.kwargs, _app_of(handler), known))
+            step.watch(fingerprint_arguments(step.function, step.args, step.kwargs, fingerprints, known))
 
 
 def needs_replay(step: Step, handler: HandlerFunction) -> bool:

@@ -2084,6 +2084,7 @@ class Cause(_message.Message):
     FAILURE_CODE_FIELD_NUMBER: _builtins.int
     DETAIL_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
+    LACKS_WORKER_FIELD_NUMBER: _builtins.int
     IS_CANARY_FIELD_NUMBER: _builtins.int
     STEP_WAIT_FIELD_NUMBER: _builtins.int
     ARGUMENT_FIELD_NUMBER: _builtins.int
@@ -2117,6 +2118,8 @@ class Cause(_message.Message):
     """The only one of a kind's fields that may hold a payload."""
     version: _builtins.str
     """For a failure or a pause, the version of workers that the invocation is on."""
+    lacks_worker: _builtins.bool
+    """For BACKING_OFF: its attempts have found no worker, and none takes calls now."""
     is_canary: _builtins.bool
     """True if that version is ramped, even to 0, and is not the version in use."""
     step_wait: _protocol_pb2.StepWait.Kind.ValueType
@@ -2151,13 +2154,14 @@ class Cause(_message.Message):
         failure_code: _builtins.int | None = ...,
         detail: _builtins.str = ...,
         version: _builtins.str = ...,
+        lacks_worker: _builtins.bool = ...,
         is_canary: _builtins.bool = ...,
         step_wait: _protocol_pb2.StepWait.Kind.ValueType = ...,
         argument: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_failure_code", b"_failure_code", "_number", b"_number", "failure_code", b"failure_code", "number", b"number", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_failure_code", b"_failure_code", "_number", b"_number", "address", b"address", "argument", b"argument", "at_ms", b"at_ms", "awaited", b"awaited", "count", b"count", "deployment_id", b"deployment_id", "detail", b"detail", "failure_code", b"failure_code", "handler", b"handler", "is_canary", b"is_canary", "is_uncovered", b"is_uncovered", "key", b"key", "kind", b"kind", "leads_to", b"leads_to", "limit", b"limit", "name", b"name", "number", b"number", "other_id", b"other_id", "remedy", b"remedy", "service", b"service", "similar", b"similar", "since_ms", b"since_ms", "step_wait", b"step_wait", "text", b"text", "usage", b"usage", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_failure_code", b"_failure_code", "_number", b"_number", "address", b"address", "argument", b"argument", "at_ms", b"at_ms", "awaited", b"awaited", "count", b"count", "deployment_id", b"deployment_id", "detail", b"detail", "failure_code", b"failure_code", "handler", b"handler", "is_canary", b"is_canary", "is_uncovered", b"is_uncovered", "key", b"key", "kind", b"kind", "lacks_worker", b"lacks_worker", "leads_to", b"leads_to", "limit", b"limit", "name", b"name", "number", b"number", "other_id", b"other_id", "remedy", b"remedy", "service", b"service", "similar", b"similar", "since_ms", b"since_ms", "step_wait", b"step_wait", "text", b"text", "usage", b"usage", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__failure_code: _TypeAlias = _typing.Literal["failure_code"]  # noqa: Y015
     _WhichOneofArgType__failure_code: _TypeAlias = _typing.Literal["_failure_code", b"_failure_code"]  # noqa: Y015

@@ -18,7 +18,8 @@ from holdfast_partition_processor.invoker.attempt_opening import handler_of
 from holdfast_partition_processor.invoker.fallback import Fallback
 from holdfast_partition_processor.invoker.host import Sessions
 from holdfast_partition_processor.model.command import Deployment
-from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_proto.workers import version_at
 
 
 class Endpoints(Protocol):
@@ -75,6 +76,13 @@ class Absence:
 
     def is_absent(self, row: Invocation, *, follows_loss: bool) -> bool:
         return self.destination(row, follows_loss=follows_loss).is_up is False
+
+    def lacks_worker(self, row: Invocation) -> bool:
+        """Return whether an attempt of the invocation has found no worker, and its version still has none."""
+        if row.status is not Status.BACKING_OFF or not row.unreached:
+            return False
+        found = self.destination(row, follows_loss=False)
+        return not found.is_up and found.deployment is not None and version_at(found.deployment.address) is not None
 
     def watch(self, deployment: Deployment, call: Callable[[], None]) -> None:
         """Call ``call`` when an app that is not up may have returned, unless that app is watched already."""

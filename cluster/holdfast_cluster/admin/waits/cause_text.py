@@ -49,8 +49,6 @@ _ON_CANARY = (
 )
 _MAY_MISMATCH = (Cause.BACKING_OFF, Cause.PAUSED, Cause.PAUSED_BY_OPERATOR, Cause.STRANDED)
 """The kinds whose ``number`` is the entry that the code does not match."""
-_NO_WORKER = ("no worker of version ", "each worker of version ")
-"""How the failure of an attempt begins if no worker has taken it."""
 _SERVICE_PAUSED = ("its service {limit} is paused", "`holdfast services resume {limit}` ends the pause")
 _RAISE_LIMIT = "it starts when a permit is free; to let more run: `holdfast limits set {limit_arguments}`"
 _SUSPECT = "it is a suspect after {crashes} of its app; "
@@ -228,7 +226,7 @@ def _templates(cause: Cause, invocation: pb.Invocation) -> tuple[str, str]:
     is_mismatch = cause.kind in _MAY_MISMATCH and cause.HasField("number")
     if cause.version:
         text += "; it is on version {version}" + (", a canary" if cause.is_canary else "")
-    if cause.is_canary and cause.failure_code != SILENCE_CODE and not cause.detail.startswith(_NO_WORKER):
+    if cause.is_canary and cause.failure_code != SILENCE_CODE and not cause.lacks_worker:
         remedy = _ON_CANARY  # `--on latest` would move it to the older version in use, without checking its journal.
     elif is_mismatch and cause.kind != Cause.STRANDED:
         remedy = _MISMATCH
@@ -266,7 +264,7 @@ def _retry_remedy(cause: Cause, invocation: pb.Invocation) -> str:
     if cause.failure_code == SILENCE_CODE:
         longer = f"`holdfast services configure {local_name(invocation.service)}/{invocation.handler} abort_timeout=1h`"
         return f"it is retried automatically; move the slow work into a step, or allow more time: {longer}"
-    if cause.detail.startswith(_NO_WORKER):
+    if cause.lacks_worker:
         return (
             "start a worker, and it continues by itself; if it has begun and is pinned, the worker must have that "
             "version. `holdfast workers list` shows the connected workers"

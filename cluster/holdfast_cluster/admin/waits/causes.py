@@ -58,6 +58,7 @@ class Circumstances:
     is_queued: bool = False
     """Whether it waits for a slot or for its app's capacity, in memory or in a stored queue."""
     app_lacks: str = ""
+    lacks_worker: bool = False
     version: str = ""
     is_canary: bool = False
     stay: Stay | None = None
@@ -134,7 +135,9 @@ def _status_causes(row: Invocation, storage: TableReader, known: Circumstances) 
             yield Cause(kind=Cause.NO_SLOT, since_ms=since)
         case Status.BACKING_OFF:
             entry, due_ms = entry_of_failure(row, storage), row.next_retry_ms
-            yield _with_failure(Cause(kind=Cause.BACKING_OFF, since_ms=since, at_ms=due_ms, number=entry), row)
+            retry = Cause(kind=Cause.BACKING_OFF, since_ms=since, at_ms=due_ms, number=entry)
+            retry.lacks_worker = known.lacks_worker
+            yield _with_failure(retry, row)
         case Status.PAUSED if row.pause_requested:
             pause = Cause(kind=Cause.PAUSED_BY_OPERATOR, since_ms=since, number=entry_of_failure(row, storage))
             yield _with_failure(pause, row) if pause.HasField("number") else pause

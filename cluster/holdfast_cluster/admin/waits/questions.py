@@ -89,6 +89,7 @@ class Replicas:
             attempt=attempt,
             is_queued=lacks is not None,
             app_lacks=lacks or "",
+            lacks_worker=invoker is not None and invoker.lacks_worker(row),
             version=version,
             is_canary=is_canary,
             stay=None if mover is None else mover.stay_of(row.id),

@@ -1172,6 +1172,7 @@ class Invocation(_message.Message):
     CHECKPOINTS_FIELD_NUMBER: _builtins.int
     CANCELLED_AT_MS_FIELD_NUMBER: _builtins.int
     UNREAD_SIGNALS_FIELD_NUMBER: _builtins.int
+    DETAILED_STATUS_FIELD_NUMBER: _builtins.int
     STANDING_WORK_FIELD_NUMBER: _builtins.int
     DEADLINE_AT_MS_FIELD_NUMBER: _builtins.int
     ON_FAILURE_FIELD_NUMBER: _builtins.int
@@ -1220,6 +1221,8 @@ class Invocation(_message.Message):
     """When its handler was last told of a cancellation; 0 if never. It may have gone on."""
     unread_signals: _builtins.int
     """Once it is completed: the named signals that it accepted, but did not read."""
+    detailed_status: _builtins.str
+    """failed_by_error, cancelled, killed, paused_by_error or held; otherwise empty."""
     standing_work: _builtins.str
     """Once it has failed: why some of its work was not undone; empty if none is known to stand."""
     deadline_at_ms: _builtins.int
@@ -1286,6 +1289,7 @@ class Invocation(_message.Message):
         checkpoints: _builtins.int = ...,
         cancelled_at_ms: _builtins.int = ...,
         unread_signals: _builtins.int = ...,
+        detailed_status: _builtins.str = ...,
         standing_work: _builtins.str = ...,
         deadline_at_ms: _builtins.int = ...,
         on_failure: _builtins.str = ...,
@@ -1299,7 +1303,7 @@ class Invocation(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "failure", b"failure", "key", b"key", "unconsumed", b"unconsumed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "attempt", b"attempt", "attributes", b"attributes", "awakeables", b"awakeables", "cancelled_at_ms", b"cancelled_at_ms", "checkpoints", b"checkpoints", "completed_at_ms", b"completed_at_ms", "created_at_ms", b"created_at_ms", "deadline_at_ms", b"deadline_at_ms", "deployment_id", b"deployment_id", "earlier_run_of", b"earlier_run_of", "failed", b"failed", "failure", b"failure", "handler", b"handler", "id", b"id", "idempotency_key", b"idempotency_key", "invoked_by", b"invoked_by", "invoked_by_id", b"invoked_by_id", "journal_size", b"journal_size", "key", b"key", "key_reused", b"key_reused", "last_failure", b"last_failure", "last_failure_code", b"last_failure_code", "modified_at_ms", b"modified_at_ms", "name_seed", b"name_seed", "next_retry_at_ms", b"next_retry_at_ms", "on_failure", b"on_failure", "on_failure_id", b"on_failure_id", "partition", b"partition", "random_seed", b"random_seed", "replaced_run_id", b"replaced_run_id", "resets", b"resets", "retry_count", b"retry_count", "scheduled_for_ms", b"scheduled_for_ms", "service", b"service", "standing_work", b"standing_work", "status", b"status", "unconsumed", b"unconsumed", "unread_signals", b"unread_signals", "waiting_for", b"waiting_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "attempt", b"attempt", "attributes", b"attributes", "awakeables", b"awakeables", "cancelled_at_ms", b"cancelled_at_ms", "checkpoints", b"checkpoints", "completed_at_ms", b"completed_at_ms", "created_at_ms", b"created_at_ms", "deadline_at_ms", b"deadline_at_ms", "deployment_id", b"deployment_id", "detailed_status", b"detailed_status", "earlier_run_of", b"earlier_run_of", "failed", b"failed", "failure", b"failure", "handler", b"handler", "id", b"id", "idempotency_key", b"idempotency_key", "invoked_by", b"invoked_by", "invoked_by_id", b"invoked_by_id", "journal_size", b"journal_size", "key", b"key", "key_reused", b"key_reused", "last_failure", b"last_failure", "last_failure_code", b"last_failure_code", "modified_at_ms", b"modified_at_ms", "name_seed", b"name_seed", "next_retry_at_ms", b"next_retry_at_ms", "on_failure", b"on_failure", "on_failure_id", b"on_failure_id", "partition", b"partition", "random_seed", b"random_seed", "replaced_run_id", b"replaced_run_id", "resets", b"resets", "retry_count", b"retry_count", "scheduled_for_ms", b"scheduled_for_ms", "service", b"service", "standing_work", b"standing_work", "status", b"status", "unconsumed", b"unconsumed", "unread_signals", b"unread_signals", "waiting_for", b"waiting_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
     _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015
@@ -2064,6 +2068,7 @@ class Cause(_message.Message):
     TEXT_FIELD_NUMBER: _builtins.int
     SINCE_MS_FIELD_NUMBER: _builtins.int
     REMEDY_FIELD_NUMBER: _builtins.int
+    REPAIR_FIELD_NUMBER: _builtins.int
     LEADS_TO_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
     SIMILAR_FIELD_NUMBER: _builtins.int
@@ -2127,6 +2132,10 @@ class Cause(_message.Message):
     argument: _builtins.str
     """If step_wait is RETRY, the parameter whose value may have changed."""
     @_builtins.property
+    def repair(self) -> Global___Remedy:
+        """The action on the invocation that remedy names, if it names one."""
+
+    @_builtins.property
     def usage(self) -> Global___LimitUsage: ...
     def __init__(
         self,
@@ -2134,6 +2143,7 @@ class Cause(_message.Message):
         text: _builtins.str = ...,
         since_ms: _builtins.int = ...,
         remedy: _builtins.str = ...,
+        repair: Global___Remedy | None = ...,
         leads_to: _builtins.str = ...,
         kind: Global___Cause.Kind.ValueType = ...,
         similar: _builtins.int = ...,
@@ -2159,9 +2169,9 @@ class Cause(_message.Message):
         step_wait: _protocol_pb2.StepWait.Kind.ValueType = ...,
         argument: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_failure_code", b"_failure_code", "_number", b"_number", "failure_code", b"failure_code", "number", b"number", "usage", b"usage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_failure_code", b"_failure_code", "_number", b"_number", "failure_code", b"failure_code", "number", b"number", "repair", b"repair", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_failure_code", b"_failure_code", "_number", b"_number", "address", b"address", "argument", b"argument", "at_ms", b"at_ms", "awaited", b"awaited", "count", b"count", "deployment_id", b"deployment_id", "detail", b"detail", "failure_code", b"failure_code", "handler", b"handler", "is_canary", b"is_canary", "is_uncovered", b"is_uncovered", "key", b"key", "kind", b"kind", "lacks_worker", b"lacks_worker", "leads_to", b"leads_to", "limit", b"limit", "name", b"name", "number", b"number", "other_id", b"other_id", "remedy", b"remedy", "service", b"service", "similar", b"similar", "since_ms", b"since_ms", "step_wait", b"step_wait", "text", b"text", "usage", b"usage", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_failure_code", b"_failure_code", "_number", b"_number", "address", b"address", "argument", b"argument", "at_ms", b"at_ms", "awaited", b"awaited", "count", b"count", "deployment_id", b"deployment_id", "detail", b"detail", "failure_code", b"failure_code", "handler", b"handler", "is_canary", b"is_canary", "is_uncovered", b"is_uncovered", "key", b"key", "kind", b"kind", "lacks_worker", b"lacks_worker", "leads_to", b"leads_to", "limit", b"limit", "name", b"name", "number", b"number", "other_id", b"other_id", "remedy", b"remedy", "repair", b"repair", "service", b"service", "similar", b"similar", "since_ms", b"since_ms", "step_wait", b"step_wait", "text", b"text", "usage", b"usage", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__failure_code: _TypeAlias = _typing.Literal["failure_code"]  # noqa: Y015
     _WhichOneofArgType__failure_code: _TypeAlias = _typing.Literal["_failure_code", b"_failure_code"]  # noqa: Y015
@@ -2901,6 +2911,7 @@ class JobPreview(_message.Message):
     COUNT_FIELD_NUMBER: _builtins.int
     GROUPS_FIELD_NUMBER: _builtins.int
     CREATED_BEFORE_MS_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     count: _builtins.int
     created_before_ms: _builtins.int
     """The counted invocations were created before this time."""
@@ -2908,20 +2919,62 @@ class JobPreview(_message.Message):
     def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobPreview.Group]:
         """The largest first."""
 
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """How many were cancelled or held, and what a purge deletes. Human-readable."""
+
     def __init__(
         self,
         *,
         count: _builtins.int = ...,
         groups: _abc.Iterable[Global___JobPreview.Group] | None = ...,
         created_before_ms: _builtins.int = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "created_before_ms", b"created_before_ms", "groups", b"groups"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "created_before_ms", b"created_before_ms", "groups", b"groups", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___JobPreview: _TypeAlias = JobPreview  # noqa: Y015
+
+@_typing.final
+class Remedy(_message.Message):
+    """An action that repairs the invocations with one cause, once that cause is gone."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACTION_FIELD_NUMBER: _builtins.int
+    FILTER_FIELD_NUMBER: _builtins.int
+    INVOCATION_ID_FIELD_NUMBER: _builtins.int
+    DEPLOYMENT_FIELD_NUMBER: _builtins.int
+    FROM_STEP_FIELD_NUMBER: _builtins.int
+    action: Global___Job.Action.ValueType
+    invocation_id: _builtins.str
+    """Instead of a filter."""
+    deployment: _builtins.str
+    """As in ResumeInvocationRequest."""
+    from_step: _builtins.str
+    """As in ResetInvocationRequest."""
+    @_builtins.property
+    def filter(self) -> Global___JobFilter: ...
+    def __init__(
+        self,
+        *,
+        action: Global___Job.Action.ValueType = ...,
+        filter: Global___JobFilter | None = ...,
+        invocation_id: _builtins.str = ...,
+        deployment: _builtins.str = ...,
+        from_step: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "deployment", b"deployment", "filter", b"filter", "from_step", b"from_step", "invocation_id", b"invocation_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Remedy: _TypeAlias = Remedy  # noqa: Y015
 
 @_typing.final
 class Job(_message.Message):
@@ -3928,7 +3981,9 @@ class ResumeInvocationRequest(_message.Message):
     DEPLOYMENT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     deployment: _builtins.str
-    """Where it continues: "keep" (the default), "latest" or the id of a deployment."""
+    """Where it continues: "keep" (the default), "latest", the id of a deployment, or "auto", which is the latest unless
+    its handler is pinned or it is on a canary.
+    """
     def __init__(
         self,
         *,
@@ -5300,7 +5355,7 @@ class Trouble(_message.Message):
         WORKERS_DRAIN: Trouble._Circumstance.ValueType  # 2
         """UNREACHABLE: the version has workers, but all are shutting down."""
         BY_OPERATOR: Trouble._Circumstance.ValueType  # 3
-        """PAUSED: no attempt has failed."""
+        """PAUSED: a person has paused them."""
         AT_QUOTA: Trouble._Circumstance.ValueType  # 4
         """OVERLOADED: the namespace has reached its backlog quota."""
         AWAITS_RESTORE: Trouble._Circumstance.ValueType  # 5
@@ -5325,7 +5380,7 @@ class Trouble(_message.Message):
     WORKERS_DRAIN: Trouble.Circumstance.ValueType  # 2
     """UNREACHABLE: the version has workers, but all are shutting down."""
     BY_OPERATOR: Trouble.Circumstance.ValueType  # 3
-    """PAUSED: no attempt has failed."""
+    """PAUSED: a person has paused them."""
     AT_QUOTA: Trouble.Circumstance.ValueType  # 4
     """OVERLOADED: the namespace has reached its backlog quota."""
     AWAITS_RESTORE: Trouble.Circumstance.ValueType  # 5
@@ -5348,6 +5403,10 @@ class Trouble(_message.Message):
     NAMESPACE_FIELD_NUMBER: _builtins.int
     SUMMARY_FIELD_NUMBER: _builtins.int
     REMEDY_FIELD_NUMBER: _builtins.int
+    REPAIR_FIELD_NUMBER: _builtins.int
+    FAILURE_CODE_FIELD_NUMBER: _builtins.int
+    FAILED_STEP_FIELD_NUMBER: _builtins.int
+    INVOCATIONS_WITH_CODE_FIELD_NUMBER: _builtins.int
     PREVIOUS_VERSION_FIELD_NUMBER: _builtins.int
     WAITING_SINCE_MS_FIELD_NUMBER: _builtins.int
     ENDED_INVOCATIONS_FIELD_NUMBER: _builtins.int
@@ -5372,13 +5431,19 @@ class Trouble(_message.Message):
     circumstance: Global___Trouble.Circumstance.ValueType
     severity: Global___Finding.Severity.ValueType
     subject: _builtins.str
-    """What is affected, such as a node or a handler. With kind and namespace, it is unique."""
+    """What is affected, such as a node or a handler. A handler has a trouble for each cause."""
     namespace: _builtins.str
     """Empty for the default namespace, and for troubles of nodes and of the cluster."""
     summary: _builtins.str
     """What is wrong, human-readable."""
     remedy: _builtins.str
     """What to do, human-readable. Commands are in backticks."""
+    failure_code: _builtins.int
+    """The code with which the invocations have failed. MOSTLY_FAILING: the most common."""
+    failed_step: _builtins.str
+    """The step in which they have failed; empty for the handler, absent if it varies."""
+    invocations_with_code: _builtins.int
+    """MOSTLY_FAILING: how many of its invocations have failure_code."""
     previous_version: _builtins.str
     """The version to which a crashing or failing release can be rolled back."""
     waiting_since_ms: _builtins.int
@@ -5411,6 +5476,10 @@ class Trouble(_message.Message):
     step: _builtins.str
     """The name of the step of invocation_id that a saga waits for."""
     @_builtins.property
+    def repair(self) -> Global___Remedy:
+        """The action on invocations that remedy names, if it names one."""
+
+    @_builtins.property
     def nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The nodes that observe the problem."""
 
@@ -5432,6 +5501,10 @@ class Trouble(_message.Message):
         namespace: _builtins.str = ...,
         summary: _builtins.str = ...,
         remedy: _builtins.str = ...,
+        repair: Global___Remedy | None = ...,
+        failure_code: _builtins.int | None = ...,
+        failed_step: _builtins.str | None = ...,
+        invocations_with_code: _builtins.int = ...,
         previous_version: _builtins.str = ...,
         waiting_since_ms: _builtins.int = ...,
         ended_invocations: _builtins.int = ...,
@@ -5453,11 +5526,18 @@ class Trouble(_message.Message):
         involved: _abc.Iterable[Global___InvocationRef] | None = ...,
         step: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_failed_step", b"_failed_step", "_failure_code", b"_failure_code", "failed_step", b"failed_step", "failure_code", b"failure_code", "repair", b"repair"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "circumstance", b"circumstance", "deployment_id", b"deployment_id", "ended_invocations", b"ended_invocations", "handler", b"handler", "invocation_id", b"invocation_id", "invocations", b"invocations", "involved", b"involved", "is_latest", b"is_latest", "kind", b"kind", "limit", b"limit", "namespace", b"namespace", "nodes", b"nodes", "partitions", b"partitions", "previous_version", b"previous_version", "reason", b"reason", "remedy", b"remedy", "schedule", b"schedule", "schedules", b"schedules", "service", b"service", "severity", b"severity", "since_ms", b"since_ms", "source", b"source", "step", b"step", "subject", b"subject", "summary", b"summary", "waiting_since_ms", b"waiting_since_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_failed_step", b"_failed_step", "_failure_code", b"_failure_code", "address", b"address", "circumstance", b"circumstance", "deployment_id", b"deployment_id", "ended_invocations", b"ended_invocations", "failed_step", b"failed_step", "failure_code", b"failure_code", "handler", b"handler", "invocation_id", b"invocation_id", "invocations", b"invocations", "invocations_with_code", b"invocations_with_code", "involved", b"involved", "is_latest", b"is_latest", "kind", b"kind", "limit", b"limit", "namespace", b"namespace", "nodes", b"nodes", "partitions", b"partitions", "previous_version", b"previous_version", "reason", b"reason", "remedy", b"remedy", "repair", b"repair", "schedule", b"schedule", "schedules", b"schedules", "service", b"service", "severity", b"severity", "since_ms", b"since_ms", "source", b"source", "step", b"step", "subject", b"subject", "summary", b"summary", "waiting_since_ms", b"waiting_since_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__failed_step: _TypeAlias = _typing.Literal["failed_step"]  # noqa: Y015
+    _WhichOneofArgType__failed_step: _TypeAlias = _typing.Literal["_failed_step", b"_failed_step"]  # noqa: Y015
+    _WhichOneofReturnType__failure_code: _TypeAlias = _typing.Literal["failure_code"]  # noqa: Y015
+    _WhichOneofArgType__failure_code: _TypeAlias = _typing.Literal["_failure_code", b"_failure_code"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__failed_step) -> _WhichOneofReturnType__failed_step | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__failure_code) -> _WhichOneofReturnType__failure_code | None: ...
 
 Global___Trouble: _TypeAlias = Trouble  # noqa: Y015
 

@@ -29,7 +29,17 @@ Unfinished = Literal["scheduled", "pending", "ready", "running", "backing_off", 
 UNFINISHED: tuple[str, ...] = get_args(Unfinished)
 RESULTS = {"succeeded": "success", "failed": "failure"}
 """The two kinds of completed invocations, each with its value in the column ``completion_result``."""
-STATUSES = (*UNFINISHED, "completed", *RESULTS)
+DetailedStatus = Literal["failed_by_error", "cancelled", "killed", "paused_by_error", "held"]
+DETAILED_STATUSES: Mapping[str, str] = {
+    **dict.fromkeys(("failed_by_error", "cancelled", "killed"), "failed"),
+    **dict.fromkeys(("paused_by_error", "held"), "paused"),
+}
+"""The values of the column ``detailed_status``, each with the status that it is a part of.
+
+They are statuses instead of a further filter, because release 0.6.0 refuses an unknown status, but would ignore an
+unknown field of a job's filter."""
+DECISIONS = ("cancelled", "killed", "held")
+STATUSES = (*UNFINISHED, "completed", *RESULTS, *DETAILED_STATUSES)
 
 PARAMETERS = {
     "service": "The name of the service.",
@@ -211,6 +221,10 @@ class InvocationFilter:
             where=tuple(values("where")),
         )
 
+    @property
+    def detailed_statuses(self) -> tuple[str, ...]:
+        return tuple(name for name in self.statuses if name in DETAILED_STATUSES)
+
     def conditions(self) -> list[Condition]:
         """Return the conditions for all fields except ``search`` and ``where``."""
         key_scope, key = ("", None) if self.key is None else split_scope(self.key)
@@ -226,9 +240,10 @@ class InvocationFilter:
         if key is not None and not key_scope and self.scope is None:
             found.append(IsNull("scope"))
         if self.statuses:
-            states = tuple(name.replace("_", "-") for name in self.statuses if name not in RESULTS)
+            detailed = self.detailed_statuses
+            states = tuple(name.replace("_", "-") for name in self.statuses if name not in (*RESULTS, *detailed))
             results = tuple(RESULTS[name] for name in self.statuses if name in RESULTS)
-            options = (OneOf("status", states), OneOf("completion_result", results))
+            options = (OneOf("status", states), OneOf("completion_result", results), OneOf("detailed_status", detailed))
             found.append(AnyOf(tuple(option for option in options if option.values)))
         if self.needs_start:
             found.append(StartedIfPending())

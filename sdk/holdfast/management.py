@@ -14,10 +14,10 @@ from holdfast.retry_policy import When
 from holdfast.service import Service
 from holdfast.virtual_object import VirtualObject
 from holdfast.workflow import Workflow
-from holdfast_proto.invocation_filter import Unfinished
+from holdfast_proto.invocation_filter import DetailedStatus, Unfinished
 
 InvocationStatus: TypeAlias = Literal[Unfinished, "succeeded", "failed"]
-_StatusFilter: TypeAlias = Literal[InvocationStatus, "completed"]
+_StatusFilter: TypeAlias = Literal[InvocationStatus, DetailedStatus, "completed"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,6 +72,8 @@ class InvocationInfo:
     """If this is such a copy, or that of a failed run whose key was used again: the id of the invocation."""
     unconsumed: UnconsumedMessage | None = None
     """Set if this is no run of the handler, but a message that nothing consumed. Its status is failed."""
+    detailed_status: DetailedStatus | None = None
+    """Why it has failed (failed_by_error, cancelled or killed) or is paused (paused_by_error, or held by a person)."""
 
     @property
     def is_record(self) -> bool:
@@ -129,7 +131,7 @@ class InvocationFilters(TypedDict, total=False):
     deployment: str
     """The id of the deployment that the invocation is pinned to."""
     status: _StatusFilter | Iterable[_StatusFilter]
-    """Any of these values of `InvocationInfo.status`. ``"completed"`` stands for succeeded and failed."""
+    """Values of `InvocationInfo.status` or ``detailed_status``. ``"completed"`` stands for succeeded and failed."""
     attributes: Mapping[str, Attribute]
     """Search attributes, all of which must match; see `Context.set_attributes`."""
     id: str | Iterable[str]

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from holdfast_cluster.admin.commands import submit_commands
 from holdfast_cluster.admin.invocations.listing import PAGE_MAX, list_invocations
-from holdfast_cluster.admin.invocations.steering import LATEST, resume_command
+from holdfast_cluster.admin.invocations.steering import resume_command
 from holdfast_cluster.core.backup.object_store import BackupError
 from holdfast_cluster.core.config.config import Config
 from holdfast_cluster.core.config.loading import ConfigError, describe, load
@@ -53,6 +53,7 @@ from holdfast_partition_processor.tables.errors import StoreError
 from holdfast_proto import admin_pb2
 from holdfast_proto.identifiers import decode_invocation_id
 from holdfast_proto.memory import collect_garbage_when_heap_grows, release_freed_memory_periodically
+from holdfast_proto.remedy import LATEST
 from holdfast_proto.text import Unreadable
 from holdfast_proto.wall_clock import wall_clock_ms
 

@@ -78,9 +78,12 @@ def of_sources(sources: SourceRegistry) -> Iterator[Reading]:
 
 def of_troubles(troubles: Callable[[], Iterable[pb.Trouble]]) -> Iterator[Reading]:
     now_ms = wall_clock_ms()
+    starts_ms: dict[tuple[str, ...], int] = {}  # A handler's troubles with different causes share their labels.
     for trouble in islice((each for each in troubles() if has_settled(each, now_ms)), TROUBLES_MAX):
         labels = kind_name(trouble.kind), severity_name(trouble), full_subject(trouble)
-        yield Reading(m.TROUBLE_SINCE, trouble.since_ms / 1_000, labels)
+        starts_ms.setdefault(labels, trouble.since_ms)
+    for series, since_ms in starts_ms.items():
+        yield Reading(m.TROUBLE_SINCE, since_ms / 1_000, series)
 
 
 def of_traces(traces: Exporter) -> Iterator[Reading]:

@@ -10,6 +10,7 @@ import asyncio
 import heapq
 from collections import defaultdict
 from itertools import chain
+from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from holdfast_partition_processor.leader.past_attempts import PastAttempts
@@ -17,6 +18,7 @@ from holdfast_partition_processor.leader.recent import RecentInvocations
 from holdfast_partition_processor.leader.retry_on_reconnect import RetryOnReconnect
 from holdfast_partition_processor.leader.schedule_watch import ScheduleWatch
 from holdfast_partition_processor.leader.waiting_calls import WaitingCalls
+from holdfast_partition_processor.machine.invocation.detailed_status import detailed_status
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import STALLED, Invocation, Status
 from holdfast_partition_processor.model.tables import Storage
@@ -27,6 +29,8 @@ by when most transient faults are over.
 """
 PERSISTENT_BACK_OFF_MS = 60_000
 """A back-off of this length counts as a persistent failure, even after the first attempt."""
+STEP_CAUSES_MAX = 16
+"""Beyond this many causes, a handler's invocations are told apart only by their code: names of steps may hold ids."""
 ROWS_PER_PAGE = 250
 _ACTIVE = (Status.INVOKED, Status.LIMITED)
 PAUSE_SECONDS = 0.01
@@ -36,10 +40,20 @@ _TIMER_RESOLUTION_SECONDS = 0.001
 _PAUSE_ENDS_AT: WeakKeyDictionary[asyncio.AbstractEventLoop, float] = WeakKeyDictionary()
 
 
+class StallCause(NamedTuple):
+    """What the invocations of one trouble have in common."""
+
+    is_paused: bool
+    code: int | None = None
+    """That of the last failure. None if a person holds them."""
+    step: str | None = None
+    """Empty if the handler's own code has failed. None if they may have failed in different steps."""
+
+
 class HandlerStalls:
     """The stalled invocations of one handler. Each dictionary maps an invocation id to the time at which it stalled."""
 
-    __slots__ = ("failing", "failing_persistently", "paused", "unreachable")
+    __slots__ = ("_causes", "by_cause", "failing", "failing_persistently", "paused", "unreachable")
 
     def __init__(self) -> None:
         self.paused: dict[bytes, int] = {}
@@ -47,12 +61,34 @@ class HandlerStalls:
         self.failing_persistently: dict[bytes, int] = {}
         self.unreachable: dict[bytes, int] = {}
         """Invocations that have failed only because their endpoint can't be reached, and are not spilled."""
+        self.by_cause: dict[StallCause, dict[bytes, int]] = {}
+        """The invocations that are paused or fail persistently."""
+        self._causes: dict[bytes, StallCause] = {}
 
     @property
     def is_empty(self) -> bool:
         return not (self.paused or self.failing or self.failing_persistently or self.unreachable)
 
     def put(self, row: Invocation) -> None:
+        self._classify(row)
+        since_ms = self.paused.get(row.id, self.failing_persistently.get(row.id))
+        before, cause = self._causes.pop(row.id, None), None if since_ms is None else self._cause_of(row)
+        if before is not None and before != cause:
+            del self.by_cause[before][row.id]
+            if not self.by_cause[before]:
+                del self.by_cause[before]
+        if cause is not None and since_ms is not None:
+            self._causes[row.id] = cause
+            self.by_cause.setdefault(cause, {})[row.id] = since_ms
+
+    def _cause_of(self, row: Invocation) -> StallCause:
+        is_paused, last = row.status is Status.PAUSED, row.last_failure
+        if last is None or detailed_status(row) == "held":
+            return StallCause(is_paused)
+        cause = StallCause(is_paused, last.failure.code, last.related_name if last.related_index >= 0 else "")
+        return cause if cause in self.by_cause or len(self.by_cause) < STEP_CAUSES_MAX else cause._replace(step=None)
+
+    def _classify(self, row: Invocation) -> None:
         """Classify a changed invocation. One whose retry is running still counts as failing."""
         was_long = row.id in self.failing_persistently
         since_ms = max(group.pop(row.id, 0) for group in (self.failing, self.failing_persistently, self.unreachable))

@@ -8,6 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.invocation.detailed_status import unselected_decision
 from holdfast_partition_processor.machine.invocation.operations import (
     apply_kill,
     apply_pause,
@@ -33,6 +34,7 @@ from holdfast_partition_processor.model.job import (
     PartStage,
     PutJob,
 )
+from holdfast_partition_processor.model.release import HELD_PAUSES_FORMAT
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES
 
 DELETED_ITEMS_MAX = 250
@@ -133,6 +135,8 @@ def _carry_out(context: ApplyContext, command: c.RunJobItem) -> tuple[Outcome, s
         return Outcome.NOT_FOUND, ""
     if action is None:
         return (Outcome.CONFLICT, command.refusal) if command.refusal else (Outcome.NOT_FOUND, "")
+    if context.format >= HELD_PAUSES_FORMAT and (refusal := unselected_decision(row, command.statuses)):
+        return Outcome.CONFLICT, refusal  # The decision was still on its way when the leader looked.
     first = len(context.actions)
     _ACTIONS[type(action)](context, replace(action, request=_INTERNAL_REQUEST))
     [reply] = [each for each in context.actions[first:] if isinstance(each, Reply)]

@@ -180,10 +180,15 @@ INCREMENTS_FORMAT = 6
 """Introduced the increments of a step's progress; see `journal.step_records`."""
 READINGS_FORMAT = 6
 """From this format on, the shape of an input and its generated values go along with it; see `journal.readings`."""
+HELD_PAUSES_FORMAT = 7
+"""From this format on, pausing a paused invocation holds it. Introduced `RunJobItem.statuses`."""
 
 SDK_RULES_BY_FORMAT = {6: 4, 7: 5}
 """The newest rules under which an app may begin a journal, for each format that leaders write; see `Open.rules`."""
-WAITING_CHANGES = ("A step whose result can't be recorded returns a placeholder instead of failing.",)
+WAITING_CHANGES = (
+    "Pausing an invocation that an error has paused holds it, so that remedies leave it alone.",
+    "A step whose result can't be recorded returns a placeholder instead of failing.",
+)
 """What operators are told about the features and fixes that need the newest format, or its rules."""
 
 

@@ -38,7 +38,7 @@ from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import keys, protocol_pb2
 from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.invocation_filter import Created, InvocationFilter, quoted
+from holdfast_proto.invocation_filter import Created, DetailedStatus, InvocationFilter, quoted
 from holdfast_proto.namespaces import qualify
 
 REQUEST_SECONDS_MAX = 60.0
@@ -223,7 +223,8 @@ class Listing:
         is_requested = selection.ids or any("earlier_run_of" in each for each in selection.where)
         if info.earlier_run_of and not (is_key_reused or is_requested):
             return False
-        return not wanted or info.status in wanted or (info.completed and "completed" in wanted)
+        own = {info.status, info.detailed_status, "completed" if info.completed else None}
+        return not wanted or not own.isdisjoint(wanted)
 
     async def _check_names(self) -> None:
         """Explain an empty listing: raise IngressError if its filter names something that does not exist."""
@@ -300,6 +301,7 @@ def _info_of(item: pb.Invocation) -> InvocationInfo:
         scope=scope or None,
         idempotency_key=item.idempotency_key or None,
         status=cast("InvocationStatus", status),
+        detailed_status=cast("DetailedStatus | None", item.detailed_status or None),
         waiting_for=tuple(item.waiting_for),
         attempt=item.attempt,
         last_failure=item.last_failure or None,

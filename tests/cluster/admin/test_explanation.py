@@ -93,7 +93,7 @@ def test_failures_are_explained_with_their_error_and_next_attempt(node: MemoryNo
     )
     node.of(failing).submit(PauseInvocation(failing))
     (words,) = sentences(node, failing)
-    assert words.startswith("an operator paused it → `holdfast invocations resume inv_1")
+    assert words.startswith("an operator paused it → it stays paused")
 
     orphaned = node.invoke(3)
     removed = Failure(404, "deployment 'dp_1' is not registered")
@@ -111,7 +111,7 @@ def test_failures_are_explained_with_their_error_and_next_attempt(node: MemoryNo
     node.of(used_up).submit(AttemptFailed(used_up, 1, refused, Pause()))
     (words,) = sentences(node, used_up)
     assert "it is paused, because attempt 1 failed with 503" in words
-    assert "--on latest" in words
+    assert "--on auto" in words
 
 
 def why_paused(node: MemoryNode, message: str, capsys: pytest.CaptureFixture[str]) -> list[str]:

@@ -60,7 +60,10 @@ def paused(handler: str = "place", service: str = "orders") -> pb.Trouble:
 
 async def test_a_trouble_is_announced_when_it_begins_and_when_it_ends(channel: Channel) -> None:
     assert await channel.show(paused(service=qualify("staging", "orders")), seconds=600) == ["WARNING paused"]
-    assert "--service orders --handler place --on latest --namespace staging`" in channel.messages[0]
+    assert (
+        "--service orders --handler place --status paused_by_error --on auto --namespace staging`"
+        in channel.messages[0]
+    )
     assert await channel.show(seconds=600) == ["RESOLVED paused"]
     assert "in namespace staging" in channel.messages[1]
 

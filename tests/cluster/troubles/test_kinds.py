@@ -61,7 +61,11 @@ def test_the_cli_accepts_each_suggested_command(monkeypatch: pytest.MonkeyPatch)
 
 def test_the_remedy_for_failures_selects_only_those_since_the_trouble_began() -> None:
     listing, reset = suggested(pb.Trouble.MOSTLY_FAILING, since_ms=10**12)
-    assert (listing[1], reset[1], listing[2:]) == ("list", "reset", reset[2:])
+    assert (listing[1], reset[1], listing[2:]) == (
+        "list",
+        "reset",
+        [each for each in reset[2:] if each not in ("--on", "auto")],
+    )
     assert "completed_at >= '2001-09-09T01:46:35Z'" in reset
 
 
@@ -77,11 +81,11 @@ def test_the_remedy_for_a_stuck_queue_lists_other_services_too() -> None:
         (pb.Trouble.UNREACHABLE, pb.Trouble.WORKERS_DRAIN, "it is shutting down, and only finishes its running steps"),
     ],
 )
-def test_a_remedy_follows_the_circumstance_and_only_without_one_the_wording(kind, circumstance, earlier_reason):
+def test_a_remedy_follows_the_circumstance_and_never_the_wording(kind, circumstance, earlier_reason):
     def remedy(**fields):
         return describe(pb.Trouble(kind=kind, service="shop", address="worker://v1", **fields)).remedy
 
     special, ordinary = remedy(circumstance=circumstance), remedy()
     assert special != ordinary
-    assert remedy(reason=earlier_reason) == special
+    assert remedy(reason=earlier_reason) != special
     assert remedy(reason=earlier_reason, circumstance=pb.Trouble.ORDINARY) == ordinary

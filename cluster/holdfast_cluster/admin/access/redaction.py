@@ -49,7 +49,7 @@ _VISIBLE: Mapping[str, str] = {
     # invocations
     "ListInvocationsResponse": "next_page_token",
     "Invocation": "id service handler key invoked_by invoked_by_id deployment_id idempotency_key attributes"
-    " on_failure on_failure_id earlier_run_of replaced_run_id standing_work",
+    " on_failure on_failure_id earlier_run_of replaced_run_id standing_work detailed_status",
     "InvocationReset": "earlier_run_id",
     "UnconsumedMessage": "kind recipient_id",
     "InvocationDetail": "calling_service calling_token",
@@ -73,7 +73,8 @@ _VISIBLE: Mapping[str, str] = {
     "JobFilter": "service handler key scope deployment since until status attribute",
     "ListJobItemsResponse": "next_page_token",
     "JobItem": "id new_id message",
-    "JobPreview": "",
+    "JobPreview": "warnings",
+    "Remedy": "invocation_id deployment from_step",
     "Group": "service handler deployment_id",
     # namespaces
     "ListNamespacesResponse": "",
@@ -93,7 +94,7 @@ _VISIBLE: Mapping[str, str] = {
     "StatusResponse": "version node cluster",
     "NodeUsage": "node",
     "ListTroublesResponse": "silent",
-    "Trouble": "service handler address deployment_id invocation_id nodes source schedule limit step"
+    "Trouble": "service handler address deployment_id invocation_id nodes source schedule limit step failed_step"
     " previous_version subject namespace summary remedy",  # The last two are made again from the other fields.
     "ClusterStatus": "cluster controller",
     "UpgradeStatus": "summary previous_release older_nodes absent_nodes waiting_changes",

@@ -296,7 +296,7 @@ class DeploymentAdmin:
         if version_at(self.deployment(deployment_id).address) is not None:
             raise Refused(
                 f"{deployment_id} is a version of workers, which has no address to change; "
-                f"`holdfast invocations resume --deployment {deployment_id} --on latest` moves its invocations"
+                "once its workers have stopped, its invocations move to the version in use if they fit"
             )
         manifest = await self._manifest(target, change_http(self.deployment(deployment_id).http))
         async with self._lock:

@@ -28,6 +28,7 @@ from holdfast_cluster.core.routing.admin_error import InvalidRequest
 from holdfast_partition_processor.invoker.attempt import Attempt
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.machine.invocation.detailed_status import detailed_status
 from holdfast_partition_processor.machine.invocation.spills import read_queues
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.ids import partition_key_of, partition_of, partition_of_id
@@ -242,6 +243,7 @@ _COLUMNS: dict[str, Callable[[Invocation, Attempt | None], Any]] = {
     "pinned_deployment_id": lambda row, _: row.deployment or None,
     "status": lambda row, attempt: _STATUS_NAMES[status_of(row, attempt)].replace("_", "-"),
     "completion_result": lambda row, _: completion_result(row),
+    "detailed_status": lambda row, _: detailed_status(row),
     "attempt": lambda row, _: row.attempt,
     "created_at": lambda row, _: row.created_ms,
     "attributes": lambda row, _: {name: attribute_text(value) for name, value in row.attributes},

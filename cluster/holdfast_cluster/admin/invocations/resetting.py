@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from holdfast_cluster.admin.invocations.steering import (
     KEEP,
-    LATEST,
     TOO_EARLY,
     deployment_for,
     refusal_of,
@@ -34,6 +33,7 @@ from holdfast_partition_processor.model.release import GONE_CALLEES_FORMAT
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.framing import MessageType
 from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.remedy import LATEST
 
 STEP_CHARACTERS_MAX = 1_000
 STEPS_LISTED_MAX = 100

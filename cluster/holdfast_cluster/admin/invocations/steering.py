@@ -25,7 +25,7 @@ from holdfast_cluster.admin.jobs.actions import NEW_IDENTITY
 from holdfast_cluster.admin.leader_requests import STATUSES
 from holdfast_cluster.core.routing.admin_error import AdminError, InvalidRequest, NotFound, Refused
 from holdfast_cluster.core.security.caller import Caller
-from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError
+from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, is_canary, is_pinned
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.reset.plan import ResetRefused, check_restart
@@ -48,10 +48,10 @@ from holdfast_partition_processor.model.tables import Storage
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import protocol_pb2
 from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id, encode_invocation_id
+from holdfast_proto.remedy import AUTO, KEEP, LATEST
 
 T = TypeVar("T")
 
-KEEP, LATEST = "keep", "latest"
 IDS_MAX = 1_000
 BATCH_SIZE = 100
 """Invocations processed in one loop iteration. More would delay calls."""
@@ -103,7 +103,7 @@ async def resume(
 
 def resume_command(catalog: Catalog, row: Invocation, deployment: str) -> ResumeInvocation:
     """``deployment`` is as in the rpc's request. Raises Refused."""
-    is_kept = deployment in ("", KEEP)
+    is_kept = deployment in ("", KEEP) or (deployment == AUTO and not row.deployment)
     return ResumeInvocation(row.id, "" if is_kept else deployment_for(catalog, row, deployment, INACTIVE_STATUSES))
 
 
@@ -319,7 +319,7 @@ def no_deployment_of(service: str, requested: str) -> Refused:
 
 def names_deployment(requested: str) -> bool:
     """Return whether the ``deployment`` of a request to resume or restart is an id."""
-    return requested not in ("", KEEP, LATEST)
+    return requested not in ("", KEEP, LATEST, AUTO)
 
 
 def deployment_for(catalog: Catalog, row: Invocation, requested: str, valid_statuses: frozenset[Status]) -> str:
@@ -328,6 +328,8 @@ def deployment_for(catalog: Catalog, row: Invocation, requested: str, valid_stat
     ``valid_statuses`` are those in which the action would succeed, so that an error is due to the deployment alone.
     """
     service, handler = row.target.service, row.target.handler
+    if requested == AUTO:
+        requested = KEEP if _must_stay(catalog, row) else LATEST
     try:
         if requested == LATEST or (requested == KEEP and not row.deployment):
             return catalog.resolve(service, handler).deployment.id
@@ -338,6 +340,23 @@ def deployment_for(catalog: Catalog, row: Invocation, requested: str, valid_stat
         # 425 if it has not started, 400 if only the deployment is at fault; 0 leaves the error's default status.
         refused.http_status = TOO_EARLY if early else 400 if row.status in valid_statuses else 0
         raise refused from error
+
+
+def _must_stay(catalog: Catalog, row: Invocation) -> bool:
+    """Return whether the latest deployment has older code than the invocation, or may not take it."""
+    service, handler = row.target.service, row.target.handler
+    try:
+        own = catalog.resolve_at(row.deployment, service, handler)
+    except CatalogError:  # It has no deployment, or that was removed.
+        return False
+    try:
+        latest = catalog.resolve(service, handler)
+    except CatalogError:  # Only its own deployment has the handler.
+        return True
+    if own.deployment.has_lost_workers and own.deployment.newest_at_ms > latest.deployment.newest_at_ms:
+        return True  # The leader moves it to the older version after a check of its journal.
+    has_begun = row.commands > 1
+    return is_canary(own.deployment, latest.deployment) or (has_begun and (is_pinned(own) or is_pinned(latest)))
 
 
 def refusal_of(reply: Reply, text: str, early: int = 0) -> AdminError:

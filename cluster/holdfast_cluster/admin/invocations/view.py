@@ -26,6 +26,7 @@ from holdfast_cluster.core.routing.admin_error import InvalidRequest
 from holdfast_cluster.core.routing.answers import open_questions
 from holdfast_partition_processor.invoker.attempt import Attempt, Phase
 from holdfast_partition_processor.machine.invocation import standing_work
+from holdfast_partition_processor.machine.invocation.detailed_status import detailed_status
 from holdfast_partition_processor.machine.invocation.failure_handler import callee_id
 from holdfast_partition_processor.machine.invocation.queries import events_of, result_value
 from holdfast_partition_processor.machine.invocation.references import reset_point
@@ -139,6 +140,7 @@ def invocation_message(
         unconsumed=_unconsumed(row),
         cancelled_at_ms=row.cancelled_ms,
         unread_signals=row.unread_signals,
+        detailed_status=detailed_status(row) or "",
         standing_work=standing_work.describe(row),
         deadline_at_ms=t.clamp_time(row.deadline_at_ms),
         on_failure="" if on_failure is None else f"{on_failure.service}/{on_failure.handler}",

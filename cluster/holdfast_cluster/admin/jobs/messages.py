@@ -15,6 +15,7 @@ from holdfast_partition_processor.model.job import Job, JobItem
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.invocation_filter import InvalidFilter, InvocationFilter
+from holdfast_proto.remedy import filter_parameters
 
 FILTER_BYTES_MAX = 64 * 1024
 KEY_CHARACTERS_MAX = 256
@@ -78,15 +79,6 @@ def filter_of(request: pb.CreateJobRequest, now_ms: int) -> InvocationFilter:
         action = action_of(request)
         found = replace(found, statuses=action.statuses, needs_start=action.needs_start)
     return replace(found, created_before_ms=min(bounds, default=None))
-
-
-def filter_parameters(message: pb.JobFilter) -> list[tuple[str, str]]:
-    """Return the filter as the pairs of a name and a value that `InvocationFilter.parse` takes."""
-    return [
-        (field.name, each)
-        for field, value in message.ListFields()
-        for each in ([value] if isinstance(value, str) else value)
-    ]
 
 
 def has_listed_ids(request: pb.CreateJobRequest) -> bool:

@@ -38,6 +38,7 @@ from holdfast_cluster.core.routing.admin_error import Refused
 from holdfast_cluster.core.security.caller import Caller
 from holdfast_partition_processor.leader.pace import Pace
 from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.machine.invocation.detailed_status import unselected_decision
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.command import JobAction, RunJobItem
@@ -51,6 +52,7 @@ from holdfast_partition_processor.model.job import (
     JobPart,
     JobProgress,
 )
+from holdfast_partition_processor.model.release import HELD_PAUSES_FORMAT
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.invocation_filter import InvocationFilter
 from holdfast_proto.namespaces import qualify
@@ -207,7 +209,9 @@ class JobParts:
         if len(due) > step.count_max:
             due, following = due[: step.count_max], t.sortable_id(due[step.count_max][0])
         if due:
-            commands = [self._command(processor, job, request, each, row) for each, row in due]
+            selection = filter_of(request, job.created_ms)
+            statuses = selection.statuses if selection.detailed_statuses else ()
+            commands = [self._command(processor, job, request, each, row, statuses=statuses) for each, row in due]
             replies = await submit_commands(processor, [partial(_with_request, each) for each in commands])
             applied = [each.id for each, reply in zip(commands, replies, strict=True) if reply.outcome is Outcome.DONE]
             _log(processor, job, method, applied)
@@ -222,10 +226,14 @@ class JobParts:
         request: pb.CreateJobRequest,
         invocation_id: bytes,
         row: Invocation | None,
+        *,
+        statuses: tuple[str, ...],
     ) -> RunJobItem:
         item = partial(RunJobItem, job.id, invocation_id, job.cutoffs_ms[processor.partition])
         if row is None:
             return item(None)
+        if refusal := unselected_decision(row, statuses):
+            return item(None, refusal)
         catalog, action = self._node.catalog, request.action
         if names_deployment(request.deployment):
             # Tokens that are limited to this service read the item, so it must not describe another deployment.
@@ -256,7 +264,7 @@ class JobParts:
                 command = COMMANDS[action_of(request).rpc](row.id, 0)
         except Refused as error:
             return item(None, error.message)
-        return item(command)
+        return item(command, statuses=statuses if processor.writes_format(HELD_PAUSES_FORMAT) else ())
 
 
 def _with_stored_service(job: Job) -> pb.CreateJobRequest:

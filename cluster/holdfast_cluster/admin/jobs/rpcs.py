@@ -20,6 +20,7 @@ import msgspec
 from holdfast_cluster.admin.access.restrictions import RestrictedCall
 from holdfast_cluster.admin.invocations.listing import Position, page_size
 from holdfast_cluster.admin.jobs.actions import NOTHING_CHANGED
+from holdfast_cluster.admin.jobs.consequences import EFFECTS, warnings_for
 from holdfast_cluster.admin.jobs.messages import (
     check_request,
     filter_of,
@@ -46,7 +47,7 @@ from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model.job import NO_CUTOFF_MS, Job
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
-from holdfast_proto.invocation_filter import InvocationFilter
+from holdfast_proto.invocation_filter import InvocationFilter, OneOf
 from holdfast_proto.namespaces import qualify
 from holdfast_proto.refusals import Reason
 from holdfast_proto.workers import covers
@@ -129,8 +130,11 @@ class JobRpcs:
         selection, ids = filter_of(request, now_ms), list(dict.fromkeys(request.ids))
         before_ms = now_ms + 1 if selection.created_before_ms is None else min(now_ms + 1, selection.created_before_ms)
         counts: Counter[tuple[str, str, str]] = Counter()
-        for start in range(0, len(ids) or 1, IDS_PER_QUERY):
-            some = replace(selection, ids=tuple(ids[start : start + IDS_PER_QUERY]), created_before_ms=before_ms)
+        portions = [
+            replace(selection, ids=tuple(ids[start : start + IDS_PER_QUERY]), created_before_ms=before_ms)
+            for start in range(0, len(ids) or 1, IDS_PER_QUERY)
+        ]
+        for some in portions:
             columns = "target_service_name, target_handler_name, pinned_deployment_id, count(*)"
             for service, handler, deployment, count in await self._select(columns, some, caller, " GROUP BY 1, 2, 3"):
                 counts[service, handler, deployment or ""] += count
@@ -138,7 +142,24 @@ class JobRpcs:
             pb.JobPreview.Group(service=service, handler=handler, deployment_id=deployment, count=count)
             for (service, handler, deployment), count in counts.most_common()
         ]
-        return pb.JobPreview(count=counts.total(), groups=groups, created_before_ms=max(1, before_ms))
+        preview = pb.JobPreview(count=counts.total(), groups=groups, created_before_ms=max(1, before_ms))
+        if counts and request.action in EFFECTS:
+            affected = await self._count_detailed(tuple(EFFECTS[request.action]), portions, caller)
+            preview.warnings.extend(warnings_for(request.action, affected))
+        return preview
+
+    async def _count_detailed(
+        self, statuses: tuple[str, ...], portions: Sequence[InvocationFilter], caller: Caller
+    ) -> Counter[str] | None:
+        """Count the selected invocations that have these detailed statuses, or return None if a leader can't."""
+        condition, counts = OneOf("detailed_status", statuses).sql(), Counter[str]()
+        for each in portions:
+            narrowed = replace(each, where=(*each.where, condition))
+            try:
+                counts.update(dict(await self._select("detailed_status, count(*)", narrowed, caller, " GROUP BY 1")))
+            except AdminError:
+                return None
+        return counts
 
     @operation(Permission.OPERATE, restriction=_own_selection, rest="POST /jobs")
     async def CreateJob(self, request: pb.CreateJobRequest, caller: Caller) -> pb.Job:

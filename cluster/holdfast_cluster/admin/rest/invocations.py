@@ -12,7 +12,7 @@ from typing import Annotated, NotRequired, TypedDict
 
 import msgspec
 
-from holdfast_cluster.admin.invocations.steering import ALREADY_RUNNING_STATUS, run_in_batches
+from holdfast_cluster.admin.invocations.steering import ALREADY_RUNNING_STATUS, names_deployment, run_in_batches
 from holdfast_cluster.admin.invocations.waves import ENDING_METHODS
 from holdfast_cluster.admin.rest.deployments import check_id
 from holdfast_cluster.admin.rest.insight import Rows, query_reply
@@ -270,7 +270,7 @@ async def _is_paused(request: RestRequest, invocation_id: str) -> bool:
 
 def _checked_deployment(deployment: str | None) -> str:
     """Validate the choice of a deployment, and return it as gRPC expects it. Raises InvalidRequest."""
-    if deployment not in (None, "", "keep", "latest"):
+    if deployment and names_deployment(deployment):
         check_id(deployment)
     return deployment or ""
 

@@ -13,6 +13,7 @@ from holdfast_partition_processor.model.command import HandlerType, InvokedBy
 from holdfast_partition_processor.model.event import Effect
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_partition_processor.model.job import JobState
+from holdfast_proto.invocation_filter import DETAILED_STATUSES
 
 SERVICE_TYPES = {
     HandlerType.SERVICE: "service",
@@ -53,6 +54,7 @@ _INVOCATION_ENUMERATIONS = {
 ENUMERATIONS: dict[tuple[str, str], tuple[str, ...]] = {
     **{(table, name): values for table in INVOCATIONS for name, values in _INVOCATION_ENUMERATIONS.items()},
     ("sys_invocation", "status"): ("ready", *dict.fromkeys(LIVE_STATUS.values())),
+    ("sys_invocation", "detailed_status"): tuple(DETAILED_STATUSES),
     ("sys_invocation_status", "status"): tuple(dict.fromkeys(STORED_STATUS.values())),
     ("sys_service", "ty"): _INVOCATION_ENUMERATIONS["target_service_ty"],
     ("jobs", "action"): (*(name.lower() for name in ACTIONS), "delete_namespace"),

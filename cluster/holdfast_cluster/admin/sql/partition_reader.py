@@ -30,17 +30,15 @@ from holdfast_partition_processor.tables.view import read_in_thread
 from holdfast_proto.framing import PROTOCOL_VERSION_MAX
 from holdfast_proto.legacy_refusals import has_reason
 from holdfast_proto.refusals import Reason
-from holdfast_proto.version import VERSION
+from holdfast_proto.version import PREVIOUS_VERSION, VERSION
 
 READ_ROWS = NodeMethod("ReadRows", as_msgpack(tuple[int, Scan]), as_msgpack(Page))
 NEWEST_INVOCATIONS = NodeMethod(
     "NewestInvocations", as_msgpack(tuple[int, int]), as_msgpack(tuple[int, list[Creation]])
 )
 OLDER_INVOCATIONS = NodeMethod("OlderInvocations", as_msgpack(tuple[int, TimeOrderRequest]), as_msgpack(TimeOrderPage))
-NEW_COLUMNS = frozenset(
-    {"standing_work", "unconsumed", "unconsumed_name", "unconsumed_value", "recipient_id", "batch_id"}
-)
-"""The columns that a leader of the previous release lacks. They are NULL in all its rows."""
+NEW_COLUMNS = frozenset({"detailed_status"})
+"""The columns that a leader of the previous release lacks. They are NULL in its rows, and it can't filter by them."""
 QUERIES_MAX = 2
 """The maximum number of concurrent queries. They share the interpreter with the rest of the node."""
 RESPONSE_SECONDS_MAX = 5.0
@@ -125,8 +123,8 @@ class PartitionReader:
         except InvalidRequest as error:
             if not has_reason(Reason.UNKNOWN_COLUMNS, error.reason, error.message):
                 raise
-        if any(item.column in NEW_COLUMNS for item in scan.filters):
-            return Page([])  # No comparison matches NULL.
+        if lacked := [item.column for item in scan.filters if item.column in NEW_COLUMNS]:
+            raise Unavailable(f"its leader runs release {PREVIOUS_VERSION}, which can't select by {lacked[0]}")
         known = tuple(name for name in scan.columns if name not in NEW_COLUMNS)
         page = await self._read_rows(number, msgspec.structs.replace(scan, columns=known))
         found = (dict(zip(known, row, strict=True)) for row in page.rows)

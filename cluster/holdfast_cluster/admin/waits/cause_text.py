@@ -12,17 +12,18 @@ from urllib.parse import quote
 
 from holdfast_cluster.admin.display import format_target, format_time
 from holdfast_cluster.core.troubles.activity import NO_SLOT
-from holdfast_cluster.core.troubles.work_wording import END_WAIT_FOR_COMMIT, END_WAIT_FOR_STEP
+from holdfast_cluster.core.troubles.remedies import remedy_for
+from holdfast_cluster.core.troubles.work_wording import END_WAIT_FOR_COMMIT, END_WAIT_FOR_STEP, WHERE_IT_CONTINUES
 from holdfast_partition_processor.invoker.frame_reader import UNKNOWN_TARGET
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.admin_pb2 import Cause
 from holdfast_proto.namespaces import local_name
 from holdfast_proto.protocol_pb2 import StepWait
+from holdfast_proto.remedy import as_command
 
 SILENCE_CODE = 504
 """The failure code with which the invoker aborts an attempt that has been silent for too long."""
 
-_RESUME = "holdfast invocations resume {id}"
 _CANCEL_AGAIN = (
     "it may be undoing its work; `holdfast invocations cancel {id}` cancels it again, and `kill` ends it without "
     "running its code"
@@ -31,7 +32,7 @@ _CANCELLED_AND_WAITING = (
     "it may have begun work, so its handler has to run again to undo that; `holdfast invocations kill {id}` ends it "
     "now, without running its code"
 )
-_MISMATCH = f"if the code has changed, deploy code that fits its journal, then `{_RESUME} --on latest`"
+_MISMATCH = "if the code has changed, deploy code that fits its journal, then `{resume}`"
 _RESET_AT_MISMATCH = (
     ". If no code can fit, as when the handler was not deterministic, deploy the fix, then {pause_first}"
     "`holdfast invocations reset {id} --from {number} --dry-run`. That names the steps that would run a second time; "
@@ -97,11 +98,11 @@ _TEMPLATES: Mapping[int, tuple[str, str]] = {
     Cause.BACKING_OFF: ("{last_failure}; the next attempt is due {next_attempt}", "{retry_remedy}"),
     Cause.PAUSED: (
         "it is paused, because {last_failure}",
-        f"repair the cause, then `{_RESUME} --on latest`; without --on latest it stays on its present deployment",
+        "repair the cause, then `{resume}`; " + WHERE_IT_CONTINUES,
     ),
     Cause.PAUSED_BY_OPERATOR: (
         "an operator paused it{mismatch}",
-        f"`{_RESUME}` continues it; --on latest also moves it to the latest deployment",
+        "it stays paused until a person decides to `resume` it",
     ),
     Cause.PAUSING: ("an operator pauses it as soon as it has to wait", "`resume` withdraws the pause"),
     Cause.STEP_RETRY: (
@@ -207,6 +208,8 @@ _STEP_WAITS: Mapping[int, tuple[str, str]] = {
 def put_into_words(explained: pb.ExplainedInvocation) -> None:
     """Write the text and the remedy of each cause. One whose kind this release doesn't know keeps its own."""
     for cause in explained.causes:
+        if (repair := remedy_for(cause, explained.invocation.id)) is not None:
+            cause.repair.CopyFrom(repair)
         if cause.kind in _TEMPLATES:
             templates = _templates(cause, explained.invocation)
             cause.text, cause.remedy = (_filled(each, cause, explained.invocation) for each in templates)
@@ -227,7 +230,7 @@ def _templates(cause: Cause, invocation: pb.Invocation) -> tuple[str, str]:
     if cause.version:
         text += "; it is on version {version}" + (", a canary" if cause.is_canary else "")
     if cause.is_canary and cause.failure_code != SILENCE_CODE and not cause.lacks_worker:
-        remedy = _ON_CANARY  # `--on latest` would move it to the older version in use, without checking its journal.
+        remedy = _ON_CANARY
     elif is_mismatch and cause.kind != Cause.STRANDED:
         remedy = _MISMATCH
     if is_mismatch:
@@ -258,7 +261,7 @@ def _step_failures(cause: Cause, _: pb.Invocation) -> str:
 
 def _retry_remedy(cause: Cause, invocation: pb.Invocation) -> str:
     """Return the remedy for an invocation that backs off. Some failures recur until an operator intervenes."""
-    resume = f"`{_RESUME.format(id=invocation.id)} --on latest`"
+    resume = f"`{_resume(cause, invocation)}`"
     if cause.failure_code == UNKNOWN_TARGET:
         return f"register what is missing, or move it to the code that is deployed now: {resume}"
     if cause.failure_code == SILENCE_CODE:
@@ -271,12 +274,16 @@ def _retry_remedy(cause: Cause, invocation: pb.Invocation) -> str:
         )
     if not cause.at_ms:
         return f"start its app, and it is retried automatically; if another deployment has replaced the app: {resume}"
-    return f"it is retried automatically; {resume} does so now, on the latest deployment"
+    return f"it is retried automatically; {resume} does so now; {WHERE_IT_CONTINUES}"
 
 
-def _continuation(_: Cause, invocation: pb.Invocation) -> str:
+def _resume(cause: Cause, _: pb.Invocation) -> str:
+    return as_command(cause.repair) if cause.HasField("repair") else "resume"
+
+
+def _continuation(cause: Cause, invocation: pb.Invocation) -> str:
     is_paused = invocation.status == pb.PAUSED
-    return f"`{_RESUME.format(id=invocation.id)}` ends its pause" if is_paused else "It is retried automatically"
+    return f"`{_resume(cause, invocation)}` ends its pause" if is_paused else "It is retried automatically"
 
 
 def _stranded_remedy(_: Cause, invocation: pb.Invocation) -> str:
@@ -328,6 +335,7 @@ _PHRASES: Mapping[str, Callable[[Cause, pb.Invocation], str]] = {
     "pause_first": lambda _, its: "" if its.status == pb.PAUSED else f"`holdfast invocations pause {its.id}` and ",
     "mismatch": lambda cause, its: f"; {_last_failure(cause, its)}" if cause.HasField("failure_code") else "",
     "version": lambda cause, _: local_name(cause.version),
+    "resume": _resume,
     "continuation": _continuation,
     "last_failure": _last_failure,
     "step_failures": _step_failures,

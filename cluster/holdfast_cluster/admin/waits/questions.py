@@ -21,7 +21,7 @@ from holdfast_cluster.admin.display import shortened
 from holdfast_cluster.admin.invocations.view import INLINE_ENTRIES_MAX, invocation_message
 from holdfast_cluster.admin.waits.causes import REMARKS, Circumstances, causes_of
 from holdfast_cluster.core.routing.admin_error import Unavailable
-from holdfast_partition_processor.catalog.catalog import Catalog
+from holdfast_partition_processor.catalog.catalog import Catalog, is_canary
 from holdfast_partition_processor.invoker.attempt import Phase
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.mover import Mover
@@ -37,7 +37,7 @@ from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import protocol_pb2
 from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES, encode_invocation_id
-from holdfast_proto.workers import FULL_SHARE, version_at
+from holdfast_proto.workers import version_at
 
 T = TypeVar("T")
 
@@ -81,7 +81,7 @@ class Replicas:
             lacks = invoker.app_lacks(attempt)
         elif invoker is not None and processor.is_leading and row.is_spilled:
             lacks = invoker.spilled_call_lacks(row)
-        version, is_canary = ("", False) if invoker is None else _version_of(row, invoker.catalog())
+        version, is_on_canary = ("", False) if invoker is None else _version_of(row, invoker.catalog())
         return Circumstances(
             is_leading=processor.is_leading,
             leaderless_partition=partition if not processor.is_leading and processor.leader is None else None,
@@ -91,7 +91,7 @@ class Replicas:
             app_lacks=lacks or "",
             lacks_worker=invoker is not None and invoker.lacks_worker(row),
             version=version,
-            is_canary=is_canary,
+            is_canary=is_on_canary,
             stay=None if mover is None else mover.stay_of(row.id),
             gathering=None if row.membership is None else self._gathering(row.membership.gathering),
         )
@@ -102,11 +102,11 @@ class Replicas:
 
 
 def _version_of(row: Invocation, catalog: Catalog) -> tuple[str, bool]:
-    """Return the invocation's version, and whether it is a canary. `Catalog.ramps` lacks a canary whose share is 0."""
+    """Return the invocation's version, and whether it is a canary."""
     own, in_use = catalog.deployments.get(row.deployment), catalog.services.get(row.target.service)
     if own is None or in_use is None or (version := version_at(own.address)) is None:
         return "", False
-    return version, own.use.share < FULL_SHARE and own.id != in_use.deployment.id
+    return version, is_canary(own, in_use.deployment)
 
 
 async def _read_journal(processor: PartitionProcessor, row: Invocation, read: Callable[[TableReader], T]) -> T:

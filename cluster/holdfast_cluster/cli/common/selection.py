@@ -17,7 +17,7 @@ from holdfast_cluster.admin.documents import enum_name
 from holdfast_cluster.cli.common.connection import Connection
 from holdfast_cluster.cli.common.durations import DurationType
 from holdfast_cluster.cli.common.failure import NOT_FOUND, UNAVAILABLE, USAGE, CommandFailed
-from holdfast_proto.invocation_filter import STATUSES, InvalidFilter, InvocationFilter
+from holdfast_proto.invocation_filter import DETAILED_STATUSES, STATUSES, InvalidFilter, InvocationFilter
 from holdfast_proto.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
@@ -111,7 +111,8 @@ def _candidates(selection: InvocationFilter) -> admin_pb2.ListInvocationsRequest
     from holdfast_proto import admin_pb2
 
     wider = {"succeeded": "completed", "failed": "completed", "ready": "running"}
-    statuses = {wider.get(name, name).upper() for name in selection.statuses}
+    plain = (DETAILED_STATUSES.get(name, name) for name in selection.statuses)
+    statuses = {wider.get(name, name).upper() for name in plain}
     if "RUNNING" in statuses:
         statuses.add("READY")  # An invocation may change between the two until the query sees it.
     return admin_pb2.ListInvocationsRequest(

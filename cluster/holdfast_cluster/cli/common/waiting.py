@@ -81,7 +81,7 @@ class _Watcher:
         self._node = node
         self._get_id = get_id
         self._id = ""
-        self._resume_command = advice("`holdfast invocations resume {} --on latest`")
+        self._context = click.get_current_context()
         self._reported_attempt = 0  # Number of the last failed attempt that was reported.
         self._is_paused = False
 
@@ -114,10 +114,19 @@ class _Watcher:
             click.echo(_failure_line(event, detail if last else None), err=True)
         paused = detail.invocation.status == admin_pb2.PAUSED
         if paused and not self._is_paused:
-            resume = self._resume_command.format(self._id)
-            click.echo(f"{self._id} is paused; {resume} continues it on the latest deployment", err=True)
+            click.echo(printable(f"{self._id} is paused; {self._remedy()}"), err=True)
         self._is_paused = paused
         return bool(failed)
+
+    def _remedy(self) -> str:
+        """Return what `why` advises for the pause. Raises `grpc.RpcError`."""
+        from holdfast_proto.admin_pb2 import Cause, InvocationRequest
+
+        why = self._node.admin.ExplainInvocation(InvocationRequest(id=self._id), timeout=POLL_INTERVAL_SECONDS_MAX)
+        pauses = (Cause.PAUSED, Cause.PAUSED_BY_OPERATOR, Cause.STRANDED)
+        remedies = (each.remedy for each in why.invocations[0].causes if each.kind in pauses)
+        with self._context.scope(cleanup=False):  # Each thread has its own current context.
+            return advice(next(remedies, "it has been resumed meanwhile"))
 
 
 def _failure_line(event: admin_pb2.InvocationEvent, detail: admin_pb2.InvocationDetail | None) -> str:

@@ -36,6 +36,7 @@ from holdfast_cluster.cli.common.selection import check_names, filter_of, filter
 from holdfast_cluster.cli.invocations import jobs
 from holdfast_proto.invocation_filter import REPEATABLE, InvocationFilter
 from holdfast_proto.refusals import Reason
+from holdfast_proto.version import FINISH_UPGRADE
 from holdfast_proto.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
@@ -46,6 +47,8 @@ OUTSTANDING_MAX = 2
 """Maximum number of concurrent requests, each with up to `BATCH_SIZE` invocations."""
 REQUEST_SECONDS_MAX = RPC_SECONDS_MAX + 10.0
 """Longer than the node waits for a leaderless partition, so that only that partition's invocations fail."""
+PREVIEW_SECONDS_MAX = 10.0
+"""How long a count that only warns may delay an action."""
 ERRORS_SHOWN_MAX = 20
 QUERY_IDS_MAX = 1_000
 """Maximum number of ids in one SQL statement, whose length is limited."""
@@ -135,6 +138,8 @@ def run(
     with connect(address) as node:
         selected: list[str] | None = list(dict.fromkeys(ids)) or None
         previewed_ms = wall_clock_ms()
+        if not as_json and len(ids) != 1:  # With --json, scripts parse stderr as one document.
+            _print_warnings(node, _job_request(operation, options, selected, previewed_ms, is_filtered=not ids))
         if repeats and not dry_run:
             _confirm_repeating(node, operation, selection, yes, as_json)
         elif selected is None and (dry_run or not yes):  # Otherwise the job selects, without sending the ids here.
@@ -163,6 +168,42 @@ def run(
         finally:
             if operation.stops_work and not ids:
                 _report_remaining(node, operation, selection, tally)
+            if operation.rpc == PAUSE.rpc and tally.done and not as_json:
+                _report_unrecorded_holds(node, tally.done[:QUERY_IDS_MAX])
+
+
+def _print_warnings(node: Connection, request: admin_pb2.CreateJobRequest) -> None:
+    """Say whose decisions the action overturns, and what it deletes. The action does not depend on that count."""
+    import grpc
+
+    from holdfast_cluster.admin.jobs.consequences import EFFECTS, warnings_for
+
+    if request.action not in EFFECTS:
+        return
+    try:
+        warnings = list(node.admin.PreviewJob(request, timeout=PREVIEW_SECONDS_MAX).warnings)
+    except grpc.RpcError as error:
+        may_act = error.code() in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.RESOURCE_EXHAUSTED)
+        warnings = list(warnings_for(request.action, None)) if may_act or request.ids else []
+    for each in warnings:
+        click.echo(printable(f"warning: {each}"), err=True)
+
+
+def _report_unrecorded_holds(node: Connection, ids: list[str]) -> None:
+    """Until an upgrade is finished, pausing an invocation that an error has paused records nothing."""
+    import grpc
+
+    from holdfast_proto import admin_pb2
+
+    request = admin_pb2.ListInvocationsRequest(ids=ids, page_size=len(ids))
+    try:
+        paused = node.admin.ListInvocations(request, timeout=PREVIEW_SECONDS_MAX).invocations
+    except grpc.RpcError as error:
+        click.echo(printable(f"warning: the holds could not be checked: {error.details()}"), err=True)
+        return
+    for each in [each.id for each in paused if each.detailed_status == "paused_by_error"][:ERRORS_SHOWN_MAX]:
+        warning = f"{each} still counts as paused by an error, so a remedy resumes it; pause it again after"
+        click.echo(advice(f"warning: {warning} {FINISH_UPGRADE}"), err=True)
 
 
 def _count(node: Connection, operation: Operation, selection: InvocationFilter) -> int:
@@ -216,7 +257,9 @@ def _are_valid_for_job(ids: tuple[str, ...]) -> bool:
 def _job_request(
     operation: Operation, options: Mapping[str, Any], selected: list[str] | None, previewed_ms: int, is_filtered: bool
 ) -> admin_pb2.CreateJobRequest:
-    """Build the request. It names the invocations that the operator has confirmed, unless they are too many."""
+    """Build the request. It names the invocations that the operator has confirmed, unless they are too many.
+
+    A filter with a detailed status is sent instead, so that the job spares what a person has held or ended since."""
     from holdfast_proto import admin_pb2
 
     action = admin_pb2.Job.Action.Value(next(name for name, each in ACTIONS.items() if each.rpc == operation.rpc))
@@ -227,7 +270,8 @@ def _job_request(
         idempotency_key=uuid4().hex,
         **operation.fields,
     )
-    if selected is not None and (len(selected) <= IDS_MAX or not is_filtered):
+    needs_filter = len(selected or ()) > IDS_MAX or filter_of(options).detailed_statuses
+    if selected is not None and not (is_filtered and needs_filter):
         request.ids.extend(selected)
         return request
     request.created_before_ms = 0 if selected is None else previewed_ms

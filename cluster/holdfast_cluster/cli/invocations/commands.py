@@ -40,6 +40,7 @@ from holdfast_cluster.cli.invocations.journals import read_journals, save_journa
 from holdfast_cluster.cli.invocations.replay import check_in_app, replay_in_app, show_check
 from holdfast_cluster.cli.invocations.reset import reset
 from holdfast_cluster.cli.invocations.timeline import read_detail, show_detail, show_logs
+from holdfast_proto.invocation_filter import DECISIONS
 from holdfast_proto.refusals import Reason
 from holdfast_proto.text import marked_lines
 from holdfast_proto.wall_clock import wall_clock_ms
@@ -386,7 +387,7 @@ def pause(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filter
 @click.argument("ids", metavar="[ID]...", nargs=-1)
 @click.option(
     "--on", "where", default="keep", show_default=True, metavar="DEPLOYMENT",
-    help="The deployment on which they continue: an id, latest, or keep (the current one).",
+    help="The deployment on which they continue: an id, latest, auto, or keep (the current one).",
 )  # fmt: skip
 @filter_options
 @bulk_actions.job_options
@@ -397,12 +398,13 @@ def resume(ids: tuple[str, ...], where: str, yes: bool, address: str, as_json: b
     """Start another attempt now for invocations that are paused, backing off or suspended.
 
     With --on latest a fixed version of the code takes them over: it must perform the steps that are already in their
-    journals. The failure count is reset. Filters select paused invocations unless --status is given.
+    journals. --on auto does the same, but leaves pinned work and that of a canary where it is. The failure count is
+    reset. Filters select all paused invocations, also those that a person holds, unless --status is given.
 
     \b
     Examples:
       holdfast invocations resume inv_1...
-      holdfast invocations resume --service orders --on latest --yes
+      holdfast invocations resume --service orders --status paused_by_error --on auto --yes
     """
     operation = replace(bulk_actions.RESUME, fields={"deployment": where})
     bulk_actions.run(operation, ids, options=filters, yes=yes, address=address, as_json=as_json)
@@ -416,7 +418,7 @@ def resume(ids: tuple[str, ...], where: str, yes: bool, address: str, as_json: b
 )  # fmt: skip
 @click.option(
     "--on", "where", metavar="DEPLOYMENT",
-    help="The deployment to use: an id, latest, or keep (the same). Default: latest; with --keep-through, keep.",
+    help="The deployment to use: an id, latest, auto, or keep (the same). Default: latest; with --keep-through, keep.",
 )  # fmt: skip
 @filter_options
 @bulk_actions.job_options
@@ -473,6 +475,8 @@ def _info(item: object, now: int) -> str:
         note = f"goes on {format_span(max(0, now - item.cancelled_at_ms))} after it was cancelled"
     elif item.cancelled_at_ms and not item.failed:
         note = "succeeded after it was cancelled"
+    if item.detailed_status in DECISIONS:
+        note = "held by a person" if item.detailed_status == "held" else item.detailed_status
     if item.HasField("unconsumed"):
         return item.failure.message or f"nothing consumed this {item.unconsumed.kind}"
     if item.key_reused:

@@ -54,6 +54,7 @@ def show_detail(detail: admin_pb2.InvocationDetail) -> None:
             ("status", status_name(item)),
             ("waits for", "; ".join(item.waiting_for)),
             ("result", _result(detail)),
+            ("in detail", item.detailed_status.replace("_", " ")),
             ("work stands", item.standing_work),
             ("last failure", _last_failure(item)),
             ("created", f"{local_time(item.created_at_ms)} by {item.invoked_by} {item.invoked_by_id}".rstrip()),

@@ -243,6 +243,9 @@ def _always_failing(name: Handler, health: HandlerHealth, reports: list[pb.Troub
         since_ms=health.failing_since_ms,
         reason=health.last_failure,
     )
+    causes = {(each.failure_code, each.failed_step) for each in replaced}
+    if len(causes) == 1 and all(each.HasField("failed_step") for each in replaced):
+        (failing.failure_code, failing.failed_step), failing.reason = causes.pop(), replaced[0].reason
     return [failing, *(each for each in reports if each.kind != pb.Trouble.BACKING_OFF)]
 
 

@@ -38,7 +38,6 @@ from holdfast_cluster.core.troubles.kinds import (
     resolved_message,
     severity_name,
 )
-from holdfast_cluster.core.troubles.legacy import circumstance_of
 from holdfast_cluster.core.troubles.webhook import NotDelivered, in_daemon_thread
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.text import one_line
@@ -57,7 +56,7 @@ RETRY_MS = (5_000, 10_000, 20_000, 40_000, 80_000, 160_000, 300_000, 300_000)
 """The pauses between the attempts to deliver one message. After the last, only a further change is attempted."""
 TEXT_CHARACTERS_MAX = 3_000
 """Slack advises at most 4,000. The rest is left for the count of the omitted lines."""
-LINE_CHARACTERS_MAX = 700
+LINE_CHARACTERS_MAX = 1_000
 INSTEAD_OF_PAYLOADS = "(`holdfast status` has the details)"
 _ENDINGS = {
     Ending.WORKS: "works again: a call has succeeded, and none of those that failed is still retried or paused",
@@ -106,7 +105,7 @@ class Announcer:
     async def update(self, troubles: Iterable[pb.Trouble], evidence: Evidence, now_ms: int) -> None:
         """Announce the changes if a message is due. ``now_ms`` is the time at which the collection began."""
         present: dict[Key, pb.Trouble] = {}
-        for trouble in sorted(filter(_is_announced, troubles), key=lambda each: -each.severity):
+        for trouble in sorted(filter(_is_announced, troubles), key=_urgency):
             present.setdefault(incident_of(key_of(trouble)), trouble)
         known = {incident: record for incident, record in self._latest().items() if record.is_open}
         begun = self._news(present, known, evidence, now_ms)
@@ -222,6 +221,10 @@ def _is_announced(trouble: pb.Trouble) -> bool:
     return trouble.kind != pb.Trouble.WEBHOOK_FAILING and trouble.circumstance != pb.Trouble.BAD_REQUESTS
 
 
+def _urgency(trouble: pb.Trouble) -> tuple[int, bool]:
+    return -trouble.severity, trouble.circumstance == pb.Trouble.BY_OPERATOR
+
+
 def _has_eased(trouble: pb.Trouble, record: Record, evidence: Evidence) -> bool:
     if trouble.severity >= record.severity or evidence.lacks_leader:
         return False
@@ -273,8 +276,10 @@ def _message(cluster: str, begun: Collection[pb.Trouble], ended: Collection[Reco
 
 def _begin_line(trouble: pb.Trouble) -> str:
     shown = copy(trouble)
-    if KINDS[shown.kind].quotes_payloads and shown.reason and circumstance_of(shown) != pb.Trouble.BY_OPERATOR:
+    if KINDS[shown.kind].quotes_payloads and shown.reason and shown.circumstance != pb.Trouble.BY_OPERATOR:
         shown.reason = INSTEAD_OF_PAYLOADS
         describe(shown)
     line = f"{severity_name(shown).upper()} {kind_name(shown.kind)}: {shown.summary}. Remedy: {shown.remedy}"
-    return one_line(line, LINE_CHARACTERS_MAX)
+    cut = one_line(line, LINE_CHARACTERS_MAX)
+    before, start, command = cut.rpartition("`holdfast ")
+    return f"{before}…" if start and "`" not in command else cut  # A part of a command would select more.

@@ -14,6 +14,7 @@ from copy import copy
 from holdfast_cluster.core.routing.admission import Admission
 from holdfast_cluster.core.troubles.kinds import has_settled
 from holdfast_cluster.core.troubles.listing import TroubleLog, listed
+from holdfast_cluster.core.troubles.remedies import can_select_step
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.watch import EndpointWatch
 from holdfast_partition_processor.invoker.attempt_queue import QueueReading
@@ -21,7 +22,7 @@ from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.mover import Mover, Origin
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.schedule_watch import Condition
-from holdfast_partition_processor.leader.stalled import HandlerStalls, StalledInvocations
+from holdfast_partition_processor.leader.stalled import StallCause, StalledInvocations
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import encode_invocation_id
@@ -204,20 +205,11 @@ class Attention:
                 yield pb.Trouble(kind=kind, source=source.name, since_ms=source.since_ms, reason=source.problem)
 
     def _handler_troubles(self) -> Iterator[pb.Trouble]:
-        """Yield each handler's troubles: its invocations are paused, or some keep failing."""
-        stalls: dict[tuple[str, str], list[tuple[int, HandlerStalls]]] = {}
+        """Yield a report for each partition, handler and cause of the invocations that are paused or keep failing."""
         for partition, stalled in self._stalled.items():
             for name, of_handler in stalled.handlers.items():
-                stalls.setdefault(name, []).append((partition, of_handler))
-        for name, found in stalls.items():
-            paused = [(partition, each.paused) for partition, each in found if each.paused]
-            if paused:
-                yield self._stall_trouble(pb.Trouble.PAUSED, name, paused)
-            persistent = [
-                (partition, each.failing_persistently) for partition, each in found if each.failing_persistently
-            ]
-            if persistent:
-                yield self._stall_trouble(pb.Trouble.BACKING_OFF, name, persistent)
+                for cause, ids in of_handler.by_cause.items():
+                    yield self._stall_trouble(partition, name, cause, ids)
 
     def _schedule_troubles(self) -> Iterator[pb.Trouble]:
         """Yield one trouble for each condition and handler, because a handler may have a schedule per customer."""
@@ -228,23 +220,25 @@ class Attention:
                 yield trouble
 
     def _stall_trouble(
-        self, kind: pb.Trouble.Kind.ValueType, name: tuple[str, str], found: list[tuple[int, dict[bytes, int]]]
+        self, partition: int, name: tuple[str, str], cause: StallCause, ids: dict[bytes, int]
     ) -> pb.Trouble:
-        """Build a trouble for the handler ``name``, with the failure of its longest-stalled invocation as the reason.
-
-        ``found`` has, for each partition, the ids of the invocations and the time at which each stalled.
-        """
-        trouble = pb.Trouble(kind=kind, service=name[0], handler=name[1], invocations=sum(len(ids) for _, ids in found))
-        if found:
-            since_ms, invocation_id, partition = min((*_oldest(ids), partition) for partition, ids in found)
-            processor = self._processors.get(partition)
-            row = None if processor is None else processor.invocation(invocation_id)
-            trouble.since_ms, trouble.invocation_id = since_ms, encode_invocation_id(invocation_id)
-            if row is None or row.last_failure is None or (kind == pb.Trouble.PAUSED and row.pause_requested):
-                trouble.circumstance, trouble.reason = pb.Trouble.BY_OPERATOR, "an operator paused it"
-            else:
-                trouble.circumstance, trouble.reason = pb.Trouble.ORDINARY, row.last_failure.failure.message
-        return trouble
+        """``ids`` has the time at which each invocation stalled. The failure of the first is the reason."""
+        invocation_id, since_ms = next(iter(ids.items()))
+        processor, is_held = self._processors.get(partition), cause.is_paused and cause.code is None
+        row = None if processor is None else processor.invocation(invocation_id)
+        failure = "" if row is None or row.last_failure is None else row.last_failure.failure.message
+        return pb.Trouble(
+            kind=pb.Trouble.PAUSED if cause.is_paused else pb.Trouble.BACKING_OFF,
+            circumstance=pb.Trouble.BY_OPERATOR if is_held else pb.Trouble.ORDINARY,
+            service=name[0],
+            handler=name[1],
+            failure_code=cause.code,
+            failed_step=cause.step if cause.step is not None and can_select_step(cause.step) else None,
+            invocations=len(ids),
+            invocation_id=encode_invocation_id(invocation_id),
+            since_ms=since_ms,
+            reason="an operator paused it" if is_held else failure,
+        )
 
     # ------------------------------------------------------------ the log
 
@@ -262,9 +256,3 @@ class Attention:
         for deployment in self.in_use():
             if self._endpoints.health(deployment).up is not True:
                 self._endpoints.probe(deployment)
-
-
-def _oldest(ids: dict[bytes, int]) -> tuple[int, bytes]:
-    """Return the time and id of the oldest invocation. The dictionary is in insertion order."""
-    invocation_id = next(iter(ids))
-    return ids[invocation_id], invocation_id

@@ -5,7 +5,7 @@ To add a kind:
 1. Add it to ``Trouble.Kind`` in admin.proto, to `KINDS`, and to the table in docs/operations/monitoring.md.
 2. Write a *detector*: a cheap function without I/O that yields ``pb.Trouble(kind=…, reason=…)`` while the trouble
    lasts. For a trouble of a node, pass it to `NodeTroubles.add` (``Foundation.troubles``).
-3. Cause it in tests/system/production/test_troubles.py.
+3. Cause it in tests/system/production/test_troubles.py, and give it a row in tests/cluster/workers/test_remedies.py.
 """
 
 from __future__ import annotations
@@ -15,8 +15,10 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from holdfast_cluster.core.troubles import work_wording
+from holdfast_cluster.core.troubles.remedies import remedy_for
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.namespaces import REFERENCE_SEPARATOR, SEPARATOR, display_name
+from holdfast_proto.remedy import as_command
 from holdfast_proto.text import with_namespace_option
 from holdfast_proto.wall_clock import wall_clock_ms
 
@@ -36,7 +38,7 @@ _SEVERITIES = {
 """The circumstances that override the severity of their kind."""
 
 Wording = str | Callable[[pb.Trouble], str]
-"""A function of the trouble, or a template that may contain ``{subject}`` and ``{reason}``."""
+"""A function of the trouble, or a template that may contain ``{subject}``, ``{reason}`` and ``{command}``."""
 Key = tuple[int, str, str]
 """What identifies a trouble over time and across nodes: its kind, namespace and subject."""
 
@@ -110,7 +112,7 @@ KINDS: Mapping[int, Kind] = {
         scope=Scope.NODE,
         severity=ERROR,
         summary="{subject} has no space for new work: {reason}",
-        remedy="enlarge its volume, or purge completed invocations with `holdfast invocations purge --service NAME`; "
+        remedy="enlarge its volume, or delete the journals of the calls that have succeeded with `{command}`; "
         "delete no files in the data directory",
         resolved="{subject} has disk space again",
         fails=Probe.READY,
@@ -119,7 +121,7 @@ KINDS: Mapping[int, Kind] = {
         scope=Scope.NODE,
         severity=WARNING,
         summary="the disk of {subject} is filling: {reason}",
-        remedy="enlarge its volume, shorten the retention, or purge completed invocations",
+        remedy="enlarge its volume, shorten the retention, or run `{command}`",
         resolved="the disk of {subject} is no longer expected to fill up",
     ),
     pb.Trouble.DESCRIPTORS_EXHAUSTED: Kind(
@@ -320,6 +322,9 @@ def describe(trouble: pb.Trouble) -> pb.Trouble:
     trouble.severity = _severity(trouble, wall_clock_ms())
     trouble.subject = _worded(kind.subject, trouble)
     trouble.summary = _in_namespace(trouble, _worded(kind.summary, trouble))
+    trouble.ClearField("repair")
+    if (repair := remedy_for(trouble)) is not None:
+        trouble.repair.CopyFrom(repair)
     trouble.remedy = _worded(kind.remedy, trouble)
     return trouble
 
@@ -344,7 +349,7 @@ def _in_namespace(trouble: pb.Trouble, sentence: str) -> str:
 def _worded(wording: Wording, trouble: pb.Trouble) -> str:
     """Return a text with the names that the trouble's namespace uses, and with commands that act there."""
     if isinstance(wording, str):
-        text = wording.format(subject=trouble.subject, reason=trouble.reason)
+        text = wording.format(subject=trouble.subject, reason=trouble.reason, command=as_command(trouble.repair))
     else:
         text = wording(trouble)
     for separator in (SEPARATOR, REFERENCE_SEPARATOR):

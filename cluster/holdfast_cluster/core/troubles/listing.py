@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 
 from holdfast_cluster.core.troubles.kinds import Key, describe, has_settled, key_of, resolved_message
@@ -20,18 +21,50 @@ REPEAT_LOG_SECONDS = 60.0
 """
 _SUCCESSORS = (pb.Trouble.PAUSED, pb.Trouble.SOURCE_BLOCKED, pb.Trouble.SOURCE_SILENT)
 """A trouble that has turned into one of these kinds is not over."""
+CAUSES_MAX = 5
+"""A handler's failures with more different codes, or with one code in more steps, count as one cause."""
+_BY_CAUSE = (pb.Trouble.PAUSED, pb.Trouble.BACKING_OFF)
+
+Identity = tuple[Key, tuple[object, ...]]
+"""A trouble's key, and its cause if a handler has a trouble of that kind for each."""
 
 
 def listed(reports: Iterable[pb.Trouble], catalog: Catalog) -> list[pb.Trouble]:
     """Merge the reports of each trouble into the first one, describe it, and sort the result, the worst first."""
-    found: dict[Key, pb.Trouble] = {}
+    found: dict[Identity, pb.Trouble] = {}
+    reports = list(reports)
+    _join_causes([each for each in reports if each.kind in _BY_CAUSE and each.circumstance != pb.Trouble.BY_OPERATOR])
     for report in reports:
         report.namespace = _namespace(report, catalog)
-        known = found.setdefault(key_of(describe(report)), report)
+        known = found.setdefault(_identity(describe(report)), report)
         if known is not report:
             _add(known, report)
             describe(known)
     return sorted(found.values(), key=lambda each: (-each.severity, each.kind, each.since_ms, each.subject))
+
+
+def _identity(trouble: pb.Trouble) -> Identity:
+    cause = trouble.circumstance == pb.Trouble.BY_OPERATOR, trouble.failure_code, trouble.failed_step
+    return key_of(trouble), cause if trouble.kind in _BY_CAUSE else ()
+
+
+def _join_causes(reports: list[pb.Trouble]) -> None:
+    """Drop the codes or steps that are too many, or that one report lacks, so that no two selections overlap."""
+    codes, steps = defaultdict[object, set[object]](set), defaultdict[object, set[object]](set)
+    for each in reports:
+        handler = each.kind, each.service, each.handler
+        codes[handler].add(each.failure_code if each.HasField("failure_code") else None)
+        steps[handler, each.failure_code].add(each.failed_step if each.HasField("failed_step") else None)
+    for each in reports:
+        handler = each.kind, each.service, each.handler
+        if _varies(codes[handler]) or _varies(steps[handler, each.failure_code]):
+            each.ClearField("failed_step")
+        if _varies(codes[handler]):
+            each.ClearField("failure_code")
+
+
+def _varies(values: set[object]) -> bool:
+    return None in values or len(values) > CAUSES_MAX
 
 
 def _namespace(report: pb.Trouble, catalog: Catalog) -> str:
@@ -55,12 +88,12 @@ def _add(known: pb.Trouble, report: pb.Trouble) -> None:
 class TroubleLog:
     def __init__(self, cli_address: Callable[[], str]) -> None:
         self._cli_address = cli_address
-        self._logged: dict[Key, tuple[pb.Trouble, float]] = {}  # with the time at which each was logged
+        self._logged: dict[Identity, tuple[pb.Trouble, float]] = {}  # with the time at which each was logged
 
     def update(self, troubles: Iterable[pb.Trouble]) -> None:
         """Log the troubles that are new, that have more paused invocations, or that have ended since the last call."""
         now, now_ms = time.monotonic(), wall_clock_ms()
-        current = {key_of(each): each for each in troubles if has_settled(each, now_ms)}
+        current = {_identity(each): each for each in troubles if has_settled(each, now_ms)}
         for key, trouble in current.items():
             known = self._logged.get(key)
             if known is None:
@@ -73,9 +106,10 @@ class TroubleLog:
             else:
                 logger.warning("%s by now", trouble.summary)
             self._logged[key] = trouble, now
-        for key in self._logged.keys() - current.keys():
-            trouble, _ = self._logged.pop(key)
-            if not any((kind, *key[1:]) in current for kind in _SUCCESSORS):
+        lasting = set(map(key_of, current.values()))
+        ended = {each[0]: self._logged.pop(each)[0] for each in self._logged.keys() - current.keys()}
+        for (own_kind, namespace, subject), trouble in ended.items():
+            if not any((kind, namespace, subject) in lasting for kind in (own_kind, *_SUCCESSORS)):
                 logger.info("%s", resolved_message(trouble))
 
     def forget(self) -> None:

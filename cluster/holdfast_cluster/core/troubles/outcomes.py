@@ -7,7 +7,7 @@ leader are displaced by newer ones. Invocations that were cancelled, killed or s
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import accumulate
 
@@ -34,6 +34,7 @@ class Slot(msgspec.Struct, array_like=True):
     ended: int = 0
     failed: int = 0
     bad_requests: int = 0  # A part of the failed ones.
+    codes: dict[int, int] = {}  # The failed ones by their code. Release 0.6.0 sends none.
 
 
 class HandlerOutcomes(msgspec.Struct):
@@ -44,6 +45,8 @@ class HandlerOutcomes(msgspec.Struct):
     slots: list[Slot] = []
     last_failure: str = ""
     last_failure_ms: int = 0
+    failures: dict[int, str] = {}
+    """The latest failure with each code in the slots."""
 
 
 class Outcomes:
@@ -51,11 +54,10 @@ class Outcomes:
 
     def __init__(self) -> None:
         self._handlers: dict[Handler, HandlerOutcomes] = {}
-        self._totals: Mapping[Handler, int] = {}  # As of the latest sample; the next four count since then.
-        self._failed = Counter[Handler]()
-        self._bad_requests = Counter[Handler]()
+        self._totals: Mapping[Handler, int] = {}  # As of the latest sample; the following count since then.
+        self._codes = defaultdict[Handler, Counter[int]](Counter)
         self._withdrawn = Counter[Handler]()
-        self._messages: dict[Handler, str] = {}
+        self._messages = defaultdict[Handler, dict[int, str]](dict)  # By code, the latest last.
 
     def count_failure(self, ended: InvocationTimed) -> None:
         assert ended.failure is not None
@@ -63,9 +65,9 @@ class Outcomes:
         if ended.is_withdrawn:
             self._withdrawn[name] += 1
         else:
-            self._failed[name] += 1
-            self._bad_requests[name] += ended.failure.code in REJECTION_CODES
-            self._messages[name] = ended.failure.message[:MESSAGE_CHARACTERS_MAX]
+            self._codes[name][ended.failure.code] += 1
+            self._messages[name].pop(ended.failure.code, None)
+            self._messages[name][ended.failure.code] = ended.failure.message[:MESSAGE_CHARACTERS_MAX]
 
     def sample(self, totals: Mapping[Handler, int], now_ms: int) -> list[HandlerOutcomes]:
         """Account for what has ended since the last call, and return the windows. ``totals`` include the failures."""
@@ -73,13 +75,18 @@ class Outcomes:
         for name, total in totals.items():
             if ended := total - self._totals.get(name, 0) - self._withdrawn[name]:
                 known = self._handlers.setdefault(name, HandlerOutcomes(*name))
-                known.slots.append(Slot(start_ms, ended, self._failed[name], self._bad_requests[name]))
-                if name in self._messages:
-                    known.last_failure, known.last_failure_ms = self._messages[name], now_ms
-        self._totals, self._messages = totals, {}
-        self._failed, self._bad_requests, self._withdrawn = Counter(), Counter(), Counter()
+                codes = self._codes[name]
+                bad_requests = sum(count for code, count in codes.items() if code in REJECTION_CODES)
+                known.slots.append(Slot(start_ms, ended, codes.total(), bad_requests, dict(codes)))
+                if messages := self._messages[name]:
+                    known.last_failure, known.last_failure_ms = [*messages.values()][-1], now_ms
+                    known.failures |= messages
+        self._totals = totals
+        for counts in (self._codes, self._messages, self._withdrawn):
+            counts.clear()
         for each in self._handlers.values():
             each.slots = _window(each.slots, now_ms)
+            each.failures = {code: each.failures[code] for slot in each.slots for code in slot.codes}
         self._handlers = {name: each for name, each in self._handlers.items() if each.slots}
         return list(self._handlers.values())
 
@@ -95,6 +102,9 @@ def mostly_failing(reports: Iterable[HandlerOutcomes], now_ms: int) -> Iterator[
         if failed >= FAILED_MIN and 2 * failed > ended:
             faults = failed - sum(slot.bad_requests for slot in window)
             is_at_fault = 2 * faults >= failed or (faults >= FAILED_MIN and faults > ended - failed)
+            code, with_code = _main_code(window, is_at_fault=is_at_fault)
+            parts.sort(key=lambda part: -part.last_failure_ms)
+            reasons = (text for part in parts for each, text in part.failures.items() if each == code)
             yield pb.Trouble(
                 kind=pb.Trouble.MOSTLY_FAILING,
                 circumstance=pb.Trouble.ORDINARY if is_at_fault else pb.Trouble.BAD_REQUESTS,
@@ -103,8 +113,16 @@ def mostly_failing(reports: Iterable[HandlerOutcomes], now_ms: int) -> Iterator[
                 invocations=failed,
                 ended_invocations=ended,
                 since_ms=_start_ms(window),
-                reason=max(parts, key=lambda part: part.last_failure_ms).last_failure,
+                failure_code=code,
+                invocations_with_code=with_code,
+                reason=next(reasons, parts[0].last_failure),
             )
+
+
+def _main_code(window: list[Slot], *, is_at_fault: bool) -> tuple[int | None, int]:
+    """Return the most common code of those that blame the handler, or else the callers, and its count."""
+    counts = sum((Counter(slot.codes) for slot in window), Counter[int]())
+    return next((each for each in counts.most_common() if (each[0] in REJECTION_CODES) != is_at_fault), (None, 0))
 
 
 def _start_ms(window: list[Slot]) -> int:
@@ -125,5 +143,7 @@ def _window(slots: Iterable[Slot], now_ms: int) -> list[Slot]:
         window[-1].ended += slot.ended
         window[-1].failed += slot.failed
         window[-1].bad_requests += slot.bad_requests
+        for code, count in slot.codes.items():
+            window[-1].codes[code] = window[-1].codes.get(code, 0) + count
         ended += slot.ended
     return window

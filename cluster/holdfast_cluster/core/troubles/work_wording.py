@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import shlex
-from datetime import UTC, datetime
 
-from holdfast_cluster.core.troubles.legacy import circumstance_of
-from holdfast_cluster.core.troubles.outcomes import SLOT_MS
+from holdfast_cluster.core.troubles.remedies import selection_of
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.namespaces import display_name
 from holdfast_proto.quantity import format_duration
+from holdfast_proto.remedy import as_command, list_command
 from holdfast_proto.text import one_line
 from holdfast_proto.wall_clock import wall_clock_ms
 from holdfast_proto.workers import version_at
@@ -18,6 +17,7 @@ REASON_CHARACTERS_MAX = 200
 DIFFERENCE_CHARACTERS_MAX = 500
 """The reason of a stranded invocation is longer, because it names the recorded line and the present one."""
 HOLDERS_MAX = 3
+WHERE_IT_CONTINUES = "that uses the latest deployment, except for pinned work and that of a canary"
 END_WAIT_FOR_STEP = (
     "give the step a `timeout`, and for a plain `def` also give its worker `replace_hung_after`. "
     "After a second cancellation, the saga waits only five more minutes, and the step may "
@@ -65,7 +65,7 @@ def summary(trouble: pb.Trouble) -> str:
             waiting = f"; {_counted(count)} for it" if count else ""
             if (version := version_at(trouble.address)) is not None:
                 where = f" at {', '.join(sorted(trouble.nodes))}" if trouble.nodes else ""
-                if circumstance_of(trouble) == pb.Trouble.WORKERS_DRAIN:
+                if trouble.circumstance == pb.Trouble.WORKERS_DRAIN:
                     return f"version {version} has only workers that are shutting down{where}{_since(trouble)}{waiting}"
                 return f"version {version} has no worker{where}{_since(trouble)}{waiting}"
             return f"endpoint {trouble.address} does not answer{_since(trouble)}{waiting}: {_reason(trouble)}"
@@ -106,7 +106,9 @@ def summary(trouble: pb.Trouble) -> str:
             return f"{_app(trouble)} keeps crashing, {_reason(trouble)}"
         case pb.Trouble.MOSTLY_FAILING:
             share = f"{count:,} of the latest {trouble.ended_invocations:,} invocations"
-            return f"{share} of {name} have failed for good: {_reason(trouble)}"
+            is_mixed = 0 < trouble.invocations_with_code < count
+            most = f", {trouble.invocations_with_code:,} of them with code {trouble.failure_code}" if is_mixed else ""
+            return f"{share} of {name} have failed for good{most}: {_reason(trouble)}"
         case pb.Trouble.FAILING:
             return f"every attempt of {name} fails{_since(trouble)}: {_reason(trouble)}"
         case pb.Trouble.OVERLOADED:
@@ -136,9 +138,8 @@ def remedy(trouble: pb.Trouble) -> str:
 
 def _repair(trouble: pb.Trouble) -> str:
     of_handler = f"--service {trouble.service} --handler {trouble.handler}"
-    which = trouble.invocation_id if trouble.invocations == 1 else of_handler
     match trouble.kind:
-        case pb.Trouble.UNREACHABLE if circumstance_of(trouble) == pb.Trouble.WORKERS_DRAIN:
+        case pb.Trouble.UNREACHABLE if trouble.circumstance == pb.Trouble.WORKERS_DRAIN:
             return "start a worker of this version"
         case pb.Trouble.UNREACHABLE if version_at(trouble.address) is not None and trouble.is_latest:
             return (
@@ -146,11 +147,9 @@ def _repair(trouble: pb.Trouble) -> str:
                 f"if its services are retired, run `holdfast deployments remove {trouble.deployment_id} --force`"
             )
         case pb.Trouble.UNREACHABLE if version_at(trouble.address) is not None:
-            waiting = f"--deployment {trouble.deployment_id} --status backing_off --status suspended"
-            move = f"holdfast invocations resume {waiting} --on latest"
             return (
                 "invocations that fit the version in use move there by themselves, unless they are pinned; for the "
-                f"others start a worker of this version, or move them without a check: `{move}`"
+                "others start a worker of this version"
             )
         case pb.Trouble.UNREACHABLE:
             move = f"holdfast deployments move {trouble.deployment_id} NEW_ADDRESS"
@@ -165,14 +164,13 @@ def _repair(trouble: pb.Trouble) -> str:
                 "deploy a release that fits, which takes them by itself (`ctx.patched` keeps the old path), or start a "
                 f"worker of version {version_at(trouble.address)}; `holdfast invocations check APP` tests a release"
             )
-        case pb.Trouble.PAUSED if circumstance_of(trouble) == pb.Trouble.BY_OPERATOR:
-            return f"continue with `holdfast invocations resume {which}`; add --on latest to use the latest deployment"
+        case pb.Trouble.PAUSED if trouble.circumstance == pb.Trouble.BY_OPERATOR:
+            return f"`{list_command(selection_of(trouble))}` shows them; ask whoever paused one before you resume it"
         case pb.Trouble.PAUSED:
-            resume = f"holdfast invocations resume {which} --on latest"
-            return f"fix the cause, then `{resume}`; leave out --on latest to stay on the present deployment"
+            return f"fix the cause, then `{as_command(trouble.repair)}`; {WHERE_IT_CONTINUES}"
         case pb.Trouble.CLUSTER_PAUSED:
             return "`holdfast cluster resume` starts invocations, timers and schedules"
-        case pb.Trouble.OVERLOADED if circumstance_of(trouble) == pb.Trouble.AT_QUOTA:
+        case pb.Trouble.OVERLOADED if trouble.circumstance == pb.Trouble.AT_QUOTA:
             quota = f"holdfast namespaces quota {display_name(trouble.namespace)} --backlog-per-partition N"
             return f"clients get 429 and retry; resume paused services, add workers, or use `{quota}`"
         case pb.Trouble.OVERLOADED:
@@ -220,18 +218,16 @@ def _repair(trouble: pb.Trouble) -> str:
         case pb.Trouble.RELEASE_CRASHING:
             return "read the app's log and check its memory; then deploy a fix, or the code that it ran before"
         case pb.Trouble.MOSTLY_FAILING if trouble.circumstance == pb.Trouble.BAD_REQUESTS:
-            return f"their codes blame the callers; `holdfast invocations list {of_handler} --status failed` shows them"
+            return f"their codes blame the callers; `{list_command(selection_of(trouble))}` shows them"
         case pb.Trouble.MOSTLY_FAILING:
-            failed = f'{of_handler} --status failed --where "completed_at >= {_first_failure(trouble)}"'
             return (
-                f"fix the cause, check that all of `holdfast invocations list {failed}` should run again, "
-                f"and run `holdfast invocations reset {failed}`"
+                f"fix the cause, check that all of `{list_command(trouble.repair.filter)}` should run again, "
+                f"and run `{as_command(trouble.repair)}`"
             )
-        case _:  # An incident is announced once, so this must still hold when the attempts are used up.
-            resume = f"holdfast invocations resume {of_handler} --status backing_off --status paused --on latest"
+        case _:
             return (
-                f"fix the cause; then `{resume}` continues the unfinished calls on the latest deployment, and "
-                f"`holdfast invocations list {of_handler} --status failed` shows any that have given up"
+                f"fix the cause; then `{as_command(trouble.repair)}` continues the unfinished calls, and "
+                f"`holdfast invocations list {of_handler} --status failed_by_error` shows any that have given up"
             )
 
 
@@ -282,11 +278,6 @@ def resolved(trouble: pb.Trouble) -> str:
 def _app(trouble: pb.Trouble) -> str:
     version = version_at(trouble.address)
     return f"endpoint {trouble.address}" if version is None else f"version {version}"
-
-
-def _first_failure(trouble: pb.Trouble) -> str:
-    """Return an SQL literal, which stays right when it is read later. Failures are counted up to a slot late."""
-    return f"'{datetime.fromtimestamp(max(0, trouble.since_ms - SLOT_MS) // 1_000, UTC):%Y-%m-%dT%H:%M:%SZ}'"
 
 
 def _schedule(trouble: pb.Trouble) -> str:

@@ -23,7 +23,7 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, SuspendAttempt
 from holdfast_partition_processor.model.invocation import Status
-from holdfast_partition_processor.model.release import UNREACHED_APP_FORMAT
+from holdfast_partition_processor.model.release import HELD_PAUSES_FORMAT, UNREACHED_APP_FORMAT
 from holdfast_proto.workers import NEWER_FIELD
 
 
@@ -101,6 +101,9 @@ def _pause(context: ApplyContext, update: InvocationUpdate) -> Outcome:
         case Status.COMPLETED:
             return Outcome.ALREADY_COMPLETED
         case Status.PAUSED:
+            if context.format >= HELD_PAUSES_FORMAT and not update.row.pause_requested:
+                update.record(context, Status.PAUSED)
+                update.save(context, Status.PAUSED, pause_requested=True)
             return Outcome.DONE
         case Status.BACKING_OFF | Status.SUSPENDED | Status.LIMITED:
             update.record(context, Status.PAUSED)

@@ -18,6 +18,7 @@ from holdfast_cluster.admin.sql.scan.journal_json import future_json, waiting_js
 from holdfast_cluster.admin.sql.scan.table import PartitionView, Read
 from holdfast_cluster.admin.sql.scan.values import id_text, json_text, signed, time_text, utf8_text
 from holdfast_partition_processor.machine.invocation import standing_work, unconsumed
+from holdfast_partition_processor.machine.invocation.detailed_status import detailed_status
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import InvokedBy, Target
 from holdfast_partition_processor.model.gathering import MemberPhase
@@ -210,6 +211,7 @@ INVOCATION_COLUMNS: dict[str, Read] = {
     "cancelled_at": lambda _, row: time_text(row.cancelled_ms),
     "unread_signals": lambda _, row: row.unread_signals,
     "standing_work": lambda _, row: standing_work.describe(row) or None,
+    "detailed_status": lambda _, row: detailed_status(row),
     "batch_id": _batch_id,
     "resets": lambda _, row: len(row.resets),
     "earlier_run_id": lambda _, row: encode_invocation_id(runs[-1]) if (runs := row.earlier_runs) else None,

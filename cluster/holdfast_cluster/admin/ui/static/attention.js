@@ -1,7 +1,7 @@
 // Renders the cluster's list of troubles. Home shows it, and the navigation counts it.
 import { h } from "./dom.js";
 import * as api from "./api.js";
-import { performOnMatching } from "./bulk.js";
+import { applyRemedy } from "./bulk.js";
 import { rollBackWorkers } from "./deployment-actions.js";
 import { count, number } from "./format.js";
 import { actionButton } from "./forms.js";
@@ -80,7 +80,7 @@ function trouble(one, load) {
 		case "release_crashing":
 			return asWorded(one, one.previous_version && coversNamespace() ? rollBackButton(one.previous_version, load) : button("deployments", "Deployments"));
 		case "mostly_failing":
-			return asWorded(one, button(`invocations?${new URLSearchParams({ status: "failed", service, handler })}`, "Show the failures"));
+			return asWorded(one, [button(`invocations?${new URLSearchParams({ status: "failed", cause: "failed_by_error", service, handler })}`, "Show the failures"), one.repair && remedyButton(one, "Reset", load)]);
 		case "queue_stuck":
 			return asWorded(one, button(`invocations?${new URLSearchParams({ status: "running" })}`, "Show what runs"));
 		case "empty_beside_backup":
@@ -105,6 +105,7 @@ function trouble(one, load) {
 	}
 }
 
+const remedyButton = ({ repair, invocations }, word, load) => actionButton("operate", actionLabel(repair.action, invocations, word), () => applyRemedy(repair).then(load));
 const rollBackButton = (version, load) => actionButton("operate", `Roll back to ${version}…`, () => rollBackWorkers(version).then(load));
 
 function deadlock({ service, handler, invocation_id, involved }, lasts) {
@@ -140,19 +141,20 @@ function stranded({ service, handler, address, deployment_id, invocations: n, in
 	return item(`stranded ${address} ${name}`, ALARM, title, why, button("deployments", "Deployments"));
 }
 
-function handlerTrouble({ kind, service, handler, invocations: n, invocation_id, previous_version }, lasts, why, load) {
+function handlerTrouble(one, lasts, why, load) {
+	const { kind, service, handler, invocations: n, invocation_id, previous_version, repair } = one;
 	const name = `${service}/${handler}`,
-		filter = { status: kind === "paused" ? "paused" : "backing-off", service, handler };
+		filter = { ...(kind === "paused" ? { status: "paused", cause: repair ? "paused_by_error" : "held" } : { status: "backing-off" }), service, handler };
+	if (repair?.filter.where.length) filter.where = repair.filter.where[0];
 	const to = n === 1 && invocation_id ? `invocations/${invocation_id}` : `invocations?${new URLSearchParams(filter)}`;
 	const words = {
 		paused: n === 1 ? " is paused" : `: ${number(n)} are paused`,
 		failing: " fails on every attempt",
 		backing_off: n === 1 ? " keeps failing" : `: ${number(n)} keep failing`
 	}[kind];
-	const again = () => performOnMatching("resume", Object.entries(filter)).then(load);
-	const action = n > 0 && actionButton("operate", actionLabel("resume", n, kind === "paused" ? "Resume" : "Retry now"), again);
+	const action = repair ? n > 0 && remedyButton(one, kind === "paused" ? "Resume" : "Retry now", load) : button(to, "Show");
 	const rollBack = previous_version && coversNamespace() && rollBackButton(previous_version, load);
-	return item(`${kind} ${name}`, SHAPES[kind] ?? ALARM, [link(to, {}, h("b", name)), words, lasts], why, rollBack ? [rollBack, action] : action);
+	return item(`${kind} ${name} ${!repair} ${one.failure_code} ${one.failed_step}`, SHAPES[kind] ?? ALARM, [link(to, {}, h("b", name)), words, lasts], why, rollBack ? [rollBack, action] : action);
 }
 
 /** Renders a list item for an object with a long queue, which need not be a problem. */

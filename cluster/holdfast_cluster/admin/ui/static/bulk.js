@@ -7,7 +7,7 @@ import { actionButton, commandLine, formDialog, InputError, previewList, warning
 import { cancelJob, failures, jobProgress, selection } from "./job-parts.js";
 import { link, toast, url } from "./parts.js";
 import { pauseButton } from "./service-pause.js";
-import { ACTIONS, perform } from "./steering.js";
+import { ACTIONS, perform, previewWarnings } from "./steering.js";
 
 /** Up to this many invocations are listed and changed directly. More are changed by a job. */
 export const DIRECT_MAX = 100;
@@ -39,15 +39,17 @@ function jobFilter(pairs) {
 const previewJob = request => api.rest("POST", "jobs/preview", request);
 const randomKey = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
 
-/** Applies an action to the invocations that match `pairs`, directly if they are few. Resolves to null if nothing was changed. */
-export async function performOnMatching(verb, pairs) {
+/** Applies a node's remedy, directly if its invocations are few. Resolves to null if nothing was changed. */
+export async function applyRemedy({ action: verb, filter, invocation_id, deployment }) {
+	const pairs = filter ? Object.entries(filter).flatMap(([name, values]) => [values ?? []].flat().map(value => [name, value])) : [["id", invocation_id]];
+	const reselect = ids => api.matching([...pairs, ["where", `id IN ${api.list(ids)}`]], { limit: DIRECT_MAX });
 	let rows;
 	try {
 		rows = await api.matching(pairs, { limit: DIRECT_MAX + 1 });
 	} catch (error) {
 		return toast(`Nothing was changed: ${error.message}`) ?? null;
 	}
-	return rows.length > DIRECT_MAX ? performAsJob(verb, pairs) : perform(verb, rows);
+	return rows.length > DIRECT_MAX ? jobDialog(verb, jobFilter(pairs), { advised: deployment }) : perform(verb, rows, { deployment, reselect });
 }
 
 /** Previews an action on all invocations that match `pairs`, starts the job, and follows it. Resolves to the job, or null. */
@@ -69,7 +71,7 @@ export async function stillMatching({ action, filter }, handled = []) {
 	if (!found.count) return null;
 	const [service, ...others] = new Set(found.groups.map(one => one.service)),
 		repeats = canRepeat(action, given);
-	const again = event => (event.target.closest("dialog")?.close(), jobDialog(action, given, repeats));
+	const again = event => (event.target.closest("dialog")?.close(), jobDialog(action, given, { repeats }));
 	return [
 		warning(
 			h("b", count(found.count, "invocation still matches", "invocations still match")),
@@ -85,9 +87,9 @@ export async function stillMatching({ action, filter }, handled = []) {
 }
 
 /** Applies an action to `rows`, which were all that matched `pairs`, and then says what still matches. */
-export const performOnAll = (verb, rows, pairs) => perform(verb, rows, () => stillMatching({ action: verb, filter: jobFilter(pairs) }, rows));
+export const performOnAll = (verb, rows, pairs) => perform(verb, rows, { remainder: () => stillMatching({ action: verb, filter: jobFilter(pairs) }, rows) });
 
-async function jobDialog(verb, filter, repeats = false) {
+async function jobDialog(verb, filter, { repeats = false, advised } = {}) {
 	const [word, , explanation] = ACTIONS[verb],
 		action = verb.replace("-as-new", "");
 	let choice = null,
@@ -96,7 +98,7 @@ async function jobDialog(verb, filter, repeats = false) {
 	try {
 		if (["resume", "reset", "restart"].includes(action)) {
 			const { groups } = await previewJob({ action, filter });
-			choice = await deploymentField(groups.map(one => ({ target_service_name: one.service, pinned_deployment_id: one.deployment_id })));
+			choice = await deploymentField(groups.map(one => ({ target_service_name: one.service, pinned_deployment_id: one.deployment_id })), advised);
 		}
 	} catch (error) {
 		return toast(`Nothing was changed: ${error.message}`) ?? null;
@@ -116,14 +118,15 @@ async function jobDialog(verb, filter, repeats = false) {
 			},
 			{ name: "rate", type: "select", label: "Rate", options: RATES }
 		],
-		async preview({ deployment, repeat }) {
+		async preview({ deployment, repeat, journal_only }) {
 			const mine = ++previews,
-				found = await previewJob({ action, filter });
+				found = await previewJob({ action: journal_only ? "purge_journal" : action, filter });
 			if (mine === previews) counted = { ...found, key: randomKey() };
 			if (!found.count && !repeat) throw new InputError(`No matching invocation is in a state that allows ${word.toLowerCase()}.`);
 			return [
 				h("p", selection({ filter })),
 				handlerCounts(found.groups),
+				previewWarnings(found),
 				deployment === "keep" && warning("They will run the same code as before, not that of the latest deployment."),
 				h("p.quiet", "This runs as a job, which continues if you close this page.", !repeat && " Invocations created after this preview are left alone."),
 				repeat && warning("It also applies to matching calls that arrive while it runs, including those of clients.")

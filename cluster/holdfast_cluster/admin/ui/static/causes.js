@@ -1,6 +1,7 @@
 // What an invocation waits for, as a tree: each invocation is shown below the cause that leads to it, with its repair.
 import { h } from "./dom.js";
 import * as api from "./api.js";
+import { applyRemedy } from "./bulk.js";
 import { callState } from "./calls.js";
 import { count, number } from "./format.js";
 import { actionButton, warning } from "./forms.js";
@@ -43,11 +44,12 @@ export function whySection({ invocations, deadlock, incomplete }, load) {
 				!next && cause.leads_to && (deadlock.includes(cause.leads_to) ? h("b", ", which leads back into the cycle") : [" ", toInvocation(cause.leads_to, "Open")])
 			),
 			cause.remedy && h("p.remedy", h("span", sentence(cause.remedy)), cause.usage && link("limits", {}, "Change the limit")),
-			next && h(depth < INDENTED_DEPTH_MAX ? "div.branch" : "div", { key: cause.leads_to }, heading(next.invocation, cause), causesOf(next, depth + 1))
+			next && h(depth < INDENTED_DEPTH_MAX ? "div.branch" : "div", { key: cause.leads_to }, heading(next, cause), causesOf(next, depth + 1))
 		);
 	}
 
-	function heading(invocation, cause) {
+	function heading({ invocation, causes }, cause) {
+		const repair = causes.find(one => one.repair)?.repair;
 		const { id, status, failed } = invocation;
 		const button = (verb, label) => actionButton("operate", label, async () => (await perform(verb, await api.invocations(`id = ${api.quote(id)}`))) && load());
 		const isInTheWay = status !== "completed" && (cause.kind === "holder" || cause.kind === "object" || deadlock.includes(id));
@@ -55,7 +57,7 @@ export function whySection({ invocations, deadlock, incomplete }, load) {
 			"p.awaited",
 			toReference(invocation),
 			callState(failed ? "failed" : status),
-			RESUMPTIONS[status] && button("resume", RESUMPTIONS[status]),
+			repair && actionButton("operate", RESUMPTIONS[status], async () => (await applyRemedy(repair)) && load()),
 			isInTheWay && [button("cancel", "Cancel it…"), button("kill", "Kill it…")]
 		);
 	}

@@ -18,12 +18,12 @@ export async function learnDeployments(known, rows) {
 const describe = deployment => `${deployment.address} (${deployment.id})`;
 
 /**
- * Resolves to a field "deployment" for `formDialog`, whose value is keep, latest or an id, or to null if there is no choice.
+ * Resolves to a field "deployment" for `formDialog`, whose value is keep, latest, auto or an id, or to null if there is no choice.
  *
  * `rows` have the columns target_service_name and pinned_deployment_id; one row for each combination is enough. The
- * field's `superseded` lists the rows that are not on the latest deployment of their service.
+ * field's `superseded` lists the rows that are not on the latest deployment of their service. `advised` is a remedy's choice.
  */
-export async function deploymentField(rows) {
+export async function deploymentField(rows, advised) {
 	const deployments = await api.deployments();
 	const services = [...new Set(rows.map(row => row.target_service_name))];
 	const offers = (deployment, service) => deployment.services.find(one => one.name === service);
@@ -38,6 +38,7 @@ export async function deploymentField(rows) {
 	const others = deployments.filter(one => one !== current && one !== latest && services.every(service => offers(one, service)));
 	if (!superseded.length && !others.length) return null;
 	const options = [
+		advised === "auto" && ["auto", "The latest, except for pinned work and that of a canary"],
 		["latest", latest ? `Latest: ${describe(latest)}` : "The latest of each service"],
 		superseded.length > 0 && ["keep", current ? `Same as before: ${describe(current)}` : "The same as before"],
 		...others.reverse().map(one => [one.id, `Earlier: ${describe(one)}`])

@@ -6,9 +6,9 @@ import { whySection } from "./causes.js";
 import { learnDeployments, versionName } from "./deployment-choice.js";
 import { clock, count, duration, moment, number, took } from "./format.js";
 import { actionButton, warning } from "./forms.js";
-import { ago, copy, facts, grid, hiddenPayloads, icon, link, may, part, quiet, seesPayloads, state, tags, target, stateOf, toInvocation, url } from "./parts.js";
+import { ago, copy, facts, grid, hiddenPayloads, icon, link, may, part, quiet, seesPayloads, state, tags, target, stateInDetail, stateOf, toInvocation, url } from "./parts.js";
 import { awaited, sendSignal } from "./signals.js";
-import { ACTIONS, actionLabel, perform, resetFrom, restartFrom } from "./steering.js";
+import { ACTIONS, allows, actionLabel, perform, resetFrom, restartFrom } from "./steering.js";
 import { lanesOf, timeline } from "./timeline.js";
 import { valueSection } from "./values.js";
 
@@ -167,10 +167,10 @@ export default function invocation({ parts: [id], draw, load, go }) {
 	}
 
 	function title(row) {
-		const fits = Object.entries(ACTIONS).filter(([verb, [, states]]) => states.includes(stateOf(row)) && (!isRecord(row) || verb === "purge"));
+		const fits = Object.entries(ACTIONS).filter(([verb]) => allows(verb, row) && (!isRecord(row) || verb === "purge"));
 		return h(
 			"header.head",
-			row.unconsumed ? state("failed", `unconsumed ${row.unconsumed}`) : state(stateOf(row)),
+			row.unconsumed ? state("failed", `unconsumed ${row.unconsumed}`) : stateInDetail(row),
 			h("h1", target(row)),
 			h("span.grow"),
 			h(
@@ -183,7 +183,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 	}
 
 	async function act(verb, row) {
-		const answer = await perform(verb, [row]);
+		const answer = await perform(verb, [row], { deployment: why?.invocations?.[0].causes.find(one => one.repair?.action === verb)?.repair.deployment });
 		const isGone = verb === "purge" && answer && !(await api.invocations(`id = ${api.quote(id)}`)).length;
 		isGone ? go("invocations") : load();
 	}

@@ -6,7 +6,7 @@ import { DIRECT_MAX, performAsJob, performOnAll, statusesFor, STOPPING } from ".
 import { learnDeployments, versionName } from "./deployment-choice.js";
 import { count, duration, number, since, took } from "./format.js";
 import { actionButton } from "./forms.js";
-import { ago, choice, empty, filters, head, icon, incomplete, link, quiet, richText, toast, state, tags, target, until, STATES, stateOf } from "./parts.js";
+import { ago, choice, empty, filters, head, icon, incomplete, link, quiet, richText, toast, state, tags, target, until, STATES, stateInDetail, stateOf } from "./parts.js";
 import { questionTexts } from "./question-texts.js";
 import { ACTIONS, actionLabel, perform } from "./steering.js";
 
@@ -15,7 +15,15 @@ const COUNT_WAIT_MS = 400;
 const HEIGHT_MAX_PX = 16_848_000; // Browsers cannot render a taller element.
 const NO_COUNTS = { rows: [], fresh: [], at: 0, took: 0 };
 const SORTS = { state: "status", target: "target", age: "created_at", took: "duration", tries: "attempt" };
-const WITH_CONTROLS = ["status", "target", "since", "sort"]; // Each other filter in the address is shown as a button that removes it.
+const WITH_CONTROLS = ["status", "target", "since", "cause", "sort"]; // Each other filter in the address is shown as a button that removes it.
+const CAUSES = [
+	["", "Any cause"],
+	["failed_by_error", "Failed by an error"],
+	["cancelled", "Cancelled"],
+	["killed", "Killed"],
+	["paused_by_error", "Paused by an error"],
+	["held", "Held by a person"]
+];
 const TIMES = [
 	["", "Any time"],
 	["5", "Last 5 minutes"],
@@ -64,6 +72,7 @@ export default function invocations({ draw, load, go }) {
 		return [...filter()]
 			.filter(([name]) => name !== "sort" && name !== without)
 			.map(([name, value]) => {
+				if (name === "cause") return ["where", `detailed_status = ${api.quote(value)}`];
 				if (name === "target") return [api.isAttribute(value) ? "attribute" : "search", value];
 				return [name, name === "since" && /^\d+$/.test(value) ? `${value}m` : value];
 			});
@@ -235,6 +244,12 @@ export default function invocations({ draw, load, go }) {
 						name => states.includes(name),
 						flip
 					),
+					(counts.failed > 0 || counts.paused > 0 || asked.has("cause")) &&
+						h(
+							"select",
+							{ label: "Cause", value: asked.get("cause") ?? "", onchange: event => set("cause", event.target.value) },
+							CAUSES.map(([value, name]) => h("option", { value }, name))
+						),
 					[...asked].map(([name, value]) => !WITH_CONTROLS.includes(name) && h("button", { onclick: () => set(name, "") }, `${name} `, h("code", value), icon("failed"))),
 					narrowed && h("button.plainly", { onclick: () => (go("invocations", { replace: true }), reset()) }, "Clear")
 				),
@@ -309,7 +324,7 @@ export default function invocations({ draw, load, go }) {
 				onclick: event => !event.target.closest("a, input, label") && !getSelection().toString() && go(`invocations/${row.id}`)
 			},
 			h("td.pick", h("input", { type: "checkbox", label: `Select ${row.target}`, checked: isChosen(row), onchange: event => toggle(row, event) })),
-			h("td.c-state", row.unconsumed ? state(name, "unconsumed") : state(name)),
+			h("td.c-state", row.unconsumed ? state(name, "unconsumed") : stateInDetail(row)),
 			h("td", link(`invocations/${row.id}`, {}, target(row)), " ", version && h("span.quiet.version", { title: "Version" }, `${version} `), tags(row)),
 			h("td.c-id", h("code", { title: row.id }, row.id.slice(-8))),
 			h("td.c-n.c-age", ago(row.created_at), " ago"),

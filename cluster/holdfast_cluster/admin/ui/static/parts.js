@@ -45,6 +45,8 @@ export const UNFINISHED_FILTER = "status=running,ready,pending,suspended,backing
 export const stateOf = row => (row.completion_result === "failure" ? "failed" : row.status);
 const look = name => (name === "succeeded" ? "completed" : name);
 export const state = (name, word = name.replace("-", " ")) => h("span", { class: `state ${look(name)}` }, icon(look(name)), word && h("span", word));
+/** Renders an invocation's state, with the word for a person's decision if that has ended or paused it. */
+export const stateInDetail = row => state(stateOf(row), ["cancelled", "killed", "held"].includes(row.detailed_status) ? row.detailed_status : undefined);
 
 export const url = encodeURIComponent;
 export const link = (to, props, ...children) => h("a", { href: pageUrl(to), ...props }, ...children);

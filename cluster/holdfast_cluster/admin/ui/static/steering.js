@@ -3,7 +3,7 @@ import { h } from "./dom.js";
 import * as api from "./api.js";
 import { deploymentField } from "./deployment-choice.js";
 import { count, number } from "./format.js";
-import { commandLine, failureText, formDialog, previewList, warning } from "./forms.js";
+import { commandLine, failureText, formDialog, InputError, previewList, warning } from "./forms.js";
 import { richText, state, stateOf, toast, toInvocation } from "./parts.js";
 import { resetDialog } from "./reset.js";
 
@@ -24,6 +24,9 @@ export const ACTIONS = {
 const FOLLOW_INTERVAL_MS = 700;
 const FAILURES_SHOWN = 3;
 
+/** Pausing an invocation that an error has paused holds it. */
+export const allows = (verb, row) => ACTIONS[verb][1].includes(stateOf(row)) || (verb === "pause" && row.detailed_status === "paused_by_error");
+
 /** Pausing one invocation is reversible and needs no confirmation. The labels of other actions end in "…". */
 const needsConfirmation = (verb, n) => n > 1 || verb !== "pause";
 export const actionLabel = (verb, n, word = ACTIONS[verb][0]) => word + (needsConfirmation(verb, n) ? "…" : "");
@@ -31,14 +34,15 @@ export const actionLabel = (verb, n, word = ACTIONS[verb][0]) => word + (needsCo
 /**
  * Previews an action on `rows`, performs it, and shows what happened. Resolves to the node's response, or null.
  * `remainder` is optional and async. It renders what is left to do afterwards, if anything is.
+ * A remedy passes its `deployment`, and `reselect`, which resolves to the rows that still have its cause.
  */
-export async function perform(verb, rows, remainder) {
-	const [word, states, explanation, past] = ACTIONS[verb];
-	const fit = rows.filter(row => states.includes(stateOf(row))),
+export async function perform(verb, rows, { remainder, deployment: advised, reselect } = {}) {
+	const [word, , explanation, past] = ACTIONS[verb];
+	const fit = rows.filter(row => allows(verb, row)),
 		ids = fit.map(row => row.id);
 	if (!fit.length) return toast(`Nothing was changed: no invocation is in a state that allows ${word.toLowerCase()}`) ?? null;
-	if (!needsConfirmation(verb, rows.length)) return pauseAtOnce(ids);
-	const choice = ["resume", "reset", "restart-as-new"].includes(verb) ? await choiceOfDeployment(fit) : { fields: [] };
+	if (!needsConfirmation(verb, rows.length)) return pauseAtOnce(ids, fit[0].status === "paused");
+	const choice = ["resume", "reset", "restart-as-new"].includes(verb) ? await choiceOfDeployment(fit, advised) : { fields: [] };
 	if (!choice) return null;
 	if (verb === "reset" && rows.length === 1) return resetDialog(rows[0], choice);
 	const groups = Map.groupBy(fit, row => `${row.target_service_name}/${row.target_handler_name}`);
@@ -50,13 +54,18 @@ export async function perform(verb, rows, remainder) {
 		preview: async values => [
 			rows.length > 1 && previewList([...groups].map(([name, all]) => [name, number(all.length)])),
 			leftOut > 0 && warning(`${count(leftOut, "is", "are")} left out: ${leftOut === 1 ? "its" : "their"} state does not allow it.`),
+			rows.length > 1 && (await consequences(values.journal_only ? "purge_journal" : verb.replace("-as-new", ""), ids)),
 			choice.advice?.(values.deployment)
 		],
 		confirm: fit.length === 1 ? word : `${word} ${count(fit.length, "invocation")}`,
 		danger: ["kill", "purge", "cancel"].includes(verb),
 		command: ({ deployment, journal_only }) =>
 			commandLine("invocations", verb.replace("-as-new", ""), ids.length === 1 ? ids : "ID...", deployment && ["--on", deployment], journal_only && "--journal-only"),
-		submit: async ({ deployment, journal_only }) => ({ ...(await api.act(journal_only ? "purge-journal" : verb, ids, deployment)), left: await remainder?.() }),
+		async submit({ deployment, journal_only }) {
+			const still = reselect ? (await reselect(ids)).map(row => row.id) : ids;
+			if (!still.length) throw new InputError("Nothing was changed: none of them has this cause any more.");
+			return { ...(await api.act(journal_only ? "purge-journal" : verb, still, deployment)), left: await remainder?.() };
+		},
 		result({ succeeded, failed, left }, update) {
 			const summary = `${past} ${count(succeeded.length, "invocation")}.`;
 			const isFinal = verb === "kill" || verb === "purge";
@@ -72,6 +81,9 @@ export async function perform(verb, rows, remainder) {
 		}
 	});
 }
+
+export const previewWarnings = ({ warnings }) => warnings.map(text => warning(`${text[0].toUpperCase()}${text.slice(1)}.`));
+const consequences = (action, ids) => api.rest("POST", "jobs/preview", { action, ids }).then(previewWarnings, error => warning(`It is unknown how many were cancelled or held: ${error.message}`));
 
 /** Resets an invocation from a line of its timeline. Resolves to the node's response, or null. */
 export async function resetFrom(row, lane) {
@@ -94,10 +106,12 @@ export async function restartFrom(row, { index, name }) {
 	});
 }
 
-async function pauseAtOnce(ids) {
+async function pauseAtOnce(ids, wasPaused) {
 	try {
 		const answer = await api.act("pause", ids);
-		toast(answer.failed[0]?.error ?? "Asked to pause. A running handler pauses at its next wait.");
+		const isUnrecorded = wasPaused && (await api.invocations(`id IN ${api.list(ids)}`)).some(row => row.detailed_status === "paused_by_error");
+		const held = isUnrecorded ? "It can't be held until the upgrade is finished, so a remedy still resumes it." : "It is held, so remedies leave it paused.";
+		toast(answer.failed[0]?.error ?? (wasPaused ? held : "Asked to pause. A running handler pauses at its next wait."));
 		return answer;
 	} catch (error) {
 		toast(failureText(error));
@@ -106,10 +120,10 @@ async function pauseAtOnce(ids) {
 }
 
 /** Resolves to the dialog's fields and a function that explains the chosen value, or to null after an error. */
-async function choiceOfDeployment(rows) {
+async function choiceOfDeployment(rows, advised) {
 	let field;
 	try {
-		field = await deploymentField(rows);
+		field = await deploymentField(rows, advised);
 	} catch (error) {
 		toast(`Nothing was changed: ${error.message}`);
 		return null;

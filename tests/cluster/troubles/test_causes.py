@@ -1,0 +1,56 @@
+"""Troubles are grouped by cause, and their commands select no more than that."""
+
+import shlex
+from types import SimpleNamespace
+
+import pytest
+
+from holdfast_cluster.core.troubles.announcer import LINE_CHARACTERS_MAX, _begin_line
+from holdfast_cluster.core.troubles.kinds import describe
+from holdfast_cluster.core.troubles.listing import CAUSES_MAX, listed
+from holdfast_cluster.core.troubles.remedies import can_select_step
+from holdfast_cluster.node.metrics_readings import of_troubles
+from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.remedy import as_command
+
+NO_DEPLOYMENTS = SimpleNamespace(deployments={})
+HELD = pb.Trouble.BY_OPERATOR
+
+
+def paused(code=None, step=None, handler="pay", **fields):
+    cause = {"failure_code": code, "failed_step": step}
+    return pb.Trouble(kind="PAUSED", service="shop", handler=handler, invocations=1, since_ms=1, **cause, **fields)
+
+
+@pytest.mark.parametrize(
+    ("causes", "expected"),
+    [
+        ([(500, "a"), (500, "a"), (500, ""), (570, "a")], [(2, 2), (1, 2), (1, 2)]),
+        ([(500, "a"), (500, None), (570, "a")], [(2, 1), (1, 2)]),
+        ([(500, f"pack {number}") for number in range(CAUSES_MAX + 1)], [(CAUSES_MAX + 1, 1)]),
+        ([(500, "a"), (None, None)], [(2, 0)]),
+    ],
+    ids=["apart", "a step that can't be named", "many steps", "a report of the previous release"],
+)
+def test_each_count_has_a_selection_of_its_own(causes, expected):
+    *by_error, held = troubles = listed(
+        [*(paused(*each) for each in causes), paused(circumstance=HELD)], NO_DEPLOYMENTS
+    )
+    assert [(each.invocations, as_command(each.repair).count("last_failure")) for each in by_error] == expected
+    assert (held.invocations, held.HasField("repair")) == (1, False)
+    assert len(list(of_troubles(lambda: troubles))) == 1
+
+
+@pytest.mark.parametrize("name", ["it's", "$(reboot)", "`id`", 'a"b', "a\nb", "a  b", "a!", "x" * 81])
+def test_a_name_that_a_shell_or_a_message_would_change_stays_out_of_commands(name):
+    assert not can_select_step(name)
+    condition = f"name = '{name}'"
+    remedy = pb.Remedy(action="RESUME", filter=pb.JobFilter(where=[condition]))
+    assert shlex.split(as_command(remedy))[-1] == condition
+
+
+def test_a_long_announcement_has_the_whole_command_or_none_of_it():
+    for length in range(1, LINE_CHARACTERS_MAX, 20):
+        trouble = describe(paused(500, "a", handler="h" * length))
+        line = _begin_line(trouble)
+        assert f"`{as_command(trouble.repair)}`" in line or "resume" not in line

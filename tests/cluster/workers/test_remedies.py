@@ -1,0 +1,298 @@
+"""Each remedy is run as printed, beside work that it must not touch. A ledger shows what was paid, and by which code.
+
+A trouble that needs a broken disk, network or machine is only described here, and its commands are run beside the same
+bystanders. tests/system/production/test_troubles.py causes and clears those.
+"""
+
+import asyncio
+import re
+import shlex
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import pytest
+
+from holdfast import Client, Context, RetryPolicy, Service, TerminalError
+from holdfast_cluster.core.troubles.kinds import KINDS, describe, kind_name
+from holdfast_proto import admin_pb2 as pb
+from tests.cluster.real_node import start_node
+from tests.cluster.workers.helpers import command, soon, worker
+from tests.cluster.workers.test_moves import AN_HOUR, QUICK
+
+PAUSES = RetryPolicy(max_attempts=1)
+CHANGES_INVOCATIONS = re.compile(r"invocations (resume|reset|purge|cancel|kill) ")
+
+
+class Bank:
+    """Version 1 is old, 2 is in use, and 3 is a canary. The service ``vault`` is pinned, and ``shop`` is not."""
+
+    def __init__(self, node, client, stack):
+        self.node, self.client, self._stack = node, client, stack
+        self.is_down, self.paid, self.ids = True, [], {}
+
+    async def release(self, version, **options):
+        def check(order: str) -> None:
+            if self.is_down and order == "other cause":
+                raise KeyError("no such customer")
+
+        def transfer(order: str) -> None:
+            if self.is_down and order == "declined":
+                raise TerminalError("the card is declined", code=402)
+            if self.is_down and order.startswith("refused"):
+                raise TerminalError("the bank is down", code=502)
+            if self.is_down and order != "healthy":
+                raise ConnectionError("the bank is down")
+            self.paid.append((order, version))
+
+        async def pay(ctx: Context, order: str) -> None:
+            await ctx.run(check, order)
+            if order.startswith("waiting"):
+                await ctx.signal("go", str)
+            await ctx.run(transfer, order)
+
+        services = [Service("shop", **QUICK), Service("vault", pinned=True, **QUICK)]
+        for service in services:
+            service.handler(retry=PAUSES)(pay)
+        services[0].handler(name="retry", retry=AN_HOUR)(pay)
+        await self._stack.enter_async_context(worker(self.node, f"v{version}", *services, **options))
+
+    async def send(self, order, status="paused", target="shop/pay"):
+        sent = await self.client.options(idempotency_key=order).send_by_name(*target.split("/"), order)
+        self.ids[order] = sent.id
+        return await self.reach(order, status)
+
+    async def reach(self, order, status):
+        async with asyncio.timeout(60):
+            while True:
+                info = await self.client.status(self.ids[order])
+                if status in (info.status, info.detailed_status):
+                    return info
+                await asyncio.sleep(0.05)
+
+    async def decide(self, verb, order, status):
+        await command(self.node, "invocations", verb, self.ids[order])
+        await self.reach(order, status)
+
+    async def add_bystanders(self):
+        for verb, status in (("cancel", "cancelled"), ("kill", "killed"), ("pause", "held")):
+            await self.send(f"waiting, {status}", "suspended")
+            await self.decide(verb, f"waiting, {status}", status)
+        await self.send("held in its back-off", "backing_off", "shop/retry")
+        await self.decide("pause", "held in its back-off", "held")
+        await self.send("other cause")
+        await self.send("declined", "failed_by_error")
+        await self.send("waiting, pinned", "suspended", "vault/pay")
+
+    async def send_to_canary(self, prefix, status):
+        """Return the orders with their versions. One call in a hundred misses the canary."""
+        await command(self.node, "workers", "ramp", "v3", "99")
+        listed = (await asyncio.to_thread(self.node.json, "workers", "list"))["versions"]
+        versions, sent = {each["deployment"]["id"]: int(each["version"][1]) for each in listed}, {}
+        while 3 not in sent.values():
+            order = f"{prefix} at the canary {len(sent)}"
+            sent[order] = versions[(await self.send(order, status)).deployment]
+        await command(self.node, "workers", "ramp", "v3", "0")
+        return list(sent.items())
+
+    def troubles(self, kind, **fields):
+        found = self.node.cli("status", "--json").json["troubles"]
+        return [each for each in found if each["kind"] == kind and fields.items() <= each.items()]
+
+    async def trouble(self, kind, **fields):
+        return (await soon(lambda: self.troubles(kind, **fields), f"the trouble {kind} with {fields}"))[0]
+
+    async def paste(self, remedy):
+        for each in commands_in(remedy):
+            await command(self.node, *shlex.split(each), *["--yes"] * bool(CHANGES_INVOCATIONS.match(each)))
+
+    @asynccontextmanager
+    async def paying_only(self, expected, others=()):
+        """Repair the bank, and require that the block gets these orders paid, and changes only ``others`` besides."""
+        bystanders = self.ids.keys() - {order for order, _ in expected} - set(others)
+        before, count = {each: repr(await self.client.status(self.ids[each])) for each in bystanders}, len(self.paid)
+        self.is_down = False
+        yield
+        for order, _ in expected:
+            await self.reach(order, "succeeded")
+        assert sorted(self.paid[count:]) == sorted(expected)
+        assert {each: repr(await self.client.status(self.ids[each])) for each in bystanders} == before
+
+    async def follow(self, trouble, expected):
+        async with self.paying_only(expected):
+            await self.paste(trouble["remedy"])
+        cause = {name: trouble[name] for name in ("subject", "failure_code", "failed_step")}
+        await soon(lambda: not self.troubles(trouble["kind"], **cause), "the trouble has ended")
+
+
+def commands_in(remedy):
+    return re.findall(r"`holdfast ([^`]+)`", remedy)
+
+
+@pytest.fixture
+async def bank(tmp_path):
+    node = start_node(tmp_path)
+    try:
+        async with Client(node.address) as client, AsyncExitStack() as stack:
+            bank = Bank(node, client, stack)
+            await bank.release(1)
+            await bank.add_bystanders()
+            await bank.send("old")
+            await bank.send("pinned", target="vault/pay")
+            await bank.release(2)
+            await bank.release(3, ramp=0)
+            await bank.send_to_canary("waiting", "suspended")
+            await bank.send("healthy", "succeeded")
+            yield bank
+    finally:
+        node.process.kill()
+
+
+async def paused(bank):
+    on_canary = await bank.send_to_canary("failing", "paused")
+    await bank.send("held after the advice")
+    trouble = await bank.trouble("paused", service="shop", failed_step="transfer")
+    assert (trouble["invocations"], trouble["repair"]["action"]) == (2 + len(on_canary), "resume")
+    await bank.decide("pause", "held after the advice", "held")
+    await bank.follow(trouble, [("old", 2), *on_canary])
+    await bank.follow(await bank.trouble("paused", service="vault"), [("pinned", 1)])
+    async with bank.paying_only([("other cause", 2)]):
+        await bank.paste((await bank.trouble("paused", handler="pay", circumstance="by_operator"))["remedy"])
+        for order in ("held after the advice", "other cause"):
+            await bank.paste(await command(bank.node, "invocations", "why", bank.ids[order]))
+
+
+async def backing_off(bank):
+    await bank.send("retried", "backing_off", "shop/retry")
+    await bank.follow(await bank.trouble("backing_off"), [("retried", 2)])
+
+
+async def failing(bank):
+    orders = []
+    while not await asyncio.to_thread(bank.troubles, "failing", handler="retry"):
+        orders.append(f"retried {len(orders)}")
+        await bank.send(orders[-1], "backing_off", "shop/retry")
+        await asyncio.sleep(0.5)
+    await bank.follow(await bank.trouble("failing", handler="retry"), [(each, 2) for each in orders])
+
+
+async def mostly_failing(bank):
+    expected = await bank.send_to_canary("refused", "failed")
+    for number in range(10):
+        await bank.send(f"refused {number}", "failed")
+        expected.append((f"refused {number}", 2))
+    await bank.follow(await bank.trouble("mostly_failing", invocations_with_code=len(expected)), expected)
+
+
+def paused_by(kind, *pause):
+    async def scenario(bank):
+        await command(bank.node, *pause)
+        bank.ids["queued"] = (await bank.client.send_by_name("shop", "pay", "queued")).id
+        await bank.follow(await bank.trouble(kind), [("queued", 2)])
+
+    return scenario
+
+
+def described(kind, **fields):
+    fields = {"service": "shop", "handler": "pay", "address": "worker://v1", "subject": "node-1"} | fields
+    return describe(pb.Trouble(kind=kind.upper(), **fields)).remedy
+
+
+async def full_disk(bank):
+    async with bank.paying_only([("declined", 2)]):
+        for kind in ("disk_filling", "disk_full"):
+            await bank.paste(described(kind))
+        assert not bank.node.json("invocations", "describe", bank.ids["healthy"])["journal"]
+        await bank.send("healthy", "succeeded")
+        await bank.client.reset(bank.ids["declined"])
+
+
+async def saga_waiting(bank):
+    await bank.send("waiting for its step", "suspended")
+    async with bank.paying_only([], others=["waiting for its step"]):
+        await bank.paste(described("saga_waiting", invocation_id=bank.ids["waiting for its step"]))
+        await bank.reach("waiting for its step", "cancelled")
+
+
+async def release_crashing(bank):
+    async with bank.paying_only([("after the rollback", 1)]):
+        await bank.paste(described("release_crashing", address="worker://v2", previous_version="v1"))
+        await bank.send("after the rollback", "succeeded")
+
+
+async def inspection(bank):
+    await command(bank.node, "schedules", "create", "report", "shop/pay", '"report"', "--cron", "0 0 29 2 *")
+    async with bank.paying_only([]):
+        for kind in (kind for kind, row in ROWS.items() if row is inspection):
+            await bank.paste(described(kind, invocation_id=bank.ids["waiting, held"], schedule="report"))
+
+
+ROWS = {
+    "paused": paused,
+    "mostly_failing": mostly_failing,
+    "backing_off": backing_off,
+    "failing": failing,
+    "service_paused": paused_by("service_paused", "services", "pause", "shop"),
+    "cluster_paused": paused_by("cluster_paused", "cluster", "pause"),
+    "saga_waiting": saga_waiting,
+    "release_crashing": release_crashing,
+    **dict.fromkeys(("disk_full", "disk_filling"), full_disk),
+    **dict.fromkeys(("deadlock", "limit_stuck", "queue_stuck", "object_stuck"), inspection),
+    **dict.fromkeys(("schedule_blocked", "schedule_failed"), inspection),
+    # These commands need values or a cluster from the operator, and select no invocations.
+    "stranded": ["invocations check"],
+    "limit_stopped": ["limits list", "limits set"],
+    "schedule_skipped": ["schedules backfill"],
+    "schedule_missed": ["schedules backfill"],
+    "source_silent": ["sources forget"],
+    "backup_failing": ["backup status"],
+    "empty_beside_backup": ["restore ARCHIVE", "backup accept-fresh-start"],
+    "node_down": ["cluster remove"],
+    "under_replicated": ["cluster configure"],
+    **dict.fromkeys((
+        "unreachable", "overloaded", "source_blocked", "descriptors_exhausted", "disk_hung", "disk_slow",
+        "log_unavailable", "partition_stopped", "certificate_expiring", "clock_skew", "webhook_failing", "no_leader",
+        "no_coordinator", "node_disconnected", "node_unresponsive", "cluster_unavailable",
+    ), ()),
+}  # fmt: skip
+"""For each kind, the scenario that runs its remedy, or else all the commands that its remedy may name."""
+SCENARIOS = {row: kind for kind, row in ROWS.items() if callable(row)}
+
+
+def test_every_kind_has_a_row_and_no_other_remedy_acts_on_invocations():
+    assert set(ROWS) == set(map(kind_name, KINDS))
+    for kind, row in ROWS.items():
+        if not callable(row):
+            assert [" ".join(each.split()[:2]) for each in commands_in(described(kind))] == list(row), kind
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        pytest.param(row, id=kind, marks=[] if row in (paused, mostly_failing, full_disk) else [pytest.mark.long])
+        for row, kind in SCENARIOS.items()
+    ],
+)
+async def test_a_remedy_touches_only_the_work_that_has_its_cause(bank, scenario):
+    await scenario(bank)
+
+
+@pytest.mark.slow
+async def test_a_bulk_action_warns_of_decisions_and_spares_one_that_is_made_while_it_runs(bank):
+    for arguments, counts in (
+        (["resume", "--service", "shop"], ["2 held"]),
+        (["reset", "--status", "failed"], ["1 cancelled", "1 killed"]),
+        (["reset", "--status", "failed_by_error"], []),
+        (["purge", "--service", "shop"], ["1 failed", "1 cancelled", "1 killed"]),
+    ):
+        said = (await asyncio.to_thread(bank.node.cli, "invocations", *arguments, "--dry-run")).err
+        assert re.findall(r"includes (\d+ \w+)", said) == counts
+        assert ("idempotency keys" in said) == (arguments[0] == "purge")
+    listed = [each.id async for each in bank.client.invocations(status=["killed", "cancelled"])]
+    assert listed == [bank.ids["waiting, killed"], bank.ids["waiting, cancelled"]]
+
+    bank.is_down, selection = False, ["--service", "shop", "--status", "paused_by_error", "--yes", "--detach"]
+    job = await command(bank.node, "invocations", "resume", *selection, "--rate", "6/m")
+    await soon(lambda: len(bank.paid) == 2, "the job has resumed its first invocation")
+    await bank.decide("pause", *{"old", "other cause"} - {bank.paid[1][0]}, "held")
+    async with bank.paying_only([]):
+        await asyncio.to_thread(bank.node.cli, "jobs", "wait", job.strip())

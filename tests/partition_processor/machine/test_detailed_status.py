@@ -1,0 +1,49 @@
+"""A row tells an error from a decision, and a job that selects errors never overturns a decision."""
+
+import pytest
+
+from holdfast_partition_processor.machine.invocation.detailed_status import detailed_status, unselected_decision
+from holdfast_partition_processor.model import command as c
+from holdfast_partition_processor.model.job import AddJobItems, AdvanceJobPart, PartStage
+from holdfast_partition_processor.model.release import HELD_PAUSES_FORMAT
+from tests.partition_processor.machine.test_endings import ID, RUN, Partition
+
+
+def begun(format=c.FORMAT_VERSION, flow=None):
+    partition = Partition(format=format)
+    partition.start(flow)
+    partition.apply(c.Effects(ID, 1, (RUN,)))
+    return partition
+
+
+@pytest.mark.parametrize(
+    ("format", "expected"), [(HELD_PAUSES_FORMAT - 1, "paused_by_error"), (HELD_PAUSES_FORMAT, "held")]
+)
+def test_pausing_a_paused_invocation_holds_it_once_the_upgrade_is_finished(format, expected):
+    partition = begun(format)
+    partition.fail(c.Pause())
+    partition.apply(c.PauseInvocation(ID))
+    assert detailed_status(partition.row()) == expected
+    partition.apply(c.ResumeInvocation(ID))
+    partition.fail(c.Pause())
+    assert detailed_status(partition.row()) == "paused_by_error"
+
+
+@pytest.mark.parametrize(
+    ("statuses", "is_spared"),
+    [(("paused_by_error",), True), (("paused_by_error", "held"), False), (("killed", "paused"), False), ((), False)],
+)
+def test_a_pause_that_overtakes_the_item_of_a_job_stays(statuses, is_spared):
+    partition = begun()
+    partition.fail(c.Pause())
+    partition.apply(AddJobItems("job", (ID,)), AdvanceJobPart("job", PartStage.RUNNING))
+    item = c.RunJobItem("job", ID, partition.now_ms, c.ResumeInvocation(ID), statuses=statuses)
+    partition.apply(c.PauseInvocation(ID), item)
+    assert detailed_status(partition.row()) == ("held" if is_spared else None)
+
+
+def test_a_pause_that_waits_for_a_running_attempt_is_a_decision_too():
+    partition = begun()
+    assert not unselected_decision(partition.row(), ["paused_by_error"])
+    partition.apply(c.PauseInvocation(ID))
+    assert unselected_decision(partition.row(), ["paused_by_error"])

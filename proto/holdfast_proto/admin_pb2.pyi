@@ -1167,6 +1167,7 @@ class Invocation(_message.Message):
     FAILURE_FIELD_NUMBER: _builtins.int
     RANDOM_SEED_FIELD_NUMBER: _builtins.int
     WAITING_FOR_FIELD_NUMBER: _builtins.int
+    REDACTED_WAITING_FOR_FIELD_NUMBER: _builtins.int
     ATTRIBUTES_FIELD_NUMBER: _builtins.int
     AWAKEABLES_FIELD_NUMBER: _builtins.int
     CHECKPOINTS_FIELD_NUMBER: _builtins.int
@@ -1246,6 +1247,10 @@ class Invocation(_message.Message):
         """Human-readable: "sleep until ...", "call of ...", "signal 17"."""
 
     @_builtins.property
+    def redacted_waiting_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For each text of waiting_for, its wording without payloads; empty if it has none. Nodes up to 0.6.0 send no list."""
+
+    @_builtins.property
     def attributes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Search attributes, set by its handler or its caller."""
 
@@ -1284,6 +1289,7 @@ class Invocation(_message.Message):
         failure: _protocol_pb2.Failure | None = ...,
         random_seed: _builtins.int = ...,
         waiting_for: _abc.Iterable[_builtins.str] | None = ...,
+        redacted_waiting_for: _abc.Iterable[_builtins.str] | None = ...,
         attributes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         awakeables: _builtins.int = ...,
         checkpoints: _builtins.int = ...,
@@ -1303,7 +1309,7 @@ class Invocation(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "failure", b"failure", "key", b"key", "unconsumed", b"unconsumed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "attempt", b"attempt", "attributes", b"attributes", "awakeables", b"awakeables", "cancelled_at_ms", b"cancelled_at_ms", "checkpoints", b"checkpoints", "completed_at_ms", b"completed_at_ms", "created_at_ms", b"created_at_ms", "deadline_at_ms", b"deadline_at_ms", "deployment_id", b"deployment_id", "detailed_status", b"detailed_status", "earlier_run_of", b"earlier_run_of", "failed", b"failed", "failure", b"failure", "handler", b"handler", "id", b"id", "idempotency_key", b"idempotency_key", "invoked_by", b"invoked_by", "invoked_by_id", b"invoked_by_id", "journal_size", b"journal_size", "key", b"key", "key_reused", b"key_reused", "last_failure", b"last_failure", "last_failure_code", b"last_failure_code", "modified_at_ms", b"modified_at_ms", "name_seed", b"name_seed", "next_retry_at_ms", b"next_retry_at_ms", "on_failure", b"on_failure", "on_failure_id", b"on_failure_id", "partition", b"partition", "random_seed", b"random_seed", "replaced_run_id", b"replaced_run_id", "resets", b"resets", "retry_count", b"retry_count", "scheduled_for_ms", b"scheduled_for_ms", "service", b"service", "standing_work", b"standing_work", "status", b"status", "unconsumed", b"unconsumed", "unread_signals", b"unread_signals", "waiting_for", b"waiting_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "attempt", b"attempt", "attributes", b"attributes", "awakeables", b"awakeables", "cancelled_at_ms", b"cancelled_at_ms", "checkpoints", b"checkpoints", "completed_at_ms", b"completed_at_ms", "created_at_ms", b"created_at_ms", "deadline_at_ms", b"deadline_at_ms", "deployment_id", b"deployment_id", "detailed_status", b"detailed_status", "earlier_run_of", b"earlier_run_of", "failed", b"failed", "failure", b"failure", "handler", b"handler", "id", b"id", "idempotency_key", b"idempotency_key", "invoked_by", b"invoked_by", "invoked_by_id", b"invoked_by_id", "journal_size", b"journal_size", "key", b"key", "key_reused", b"key_reused", "last_failure", b"last_failure", "last_failure_code", b"last_failure_code", "modified_at_ms", b"modified_at_ms", "name_seed", b"name_seed", "next_retry_at_ms", b"next_retry_at_ms", "on_failure", b"on_failure", "on_failure_id", b"on_failure_id", "partition", b"partition", "random_seed", b"random_seed", "redacted_waiting_for", b"redacted_waiting_for", "replaced_run_id", b"replaced_run_id", "resets", b"resets", "retry_count", b"retry_count", "scheduled_for_ms", b"scheduled_for_ms", "service", b"service", "standing_work", b"standing_work", "status", b"status", "unconsumed", b"unconsumed", "unread_signals", b"unread_signals", "waiting_for", b"waiting_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
     _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015

@@ -1919,21 +1919,29 @@ class JournalChecked(_message.Message):
 
     FITS_FIELD_NUMBER: _builtins.int
     DIFFERENCE_FIELD_NUMBER: _builtins.int
+    MISMATCHED_COMMAND_FIELD_NUMBER: _builtins.int
     fits: _builtins.bool
     """this code can continue the invocation"""
     difference: _builtins.str
     """otherwise why not, for operators; without the invocation's id"""
+    mismatched_command: _builtins.int
+    """The recorded command that the code does not match, counted from the input as 0. It is 0 if the difference is of
+    another kind. SDKs up to 0.6.0 don't set it.
+    """
     def __init__(
         self,
         *,
         fits: _builtins.bool = ...,
         difference: _builtins.str = ...,
+        mismatched_command: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_mismatched_command", b"_mismatched_command", "mismatched_command", b"mismatched_command"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["difference", b"difference", "fits", b"fits"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_mismatched_command", b"_mismatched_command", "difference", b"difference", "fits", b"fits", "mismatched_command", b"mismatched_command"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__mismatched_command: _TypeAlias = _typing.Literal["mismatched_command"]  # noqa: Y015
+    _WhichOneofArgType__mismatched_command: _TypeAlias = _typing.Literal["_mismatched_command", b"_mismatched_command"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__mismatched_command) -> _WhichOneofReturnType__mismatched_command | None: ...
 
 Global___JournalChecked: _TypeAlias = JournalChecked  # noqa: Y015
 

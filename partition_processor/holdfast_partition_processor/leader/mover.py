@@ -45,6 +45,7 @@ from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Deployment, MoveInvocation
 from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_proto import legacy_texts
 from holdfast_proto.session import Session
 from holdfast_proto.workers import NEWER_FIELD, version_at
 
@@ -82,6 +83,7 @@ class Stay:
     origin: Origin
     reason: str = ""  # Empty unless it is stranded.
     since_ms: int = 0  # When it was first found stranded.
+    mismatched_command: int = 0  # As in `JournalChecked`.
     # The remaining fields describe its last check, which is repeated once any of them is out of date.
     target_id: str = ""
     session: Session | None = None
@@ -368,12 +370,14 @@ class Mover:
             self._stops.ended(source.address, row)
 
     async def _fits(self, move: _Move, session: Session) -> bool:
-        row, unanswered = move.row, 0
+        row, unanswered, command = move.row, 0, 0
         try:
             answer = await check_journal(session, move.request, row.journal_length)
             if answer.fits:
                 return True
             difference, seconds = answer.difference or "its worker gives no reason", REFUSAL_SECONDS
+            has_field = answer.HasField("mismatched_command")
+            command = answer.mismatched_command if has_field else legacy_texts.mismatched_command(difference)
         except CheckFailed as failure:
             earlier = self._staying.get(row.id)
             unanswered = 1 + (earlier.unanswered if earlier is not None and earlier.target_id == move.target.id else 0)
@@ -384,6 +388,7 @@ class Mover:
             self._origin(row),
             reason,
             since_ms=self._since_ms(row),
+            mismatched_command=command,
             target_id=move.target.id,
             session=session,
             journal_length=row.journal_length,

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 from unittest import mock
 
 import pytest
+from msgspec.structs import replace
 
 from holdfast_cluster.admin import node_methods
 from holdfast_cluster.admin.invocations.view import locked_since_ms
 from holdfast_cluster.admin.leader_requests import NoLeader
 from holdfast_cluster.admin.limits import PAUSE_DESCRIPTION, set_limit
+from holdfast_cluster.admin.sql.scan.rows import ROWS
+from holdfast_cluster.admin.sql.visibility import Visibility
 from holdfast_cluster.admin.waits import blockages
 from holdfast_cluster.admin.waits.cause_text import put_into_words
 from holdfast_cluster.core.routing.admin_error import InvalidRequest, NotFound
@@ -365,3 +369,25 @@ async def test_an_earlier_command_line_gets_no_kind_of_trouble_that_it_fails_on(
     with mock.patch.object(work.admin.troubles, "reported", return_value=([waiting], [])):
         status = await work.admin.execute(work.admin.GetStatus, request, ANYONE)
     assert [each.step for each in status.troubles] == (["find_driver"] if is_new else [])
+
+
+async def test_a_token_without_payloads_sees_whom_a_call_waits_for_but_not_its_input(work: Work) -> None:
+    waiting = work.node.invoke(1)
+    frame = call(1, "shop", "two words")
+    secret = protocol_pb2.CallCommandMessage(parameter=b'"secret"').SerializeToString()
+    frame = replace(frame, body=frame.body + secret)
+    work.node.effects(waiting, frame, suspend(waiting_completions=[2], waiting_named_signals=["go"]))
+
+    def fetch(table: str, columns: tuple[str, ...], filters: Any) -> Any:
+        partition = work.node.of(waiting)
+        part, row = mock.Mock(view=partition.storage), partition.invocation(waiting)
+        yield [tuple(ROWS[table].read[name](part, row) for name in columns)]
+
+    for caller, value in (ANYONE, '"secret"'), (Caller("viewer", payloads=False), "(hidden)"):
+        expected = [f"call of shop/two words/run {value}", "signal 'go'"]
+        request = pb.GetInvocationRequest(id=name_of(waiting))
+        detail = await work.admin.execute(work.admin.GetInvocation, request, caller)
+        assert detail.invocation.waiting_for == expected
+        assert (b"secret" in detail.SerializeToString()) == caller.payloads
+        pages = Visibility(fetch, caller, ()).visible_rows("sys_invocation", ("waiting_for",), ())
+        assert list(pages) == [[(json.dumps(expected),)]]

@@ -89,6 +89,13 @@ def test_sql_shows_no_row_of_another_service_and_no_payload(site: Tenants, table
         assert status.json["rows"] or not everything
 
 
+def test_sql_shows_the_waits_that_hold_no_payload(site: Tenants):
+    statement = "SELECT id, waiting_for FROM sys_invocation WHERE waiting_for LIKE '%operator%' ORDER BY id"
+    expected = site.rows("admin", statement)
+    assert expected
+    assert site.rows("status-only", statement) == expected
+
+
 @pytest.mark.parametrize("token", ["read-only-limited", "exact"])
 @pytest.mark.parametrize(
     "statement",

@@ -216,3 +216,22 @@ async def test_a_scan_finds_all_idle_invocations_and_those_that_want_to_run_go_f
     moved = [command.id for command in f.log.commands() if isinstance(command, c.MoveInvocation)]
     assert len(moved) == 31
     assert invocation_id(31) in moved[:4]
+
+
+@pytest.mark.parametrize(
+    ("checked", "command"),
+    [
+        (ep.JournalChecked(difference="in any words", mismatched_command=3), 3),
+        (ep.JournalChecked(difference="ValueError: The journal has recorded command 2", mismatched_command=0), 0),
+        (ep.JournalChecked(difference="The code does not match the journal at command 2."), 2),
+    ],
+    ids=["the field", "no mismatch", "a worker of 0.6.0"],
+)
+async def test_a_stranded_invocation_has_the_command_that_its_check_named(f, checked, command):
+    async def differs():
+        return checked
+
+    f.answer = differs
+    await f.lose_attempt(1)
+    await until(lambda: f.mover.stranded)
+    assert f.mover.stay_of(invocation_id(1)).mismatched_command == command

@@ -8,24 +8,25 @@ Names and keys are visible, because they identify things: object and idempotency
 steps, and the names of steps, signals and limits. Failure messages are hidden, because they often quote values; their
 codes are visible.
 
-The text of a cause is made again from its redacted fields. The summaries of journal entries and ``waiting_for`` mix
-status with values, so only their beginning is kept: as far as an entry's fields account for it, or a wait is known.
+The text of a cause is made again from its redacted fields. The summaries of journal entries mix status with values, so
+only their beginning is kept, as far as an entry's fields account for it. For ``waiting_for``, the partition's leader
+sends a second wording without payloads.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Mapping
 from typing import Any
 
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
-from holdfast_cluster.admin.invocations.journal_view import result_status
+from holdfast_cluster.admin.invocations.journal_view import PAYLOAD_FOLLOWS_SUBJECT, WITHOUT_PAYLOAD, result_status
 from holdfast_cluster.admin.waits.cause_text import put_into_words
 from holdfast_cluster.core.security.caller import HIDDEN
 from holdfast_cluster.core.troubles.kinds import KINDS, describe
 from holdfast_proto import admin_pb2 as pb
+from holdfast_proto import legacy_texts
 from holdfast_proto.framing import MessageType, is_notification
 
 _VISIBLE: Mapping[str, str] = {
@@ -49,7 +50,8 @@ _VISIBLE: Mapping[str, str] = {
     # invocations
     "ListInvocationsResponse": "next_page_token",
     "Invocation": "id service handler key invoked_by invoked_by_id deployment_id idempotency_key attributes"
-    " on_failure on_failure_id earlier_run_of replaced_run_id standing_work detailed_status",
+    " on_failure on_failure_id earlier_run_of replaced_run_id standing_work detailed_status"
+    " redacted_waiting_for waiting_for",  # The last is made again from the one before.
     "InvocationReset": "earlier_run_id",
     "UnconsumedMessage": "kind recipient_id",
     "InvocationDetail": "calling_service calling_token",
@@ -109,41 +111,6 @@ _VISIBLE: Mapping[str, str] = {
 VISIBLE_FIELDS = {message: frozenset(fields.split()) for message, fields in _VISIBLE.items()}
 """The text and bytes fields that hold no payloads, by the name of their message."""
 
-_QUOTED = r"""(?:'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")"""
-_WAIT = re.compile(
-    "|".join([
-        r"(?:its start at|its object:|its next attempt at|a permit of|a step's permit of|an operator to) .*",
-        r"(?:sleep|step|promise|result of|completion|awakeable|signal|event)\b.*",
-        r"(?:id of the )?call of \S+ ",
-        rf"updates$|the answer of the run of .*|receipt of the event [^\[]+\[{_QUOTED}\] ",
-        r"its batch|the end of (?:its debounce|the call that it has cancelled)",
-    ]),
-    re.DOTALL,
-)  # fmt: skip
-"""The visible beginning of a text in ``waiting_for``, which nodes send each other without any fields.
-
-A text that is reworded is hidden whole until it is listed here."""
-
-_PAYLOAD_FOLLOWS_SUBJECT = frozenset({MessageType.CALL, MessageType.ONE_WAY_CALL, MessageType.PUBLISH_EVENT})
-_WITHOUT_PAYLOAD = frozenset(
-    {
-        MessageType.SLEEP,
-        MessageType.SLEEP_COMPLETION,
-        MessageType.CALL_INVOCATION_ID_COMPLETION,
-        MessageType.GET_PROMISE,
-        MessageType.PEEK_PROMISE,
-        MessageType.ATTACH_INVOCATION,
-        MessageType.GET_INVOCATION_OUTPUT,
-        MessageType.PUBLISH_EVENT_COMPLETION,
-        MessageType.AWAIT_EVENT,
-        MessageType.WITHDRAW_EVENT_WAIT,
-        MessageType.SET_ATTRIBUTES,
-        MessageType.ACQUIRE_PERMIT,
-        MessageType.ACQUIRE_PERMIT_COMPLETION,
-    }
-)
-"""The types of the journal entries whose whole summary is visible."""
-
 
 def can_redact(response_type: type[Message]) -> bool:
     return response_type.DESCRIPTOR.name in VISIBLE_FIELDS
@@ -190,14 +157,18 @@ def redact(message: Message, is_spared: Callable[[Message], bool] = lambda part:
                 setattr(message, field.name, hidden)
     if isinstance(message, pb.ExplainedInvocation):
         put_into_words(message)
+    elif isinstance(message, pb.Invocation):
+        _redact_waits(message)
     elif isinstance(message, pb.Trouble):
         describe(message)
 
 
-def redact_wait(text: str) -> str:
-    """Hide the payloads in the description of something that an invocation waits for."""
-    match = _WAIT.match(text)
-    return _beginning("" if match is None else match[0], text)
+def _redact_waits(invocation: pb.Invocation) -> None:
+    texts, redacted = invocation.waiting_for, invocation.redacted_waiting_for
+    if redacted:
+        texts[:] = [replacement or text for text, replacement in zip(texts, redacted, strict=True)]
+    else:
+        texts[:] = [legacy_texts.redacted_wait(text, HIDDEN) for text in texts]
 
 
 def _beginning(visible: str, text: str) -> str:
@@ -206,9 +177,9 @@ def _beginning(visible: str, text: str) -> str:
 
 
 def _detail(entry: pb.JournalEntry, text: str) -> str:
-    if entry.type in _WITHOUT_PAYLOAD or (entry.cancels and not entry.failed):
+    if entry.type in WITHOUT_PAYLOAD or (entry.cancels and not entry.failed):
         return text
-    if entry.type in _PAYLOAD_FOLLOWS_SUBJECT and entry.subject:  # A node before 0.5.0 sends no subject.
+    if entry.type in PAYLOAD_FOLLOWS_SUBJECT and entry.subject:  # A node before 0.5.0 sends no subject.
         return _beginning(f"{entry.subject} ", text)
     if entry.type == MessageType.OUTPUT or is_notification(entry.type):
         return _beginning(result_status(entry.type, entry.raw), text)  # `raw` is a later field, so it is still there.
@@ -216,11 +187,10 @@ def _detail(entry: pb.JournalEntry, text: str) -> str:
 
 
 def _subject(entry: pb.JournalEntry, text: str) -> str:
-    return text if entry.type in _WITHOUT_PAYLOAD or entry.type in _PAYLOAD_FOLLOWS_SUBJECT else HIDDEN
+    return text if entry.type in WITHOUT_PAYLOAD or entry.type in PAYLOAD_FOLLOWS_SUBJECT else HIDDEN
 
 
 _PARTLY_VISIBLE: Mapping[tuple[str, str], Callable[[Any, Any], str | bytes]] = {
-    ("Invocation", "waiting_for"): lambda _, text: redact_wait(text),
     ("JournalEntry", "detail"): _detail,
     ("JournalEntry", "subject"): _subject,
     ("JournalEntry", "raw"): lambda entry, raw: b"",  # Clients decode it, so it can't hold the marker.

@@ -360,6 +360,25 @@ _SUBJECTS: Mapping[int, _Formatter] = {
     M.CLEAR_ALL_STATE: _COMMANDS[M.CLEAR_ALL_STATE],
 }
 
+PAYLOAD_FOLLOWS_SUBJECT = frozenset({M.CALL, M.ONE_WAY_CALL, M.PUBLISH_EVENT})
+WITHOUT_PAYLOAD = frozenset(
+    {
+        M.SLEEP,
+        M.SLEEP_COMPLETION,
+        M.CALL_INVOCATION_ID_COMPLETION,
+        M.GET_PROMISE,
+        M.PEEK_PROMISE,
+        M.ATTACH_INVOCATION,
+        M.GET_INVOCATION_OUTPUT,
+        M.PUBLISH_EVENT_COMPLETION,
+        M.AWAIT_EVENT,
+        M.WITHDRAW_EVENT_WAIT,
+        M.SET_ATTRIBUTES,
+        M.ACQUIRE_PERMIT,
+        M.ACQUIRE_PERMIT_COMPLETION,
+    }
+)
+"""The types of the journal entries whose whole summary is visible."""
 
 LOOK_BACK_FRAMES_MAX = 2_000
 """Limit on the frames that are searched for open commands, which are usually near the end of the journal."""

@@ -64,7 +64,7 @@ async def reset(
         return response
     command, now_ms = reset_command(catalog, row, request), partition.clock_ms()
     storage = partition.storage
-    mismatch = entry_of_failure(row, storage) if stay is None else entry_of_check(row, storage, stay.reason)
+    mismatch = entry_of_failure(row, storage) if stay is None else entry_of_check(row, storage, stay)
     try:
         planner = Planner(storage, row, now_ms)
         plan = planner.plan(command.from_step)

@@ -9,11 +9,14 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
 from holdfast_cluster.admin.display import format_time, shortened
 from holdfast_cluster.admin.invocations.journal_view import (
+    PAYLOAD_FOLLOWS_SUBJECT,
+    WITHOUT_PAYLOAD,
     OpenCommand,
     format_signal,
     open_commands,
@@ -24,6 +27,7 @@ from holdfast_cluster.admin.invocations.journal_view import (
 from holdfast_cluster.admin.invocations.journal_view import entry as entry_message
 from holdfast_cluster.core.routing.admin_error import InvalidRequest
 from holdfast_cluster.core.routing.answers import open_questions
+from holdfast_cluster.core.security.caller import HIDDEN
 from holdfast_partition_processor.invoker.attempt import Attempt, Phase
 from holdfast_partition_processor.machine.invocation import standing_work
 from holdfast_partition_processor.machine.invocation.detailed_status import detailed_status
@@ -80,6 +84,14 @@ _VERBS: dict[int, str] = {
 }
 
 
+class Wait(NamedTuple):
+    """Something that an invocation waits for, in words."""
+
+    text: str
+    redacted: str = ""
+    """What a token without payloads sees instead. It is empty if the text holds no payload."""
+
+
 def _invoked_by_id(row: Invocation) -> str:
     if row.by is InvokedBy.INGRESS:
         return ""  # The field holds an internal request number, which nodes use for deduplication.
@@ -100,7 +112,7 @@ def status_of(row: Invocation, attempt: Attempt | None) -> admin_pb2.InvocationS
 
 
 def invocation_message(
-    row: Invocation, partition: int, waiting_for: list[str], attempt: Attempt | None = None
+    row: Invocation, partition: int, waits: list[Wait], attempt: Attempt | None = None
 ) -> admin_pb2.Invocation:
     last = row.last_failure if row.status is not Status.COMPLETED else None
     on_failure = None if row.flow is None else row.flow.on_failure
@@ -127,7 +139,8 @@ def invocation_message(
         partition=partition,
         failed=row.failure is not None,
         failure=_failure(row),
-        waiting_for=waiting_for,
+        waiting_for=[each.text for each in waits],
+        redacted_waiting_for=[each.redacted for each in waits],
         random_seed=row.random_seed or seed_of(row.id),
         attributes={name: attribute_text(value) for name, value in row.attributes} if row.attributes else None,
         awakeables=row.awakeables,
@@ -164,17 +177,23 @@ def _reset_message(row: Invocation, reset: Reset) -> admin_pb2.InvocationReset:
     )
 
 
-def summarize_wait(row: Invocation, storage: TableReader) -> list[str]:
+def summarize_wait(row: Invocation, storage: TableReader) -> list[Wait]:
     """Describe what an invocation waits for, reading at most one more row."""
-    return _waiting(row, storage, lambda waiting: [f"completion {number}" for number in waiting.completions])
+    return _waiting(row, storage, lambda waiting: [Wait(f"completion {number}") for number in waiting.completions])
 
 
-def describe_wait(row: Invocation, storage: TableReader) -> list[str]:
+def describe_wait(row: Invocation, storage: TableReader) -> list[Wait]:
     """Describe what an invocation waits for, naming the commands. This reads the end of the journal."""
     return _waiting(row, storage, lambda waiting: _describe_completions(row, storage, waiting.completions))
 
 
-def _waiting(row: Invocation, storage: TableReader, completions: Callable[[Waiting], list[str]]) -> list[str]:
+def _waiting(row: Invocation, storage: TableReader, completions: Callable[[Waiting], list[Wait]]) -> list[Wait]:
+    commands = completions(row.waiting) if row.status is Status.SUSPENDED and row.waiting is not None else []
+    return commands + [Wait(text) for text in _waits_without_payloads(row, storage)]
+
+
+def _waits_without_payloads(row: Invocation, storage: TableReader) -> list[str]:
+    """Describe the waits other than those for commands. Tokens that see only status get these texts as they are."""
     match row.status:
         case Status.SCHEDULED if row.is_gathered:
             return [_describe_gathering(row)]
@@ -200,7 +219,7 @@ def _waiting(row: Invocation, storage: TableReader, completions: Callable[[Waiti
         case Status.SUSPENDED if row.waiting is not None:
             signals = [format_signal(row.id, number) for number in row.waiting.signals if number != SIGNAL_CANCEL]
             named = ["updates" if name == UPDATE_SIGNAL else f"signal {name!r}" for name in row.waiting.named_signals]
-            return completions(row.waiting) + signals + named
+            return signals + named
         case _:
             return []
 
@@ -235,11 +254,11 @@ def _describe_lock(row: Invocation, storage: TableReader) -> str:
     return f"its object: {holder} holds {row.target.service}/{row.target.key}"
 
 
-def _describe_completions(row: Invocation, storage: TableReader, completions: tuple[int, ...]) -> list[str]:
+def _describe_completions(row: Invocation, storage: TableReader, completions: tuple[int, ...]) -> list[Wait]:
     found = open_commands(row, storage, completions)
-    texts = {number: _describe_command(command) for number, command in found.items()}
-    texts |= {hold.number: _describe_permit(hold.name) for hold in row.holds if hold.is_waiting}
-    return [texts.get(number, f"completion {number}") for number in completions]
+    waits = {number: _describe_command(command) for number, command in found.items()}
+    waits |= {hold.number: Wait(_describe_permit(hold.name)) for hold in row.holds if hold.is_waiting}
+    return [waits.get(number) or Wait(f"completion {number}") for number in completions]
 
 
 def _describe_permit(limit: str) -> str:
@@ -247,8 +266,17 @@ def _describe_permit(limit: str) -> str:
     return f"a permit of the limit {limit}"
 
 
-def _describe_command(command: OpenCommand) -> str:
-    verb, name, detail = _VERBS.get(command.code, type_name(command.code)), command.shown.name, command.shown.detail
+def _describe_command(command: OpenCommand) -> Wait:
+    shown = command.shown
+    text = _command_text(command, shown.detail)
+    if command.code in WITHOUT_PAYLOAD or not shown.detail:
+        return Wait(text)
+    has_subject = command.code in PAYLOAD_FOLLOWS_SUBJECT
+    return Wait(text, _command_text(command, f"{shown.subject} {HIDDEN}" if has_subject else HIDDEN))
+
+
+def _command_text(command: OpenCommand, detail: str) -> str:
+    verb, name = _VERBS.get(command.code, type_name(command.code)), command.shown.name
     about = f"{name!r}" if name and not detail else f"{name!r}, {detail}" if name else detail
     return shortened(f"{verb} {about}".strip())
 

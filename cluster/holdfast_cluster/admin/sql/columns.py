@@ -260,6 +260,9 @@ ROW_COUNT = "#"
 OWNER = "#owner"
 """A column that statements can't read. It holds a stored name of the row's namespace, if no other column does."""
 
+REDACTED_WAITS = "#redacted_waiting_for"
+"""A column of sys_invocation that statements can't read. It holds ``waiting_for`` without payloads."""
+
 INVOCATIONS = frozenset({"sys_invocation", "sys_invocation_status"})
 """The tables that have one row per invocation."""
 

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from holdfast_cluster.admin.sql.callers import Fetch
-from holdfast_cluster.admin.sql.columns import COLUMNS, INVOCATIONS, OWNER, Row
+from holdfast_cluster.admin.sql.columns import COLUMNS, INVOCATIONS, OWNER, REDACTED_WAITS, Row
 from holdfast_cluster.admin.sql.scan.pages import Filter, value_test
 from holdfast_cluster.admin.sql.visibility import Mask, masked
 from holdfast_cluster.core.routing.admin_error import Forbidden
@@ -34,7 +34,9 @@ class Names(NamedTuple):
 
 _OF_OBJECT = Names("service_name")
 _OF_INVOCATION = Names(
-    "target_service_name", ("target",), ("invoked_by_id", "last_failure", "completion_failure", "waiting_for")
+    "target_service_name",
+    ("target",),
+    ("invoked_by_id", "last_failure", "completion_failure", "waiting_for", REDACTED_WAITS),
 )
 TABLES: Mapping[str, Names] = {
     **dict.fromkeys(INVOCATIONS, _OF_INVOCATION),

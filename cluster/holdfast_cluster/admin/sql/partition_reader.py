@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
@@ -12,21 +13,25 @@ from holdfast_cluster.admin.node_methods import NodeMethod, as_msgpack
 from holdfast_cluster.admin.sql.columns import (
     COLUMNS,
     OWNER,
+    REDACTED_WAITS,
     ROW_COUNT,
 )
 from holdfast_cluster.admin.sql.scan.pages import Page, Scan, lookup_of, read_page
 from holdfast_cluster.admin.sql.scan.rows import ROWS
 from holdfast_cluster.admin.sql.scan.table import PartitionView
 from holdfast_cluster.admin.sql.scan.time_order import TimeOrderPage, TimeOrderRequest, read_time_order_page
+from holdfast_cluster.admin.sql.visibility import masked
 from holdfast_cluster.core.routing.admin_error import (
     InvalidRequest,
     NotPartitionLeader,
     Unavailable,
 )
+from holdfast_cluster.core.security.caller import HIDDEN
 from holdfast_log.types import LogError, NotLeader
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.recent import Creation
 from holdfast_partition_processor.tables.view import read_in_thread
+from holdfast_proto import legacy_texts
 from holdfast_proto.framing import PROTOCOL_VERSION_MAX
 from holdfast_proto.legacy_refusals import has_reason
 from holdfast_proto.refusals import Reason
@@ -125,10 +130,24 @@ class PartitionReader:
                 raise
         if lacked := [item.column for item in scan.filters if item.column in NEW_COLUMNS]:
             raise Unavailable(f"its leader runs release {PREVIOUS_VERSION}, which can't select by {lacked[0]}")
+        if REDACTED_WAITS in scan.columns:
+            return await self._fetch_legacy_waits(number, scan)
         known = tuple(name for name in scan.columns if name not in NEW_COLUMNS)
         page = await self._read_rows(number, msgspec.structs.replace(scan, columns=known))
         found = (dict(zip(known, row, strict=True)) for row in page.rows)
         return Page([tuple(map(row.get, scan.columns)) for row in found], page.next)
+
+    async def _fetch_legacy_waits(self, number: int, scan: Scan) -> Page:
+        """Fetch a page from a leader up to 0.6.0, and derive `REDACTED_WAITS` from its ``waiting_for``."""
+        place = scan.columns.index(REDACTED_WAITS)
+        known = tuple("waiting_for" if name == REDACTED_WAITS else name for name in scan.columns)
+        page = await self.fetch_remote_page(number, msgspec.structs.replace(scan, columns=known))
+
+        def redacted(waits: str) -> str:
+            texts = [legacy_texts.redacted_wait(each, HIDDEN) for each in json.loads(waits)]
+            return json.dumps(texts, ensure_ascii=False)
+
+        return Page([masked(row, [(place, redacted)]) for row in page.rows], page.next)
 
     async def _read_rows(self, number: int, scan: Scan) -> Page:
         return await READ_ROWS.at_leader(
@@ -152,6 +171,8 @@ class PartitionReader:
             raise InvalidRequest(
                 f"cannot decode the scan request, which may be from another release: {error}"
             ) from None
+        if "waiting_for" in known:
+            known.add(REDACTED_WAITS)
         if not known.issuperset([*scan.columns, *(item.column for item in scan.filters)]):
             message = f"this release does not know all columns of {scan.table[:80]}"
             raise InvalidRequest(message, reason=Reason.UNKNOWN_COLUMNS)

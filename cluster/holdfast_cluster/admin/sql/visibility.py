@@ -19,9 +19,8 @@ from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from enum import Enum, auto
 from typing import Any
 
-from holdfast_cluster.admin.access.redaction import redact_wait
 from holdfast_cluster.admin.sql.callers import CALLER_COLUMNS, Fetch
-from holdfast_cluster.admin.sql.columns import COLUMNS, INVOCATIONS, Row, Type, Value
+from holdfast_cluster.admin.sql.columns import COLUMNS, INVOCATIONS, REDACTED_WAITS, Row, Type, Value
 from holdfast_cluster.admin.sql.scan.pages import Filter, value_test
 from holdfast_cluster.core.routing.admin_error import Forbidden
 from holdfast_cluster.core.security.caller import HIDDEN, Caller
@@ -117,7 +116,6 @@ _MASKS_BY_TYPE: Mapping[Type, Mask] = {
 }
 _MASKS_BY_NAME: Mapping[str, Mask] = {
     "completion_failure": lambda text: f"{_FAILURE_CODE.findall(text)[0]}{HIDDEN}",
-    "waiting_for": lambda text: json.dumps([redact_wait(each) for each in json.loads(text)], ensure_ascii=False),
 }
 _CALLERS_SERVICE = "invoked_by_service_name"
 
@@ -148,6 +146,8 @@ class Visibility:
         hides_callers = caller.services is not None and not CALLER_COLUMNS.keys().isdisjoint(columns)
         if caller.services is not None or with_payloads is not None:
             needed += [OWNERS[table][1], _CALLERS_SERVICE] if hides_callers else [OWNERS[table][1]]
+        if "waiting_for" in masks and "waiting_for" in (*columns, *needed):
+            needed.append(REDACTED_WAITS)
         read = (*columns, *dict.fromkeys(name for name in needed if name not in columns))
         hidden = [(place, masks[name]) for place, name in enumerate(read) if name in masks]
         hidden_of_others = [(place, service_masks[name]) for place, name in enumerate(read) if name in service_masks]
@@ -159,9 +159,12 @@ class Visibility:
             if hidden and with_payloads is not None:
                 owner = read.index(OWNERS[table][1])
                 clear = {row[owner] for row in with_payloads._own_rows(table, rows, owner)}
-                rows = [masked(row, hidden_of_others if row[owner] in clear else hidden) for row in rows]
+                rows = [
+                    masked(row, hidden_of_others) if row[owner] in clear else _redacted(row, read, hidden)
+                    for row in rows
+                ]
             elif hidden:
-                rows = [masked(row, hidden) for row in rows]
+                rows = [_redacted(row, read, hidden) for row in rows]
             yield [row[: len(columns)] for row in rows if all(test(row[place]) for place, test in tests)]
 
     def _reader_of(self, table: str) -> Visibility:
@@ -237,6 +240,13 @@ class Visibility:
         if isinstance(service, str) and self._caller.covers(service):
             return row
         return masked(row, [(place, lambda _: HIDDEN) for place, name in enumerate(columns) if name in CALLER_COLUMNS])
+
+
+def _redacted(row: Row, columns: tuple[str, ...], masks: Sequence[tuple[int, Mask]]) -> Row:
+    """Apply the masks, and replace ``waiting_for`` by its wording without payloads, if that was read."""
+    if REDACTED_WAITS in columns:
+        masks = [*masks, (columns.index("waiting_for"), lambda _: row[columns.index(REDACTED_WAITS)])]
+    return masked(row, masks)
 
 
 def masked(row: Row, masks: Sequence[tuple[int, Mask]]) -> Row:

@@ -74,7 +74,7 @@ def causes_of(row: Invocation, storage: TableReader, known: Circumstances) -> It
         yield from _left_permits(row, storage)
         return
     if known.stay is not None:
-        entry = entry_of_check(row, storage, known.stay.reason)
+        entry = entry_of_check(row, storage, known.stay)
         yield Cause(kind=Cause.STRANDED, since_ms=known.stay.since_ms, detail=known.stay.reason, number=entry)
     elif row.cancelled_ms:
         yield _cancellation(row)

@@ -5,17 +5,15 @@ An SDK counts only commands. `describe` and a reset count entries, which include
 
 from __future__ import annotations
 
-import re
 from itertools import islice
 
+from holdfast_partition_processor.leader.mover import Stay
 from holdfast_partition_processor.machine.reset.earlier_runs import ENTRIES_MAX
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto.framing import HEADER, is_notification
 
 MISMATCH_CODE = 570
-_CHECKED_COMMAND = re.compile(r"(?:The code does not match the journal at|The journal has recorded) command (\d{1,9})")
-"""A worker answers the check of a journal only with text."""
 
 
 def entry_of_failure(row: Invocation, storage: t.TableReader) -> int | None:
@@ -26,10 +24,9 @@ def entry_of_failure(row: Invocation, storage: t.TableReader) -> int | None:
     return _entry_of_command(row, storage, last.related_index)
 
 
-def entry_of_check(row: Invocation, storage: t.TableReader, reason: str) -> int | None:
-    """Return the entry that strands the invocation, if the ``reason`` is a mismatch."""
-    found = _CHECKED_COMMAND.search(reason)
-    return None if found is None else _entry_of_command(row, storage, int(found[1]))
+def entry_of_check(row: Invocation, storage: t.TableReader, stay: Stay) -> int | None:
+    """Return the entry that strands the invocation, if a worker's check has found a mismatch."""
+    return _entry_of_command(row, storage, stay.mismatched_command)
 
 
 def _entry_of_command(row: Invocation, storage: t.TableReader, command: int) -> int | None:

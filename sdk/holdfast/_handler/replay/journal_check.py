@@ -22,7 +22,7 @@ from holdfast._handler.journal.readings import READINGS_MARKER
 from holdfast._handler.journal.rules import CANCELLED_SAGA_RULES
 from holdfast._handler.replay.replay import End, Replay, TracedJournal
 from holdfast.codec import MARK, CodecFailed
-from holdfast.errors import InvalidValue
+from holdfast.errors import InvalidValue, JournalMismatch
 from holdfast.handler import HandlerDefinition
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
@@ -77,9 +77,16 @@ class JournalCheck:
         if (answer := self._answer) is None:
             return
         difference = self._difference(*outcome.result())
+        command = self._mismatched_command() if difference else 0
         self.abort()
         text = " ".join(difference.replace(f" of {self._request.open.invocation_id}", "").split())
-        answer(ep.JournalChecked(fits=not difference, difference=utf8_safe(text[:DIFFERENCE_CHARACTERS_MAX])))
+        text = utf8_safe(text[:DIFFERENCE_CHARACTERS_MAX])
+        answer(ep.JournalChecked(fits=not difference, difference=text, mismatched_command=command))
+
+    def _mismatched_command(self) -> int:
+        """Return the number of the command that differs, or 0 if none does."""
+        failure = self._journal.failure
+        return failure.command_index if isinstance(failure, JournalMismatch) and failure.command_type else 0
 
     def _difference(self, end: End, message: str) -> str:
         """Return why this code can't continue the invocation; empty if it can."""

@@ -12,7 +12,7 @@ from holdfast_cluster.admin.display import format_target
 from holdfast_cluster.admin.invocations.journal_view import type_name
 from holdfast_cluster.admin.invocations.listing import completion_result
 from holdfast_cluster.admin.invocations.view import describe_wait, is_ready
-from holdfast_cluster.admin.sql.columns import OWNER, Value
+from holdfast_cluster.admin.sql.columns import OWNER, REDACTED_WAITS, Value
 from holdfast_cluster.admin.sql.enumerations import INVOKED_BY, LIVE_STATUS, SERVICE_TYPES
 from holdfast_cluster.admin.sql.scan.journal_json import future_json, waiting_json
 from holdfast_cluster.admin.sql.scan.table import PartitionView, Read
@@ -220,6 +220,7 @@ INVOCATION_COLUMNS: dict[str, Read] = {
     "unconsumed_name": lambda _, row: row.unconsumed and row.unconsumed.name,
     "unconsumed_value": lambda part, row: row.unconsumed and utf8_text(unconsumed.value_of(part.view, row)),
     "recipient_id": lambda _, row: row.unconsumed and id_text(row.unconsumed.recipient),
-    "waiting_for": lambda part, row: json_text(describe_wait(row, part.view)),
+    "waiting_for": lambda part, row: json_text([each.text for each in describe_wait(row, part.view)]),
+    REDACTED_WAITS: lambda part, row: json_text([each.redacted or each.text for each in describe_wait(row, part.view)]),
     "attributes": lambda _, row: json_text(dict(row.attributes)) if row.attributes else None,
 }

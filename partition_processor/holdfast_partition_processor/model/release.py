@@ -183,11 +183,15 @@ READINGS_FORMAT = 6
 HELD_PAUSES_FORMAT = 7
 """From this format on, pausing a paused invocation holds it. Introduced `RunJobItem.statuses`."""
 
+KEPT_CANCELLATIONS_FORMAT = 7
+"""Introduced `Stop.was_cancel_requested`. From this format on, a paused run that is reset stays cancelled."""
+
 SDK_RULES_BY_FORMAT = {6: 4, 7: 5}
 """The newest rules under which an app may begin a journal, for each format that leaders write; see `Open.rules`."""
 WAITING_CHANGES = (
     "Pausing an invocation that an error has paused holds it, so that remedies leave it alone.",
     "A step whose result can't be recorded returns a placeholder instead of failing.",
+    "A paused invocation that was cancelled stays cancelled when it is reset.",
 )
 """What operators are told about the features and fixes that need the newest format, or its rules."""
 

@@ -85,7 +85,7 @@ async def run_advised(node, why, start):
     await command(node, *re.findall(rf"`holdfast ({start} [^`]+)`", why)[0].split())
 
 
-async def test_a_cancelled_mismatch_ends_without_new_work_and_a_reset_says_that_it_would_go_on(node):
+async def test_a_cancelled_mismatch_ends_without_new_work_and_a_reset_says_whether_it_would_go_on(node):
     ran = []
     old, new = release("cancelled", ["pack 7"], ran), release("cancelled", ["pack"], ran)
     async with rolled(node, old, new, {"order": "suspended"}) as (_, sent):
@@ -96,7 +96,7 @@ async def test_a_cancelled_mismatch_ends_without_new_work_and_a_reset_says_that_
         await reach(node, "cancelled", {"order": ("paused", "cancelled-1")})
         dry_run, refused = [order.id, "--from", "4", "--force", "--dry-run"], [order.id, "--from", "1"]
         for arguments in (dry_run, refused, ["--service", "cancelled", "--status", "paused"]):
-            assert "drops the cancellation" in node.cli("invocations", "reset", *arguments).err
+            assert "stays cancelled" in node.cli("invocations", "reset", *arguments).err
         await run_advised(node, why, "invocations kill")
         await reach(node, "cancelled", {})
         assert ran == ["charge", "pack 7"]

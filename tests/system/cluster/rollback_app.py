@@ -46,6 +46,18 @@ async def rated(ctx: Context, key: str) -> None:
     await ctx.run(act, "rated", key)
 
 
+@jobs.handler
+async def reminder(ctx: Context, key: str) -> str:
+    """Wait again after a cancellation, so that an operator can pause and reset a run that is cancelled."""
+    try:
+        await ctx.run(act, "waiting", key)
+        await ctx.signal("go", str)
+    except TerminalError:
+        await ctx.signal("end", str)
+        return "cancelled"
+    return "reminded"
+
+
 @orders.main
 async def order(ctx: WorkflowContext) -> dict[str, bool]:
     """Sleep in the middle of a saga until a client decides, and return which of this release's features it had."""

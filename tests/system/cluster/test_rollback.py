@@ -94,6 +94,19 @@ class Shop:
         self.request(f"/orders/{key}/decide", ships(key), key)
         return set(self.request(f"/restate/workflow/orders/{key}/attach", method="GET").values())
 
+    def reset_cancelled(self, key):
+        """Cancel, pause and reset a reminder, and return its result."""
+        sent = self.request("/jobs/reminder/send", key, key)["invocationId"]
+        eventually(lambda: f"waiting {key}" in self.effects(), f"{key} has begun", SECONDS_MAX / 4)
+        self.ask("invocations", "cancel", sent)
+        self.ask("invocations", "pause", sent)
+        paused = "invocations", "list", "--status", "paused"
+        eventually(lambda: sent in str(self.ask(*paused)), f"{key} is paused", SECONDS_MAX / 4)
+        self.ask("invocations", "reset", sent, "--from", "1", "--force", "--idempotency-key", key)
+        for name in ("go", "end"):  # The first one may end it.
+            run_cli("invocations", "signal", sent, name, '""', "--address", self.cluster.grpc[0])
+        return self.request(f"/restate/invocation/{sent}/attach", method="GET")
+
     def effects(self):
         return Counter(self._ledger.read_text().splitlines())
 
@@ -255,6 +268,7 @@ def test_a_single_server_reports_its_period_which_a_restore_and_a_recovery_begin
     assert shown.code == 0
     assert all(each in shown.out for each in (PREVIOUS_VERSION, *status["waiting_changes"]))
     eventually(lambda: status["summary"] in log_of_this_release(node), "the node logs the period")
+    assert shop.reset_cancelled("early") == "reminded"
     shop.ask("backup", "now")
     node.stop()
     shutil.copytree(cluster.data(0), tmp_path / "survivor")
@@ -285,6 +299,7 @@ def test_a_single_server_reports_its_period_which_a_restore_and_a_recovery_begin
     eventually(lambda: "FinishUpgrade" in str(shop.ask("audit")), "the finish is audited")
     assert not shop.ask("cluster", "finish-upgrade")["changed"]
     assert shop.end("open-0") == {False}
+    assert shop.reset_cancelled("late") == "cancelled"
 
 
 @pytest.mark.slow

@@ -34,6 +34,7 @@ from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.framing import MessageType
 from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.remedy import LATEST
+from holdfast_proto.version import FINISH_UPGRADE
 
 STEP_CHARACTERS_MAX = 1_000
 STEPS_LISTED_MAX = 100
@@ -72,7 +73,7 @@ async def reset(
             needed = plan.needed_callees(partition.storage)
             gone = await find_gone(list(needed.values()))
             plan = plan.with_gone_callees([each for each, callee in needed.items() if callee in gone])
-        caveats = [_CANCELLATION_DROPPED.capitalize()] if _drops_cancellation(plan) else []
+        caveats = [note[0].upper() + note[1:] for note in _cancellation_notes(plan)]
         if mismatch is None and command.from_step and _was_interrupted(row):
             caveats.insert(0, _MISMATCH_CAVEAT)
         check_plan(planner, plan, request.force, caveats, _KNOWN_MISMATCH.format(mismatch) if mismatch else "")
@@ -132,16 +133,23 @@ def _was_interrupted(row: Invocation) -> bool:
     return row.status is Status.PAUSED or row.failure == KILLED
 
 
-def _drops_cancellation(plan: ResetPlan) -> bool:
-    """Return whether the reset forgets a cancellation that the handler has not carried out."""
-    return _was_interrupted(plan.run.row) and plan.run.cancellation is not None and plan.cut <= plan.run.reaction
+def _cancellation_notes(plan: ResetPlan) -> Iterator[str]:
+    """Say what becomes of a cancellation that the handler has not carried out."""
+    run = plan.run
+    if plan.cancellations:
+        yield "it was cancelled, and stays cancelled: its handler gets the cancellation after the kept steps"
+        if done := [each for each in plan.repeated_work if run.has_succeeded(each)]:
+            yield f"the new run does not know that {listed(done)} has run, so you may have to undo that by hand"
+    elif _was_interrupted(run.row) and run.cancellation is not None and plan.cut <= run.reaction:
+        yield _CANCELLATION_DROPPED
+        if run.row.status is Status.PAUSED and run.requested_cancellations:
+            yield f"a reset keeps a cancellation only after {FINISH_UPGRADE}"
 
 
 def _notes(planner: Planner, plan: ResetPlan) -> Iterator[str]:
     """Yield what may surprise an operator about a reset that is safe."""
     run, row, now_ms = plan.run, plan.run.row, planner.now_ms
-    if _drops_cancellation(plan):
-        yield _CANCELLATION_DROPPED
+    yield from _cancellation_notes(plan)
     due = [
         each
         for each in run.commands

@@ -21,6 +21,10 @@ if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
 
 NAMES_SHOWN_MAX = 12
+_CANCELLED_WORK = (
+    "if an invocation has ended as cancelled, a reset drops the cancellation, and its work goes on; a paused one stays "
+    "cancelled, unless an upgrade of the cluster is unfinished"
+)
 
 
 @click.command(short_help="Run failed invocations again from a step.", epilog=bulk_actions.SELECTION_HELP)
@@ -70,7 +74,7 @@ def reset(
         if idempotency_key is not None:
             raise CommandFailed("--idempotency-key needs a single ID, without filters, --rate and --detach", USAGE)
         if not as_json:  # A bulk action does not return the warnings of each reset.
-            click.echo("if an invocation was cancelled, a reset drops the cancellation, and its work goes on", err=True)
+            click.echo(_CANCELLED_WORK, err=True)
         bulk_actions.run(
             replace(bulk_actions.RESET, fields=fields), ids, options=filters, yes=yes, address=address, as_json=as_json
         )

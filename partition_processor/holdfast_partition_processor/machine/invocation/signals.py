@@ -32,7 +32,11 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, SuspendAttempt
 from holdfast_partition_processor.model.invocation import Status
-from holdfast_partition_processor.model.release import SHARED_WORK_FORMAT, SIGNAL_RECORDS_FORMAT
+from holdfast_partition_processor.model.release import (
+    KEPT_CANCELLATIONS_FORMAT,
+    SHARED_WORK_FORMAT,
+    SIGNAL_RECORDS_FORMAT,
+)
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import SIGNAL_CANCEL, SIGNAL_FIRST_AWAKEABLE, MessageType
 
@@ -181,6 +185,13 @@ def was_just_cancelled(context: ApplyContext, update: InvocationUpdate) -> bool:
 
 
 def request_cancel(context: ApplyContext, update: InvocationUpdate, signal: pb.Notification) -> None:
+    """Cancel an invocation that has started, because somebody has asked for that."""
+    if update.row.stop is not None and context.format >= KEPT_CANCELLATIONS_FORMAT:
+        update.row = replace(update.row, stop=replace(update.row.stop, was_cancel_requested=True))
+    append_cancel(context, update, signal)
+
+
+def append_cancel(context: ApplyContext, update: InvocationUpdate, signal: pb.Notification) -> None:
     """Append a cancel signal to the journal of an invocation that has started, and wake the handler to see it."""
     if update.row.status is Status.INVOKED and update.row.pause_requested:
         context.actions.append(SuspendAttempt(update.id, update.row.attempt, wanted=False))

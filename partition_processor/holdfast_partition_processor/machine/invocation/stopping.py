@@ -25,7 +25,7 @@ from holdfast_partition_processor.machine.invocation.queries import pending_call
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.model.command import AttemptFailed, Failure, Pause, Retry
 from holdfast_partition_processor.model.invocation import Invocation, LastFailure, Status, Stop
-from holdfast_partition_processor.model.release import CLEANUP_FORMAT
+from holdfast_partition_processor.model.release import CLEANUP_FORMAT, KEPT_CANCELLATIONS_FORMAT
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.endings import DEADLINE_CODE, DEADLINE_KEY, UNDO_UNFINISHED, StandingWork
 from holdfast_proto.framing import SIGNAL_CANCEL
@@ -102,9 +102,10 @@ def abandon(context: ApplyContext, update: InvocationUpdate, last: LastFailure) 
 
 
 def _stop(context: ApplyContext, update: InvocationUpdate, cause: Failure) -> None:
-    update.row = replace(update.row, stop=Stop(cause, update.commands, update.row.attempt))
+    was_requested = update.row.was_cancel_requested and context.format >= KEPT_CANCELLATIONS_FORMAT
+    update.row = replace(update.row, stop=Stop(cause, update.commands, update.row.attempt, was_requested))
     if update.row.status is not Status.INVOKED:
         update.save(context, update.row.status, retry_count=0, unreached=0, failed_in_steps=0, failed_steps=())
     metadata = [pb.FailureMetadata(key=key, value=value) for key, value in cause.metadata]
     failure = pb.Failure(code=cause.code & 0xFFFFFFFF, message=cause.message, metadata=metadata)
-    signals.request_cancel(context, update, pb.Notification(signal_id=SIGNAL_CANCEL, failure=failure))
+    signals.append_cancel(context, update, pb.Notification(signal_id=SIGNAL_CANCEL, failure=failure))

@@ -46,6 +46,7 @@ from holdfast_partition_processor.model.command import HandlerType
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.release import (
     FAILURE_CAUSES_FORMAT,
+    KEPT_CANCELLATIONS_FORMAT,
     KEPT_FAILURES_FORMAT,
     MARKED_STEPS_FORMAT,
     STANDING_WORK_FORMAT,
@@ -90,6 +91,8 @@ class ResetPlan:
     """Whether work may have been undone outside a saga, while the references stay the same."""
     standing_steps: tuple[int, ...] = ()
     """As in `ResetPoint`."""
+    cancellations: frozenset[Entry] = frozenset()
+    """The cancel signals that the new run gets wherever the cut is."""
 
     @property
     def has_new_references(self) -> bool:
@@ -207,6 +210,7 @@ def _plan(planner: Planner, from_step: str) -> ResetPlan:
     if row.status is Status.COMPLETED and row.failure is None:
         doubts.append("it has succeeded")
     may_be_undone = bool(aftermath.cleanup) or aftermath.failure_handler is not None
+    stays_cancelled = row.status is Status.PAUSED and log_format >= KEPT_CANCELLATIONS_FORMAT
     return ResetPlan(
         run,
         cut,
@@ -216,6 +220,7 @@ def _plan(planner: Planner, from_step: str) -> ResetPlan:
         doubts=tuple(doubts),
         may_keep_undone_work=may_be_undone and not renews,
         standing_steps=run.keys_of(aftermath.standing),
+        cancellations=run.requested_cancellations if stays_cancelled else frozenset(),
     )
 
 

@@ -135,6 +135,18 @@ class RecordedRun:
         return min(max(self.cancellation.index, after_unaware), self.end)
 
     @cached_property
+    def requested_cancellations(self) -> frozenset[Entry]:
+        """The cancel signals that somebody has asked for. Only those of a `Stop` and of an event carry a cause."""
+        row = self.row
+
+        def is_from_event(signal: Entry) -> bool:
+            is_stop = row.stop is not None and signal.message.failure.message == row.stop.cause.message
+            return row.was_cancel_requested and not is_stop
+
+        signals = (each for each in self.entries if each.is_cancellation)
+        return frozenset(each for each in signals if not each.is_failure or is_from_event(each))
+
+    @cached_property
     def acts(self) -> list[Entry]:
         """The `steps` and `messages` in the journal's order, without the undos of sagas."""
         acts = sorted((*self.steps, *self.messages()), key=attrgetter("index"))

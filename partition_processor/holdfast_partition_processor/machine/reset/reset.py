@@ -11,6 +11,9 @@ run keeps the entries before the cut, and of the later ones the signals and the 
 incarnation with a new creation time, so its deadline counts from the reset. `plan` chooses the cut and refuses what is
 unsafe, and `earlier_runs` keeps the old run visible.
 
+A run that has not ended keeps the cancellations that somebody has asked for, since the reset only repairs it. To reset
+a run that has ended is to decide anew, so that drops them.
+
 A kept call without a result gets that of its callee. If the callee has failed, as when it was killed or cancelled with
 its caller, it is reset too. If it is no longer retained, the new run pauses; see `gone_callees`.
 """
@@ -150,6 +153,8 @@ def _reset(
     )
     origin = waits.origin_after_reset(context, row, was_undone=bool(plan.run.undos_dropped_at(plan.cut)))
     new_row = replace(_new_row(context, row, record, deployment), origin=origin).with_extras(holds=old.row.holds)
+    if plan.cancellations:
+        new_row = replace(new_row, cancelled_ms=context.now_ms)
     storage.put_invocation(old.sub, new_row)
     new = load(context, row.id)
     assert new is not None, "its row was just stored"
@@ -280,10 +285,12 @@ def _new_row(context: ApplyContext, row: Invocation, record: Reset, deployment: 
 
 def _kept_entries(plan: ResetPlan) -> Iterator[Entry]:
     run = plan.run
-    yield from (each for each in run.entries[: plan.cut - 1] if not each.is_cancellation or plan.cut > run.reaction)
+    for entry in run.entries[: plan.cut - 1]:
+        if not entry.is_cancellation or entry in plan.cancellations or plan.cut > run.reaction:
+            yield entry
     for entry in run.entries[plan.cut - 1 :]:
         if entry.code == M.SIGNAL:
-            if not entry.is_cancellation:
+            if not entry.is_cancellation or entry in plan.cancellations:
                 yield entry
         elif not entry.is_command:
             command = run.command_of.get(entry.message.completion_id)
@@ -340,7 +347,9 @@ def _give_back_events(context: ApplyContext, plan: ResetPlan) -> None:
 
 
 def _await_results(context: ApplyContext, new: InvocationUpdate, plan: ResetPlan) -> None:
-    """Arrange for the reopened commands to get their results. The handler itself runs a step again."""
+    """Arrange for the reopened commands to get their results. The handler itself runs a step again.
+
+    A run that stays cancelled does not reset the callees that it had called before it saw the cancellation."""
     run = plan.run
     cancelled, may_pause = run.cancelled_callees(plan.cut), context.format >= GONE_CALLEES_FORMAT
     for command in run.commands[: run.commands_before(plan.cut)]:
@@ -353,7 +362,7 @@ def _await_results(context: ApplyContext, new: InvocationUpdate, plan: ResetPlan
             sink = c.ResponseSink(new.id, number, M.CALL_COMPLETION, new.row.incarnation)
             if new.is_completed(context, number):  # Its result came late.
                 continue
-            if callee in cancelled:
+            if callee in cancelled or (plan.cancellations and command.index < run.reaction):
                 context.send(c.Attach(decode_invocation_id(callee), sink, wait=True, follows_reset=may_pause))
             else:
                 context.send(c.ResetCallee(decode_invocation_id(callee), new.id, sink))

@@ -4059,12 +4059,15 @@ class ResetInvocationRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ID_FIELD_NUMBER: _builtins.int
+    ADVICE_AS_CALLS_FIELD_NUMBER: _builtins.int
     FROM_STEP_FIELD_NUMBER: _builtins.int
     DEPLOYMENT_FIELD_NUMBER: _builtins.int
     IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
+    advice_as_calls: _builtins.bool
+    """Refusals and warnings advise calls of the Python client instead of commands."""
     from_step: _builtins.str
     """The first step to run again: its name, or the number of its entry in the journal. By default, what has failed."""
     deployment: _builtins.str
@@ -4079,6 +4082,7 @@ class ResetInvocationRequest(_message.Message):
         self,
         *,
         id: _builtins.str = ...,
+        advice_as_calls: _builtins.bool = ...,
         from_step: _builtins.str = ...,
         deployment: _builtins.str = ...,
         idempotency_key: _builtins.str = ...,
@@ -4087,7 +4091,7 @@ class ResetInvocationRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deployment", b"deployment", "dry_run", b"dry_run", "force", b"force", "from_step", b"from_step", "id", b"id", "idempotency_key", b"idempotency_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice_as_calls", b"advice_as_calls", "deployment", b"deployment", "dry_run", b"dry_run", "force", b"force", "from_step", b"from_step", "id", b"id", "idempotency_key", b"idempotency_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

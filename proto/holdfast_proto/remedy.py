@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
+from enum import Enum, auto
 
 from holdfast_proto import admin_pb2 as pb
 
@@ -29,6 +31,42 @@ def as_command(remedy: pb.Remedy) -> str:
     options = [(name, value) for name, value in (("from", remedy.from_step), ("on", remedy.deployment)) if value]
     words = ["holdfast invocations", verb, remedy.invocation_id, _options(filter_parameters(remedy.filter) + options)]
     return " ".join(filter(None, words))
+
+
+def as_call(remedy: pb.Remedy, *arguments: str) -> str:
+    """Return the call of the Python client for a remedy of one invocation. ``arguments`` follow its own."""
+    assert remedy.invocation_id, "the client's methods for filters have other names"
+    words = [json.dumps(remedy.invocation_id)]
+    if step := remedy.from_step:
+        words.append(f"from_step={int(step) if step.isdecimal() else step!r}")
+    if remedy.deployment:
+        words.append(f"on={json.dumps(remedy.deployment)}")
+    return f"client.{pb.Job.Action.Name(remedy.action).lower()}({', '.join((*words, *arguments))})"
+
+
+class Notation(Enum):
+    """How the advice on a reset is written: for the command line, or for a script, which has only its client.
+
+    `apply` stores refusals with commands, so a change to those needs a new format.
+    """
+
+    COMMANDS = auto()
+    CALLS = auto()
+
+    def reset(self, invocation_id: str, entry: int | None = None, *, dry_run: bool = False) -> str:
+        remedy = pb.Remedy(
+            action=pb.Job.RESET, invocation_id=invocation_id, from_step="" if entry is None else str(entry)
+        )
+        flags = [self.flag("dry_run")] if dry_run else []
+        return as_call(remedy, *flags) if self is Notation.CALLS else " ".join((as_command(remedy), *flags))
+
+    def flag(self, parameter: str) -> str:
+        return f"{parameter}=True" if self is Notation.CALLS else f"--{parameter.replace('_', '-')}"
+
+    def start(self, entry: int | None = None) -> str:
+        """Return the option that sets the start of a reset, with its value if there is one."""
+        name, separator = ("from_step", "=") if self is Notation.CALLS else ("--from", " ")
+        return name if entry is None else f"{name}{separator}{entry}"
 
 
 def list_command(selection: pb.JobFilter) -> str:

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
 from holdfast._client.forks import Origin
 from holdfast._client.loop_thread import LoopThread
-from holdfast._embedded.advice import describe_retry, describe_work_left, for_script
+from holdfast._embedded.advice import describe_retry, describe_work_left, with_server_hint
 from holdfast._embedded.connection import ScriptConnection
 from holdfast._embedded.ctrl_c import CtrlCWatch
 from holdfast._embedded.journal import ScriptJournal
@@ -174,7 +174,7 @@ def _show(folder: Path, notice: Notice) -> None:
         text = describe_retry(
             notice.what,
             notice.invocation_id,
-            failure=for_script(notice.failure, folder),
+            failure=with_server_hint(notice.failure, folder),
             delay_ms=notice.delay_ms,
             has_replayed=notice.has_replayed,
         )

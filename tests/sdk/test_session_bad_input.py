@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import struct
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
 import grpc
@@ -185,3 +186,13 @@ async def answer_of(session: Any) -> bytes:
                 elif code == M.OUTPUT:
                     session.cancel()
                     return pb.OutputCommandMessage.FromString(data[begin:end]).value.content
+
+
+@pytest.mark.parametrize(("is_embedded", "advice"), [(False, "deployments register"), (True, "keep its old name")])
+async def test_the_advice_on_an_unknown_handler_suits_the_kind_of_app(
+    threads: list[WorkerThreads], is_embedded: bool, advice: str
+) -> None:
+    session = make_session(threads)
+    session.environment = replace(session.environment, is_embedded=is_embedded)
+    session.receive(flush(hello=HELLO, stream_ids=[GOOD], frames=[opening("gone")]))
+    assert advice in ep.Reset.FromString(dict(replies(session)[GOOD])[M.RESET]).message

@@ -1,49 +1,34 @@
 """Words the advice for a program that is its own operator.
 
-The node words its messages for the operator of a server, and stores some of them. It quotes each command in backticks,
-so `for_script` can adapt any of them, without a second wording beside each message.
+The node words the advice on a reset as calls of the client, because the connection asks for that. Other commands in
+its messages stay as they are, and `with_server_hint` says how to run them.
 """
 
 from __future__ import annotations
 
-import re
 import shlex
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
-from holdfast._serving.protocol import REGISTER_AGAIN
 from holdfast_proto import admin_pb2 as admin
+from holdfast_proto.remedy import as_call
 
 AFTER_PAUSE = "Fix the cause and start the program again; the invocation then continues after its last recorded step"
 _LIMIT_RETRIES = "The option retry=RetryPolicy(max_attempts=...) of the handler or the step limits the attempts"
-_CLIENT_COMMAND = re.compile(r"`holdfast invocations (reset|resume|cancel|kill) (\w+)((?: --from \d+| --dry-run)*)`")
-_PHRASES = {
-    "`--force`": "`force=True`",
-    "`--from`": "`from_step`",
-    REGISTER_AGAIN: "keep its old name with `name=` until its invocations have ended",
-}
 
 
-def for_script(text: str, folder: Path) -> str:
-    """Replace each command that the client has by its call, and say how the other commands reach the folder."""
-    text = _CLIENT_COMMAND.sub(_as_call, text)
-    for phrase, replacement in _PHRASES.items():
-        text = text.replace(phrase, replacement)
+def with_server_hint(text: str, folder: Path) -> str:
+    """If the text quotes a command, add how that reaches the folder. The text may be stored, so it has no fields."""
     if "`holdfast " not in text:
         return text
     server = f"holdfast server --data-dir {shlex.quote(str(folder))}"
     return f"{text}. That command needs a server: end this program, and start `{server}` first"
 
 
-def _as_call(command: re.Match[str]) -> str:
-    method, invocation_id, options = command.groups()
-    arguments = options.replace(" --from ", ", from_step=").replace(" --dry-run", ", dry_run=True")
-    return f'`client.{method}("{invocation_id}"{arguments})`'
-
-
 def start_over(invocation_id: str) -> str:
-    return f'To rerun from the start, call `client.kill("{invocation_id}")` once, and call the handler with a new key'
+    kill = as_call(admin.Remedy(action=admin.Job.KILL, invocation_id=invocation_id))
+    return f"To rerun from the start, call `{kill}` once, and call the handler with a new key"
 
 
 def if_result_was_wrong(invocation_id: str) -> str:
@@ -73,7 +58,6 @@ def describe_stored(invocation: admin.Invocation) -> str:
         f"{'idempotency_key' if invocation.idempotency_key else 'key'}"
     )
     if invocation.failed:
-        text += (
-            f'. To continue from its failure with the present code, first call `client.reset("{invocation.id}")` once'
-        )
+        reset = as_call(admin.Remedy(action=admin.Job.RESET, invocation_id=invocation.id))
+        text += f". To continue from its failure with the present code, first call `{reset}` once"
     return text

@@ -13,7 +13,7 @@ from holdfast._calls.wire import from_failure
 from holdfast._client.credentials import Credentials
 from holdfast._client.ingress import IngressConnection
 from holdfast._client.management import Management
-from holdfast._embedded.advice import AFTER_PAUSE, describe_stored, for_script, if_result_was_wrong
+from holdfast._embedded.advice import AFTER_PAUSE, describe_stored, if_result_was_wrong, with_server_hint
 from holdfast._sdk_logger import SdkLogger
 from holdfast.ingress_errors import IngressError, InvocationPaused
 from holdfast_proto import admin_pb2 as admin
@@ -33,7 +33,7 @@ class OriginalError(Exception):
 
 
 class ScriptConnection(IngressConnection):
-    """Explains paused work and stored outcomes, and adapts the node's advice."""
+    """Explains paused work and stored outcomes, and asks for advice that a script can follow."""
 
     def __init__(self, address: str, folder: Path, block_began_ms: int) -> None:
         super().__init__(address, Credentials(), DEFAULT_NAME)
@@ -63,9 +63,11 @@ class ScriptConnection(IngressConnection):
                 yield batch
 
     async def administer(self, method: str, request: Message, *, safe_to_repeat: bool) -> Any:
+        if isinstance(request, admin.ResetInvocationRequest):
+            request.advice_as_calls = True
         response = await self._explained(super().administer(method, request, safe_to_repeat=safe_to_repeat))
         if isinstance(response, admin.ResetInvocationResponse):
-            response.warnings[:] = [for_script(each, self._folder) for each in response.warnings]
+            response.warnings[:] = [with_server_hint(each, self._folder) for each in response.warnings]
         return response
 
     async def _explained(self, request: Awaitable[T]) -> T:
@@ -73,12 +75,12 @@ class ScriptConnection(IngressConnection):
             return await request
         except IngressError as error:
             if error.code != WORK_PAUSED:
-                error.message = for_script(error.message, self._folder)
+                error.message = with_server_hint(error.message, self._folder)
                 error.args = (error.message,)
                 raise
             paused_id, _, summary = error.message.partition(" ")
             detail = await self._look_up(paused_id)
-            failure = for_script(detail.invocation.last_failure, self._folder)
+            failure = with_server_hint(detail.invocation.last_failure, self._folder)
             message = (
                 f"{paused_id} {summary}. {AFTER_PAUSE}. {if_result_was_wrong(paused_id)}.\nIt failed with: {failure}"
             )

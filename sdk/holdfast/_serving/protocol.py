@@ -21,8 +21,9 @@ NOT_THE_LEADER = "another node leads the partition now"
 NO_DISCOVER_REQUEST = "the request is not a DiscoverRequest"
 
 
-def describe_unknown_handler(service: str, handler: str) -> str:
-    return f"this endpoint does not serve {service}/{handler}: if the handler was renamed, {REGISTER_AGAIN}"
+def describe_unknown_handler(service: str, handler: str, *, is_embedded: bool = False) -> str:
+    advice = "keep its old name with `name=` until its invocations have ended" if is_embedded else REGISTER_AGAIN
+    return f"this endpoint does not serve {service}/{handler}: if the handler was renamed, {advice}"
 
 
 def describe_other_version(opening: ep.Open) -> str:

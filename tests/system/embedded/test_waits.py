@@ -1,6 +1,7 @@
 """Which waits of a script end when a failure pauses work, and which go on."""
 
 import asyncio
+import re
 import socket
 from contextlib import suppress
 
@@ -137,6 +138,22 @@ async def unstorable(ctx: Context) -> None:
     await ctx.run(connect)
 
 
+shipments: list[str] = []
+
+
+def ship() -> None:
+    shipments.append("ship")
+    if shipments.count("ship") == 1:
+        raise TerminalError("the depot is closed")
+
+
+@jobs.handler
+async def order(ctx: Context) -> None:
+    await ctx.run(lambda: shipments.append("charge"))
+    ctx.send(falls_back)
+    await ctx.run(ship)
+
+
 @pytest.fixture(scope="module")
 def client(tmp_path_factory):
     with Embedded([jobs, account, flow, cart], tmp_path_factory.mktemp("data"), timeout=60) as opened:
@@ -245,3 +262,15 @@ async def test_an_async_program_learns_that_its_edits_do_not_fit_the_unfinished_
             await client.signal(each.id, "word", "go")
             with pytest.raises(InvocationPaused):
                 await client.attach(each.id, timeout=60)
+
+
+def test_a_refused_reset_advises_a_call_that_works_as_printed(client):
+    shipments.clear()
+    handle = client.send(order)
+    with pytest.raises(TerminalError):
+        handle.result()
+    with pytest.raises(IngressError, match="`force=True`") as refused:
+        client.reset(handle.id, from_step=1)
+    eval(re.findall(r"`(client\..*?)`", refused.value.message)[0], {"client": client})  # noqa: S307
+    client.attach(handle.id)
+    assert shipments == ["charge", "ship", "ship"]

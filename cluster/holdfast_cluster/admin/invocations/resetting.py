@@ -33,17 +33,17 @@ from holdfast_partition_processor.model.release import GONE_CALLEES_FORMAT
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.framing import MessageType
 from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.remedy import LATEST
+from holdfast_proto.remedy import LATEST, Notation
 from holdfast_proto.version import FINISH_UPGRADE
 
 STEP_CHARACTERS_MAX = 1_000
 STEPS_LISTED_MAX = 100
 _KEY_BYTES = 12
 _MISMATCH_CAVEAT = (
-    "But after a journal mismatch, a reset that keeps the entry that differs fails again: pass that entry to `--from`, "
+    "But after a journal mismatch, a reset that keeps the entry that differs fails again: pass that entry to `{}`, "
     "even if that has to be forced"
 )
-_KNOWN_MISMATCH = "The code does not match entry {0}, so `--from {0}` is the latest start that repairs the mismatch"
+_KNOWN_MISMATCH = "The code does not match entry {}, so `{}` is the latest start that repairs the mismatch"
 _CANCELLATION_DROPPED = (
     "it was cancelled, but this reset drops the cancellation, so its work will go on; `kill` ends an invocation "
     "without running its code"
@@ -66,8 +66,9 @@ async def reset(
     command, now_ms = reset_command(catalog, row, request), partition.clock_ms()
     storage = partition.storage
     mismatch = entry_of_failure(row, storage) if stay is None else entry_of_check(row, storage, stay)
+    notation = Notation.CALLS if request.advice_as_calls else Notation.COMMANDS
     try:
-        planner = Planner(storage, row, now_ms)
+        planner = Planner(storage, row, now_ms, notation=notation)
         plan = planner.plan(command.from_step)
         if planner.log_format >= GONE_CALLEES_FORMAT:
             needed = plan.needed_callees(partition.storage)
@@ -75,8 +76,9 @@ async def reset(
             plan = plan.with_gone_callees([each for each, callee in needed.items() if callee in gone])
         caveats = [note[0].upper() + note[1:] for note in _cancellation_notes(plan)]
         if mismatch is None and command.from_step and _was_interrupted(row):
-            caveats.insert(0, _MISMATCH_CAVEAT)
-        check_plan(planner, plan, request.force, caveats, _KNOWN_MISMATCH.format(mismatch) if mismatch else "")
+            caveats.insert(0, _MISMATCH_CAVEAT.format(notation.start()))
+        offer = _KNOWN_MISMATCH.format(mismatch, notation.start(mismatch)) if mismatch else ""
+        check_plan(planner, plan, request.force, caveats, offer)
     except ResetRefused as refused:
         raise refusal_of(
             Reply(request=0, outcome=refused.outcome, detail=refused.detail), request.id, TOO_EARLY
@@ -150,6 +152,7 @@ def _notes(planner: Planner, plan: ResetPlan) -> Iterator[str]:
     """Yield what may surprise an operator about a reset that is safe."""
     run, row, now_ms = plan.run, plan.run.row, planner.now_ms
     yield from _cancellation_notes(plan)
+    start = planner.notation.start
     due = [
         each
         for each in run.commands
@@ -162,15 +165,15 @@ def _notes(planner: Planner, plan: ResetPlan) -> Iterator[str]:
         yield f"the timer of {listed(due)} is kept and has run out; to start it again, reset from its entry"
     if _was_interrupted(row) and row.retry_count and plan.cut == run.end and not plan.repeated_steps:
         yield (
-            "the whole journal is kept, so a journal mismatch would recur; in that case, `--from` must name the entry "
-            "that differs"
+            f"the whole journal is kept, so a journal mismatch would recur; in that case, `{start()}` must name the "
+            "entry that differs"
         )
     unblamed = unblamed_failures(run)
     survived = first_survived_failure(run, plan.repeated_work, planner.cause)
     if survived is not None and (received := run.received_after(survived)):
         yield (
             f"it received {listed(received)} after {run.command_of[survived.message.completion_id]} had failed, so "
-            f"that work may have been done another way; `--from {run.end}` keeps the failure"
+            f"that work may have been done another way; `{start(run.end)}` keeps the failure"
         )
     elif retried := [each for each in plan.repeated_work if each in unblamed]:
         yield (
@@ -180,4 +183,4 @@ def _notes(planner: Planner, plan: ResetPlan) -> Iterator[str]:
     if not plan.repeated_steps and plan.cut == row.output_index and run.cancellation is None:
         yield "no step runs again, so the handler ends as before unless its code has changed"
         if caught := [each for each in run.steps if run.result_of(each) in planner.cause.caught]:
-            yield f"the handler has caught the failure of {listed(caught)}, which is kept; `--from` runs it again"
+            yield f"the handler has caught the failure of {listed(caught)}, which is kept; `{start()}` runs it again"

@@ -54,6 +54,7 @@ from holdfast_partition_processor.model.release import (
 from holdfast_proto.endings import StandingWork, reasons_for
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
+from holdfast_proto.remedy import Notation
 
 RESETS_MAX = 100
 """The most resets of one invocation, since its row and each of its attempts carry them all."""
@@ -148,11 +149,18 @@ class ResetPlan:
 class Planner:
     """Plans resets of one invocation. ``with_caller`` is true for `ResetCallee`. Raises ResetRefused."""
 
-    def __init__(self, storage: t.Storage, row: Invocation, now_ms: int, with_caller: bool = False) -> None:
+    def __init__(
+        self,
+        storage: t.Storage,
+        row: Invocation,
+        now_ms: int,
+        with_caller: bool = False,
+        notation: Notation = Notation.COMMANDS,
+    ) -> None:
         _check_row(storage, row)
         self.storage = kept_state.as_restored(storage, row)
         _check_failure_handler_has_ended(self.storage, row)
-        self.now_ms, self.with_caller = now_ms, with_caller
+        self.now_ms, self.with_caller, self.notation = now_ms, with_caller, notation
         self.log_format = storage.get(t.META, b"", t.FORMAT) or 0
         self.run = _read_run(self.storage, row)
         self.cause = find_cause(self.run, self.log_format)
@@ -166,7 +174,7 @@ class Planner:
                 raise
             run, start = self.run, refused.start
             steps = listed(_repeated_work(run, start, frozenset(_reopened(run, start, None)))) or "no step"
-            command = f"holdfast invocations reset {encode_invocation_id(run.row.id)} --from {start} --dry-run"
+            command = self.notation.reset(encode_invocation_id(run.row.id), start, dry_run=True)
             advice = f"That would run {steps} again. Check it with `{command}`"
             raise ResetRefused(refused.outcome, f"{refused.detail}. {advice}") from None
 

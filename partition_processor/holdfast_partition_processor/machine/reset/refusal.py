@@ -33,7 +33,7 @@ def check_plan(planner: Planner, plan: ResetPlan, force: bool, caveats: Sequence
     if planner.log_format < FAILURE_CAUSES_FORMAT:
         sentences = [problem, *advice, f"{'Otherwise check' if advice else 'Check'} that, and then pass force"]
     else:
-        last = "To reset it anyway, check that the risk is not real, and add `--force`"
+        last = f"To reset it anyway, check that the risk is not real, and add `{planner.notation.flag('force')}`"
         if planner.with_caller:
             last += " to a reset of the callee; then reset the caller again"
         offer = offer or _safe_command(planner, plan)
@@ -50,26 +50,26 @@ def _repetition(plan: ResetPlan) -> str:
 
 
 def _safe_command(planner: Planner, refused: ResetPlan) -> str:
-    run, cause = planner.run, planner.cause
+    run, cause, notation = planner.run, planner.cause, planner.notation
     invocation = encode_invocation_id(run.row.id)
-    command = f"holdfast invocations reset {invocation}"
     default = _other_plan(planner, refused, "")
-    for other, option in ((default, ""), (_other_plan(planner, refused, "1"), " --from 1")):
+    for other, entry in ((default, None), (_other_plan(planner, refused, "1"), 1)):
         if other is not None and not other.doubts and (other.renews or not _finished(other)):
-            return f"Use `{command}{option}` instead, which is safe and would {_repetition(other)}"
+            return f"Use `{notation.reset(invocation, entry)}` instead, which is safe and would {_repetition(other)}"
     if default is not None and _finished(refused) and not _finished(default):
-        return f"To keep the finished steps, use `{command}`, which says what is left to check"
+        return f"To keep the finished steps, use `{notation.reset(invocation)}`, which says what is left to check"
     # With the whole journal, a handler that has let a failure through would only fail again.
     may_have_recovered = run.row.output_index and run.row.failure is not None and not cause.is_certain
     has_gone_on = _finished(refused) or (cause.entry is not None and run.received_after(cause.entry))
     if may_have_recovered and has_gone_on and _other_plan(planner, refused, str(run.end)) is not None:
         return (
-            f"If the fault was in the handler's own code, keep all results, including failures, with `{command} "
-            f"--from {run.end}`"
+            "If the fault was in the handler's own code, keep all results, including failures, with "
+            f"`{notation.reset(invocation, run.end)}`"
         )
     if run.row.has_failed_its_caller and not planner.with_caller:
-        return f"Reset its caller instead, with `holdfast invocations reset {encode_invocation_id(run.row.by_id)}`"
-    return f"First see what it has done with `holdfast invocations describe {invocation}`; `--from` sets another start"
+        return f"Reset its caller instead, with `{notation.reset(encode_invocation_id(run.row.by_id))}`"
+    describe = f"holdfast invocations describe {invocation}"
+    return f"First see what it has done with `{describe}`; `{notation.start()}` sets another start"
 
 
 def _other_plan(planner: Planner, refused: ResetPlan, from_step: str) -> ResetPlan | None:

@@ -389,7 +389,7 @@ class AttemptStream:
         elif opening.protocol_version != PROTOCOL_VERSION:
             self.refuse(415, describe_other_version(opening))
         elif definition is None:
-            self.refuse(404, describe_unknown_handler(opening.service, opening.handler))
+            self.refuse(404, describe_unknown_handler(*self._handler, is_embedded=session.environment.is_embedded))
         elif len(session.streams) > STREAMS_MAX:
             self.refuse(429, f"this endpoint runs {STREAMS_MAX} attempts already")
         else:

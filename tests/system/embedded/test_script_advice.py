@@ -40,7 +40,7 @@ def test_a_call_has_the_step_and_the_deployment_of_its_remedy():
 def test_the_advice_on_a_reset_names_options_only_through_its_notation():
     paths = [ROOT / "cluster/holdfast_cluster/admin/invocations/resetting.py"]
     paths += (ROOT / "partition_processor/holdfast_partition_processor/machine/reset").glob("*.py")
-    assert not [path.name for path in paths if re.search(r"(?<!`)`(--|holdfast invocations reset)", path.read_text())]
+    assert not [path.name for path in paths if has_message(path, re.compile("`--|holdfast invocations reset"))]
 
 
 def test_any_other_command_comes_with_the_way_to_run_it():
@@ -49,16 +49,18 @@ def test_any_other_command_comes_with_the_way_to_run_it():
     assert with_server_hint("the key is too long", Path("/data")) == "the key is too long"
 
 
-def gives_server_advice(path):
-    if not SERVER_ADVICE.search(source := path.read_text()):
+def has_message(path, pattern):
+    if not pattern.search(source := path.read_text()):
         return False
     nodes = list(ast.walk(ast.parse(source)))
     docstrings = {each.value for each in nodes if isinstance(each, ast.Expr)}
     texts = (str(each.value) for each in nodes if isinstance(each, ast.Constant) and each not in docstrings)
-    return any(" " in text and SERVER_ADVICE.search(text) for text in texts)
+    return any(" " in text and pattern.search(text) for text in texts)
 
 
 def test_the_code_that_runs_handlers_gives_no_advice_that_needs_a_server():
     folders = [ROOT / "sdk/holdfast" / name for name in ("_values", "_calls", "_handler", "_transactions", "agents")]
     paths = (path for folder in folders for path in folder.rglob("*.py") if path.parent.name != "replay")
-    assert {path.name for path in paths if gives_server_advice(path)} == {"mismatch.py"}  # `ScriptJournal` replaces it.
+    assert {path.name for path in paths if has_message(path, SERVER_ADVICE)} == {
+        "mismatch.py"
+    }  # `ScriptJournal` replaces it.

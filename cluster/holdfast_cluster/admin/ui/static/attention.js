@@ -46,13 +46,7 @@ const inOtherNamespace = one => asWorded(one, h("a.button", { href: api.rootOf(o
 
 /** Renders a trouble in the node's own words. */
 const asWorded = ({ kind, namespace, subject, severity, summary, remedy }, side, links = true) =>
-	item(
-		`${kind} ${namespace} ${subject}`,
-		severity === "note" ? ["pending", "pending"] : ALARM,
-		richText(summary, links),
-		h("span.whole", richText(remedy, links)),
-		side
-	);
+	item(`${kind} ${namespace} ${subject}`, severity === "note" ? ["pending", "pending"] : ALARM, richText(summary, links), h("span.whole", richText(remedy, links)), side);
 
 function trouble(one, load) {
 	const { kind, service, handler, invocations: n } = one;
@@ -80,7 +74,10 @@ function trouble(one, load) {
 		case "release_crashing":
 			return asWorded(one, one.previous_version && coversNamespace() ? rollBackButton(one.previous_version, load) : button("deployments", "Deployments"));
 		case "mostly_failing":
-			return asWorded(one, [button(`invocations?${new URLSearchParams({ status: "failed", cause: "failed_by_error", service, handler })}`, "Show the failures"), one.repair && remedyButton(one, "Reset", load)]);
+			return asWorded(one, [
+				button(`invocations?${new URLSearchParams({ status: "failed", cause: "failed_by_error", service, handler })}`, "Show the failures"),
+				one.repair && remedyButton(one, "Reset", load)
+			]);
 		case "queue_stuck":
 			return asWorded(one, button(`invocations?${new URLSearchParams({ status: "running" })}`, "Show what runs"));
 		case "empty_beside_backup":
@@ -154,7 +151,13 @@ function handlerTrouble(one, lasts, why, load) {
 	}[kind];
 	const action = repair ? n > 0 && remedyButton(one, kind === "paused" ? "Resume" : "Retry now", load) : button(to, "Show");
 	const rollBack = previous_version && coversNamespace() && rollBackButton(previous_version, load);
-	return item(`${kind} ${name} ${!repair} ${one.failure_code} ${one.failed_step}`, SHAPES[kind] ?? ALARM, [link(to, {}, h("b", name)), words, lasts], why, rollBack ? [rollBack, action] : action);
+	return item(
+		`${kind} ${name} ${!repair} ${one.failure_code} ${one.failed_step}`,
+		SHAPES[kind] ?? ALARM,
+		[link(to, {}, h("b", name)), words, lasts],
+		why,
+		rollBack ? [rollBack, action] : action
+	);
 }
 
 /** Renders a list item for an object with a long queue, which need not be a problem. */

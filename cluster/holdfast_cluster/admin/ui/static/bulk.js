@@ -98,7 +98,10 @@ async function jobDialog(verb, filter, { repeats = false, advised } = {}) {
 	try {
 		if (["resume", "reset", "restart"].includes(action)) {
 			const { groups } = await previewJob({ action, filter });
-			choice = await deploymentField(groups.map(one => ({ target_service_name: one.service, pinned_deployment_id: one.deployment_id })), advised);
+			choice = await deploymentField(
+				groups.map(one => ({ target_service_name: one.service, pinned_deployment_id: one.deployment_id })),
+				advised
+			);
 		}
 	} catch (error) {
 		return toast(`Nothing was changed: ${error.message}`) ?? null;

@@ -176,7 +176,8 @@ export default function invocation({ parts: [id], draw, load, go }) {
 			h(
 				"div.actions",
 				{ role: "toolbar", label: "Actions" },
-				may("operate", row.target_service_name) && fits.map(([verb]) => actionButton("operate", actionLabel(verb, 1), () => act(verb, row), { class: verb === "resume" && row.status !== "suspended" && "primary" })),
+				may("operate", row.target_service_name) &&
+					fits.map(([verb]) => actionButton("operate", actionLabel(verb, 1), () => act(verb, row), { class: verb === "resume" && row.status !== "suspended" && "primary" })),
 				!row.completed_at && may("call", row.target_service_name) && actionButton("call", "Signal…", () => sendSignal(row).then(load))
 			)
 		);

@@ -177,8 +177,7 @@ export function toast(text) {
 /** The permissions of the current token. A node without tokens allows everything. */
 export const permits = {};
 /** Returns whether the grants that give `right` cover `service`. Without a service, any will do. */
-const reaches = (right, service) =>
-	!service || (permits.servicesOf?.[right]?.some(one => (one.endsWith("*") ? service.startsWith(one.slice(0, -1)) : service === one)) ?? true);
+const reaches = (right, service) => !service || (permits.servicesOf?.[right]?.some(one => (one.endsWith("*") ? service.startsWith(one.slice(0, -1)) : service === one)) ?? true);
 /** Returns whether the token has `permission`, which is call, read, operate or administer, for `service` or else for any. */
 export const may = (permission, service) => !permits.known || (!!permits[permission] && reaches(permission, service));
 /** Returns whether the token may see the inputs, results, state, logs and streams of `service`, or else of any. */

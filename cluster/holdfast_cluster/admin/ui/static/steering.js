@@ -15,7 +15,12 @@ const ENDED = ["completed", "failed"];
 export const ACTIONS = {
 	resume: ["Resume", ["paused", "backing-off", "suspended"], "The next attempt starts now. Finished steps do not run again.", "Resumed"],
 	pause: ["Pause", STARTED, "The invocation is paused until it is resumed. A running handler pauses at its next wait.", "Asked to pause"],
-	reset: ["Reset", ["failed", "paused"], "Each runs again under its own id, from what has failed. Finished steps do not run again. A cancellation is dropped, and the work goes on.", "Reset"],
+	reset: [
+		"Reset",
+		["failed", "paused"],
+		"Each runs again under its own id, from what has failed. Finished steps do not run again. A cancellation is dropped, and the work goes on.",
+		"Reset"
+	],
 	"restart-as-new": ["Restart", ENDED, "Starts a new invocation with the same input. All steps run again, and state is not rolled back.", "Restarted"],
 	purge: ["Purge", ENDED, "Removes the journal, the result and a workflow's state. A later call with the same key starts a new run.", "Purged"],
 	cancel: ["Cancel", UNFINISHED, "The handler is notified and may clean up. Its callees are cancelled first.", "Asked to cancel"],
@@ -83,7 +88,8 @@ export async function perform(verb, rows, { remainder, deployment: advised, rese
 }
 
 export const previewWarnings = ({ warnings }) => warnings.map(text => warning(`${text[0].toUpperCase()}${text.slice(1)}.`));
-const consequences = (action, ids) => api.rest("POST", "jobs/preview", { action, ids }).then(previewWarnings, error => warning(`It is unknown how many were cancelled or held: ${error.message}`));
+const consequences = (action, ids) =>
+	api.rest("POST", "jobs/preview", { action, ids }).then(previewWarnings, error => warning(`It is unknown how many were cancelled or held: ${error.message}`));
 
 /** Resets an invocation from a line of its timeline. Resolves to the node's response, or null. */
 export async function resetFrom(row, lane) {

@@ -268,7 +268,7 @@ def _id_of(target: ResultTarget, namespace: str) -> str:
 
 
 def _deployment(on: object) -> str:
-    return _text("on", on, '"keep", "latest" or the id of a deployment')
+    return _text("on", on, '"keep", "latest", "auto" or the id of a deployment')
 
 
 def _step(from_step: object) -> str:

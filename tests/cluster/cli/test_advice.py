@@ -9,7 +9,7 @@ import shlex
 import pytest
 
 from holdfast import Context, Endpoint, RetryableError, RetryPolicy, Service, TerminalError
-from holdfast_cluster.core.troubles.work_wording import remedy
+from holdfast_cluster.core.troubles.kinds import describe
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.wall_clock import wall_clock_ms
 from tests.waiting import eventually
@@ -33,7 +33,7 @@ def version(name, *, broken, backs_off=False):
 
 def advice_of_status(real, name, invocation):
     return eventually(
-        lambda: re.search(rf"`holdfast (invocations resume {invocation}[^`]*)`", real.cli("status").out), "advice"
+        lambda: re.search(rf"`holdfast (invocations resume --service {name} [^`]*)`", real.cli("status").out), "advice"
     )[1]
 
 
@@ -46,14 +46,15 @@ def advice_of_why(real, name, invocation):
 
 def advice_of_log(real, name, invocation):
     return eventually(
-        lambda: re.search(rf"`holdfast (invocations resume {invocation}[^`]*)`", real.process.log.read_text()), "advice"
+        lambda: re.search(rf"`holdfast (invocations resume --service {name} [^`]*)`", real.process.log.read_text()),
+        "advice",
     )[1]
 
 
 def advice_for_failing_handler(real, name, invocation):
     advice_of_why(real, name, invocation)  # It has failed by now.
     trouble = pb.Trouble(kind=pb.Trouble.BACKING_OFF, service=name, handler="pay", invocations=2)
-    return re.search(r"`holdfast ([^`]*)`", remedy(trouble))[1]
+    return re.search(r"`holdfast ([^`]*)`", describe(trouble).remedy)[1]
 
 
 @pytest.mark.parametrize(
@@ -107,7 +108,7 @@ async def test_the_advice_for_a_mostly_failing_handler_resets_only_the_failures_
 
     def advised(since_ms):
         trouble = pb.Trouble(kind=pb.Trouble.MOSTLY_FAILING, service=service.name, handler="pay", since_ms=since_ms)
-        return [shlex.split(each) for each in re.findall(r"`holdfast ([^`]*)`", remedy(trouble))]
+        return [shlex.split(each) for each in re.findall(r"`holdfast ([^`]*)`", describe(trouble).remedy)]
 
     def scenario(port):
         real.done("deployments", "register", f"127.0.0.1:{port}")
@@ -132,6 +133,6 @@ def remove_deployments_of(real, name):
 
 
 def test_the_advice_at_a_quota_names_the_quota_instead_of_the_nodes_setting():
-    advice = remedy(pb.Trouble(kind=pb.Trouble.OVERLOADED, service="shop", circumstance=pb.Trouble.AT_QUOTA))
+    advice = describe(pb.Trouble(kind=pb.Trouble.OVERLOADED, service="shop", circumstance=pb.Trouble.AT_QUOTA)).remedy
     assert "holdfast namespaces quota" in advice
     assert "ingress.backlog_max" not in advice

@@ -57,7 +57,7 @@ def test_paused_invocations_and_dead_endpoints_are_reported_everywhere(node: Rea
         assert f"{paused} of greeter/give_up is paused" in shown
         assert "ValueError: the till is jammed" in shown
         assert "\x1b" not in shown
-        assert f"holdfast invocations resume {paused}" in shown
+        assert "holdfast invocations resume --service greeter --handler give_up" in shown
     assert "give_up: 1 paused" in node.done("services", "list")
     assert metric(node, "invocations_stalled", 'handler="give_up"', 'state="paused"') == 1
     assert metric(node, "handler_attempts_total", 'handler="give_up"', 'outcome="failed"') == 2

@@ -24,7 +24,7 @@ def test_a_paused_invocation_stays_paused_and_resumes_on_fixed_code(real: RealNo
     assert real.done("invocations", "pause", invocation) == f"paused {invocation}"
     real.done("awakeables", "resolve", awaited.removeprefix("awakeable "), '"go"')
     assert status_of(real, invocation) == "paused", "what it waited for does not wake it"
-    remedy = f"`holdfast invocations resume {invocation} --address {real.address}`"
+    remedy = f"`holdfast invocations list --service {name} --handler wait --status held --address {real.address}`"
     eventually(lambda: remedy in real.process.log.read_text(), "the node's log shows the exact command to run")
 
     _, second = deploy("two")

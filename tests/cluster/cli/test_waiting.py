@@ -27,7 +27,7 @@ def test_a_waiting_call_reports_failed_attempts_and_a_pause(real: RealNode, how:
         assert first.startswith("attempt 1 failed: ValueError: no")
         assert "\x1b" not in first
         assert re.match(r"attempt 2 failed: ValueError: .* \(app.py:\d+, in give_up\)", second)
-        found = re.match(r"(inv_\w+) is paused; `holdfast invocations resume", third)
+        found = re.match(r"(inv_\w+) is paused; .*`holdfast invocations resume", third)
         assert found, third
         real.done("invocations", "kill", found[1], "--yes")
         assert waiting.wait(20) == 1

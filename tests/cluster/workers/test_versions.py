@@ -195,15 +195,16 @@ async def test_a_limit_in_code_applies_to_all_workers_together(node):
 
 
 @pytest.mark.slow(35)
-async def test_status_shows_invocations_without_a_worker_and_its_command_moves_them(node):
+async def test_status_shows_pinned_invocations_without_a_worker_and_advises_no_move(node):
     async with worker(node, "left-1", labelled("left", "old", pinned=True, **ONE_ATTEMPT)):
         suspended, woken = await start_waiting(node, "left"), await start_waiting(node, "left")
     async with worker(node, "left-2", labelled("left", "new", **ONE_ATTEMPT)):
         finishing = asyncio.create_task(finish(node, woken))
         await soon(lambda: [each for each in troubles_of(node, "left-1") if each["nodes"]], "a failed attempt")
-        shown = r"version left-1 has no worker.*; 2 invocations wait.*\n.*`holdfast (invocations resume [^`]*)`"
-        move = (await soon(lambda: re.search(shown, node.cli("status").out), "both invocations are shown"))[1]
-        await command(node, *shlex.split(move), "--yes")
+        shown = r"version left-1 has no worker.*; 2 invocations wait.*\n(.*)"
+        remedy = (await soon(lambda: re.search(shown, node.cli("status").out), "both invocations are shown"))[1]
+        assert "`holdfast" not in remedy
+        await command(node, "invocations", "resume", suspended, woken, "--on", "latest")
         assert await finishing == await finish(node, suspended) == ["old", "new"]
         await soon(lambda: not troubles_of(node, "left-1"), "the trouble ends")
 

@@ -6,7 +6,7 @@ from holdfast_partition_processor.machine.invocation.detailed_status import deta
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.job import AddJobItems, AdvanceJobPart, PartStage
 from holdfast_partition_processor.model.release import HELD_PAUSES_FORMAT
-from tests.partition_processor.machine.test_endings import ID, RUN, Partition
+from tests.partition_processor.machine.test_endings import DEADLINE, ID, RUN, Partition
 
 
 def begun(format=c.FORMAT_VERSION, flow=None):
@@ -47,3 +47,21 @@ def test_a_pause_that_waits_for_a_running_attempt_is_a_decision_too():
     assert not unselected_decision(partition.row(), ["paused_by_error"])
     partition.apply(c.PauseInvocation(ID))
     assert unselected_decision(partition.row(), ["paused_by_error"])
+
+
+@pytest.mark.parametrize(
+    ("format", "is_cancelled", "expected"),
+    [
+        (c.FORMAT_VERSION, False, "failed_by_error"),
+        (c.FORMAT_VERSION, True, "cancelled"),
+        (HELD_PAUSES_FORMAT - 1, True, None),
+    ],
+)
+def test_a_deadline_hides_no_cancellation(format, is_cancelled, expected):
+    partition = begun(format, DEADLINE)
+    partition.advance(1_000)
+    if is_cancelled:
+        partition.apply(c.Cancel(ID, request=1))
+    while not partition.row().failure:
+        partition.fail(c.Unwind())
+    assert (partition.row().failure.code, detailed_status(partition.row())) == (408, expected)

@@ -250,7 +250,7 @@ def test_orders_that_fail_for_good(site: Site) -> None:
         site.wait_until_shown("mostly_failing", "paused")
         assert all(pod.is_ready for pod in site.shape.nodes)
         site.broken.unlink()
-        site.follow_remedy("paused")
+        site.follow_remedy("paused", "--yes")
         site.wait_until_cleared("mostly_failing", "paused")
     assert len(site.webhook.lines(r"\w+ (mostly_failing|paused):")) == 4
 

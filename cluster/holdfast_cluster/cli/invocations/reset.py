@@ -15,16 +15,13 @@ from holdfast_cluster.cli.common.options import client_options, dry_run_option, 
 from holdfast_cluster.cli.common.output import advice, print_json, printable
 from holdfast_cluster.cli.common.selection import filter_of, filter_options
 from holdfast_cluster.cli.invocations import bulk_actions
-from holdfast_proto.invocation_filter import InvocationFilter
+from holdfast_proto.invocation_filter import DETAILED_STATUSES, InvocationFilter
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
 
 NAMES_SHOWN_MAX = 12
-_CANCELLED_WORK = (
-    "if an invocation has ended as cancelled, a reset drops the cancellation, and its work goes on; a paused one stays "
-    "cancelled, unless an upgrade of the cluster is unfinished"
-)
+_CANCELLED_WORK = "a paused invocation that was cancelled stays cancelled, unless an upgrade is unfinished"
 
 
 @click.command(short_help="Run failed invocations again from a step.", epilog=bulk_actions.SELECTION_HELP)
@@ -37,7 +34,7 @@ _CANCELLED_WORK = (
     "--on",
     "where",
     metavar="DEPLOYMENT",
-    help="The deployment to use: an id, latest (the default), or keep (the same).",
+    help="The deployment to use: an id, latest (the default), auto, or keep (the same).",
 )
 @click.option("--force", is_flag=True, help="Reset although Holdfast can't tell that it is safe; the refusal says why.")
 @click.option("--idempotency-key", metavar="KEY", help="With one ID: a second reset with this key changes nothing.")
@@ -66,14 +63,15 @@ def reset(
     Examples:
       holdfast invocations reset inv_1... --dry-run
       holdfast invocations reset inv_1... --from ship
-      holdfast invocations reset --service orders --since 1h --yes
+      holdfast invocations reset --service orders --status failed_by_error --since 1h --yes
     """
     fields: dict[str, Any] = {"from_step": from_step or "", "deployment": where or "", "force": force}
     is_single = len(ids) == 1 and filter_of(filters) == InvocationFilter()
     if not is_single or filters["detach"] or filters["rate"] is not None:
         if idempotency_key is not None:
             raise CommandFailed("--idempotency-key needs a single ID, without filters, --rate and --detach", USAGE)
-        if not as_json:  # A bulk action does not return the warnings of each reset.
+        may_be_paused = ids or "paused" in {DETAILED_STATUSES.get(each, each) for each in filter_of(filters).statuses}
+        if may_be_paused and not as_json:  # A bulk action does not return the warnings of each reset.
             click.echo(_CANCELLED_WORK, err=True)
         bulk_actions.run(
             replace(bulk_actions.RESET, fields=fields), ids, options=filters, yes=yes, address=address, as_json=as_json

@@ -18,10 +18,10 @@ def detailed_status(row: Invocation) -> DetailedStatus | None:
         return None
     if row.failure == KILLED:
         return "killed"
-    is_cancelled = (
-        row.failure == CANCELLED or (row.cancelled_ms and row.stop is None) or was_superseded(row, row.failure)
-    )
-    return "cancelled" if is_cancelled else "failed_by_error"
+    if row.failure == CANCELLED or row.was_cancel_requested or was_superseded(row, row.failure):
+        return "cancelled"
+    may_be_cancelled = row.stop is not None and row.stop.was_cancel_requested is None
+    return None if may_be_cancelled else "failed_by_error"
 
 
 def unselected_decision(row: Invocation, statuses: Collection[str]) -> str:

@@ -102,7 +102,7 @@ def abandon(context: ApplyContext, update: InvocationUpdate, last: LastFailure) 
 
 
 def _stop(context: ApplyContext, update: InvocationUpdate, cause: Failure) -> None:
-    was_requested = update.row.was_cancel_requested and context.format >= KEPT_CANCELLATIONS_FORMAT
+    was_requested = update.row.was_cancel_requested if context.format >= KEPT_CANCELLATIONS_FORMAT else None
     update.row = replace(update.row, stop=Stop(cause, update.commands, update.row.attempt, was_requested))
     if update.row.status is not Status.INVOKED:
         update.save(context, update.row.status, retry_count=0, unreached=0, failed_in_steps=0, failed_steps=())

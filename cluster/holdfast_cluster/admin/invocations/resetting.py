@@ -8,7 +8,6 @@ from hashlib import blake2b
 from msgspec.structs import replace
 
 from holdfast_cluster.admin.invocations.steering import (
-    KEEP,
     TOO_EARLY,
     deployment_for,
     refusal_of,
@@ -33,7 +32,7 @@ from holdfast_partition_processor.model.release import GONE_CALLEES_FORMAT
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.framing import MessageType
 from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.remedy import LATEST, Notation
+from holdfast_proto.remedy import KEEP, LATEST, Notation
 from holdfast_proto.version import FINISH_UPGRADE
 
 STEP_CHARACTERS_MAX = 1_000

@@ -8,12 +8,13 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 
-from holdfast_cluster.admin.jobs.messages import filter_parameters, request_of
+from holdfast_cluster.admin.jobs.messages import request_of
 from holdfast_cluster.admin.sql.columns import OWNER, Value
 from holdfast_partition_processor.model.audit import AuditRecord
 from holdfast_partition_processor.model.job import Job
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.namespaces import qualify
+from holdfast_proto.remedy import filter_parameters
 
 
 def _filter(_: bytes, job: Job) -> str:

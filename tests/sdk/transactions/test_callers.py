@@ -345,6 +345,25 @@ async def test_a_helper_that_removes_the_scoped_session_leaves_it_to_the_caller(
     assert notes(shop) == ["paid"]
 
 
+async def test_writes_after_a_helper_has_removed_the_scoped_session_stay_in_the_transaction(shop):
+    sessions, errors = scoped_session(sessionmaker(shop.engine())), [ConnectionError()]
+
+    @transaction_step(sessions)
+    def take(_) -> None:
+        sessions.remove()
+        sessions.execute(sa.text(TAKE))
+        sessions.commit()
+        if errors:
+            raise errors.pop()
+        sessions.get(Note, 1).text = "paid"
+
+    await run_once(take, retry=RetryPolicy(0.01, max_attempts=2))
+    assert (notes(shop), shop.taken) == (["paid"], 1)
+    sessions()
+    sessions.remove()
+    assert not sessions.registry.has()
+
+
 async def test_a_locked_file_repeats_a_caller_that_looks_for_its_earlier_calls(shop, monkeypatch):
     monkeypatch.setattr(once, "TRIES_MAX", 1)
     runs = []

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from contextvars import ContextVar
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 from holdfast._handler.steps.execution import clean_up_after_step
@@ -78,7 +78,8 @@ class Connections:
                 made = await _call(connect, is_async)
                 if _is_scoped_session(made):
                     is_shared = may_be_shared and made.registry.has()
-                    made = _session_of(made, stack)
+                    scoped, made = made, _session_of(made, stack)
+                    _keep_in_scope(scoped, made, stack)
                 elif _is_connection(made):
                     is_shared = may_be_shared and await self._returns_again(connect, made, is_async)
                 else:
@@ -148,6 +149,22 @@ def _session_of(scoped: Any, stack: AsyncExitStack) -> Any:
     if isinstance(scoped.registry, ThreadLocalRegistry):
         clean_up_after_step(scoped.remove)  # The thread's next step must not inherit its locks and pending changes.
     return scoped()
+
+
+_LENT_SESSIONS: list[Any] = []
+
+
+def _keep_in_scope(scoped: Any, session: Any, stack: AsyncExitStack) -> None:
+    """Let a helper's ``remove`` only close the session. Later writes would get a new one, outside the transaction.
+
+    Other threads use ``scoped`` meanwhile, so its method is replaced for good, and is unchanged for their sessions."""
+    vars(scoped).setdefault("remove", partial(_remove_unless_lent, scoped, scoped.remove))
+    _LENT_SESSIONS.append(session)
+    stack.callback(_LENT_SESSIONS.remove, session)
+
+
+def _remove_unless_lent(scoped: Any, plain_remove: Callable[[], Any]) -> Any:
+    return scoped.close() if scoped.registry.has() and scoped() in _LENT_SESSIONS else plain_remove()
 
 
 async def _call(connect: Callable[[], Any], is_async: bool) -> Any:

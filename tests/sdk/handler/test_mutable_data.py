@@ -155,6 +155,12 @@ def test_a_temporary_file_is_compared_by_its_position() -> None:
         assert may_have_changed(argument, "tests")
 
 
+@pytest.mark.parametrize("create", [tempfile.NamedTemporaryFile, tempfile.SpooledTemporaryFile])
+def test_what_wraps_a_temporary_file_is_data(create: Any) -> None:
+    with create() as file, ZipFile(file, "w") as archive:
+        assert is_data(archive) == is_data(FileStorage(file)) == {True}
+
+
 def test_an_attempt_reads_a_limited_amount_of_large_arguments_and_none_that_outlives_it() -> None:
     lasting, large = [0] * 200_000, [0] * 200_000
     attempt = Fingerprints("tests", lambda value: value is lasting)

@@ -118,12 +118,16 @@ def nature_of(value: Any, app: str) -> Nature:
 
 
 def _wraps_file(value: Any) -> bool:
-    """Return whether an attribute is a binary file. The sockets and pipes of a client can't seek."""
+    """Return whether an attribute is a binary or temporary file. The sockets and pipes of a client can't seek."""
     try:
-        files = [each for each in attributes_of(value).values() if issubclass(type(each), BufferedIOBase)]
+        files = [each for each in attributes_of(value).values() if _is_file(class_of(each))]
         return any(each.closed or each.seekable() for each in files)
     except Exception:  # noqa: BLE001 - it is a proxy that has no target outside of the step
         return False
+
+
+def _is_file(kind: Any) -> bool:
+    return issubclass(kind, BufferedIOBase) or (package_of(kind) == "tempfile" and hasattr(kind, "close"))
 
 
 class_of: Callable[[Any], Any] = type

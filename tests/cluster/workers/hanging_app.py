@@ -109,6 +109,6 @@ async def compute(ctx: Context, seconds: int, limit: float | None) -> int:
 
 
 if __name__ == "__main__":
-    retry_rules.THREAD_WAIT_SECONDS_MIN = 300
+    retry_rules.THREAD_WAIT_SECONDS_MIN = retry_rules.THREAD_WAIT_TIMEOUTS = 0  # Neither may end a retry's wait.
     lifetime.HUNG_WARNING_SECONDS = 0.1
     serve([service], shutdown_deadline=1)

@@ -30,6 +30,7 @@ from holdfast._handler.steps.permits import PermitRequests
 from holdfast._handler.steps.progress_sender import ProgressSender
 from holdfast._handler.steps.retry_after import requested_delay_ms
 from holdfast._handler.steps.retry_rules import own_delay_ms
+from holdfast._handler.steps.saga_threads import SagaThreads
 from holdfast._handler.steps.start_requests import StartRequests
 from holdfast._handler.steps.step import (
     AWAITING_PERMIT,
@@ -82,6 +83,7 @@ class AttemptSteps:
         "_permits",
         "_proposed",
         "_rules",
+        "_saga_threads",
         "_starts",
         "_unresumed",
         "_waiting_for_others",
@@ -107,6 +109,7 @@ class AttemptSteps:
         """``keep_result`` is `Journal.keep_result`, if the node only acknowledges results."""
         self._keep_result = keep_result
         self._owner = owner
+        self._saga_threads: SagaThreads | None = None
         self._fingerprints: Fingerprints | None = None
         self._executor = executor
         self._invocation = invocation
@@ -200,14 +203,24 @@ class AttemptSteps:
         return [number for number, step in self._backing_off.items() if not step.is_settled]
 
     @property
+    def _has_saga_threads(self) -> bool:
+        return self._saga_threads is not None and self._saga_threads.running > 0
+
+    @property
+    def _may_replay(self) -> bool:
+        return self.is_idle and not self._has_saga_threads
+
+    @property
     def needs_replay(self) -> bool:
         """Whether no step runs, and a failed one is left to the next attempt; see `retry_arguments`."""
-        return self.is_idle and any(step.needs_replay and not step.is_settled for step in self._backing_off.values())
+        return self._may_replay and any(
+            step.needs_replay and not step.is_settled for step in self._backing_off.values()
+        )
 
     @property
     def is_replay_due(self) -> bool:
         """Whether that retry is due. Then no step may begin, or a loop of steps could put it off for ever."""
-        return self.is_idle and any(step.is_due and not step.is_settled for step in self._backing_off.values())
+        return self._may_replay and any(step.is_due and not step.is_settled for step in self._backing_off.values())
 
     @property
     def retries_in_place(self) -> bool:
@@ -293,7 +306,7 @@ class AttemptSteps:
                 steps = self._without_waiting(steps)
                 break
         self.executing.update(steps)
-        if self._owner.has_several_waits:
+        if steps and self._may_get_neighbours(steps[0]):
             self._watch(steps)
         for step in steps:
             if step.phase is CANCELLED:
@@ -757,6 +770,9 @@ class AttemptSteps:
         self._propose(step, proposal)
 
     def _failed(self, step: Step, error: BaseException) -> None:
+        if step.policy.has_timeout and self._is_of_saga(step):
+            self._saga_threads = self._saga_threads or SagaThreads(self._executor, self._owner.end_if_idle)
+            self._saga_threads.add(step)
         if step.policy.at_most_once:
             if step.has_begun:
                 self._propose_failure(step, *final_failures.after_only_execution(step, error, self._owner))
@@ -844,9 +860,18 @@ class AttemptSteps:
             self._ended(step)
             self._report_if_idle()
             return
-        if self._owner.has_several_waits and not step.error:  # It failed in an earlier attempt: its arguments are new.
+        if not step.error and self._may_get_neighbours(step):  # It failed in an earlier attempt: its arguments are new.
             self._watch([step])
         self._restart(step)
+
+    def _may_get_neighbours(self, step: Step) -> bool:
+        """Return whether another step, or the thread of a saga's step, may be running when this one has failed."""
+        if self._owner.has_several_waits or self._saga_threads is not None:
+            return True
+        return step.policy.has_timeout and self._is_of_saga(step)
+
+    def _is_of_saga(self, step: Step) -> bool:
+        return not step.is_interruptible or self._owner.works_for_saga
 
     def _watch(self, steps: list[Step]) -> None:
         if self._fingerprints is None:

@@ -24,6 +24,11 @@ class StepOwner(ActiveAttempt, AttachedAttempt, Protocol):
         """See `Journal.has_several_waits`."""
         ...
 
+    @property
+    def works_for_saga(self) -> bool:
+        """Whether a caller's saga waits for the handler's steps before its undos."""
+        ...
+
     def encode_ahead(self, frame: bytes) -> None:
         """Apply the codec, if there is one, to a frame that is about to be proposed. Raises CodecFailed."""
         ...

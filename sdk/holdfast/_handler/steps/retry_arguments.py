@@ -10,7 +10,7 @@
 
 A replay must wait for the other steps, which may in turn wait for this one. So the last row does without it. Only a
 step beside which others run or can begin has its arguments watched. A step that is all that its handler waits for pays
-nothing unless it fails.
+nothing unless it fails. The thread that a saga's step has left after its timeout counts as another step.
 """
 
 from __future__ import annotations

@@ -46,9 +46,13 @@ def may_retry(step: Step, elapsed_ms: int) -> bool:
 
 
 def full_thread_wait_seconds(timeout_seconds: float, hard_limit_seconds: float) -> float:
-    """Return how long a retry waits for a thread. That outlasts the hard time limit, which ends the thread."""
-    seconds = min(max(THREAD_WAIT_TIMEOUTS * timeout_seconds, THREAD_WAIT_SECONDS_MIN), THREAD_WAIT_SECONDS_MAX)
-    return hard_limit_seconds + seconds
+    """Return how long a retry waits for a thread.
+
+    The hard time limit ends the thread when its process has finished the other work, which may in turn wait for the
+    retry. An earlier retry would run in the next process, where a saga's undos can't wait for the thread."""
+    if hard_limit_seconds:
+        return hard_limit_seconds + THREAD_WAIT_SECONDS_MAX
+    return min(max(THREAD_WAIT_TIMEOUTS * timeout_seconds, THREAD_WAIT_SECONDS_MIN), THREAD_WAIT_SECONDS_MAX)
 
 
 def thread_wait_seconds(step: Step, error: TimeoutError, now_ms: int, hard_limit_seconds: float) -> float:

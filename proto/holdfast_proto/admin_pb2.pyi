@@ -4971,7 +4971,7 @@ class GetStatusRequest(_message.Message):
     with_usage: _builtins.bool
     """Also ask every node for its NodeUsage."""
     accepts_unknown_kinds: _builtins.bool
-    """Without this, with_all_troubles leaves out SAGA_WAITING, since the CLI before 0.7.0 fails on that kind."""
+    """Without this, with_all_troubles leaves out the kinds that came after 0.6.0, since that CLI fails on them."""
     def __init__(
         self,
         *,
@@ -5256,6 +5256,10 @@ class Trouble(_message.Message):
         """
         CERTIFICATE_EXPIRING: Trouble._Kind.ValueType  # 71
         WEBHOOK_FAILING: Trouble._Kind.ValueType  # 72
+        RELOAD_FAILING: Trouble._Kind.ValueType  # 76
+        """The node can't read tokens, certificates or keys again, and uses the earlier ones."""
+        TOKEN_EXPIRING: Trouble._Kind.ValueType  # 77
+        """A token that is in use expires soon, or has expired."""
         CLOCK_SKEW: Trouble._Kind.ValueType  # 75
         """The node's wall clock differs from the other nodes' time."""
         DISK_FULL: Trouble._Kind.ValueType  # 30
@@ -5338,6 +5342,10 @@ class Trouble(_message.Message):
     """
     CERTIFICATE_EXPIRING: Trouble.Kind.ValueType  # 71
     WEBHOOK_FAILING: Trouble.Kind.ValueType  # 72
+    RELOAD_FAILING: Trouble.Kind.ValueType  # 76
+    """The node can't read tokens, certificates or keys again, and uses the earlier ones."""
+    TOKEN_EXPIRING: Trouble.Kind.ValueType  # 77
+    """A token that is in use expires soon, or has expired."""
     CLOCK_SKEW: Trouble.Kind.ValueType  # 75
     """The node's wall clock differs from the other nodes' time."""
     DISK_FULL: Trouble.Kind.ValueType  # 30

@@ -7,6 +7,10 @@ extension, which grpcio accepts, so a worker would refuse a node that the comman
 from __future__ import annotations
 
 import ssl
+from pathlib import Path
+from typing import NamedTuple
+
+from holdfast_proto.followed_files import FollowedFiles, Log
 
 
 def client_context(ca_file: str | None = None, *, ca_pem: str | None = None, or_system: bool = True) -> ssl.SSLContext:
@@ -23,3 +27,22 @@ def client_context(ca_file: str | None = None, *, ca_pem: str | None = None, or_
     elif or_system:
         context.load_default_certs()
     return context
+
+
+class Authorities(NamedTuple):
+    context: ssl.SSLContext
+    pem: bytes
+    """Empty for the system's authorities."""
+
+
+def follow_authorities(ca_file: str | None, logger: Log) -> FollowedFiles[Authorities]:
+    """Return the authorities in a file that may be replaced, or else the system's. Raises OSError."""
+    if not ca_file:
+        return FollowedFiles([], lambda: Authorities(client_context(), b""), logger, meanwhile="")
+    path = Path(ca_file).absolute()  # Links are not resolved, because Kubernetes replaces a secret's link.
+    return FollowedFiles(
+        [str(path)],
+        lambda: Authorities(client_context(str(path)), path.read_bytes()),
+        logger,
+        meanwhile=f"the earlier authorities of {path} stay in use",
+    )

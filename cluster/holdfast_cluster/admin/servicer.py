@@ -114,7 +114,7 @@ from holdfast_cluster.core.security.caller import ANYONE, Caller
 from holdfast_cluster.core.security.denials import Denial
 from holdfast_cluster.core.security.guards import LOOK_UPS_BY_ID, grpc_caller
 from holdfast_cluster.core.security.permissions import Permission
-from holdfast_cluster.core.troubles.kinds import describe, is_of_work
+from holdfast_cluster.core.troubles.kinds import KINDS, describe, is_of_work
 from holdfast_log.types import LogError
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
@@ -535,7 +535,7 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
         else:
             troubles, _ = await self.troubles.reported()
         if request.with_all_troubles and not request.accepts_unknown_kinds:
-            troubles = [each for each in troubles if each.kind != pb.Trouble.SAGA_WAITING]
+            troubles = [each for each in troubles if not KINDS[each.kind].is_new]
         status.troubles.extend(each for each in troubles if request.with_all_troubles or is_of_work(each))
         return status
 

@@ -17,7 +17,7 @@ from holdfast_cluster.core.public_log.public_logs import PublicLogs
 from holdfast_cluster.core.routing.remote_node import RemoteNodes
 from holdfast_cluster.core.security.security import Security, open_security
 from holdfast_cluster.core.troubles.node_troubles import NodeTroubles
-from holdfast_cluster.node.certificate_troubles import find_expiring
+from holdfast_cluster.node.credential_troubles import find_credential_troubles
 from holdfast_cluster.node.descriptors import find_exhaustion
 from holdfast_cluster.node.disk_troubles import find_disk_troubles
 from holdfast_cluster.node.fabric import Fabric, history_of, open_fabric, open_log
@@ -61,7 +61,7 @@ class Foundation:
         security, started_at_ms = open_security(config), clock_ms()
         fatal: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         troubles = NodeTroubles(config.node.name)
-        troubles.add(partial(find_expiring, security))
+        troubles.add(partial(find_credential_troubles, security))
         fabric = await open_fabric(config, security.nodes)
         log = await open_log(config, partitions, fabric, has_siblings=has_siblings, on_fatal=partial(_fail, fatal))
         troubles.add(FillingDisk(log).find)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 import re
 import ssl
 import time
@@ -14,6 +13,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from holdfast_proto.followed_files import FollowedFiles
 from holdfast_proto.tls import client_context
 
 logger = logging.getLogger(__name__)
@@ -65,8 +65,8 @@ class Tls:
         """Load the files. ``protocols`` are offered to clients through ALPN. Raises TlsError."""
         self.files = files
         self._protocols = protocols
-        self._stamp = self._file_stamps()
-        self._material = self._read()
+        meanwhile = "the previous certificate stays in use"
+        self._followed = FollowedFiles(self._paths(), self._read, logger, meanwhile=meanwhile)
 
     @property
     def material(self) -> TlsMaterial:
@@ -75,34 +75,15 @@ class Tls:
         If the new files are unusable, perhaps because only one of two was replaced so far, the error is logged and the
         previous material stays in use.
         """
-        try:
-            stamp = self._file_stamps()
-            if stamp != self._stamp:
-                self._stamp = stamp
-                self._material = self._read()
-                logger.info("reloaded %s", ", ".join(self._paths()))
-        except TlsError as error:
-            if self._problem != str(error):
-                self._problem = str(error)
-                logger.error("%s; the previous certificate stays in use", error)
-        else:
-            self._problem = ""
-        return self._material
+        return self._followed.current()
 
-    _problem = ""
+    def reload_problem(self) -> str:
+        """Check the files for changes, and return why they can't be used, or nothing."""
+        self._followed.current()
+        return self._followed.problem
 
     def _paths(self) -> list[str]:
         return [path for path in (self.files.certificate, self.files.key, self.files.ca) if path]
-
-    def _file_stamps(self) -> list[tuple[int, int, int]]:
-        found = []
-        for path in self._paths():
-            try:
-                status = os.stat(path)
-            except OSError as error:
-                raise TlsError(f"{path} can't be read: {error.strerror}") from error
-            found.append((status.st_ino, status.st_mtime_ns, status.st_size))
-        return found
 
     def _read(self) -> TlsMaterial:
         files = self.files
@@ -208,17 +189,28 @@ def authority_expires_at(chain: bytes, authorities: bytes) -> float:
 
     The files may also hold unrelated authorities, which don't count, and a renewed one beside its predecessor.
     """
-    found = []
-    for text in _PEM.findall(chain + authorities):
-        try:
-            found.append(_parse(text))
-        except ValueError as error:  # OpenSSL also accepts some obsolete formats
-            logger.warning("the expiry of a certificate authority can't be read, and is not watched: %s", error)
+    found = _parse_all(chain + authorities)
     by_subject = {each.subject: each for each in sorted(found[1:], key=lambda each: each.expires_at)}
     path = found[:1]
     while path and path[-1].issuer in by_subject:
         path.append(by_subject.pop(path[-1].issuer))
     return min((each.expires_at for each in path[1:] if each != path[0]), default=0.0)
+
+
+@lru_cache(maxsize=8)
+def last_expires_at(authorities: bytes) -> float:
+    """Return the time from which none of these authorities is valid, or 0 if there are none."""
+    return max((each.expires_at for each in _parse_all(authorities)), default=0.0)
+
+
+def _parse_all(pem: bytes) -> list[_Certificate]:
+    found = []
+    for text in _PEM.findall(pem):
+        try:
+            found.append(_parse(text))
+        except ValueError as error:  # OpenSSL also accepts some obsolete formats
+            logger.warning("the expiry of a certificate authority can't be read, and is not watched: %s", error)
+    return found
 
 
 def _parse(encoded: bytes) -> _Certificate:

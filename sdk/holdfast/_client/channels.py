@@ -6,7 +6,8 @@ import asyncio
 import ssl
 import warnings
 from collections.abc import Callable, Sequence
-from functools import cached_property, partial
+from functools import partial
+from pathlib import Path
 from typing import Any, cast
 
 import grpc
@@ -16,10 +17,16 @@ from holdfast._client.addresses import HTTPS_PORT, Address
 from holdfast._client.credentials import SYSTEM, Credentials, metadata_of, named_namespace
 from holdfast._client.forked_channel import ForkedChannel, Metadata, forked_channel
 from holdfast._client.forks import can_use_grpcio
+from holdfast._sdk_logger import SdkLogger
 from holdfast_proto import text
+from holdfast_proto.followed_files import FollowedFiles
 from holdfast_proto.namespaces import method_path
 from holdfast_proto.tls import client_context
 
+logger = SdkLogger()
+
+IDLE_MS = 60_000
+"""A channel that `LastingChannel` has replaced stops reconnecting after this long without a call."""
 CLOSE_SECONDS_MAX = 0.2
 """How long grpcio may take to report that a channel which was still connecting has been closed."""
 
@@ -51,6 +58,30 @@ def open_channel(address: str, options: Sequence[tuple[str, int]], credentials: 
     return channels.open(Address(channels.target))
 
 
+class _CaFile:
+    """The text of a CA file, which may be replaced at any time."""
+
+    def __init__(self, path: str) -> None:
+        """Raises OSError and Unreadable. A file without a certificate makes only the connections fail."""
+        self._path = str(Path(path).absolute())  # Links are not resolved, because Kubernetes replaces a secret's link.
+        self._has_text = False
+        meanwhile = f"the earlier authorities of {path} stay in use"
+        self.text = FollowedFiles([self._path], self._read, logger, meanwhile=meanwhile)
+        self._has_text = True
+
+    def _read(self) -> str:
+        if not self._has_text:
+            return text.read(self._path)
+        try:
+            pem = text.read(self._path).encode("ascii", "ignore").decode()  # Python refuses other comments.
+        except text.Unreadable as error:
+            raise OSError(str(error)) from error
+        if not pem:  # That would mean the system's authorities.
+            raise OSError("the CA file is empty")
+        client_context(ca_pem=pem)  # It raises unless there is a certificate.
+        return pem
+
+
 class Channels:
     """Opens channels to the addresses of one target, of the kind that works in this process."""
 
@@ -70,24 +101,33 @@ class Channels:
         self.credentials = credentials
         self._options = options
         self._is_secure = ca is not None
-        self._roots = None if ca in (None, SYSTEM) else text.read(text.file_path(ca))
+        self._ca_file = None if ca in (None, SYSTEM) else _CaFile(text.file_path(ca))
+        self._context: tuple[str | None, ssl.SSLContext] | None = None  # With the roots that it trusts.
 
-    @cached_property
+    def roots(self) -> str | None:
+        """Return the present text of the CA file, or None without such a file."""
+        return None if self._ca_file is None else self._ca_file.text.current()
+
     def _tls(self) -> ssl.SSLContext | None:
-        return client_context(ca_pem=self._roots) if self._is_secure else None
+        if not self._is_secure:
+            return None
+        roots = self.roots()
+        if self._context is None or self._context[0] != roots:
+            self._context = roots, client_context(ca_pem=roots)
+        return self._context[1]
 
     def open(self, address: Address) -> grpc.aio.Channel:
         """Return a channel that connects with its first call."""
         if not can_use_grpcio() or not text.grpcio_can_dial(
             self.target if self._is_secure else address.target, tls=self._is_secure
         ):
-            return cast("grpc.aio.Channel", forked_channel(address, self._options, self._tls))
+            return cast("grpc.aio.Channel", forked_channel(address, self._options, self._tls()))
         options: list[tuple[str, Any]] = list(self._options)
         if address.authority:
             options.append(("grpc.default_authority", address.authority))  # TLS verifies this name too.
         if not self._is_secure:
             return grpc.aio.insecure_channel(address.target, options=options)
-        trusted = grpc.ssl_channel_credentials(None if self._roots is None else self._roots.encode())
+        trusted = grpc.ssl_channel_credentials(None if (roots := self.roots()) is None else roots.encode())
         return grpc.aio.secure_channel(address.target, trusted, options=options)
 
     async def connect(self, address: Address) -> grpc.aio.Channel:
@@ -106,6 +146,34 @@ class Channels:
             connecting.cancel()
             raise
         return channel
+
+
+class LastingChannel:
+    """Provides a channel that reconnects by itself. gRPC fixes its authorities, so a new CA file needs another one."""
+
+    def __init__(self, address: str, options: Sequence[tuple[str, int]], credentials: Credentials) -> None:
+        """Raises the same as `open_channel`."""
+        self._has_ca_file = (credentials.ca or SYSTEM) != SYSTEM
+        if self._has_ca_file:
+            options = [*options, ("grpc.client_idle_timeout_ms", IDLE_MS)]
+        self._channels = Channels(address, options, credentials)
+        self._opened: list[grpc.aio.Channel] = []  # The earlier ones stay open, since closing would cancel their calls.
+        self._open()
+
+    def current(self) -> grpc.aio.Channel:
+        """Return the channel for the next call."""
+        may_be_stale = self._has_ca_file and self._opened[-1].get_state() is not grpc.ChannelConnectivity.READY
+        if may_be_stale and self._channels.roots() != self._roots:
+            self._open()
+        return self._opened[-1]
+
+    async def close(self) -> None:
+        for channel in self._opened:
+            await channel.close()
+
+    def _open(self) -> None:
+        self._roots = self._channels.roots()
+        self._opened.append(self._channels.open(Address(self._channels.target)))
 
 
 async def _connect(channel: grpc.aio.Channel | ForkedChannel) -> None:

@@ -40,7 +40,7 @@ class _TokenFile:
 @dataclass(frozen=True, slots=True)
 class Credentials:
     """The CA and token of a client. By default, clients read them from the environment: HOLDFAST_CA, and HOLDFAST_TOKEN
-    or HOLDFAST_TOKEN_FILE. That file is read again when it changes.
+    or HOLDFAST_TOKEN_FILE. The files are read again when they change.
     """
 
     ca: str | None = None

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, TypeVar
 import grpc
 import grpc.aio
 
-from holdfast._client.channels import authorized, open_channel
+from holdfast._client.channels import LastingChannel, authorized
 from holdfast._client.credentials import Credentials
 from holdfast._client.forks import Origin
 from holdfast.log_errors import (
@@ -144,7 +144,7 @@ class LogNodes:
         self.address = self.addresses[0]
         self.seconds_max = seconds_max
         self._credentials = credentials or Credentials.from_environment()
-        self._channels: dict[str, grpc.aio.Channel] = {}
+        self._channels: dict[str, LastingChannel] = {}
         self._closed = False
         self._origin: Origin | None = None  # Set on first use.
 
@@ -171,8 +171,8 @@ class LogNodes:
         self.check_process()
         channel = self._channels.get(self.address)
         if channel is None:
-            channel = self._channels[self.address] = open_channel(self.address, CHANNEL_OPTIONS, self._credentials)
-        stub: LogAsyncStub = LogStub(authorized(channel, self._credentials))
+            channel = self._channels[self.address] = LastingChannel(self.address, CHANNEL_OPTIONS, self._credentials)
+        stub: LogAsyncStub = LogStub(authorized(channel.current(), self._credentials))
         return stub
 
     def select_next(self, refusal: Refusal | None) -> None:

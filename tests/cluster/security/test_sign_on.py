@@ -23,13 +23,15 @@ from holdfast_cluster.core.security import denials
 from holdfast_cluster.core.security.audit_access import may_read_record
 from holdfast_cluster.core.security.caller import ForbiddenNamespace
 from holdfast_cluster.core.security.permissions import Permission
-from holdfast_cluster.core.security.security import open_provider
+from holdfast_cluster.core.security.security import Security, open_provider
 from holdfast_cluster.core.security.sign_on import issuer, keys, threads, userinfo
 from holdfast_cluster.core.security.sign_on import provider as provider_module
 from holdfast_cluster.core.security.sign_on.oauth import CodeFlow, Issued, ProviderApi, SignOnFailed
 from holdfast_cluster.core.security.sign_on.settings import Grant, claim, read_settings
 from holdfast_cluster.core.security.tokens import Refusal, Tokens, TokensError
+from holdfast_cluster.node.credential_troubles import find_credential_troubles
 from holdfast_cluster.node.log_server import LogServer
+from holdfast_log.runtime.tls import Tls, TlsFiles
 from holdfast_proto import admin_pb2, admin_pb2_grpc
 from tests.cluster.admin.live_node import TOKENS, live_node
 from tests.cluster.security.fake_provider import AUDIENCE, at_hash, fake_provider, write_sign_on
@@ -77,6 +79,26 @@ async def verdict(tokens, token, needed=Permission.READ, namespace=None):
 
 
 # ---------------------------------------------------------------- tokens and grants
+
+
+async def test_stale_grants_and_keys_are_troubles_until_they_are_read_again(provider, file, tokens):
+    security = Security(None, None, Tls(TlsFiles()), tokens, None, tokens.sign_on)
+
+    async def reasons():
+        await tokens.sign_on.refresh_keys()
+        assert await verdict(tokens, provider.token("platform")) == before
+        return [each.reason for each in find_credential_troubles(security)]
+
+    before, original = await verdict(tokens, provider.token("platform")), file.read_text()
+    assert await reasons() == []
+    for broken in ("[unfinished", original.replace(provider.issuer, "http://127.0.0.1:1")):
+        file.write_text(broken)
+        assert [str(file) in each for each in await reasons()] == [True]
+    file.write_text(original)
+    provider.is_down = True
+    assert [provider.issuer in each for each in await reasons()] == [True]
+    provider.is_down = False
+    assert await reasons() == []
 
 
 async def test_only_a_current_token_of_the_provider_for_this_audience_is_accepted(provider, tokens):

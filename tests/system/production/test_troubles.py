@@ -374,6 +374,23 @@ def test_what_surrounds_the_cluster_and_what_operators_have_done(site: Site, tmp
 
 
 @pytest.mark.long
+@pytest.mark.slow(150)
+@pytest.mark.timeout(1_200)
+@causes("token_expiring", "reload_failing")
+def test_a_token_that_expires_and_a_file_with_an_error(site: Site) -> None:
+    file = site.shape.directory / "secrets/holdfast-tokens/tokens.toml"
+    original = file.read_text()
+    site.add_token("visitor", "--role", "read-only", "--expires", "2d")
+    site.start()
+    site.troubles("visitor")
+    with file.open("a") as appended:
+        appended.write("[unfinished\n")
+    site.wait_until_shown("token_expiring", "reload_failing")
+    file.write_text(original)
+    site.wait_until_cleared("token_expiring", "reload_failing")
+
+
+@pytest.mark.long
 @pytest.mark.slow(120)
 @pytest.mark.timeout(1_200)
 @causes("empty_beside_backup")

@@ -11,7 +11,8 @@ from pathlib import Path
 import msgspec
 
 from holdfast_cluster.cli.common.failure import FAILED, UNAVAILABLE, CommandFailed
-from holdfast_cluster.core.security.private_files import open_private, write_private
+from holdfast_cluster.core.security.private_files import write_private
+from holdfast_cluster.core.security.rewriting import open_private
 from holdfast_cluster.core.security.sign_on.oauth import (
     Client,
     Issued,

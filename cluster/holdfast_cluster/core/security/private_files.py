@@ -1,33 +1,25 @@
-"""Small JSON files that only their owner can read, and that are replaced atomically."""
+"""Small JSON files that are created for their owner alone, and replaced as a whole."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import os
 from pathlib import Path
 from typing import TypeVar
 
 import msgspec
+
+from holdfast_cluster.core.security.rewriting import draft_of, rewrite
 
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
 
-def open_private(path: str, flags: int) -> int:
-    """An ``opener`` for `open`."""
-    return os.open(path, flags, 0o600)
-
-
 def write_private(path: Path, value: object) -> None:
     """Raises OSError. The file must have one writer at a time."""
-    new = f"{path}.new"
-    with open(new, "wb", opener=open_private) as file:
-        file.write(msgspec.json.encode(value))
-        file.flush()
-        os.fsync(file.fileno())
-    os.replace(new, path)
+    draft_of(path).unlink(missing_ok=True)  # A crash may have left it.
+    rewrite(path, msgspec.json.encode(value))
 
 
 async def save(path: Path, value: object) -> None:

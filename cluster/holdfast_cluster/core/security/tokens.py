@@ -17,7 +17,6 @@ import hashlib
 import logging
 import os
 import re
-import shutil
 import stat
 import time
 from collections import Counter
@@ -44,8 +43,9 @@ from holdfast_cluster.core.security.permissions import (
     Permission,
     roles_with,
 )
-from holdfast_cluster.core.security.private_files import open_private
+from holdfast_cluster.core.security.rewriting import rewrite
 from holdfast_cluster.core.security.rights import Right, Rights
+from holdfast_proto.followed_files import FollowedFiles
 from holdfast_proto.namespaces import DEFAULT, DEFAULT_NAME, BadNamespace, display_name, parse_namespace
 from holdfast_proto.text import Unreadable, read
 from holdfast_proto.workers import covers
@@ -313,6 +313,7 @@ class Tokens:
         self._file = None if path is None else _TokenFile(path, self._announce_change)
         if sign_on is not None:
             sign_on.changed.subscribe(self._announce_change)
+        self._used_at: dict[str, datetime] = {}  # By hash, when each token that expires was last presented.
         self._next_log = 0.0
         self._unlogged = 0
 
@@ -331,6 +332,20 @@ class Tokens:
         """Return the entries of the file, and the provider's grants in the same form."""
         listed = {} if self._file is None else {name: each.entry for name, each in self._file.current().items()}
         return listed if self.sign_on is None else listed | self.sign_on.grants()
+
+    def expiries(self, used_since: datetime) -> dict[str, datetime]:
+        """Return, by name, when the file's tokens expire that were presented since a time, even if in vain."""
+        self._used_at = {sha256: at for sha256, at in self._used_at.items() if at >= used_since}
+        listed = {} if self._file is None or not self._used_at else self._file.current()
+        return {
+            name: each.entry.expires
+            for name, each in listed.items()
+            if each.entry.expires is not None and each.entry.sha256 in self._used_at
+        }
+
+    def reload_problem(self) -> str:
+        """Check the file for changes, and return why it can't be used, or nothing."""
+        return "" if self._file is None else self._file.reload_problem()
 
     def _announce_change(self) -> None:
         self.changed.notify(self.entries())
@@ -395,7 +410,11 @@ class Tokens:
         access = self.authenticate(given)
         if isinstance(access, Refusal):
             return access
-        return Refusal.EXPIRED if access.entry.has_expired else access.select(needed, named, is_overview=is_overview)
+        if (expires := access.entry.expires) is not None:
+            now = self._used_at[access.entry.sha256] = datetime.now(UTC)
+            if expires <= now:
+                return Refusal.EXPIRED
+        return access.select(needed, named, is_overview=is_overview)
 
     def _log_refusal(self, refusal: Refusal, given: Credential) -> None:
         """Log a refusal, at a limited rate. Only the token's name is logged."""
@@ -427,9 +446,9 @@ class _TokenFile:
         """Raises TokensError."""
         self._on_changed = on_changed
         self._path = path
-        self._stamp = file_stamp("security.tokens", path)
-        self._entries = self._read()
-        self._problem = ""
+        meanwhile = "new tokens don't work, and the earlier tokens remain valid unless the node sees them removed"
+        self._followed = FollowedFiles([path], self._read, logger, meanwhile=meanwhile)
+        self._entries = self._followed.current()
         self._next_reload = time.monotonic() + RELOAD_INTERVAL_SECONDS
 
     def current(self) -> dict[str, Access]:
@@ -437,24 +456,15 @@ class _TokenFile:
         if now >= self._next_reload:
             self._next_reload = now + RELOAD_INTERVAL_SECONDS
             before = self._entries
-            self._refresh()
+            latest = self._followed.current()
+            self._entries = self._entries_still_in_file() if self._followed.problem else latest
             if self._entries != before:
                 self._on_changed()
         return self._entries
 
-    def _refresh(self) -> None:
-        try:
-            stamp = file_stamp("security.tokens", self._path)
-            if stamp != self._stamp:
-                self._entries = self._read()
-                self._stamp = stamp
-                logger.info("%d tokens were read again from %s", len(self._entries), self._path)
-            self._problem = ""
-        except TokensError as error:
-            if self._problem != str(error):
-                self._problem = str(error)
-                logger.error("%s; the earlier tokens remain valid if the file still contains them", error)
-            self._entries = self._entries_still_in_file()
+    def reload_problem(self) -> str:
+        self.current()
+        return self._followed.problem
 
     def _entries_still_in_file(self) -> dict[str, Access]:
         """Return the earlier entries whose hashes the file still contains outside of comments, so that revoking works
@@ -469,11 +479,12 @@ class _TokenFile:
         return {name: each for name, each in self._entries.items() if each.entry.sha256.encode() in content}
 
     def _read(self) -> dict[str, Access]:
+        check_writers("security.tokens", self._path)
         return {name: Access.of(name, name, [entry]) for name, entry in read_entries(self._path).items()}
 
 
-def file_stamp(setting: str, path: str) -> tuple[int, int, int]:
-    """Return a value that changes with a file that grants access. Raises TokensError."""
+def check_writers(setting: str, path: str) -> None:
+    """Raise TokensError if a file that grants access is missing, or if everyone may write it."""
     try:
         status = os.stat(path)
     except OSError as error:
@@ -481,7 +492,6 @@ def file_stamp(setting: str, path: str) -> tuple[int, int, int]:
     if status.st_mode & stat.S_IWOTH:
         what = "every user of this machine may write it, and so create tokens"
         raise TokensError(f"{setting}: {path}: {what}; chmod o-w {path}")
-    return status.st_ino, status.st_mtime_ns, status.st_size
 
 
 def read_entries(path: str) -> dict[str, Entry]:
@@ -495,7 +505,8 @@ def read_entries(path: str) -> dict[str, Entry]:
     except OSError as error:
         raise TokensError(f"security.tokens: {path} can't be read: {error.strerror}") from error
     except (Unreadable, msgspec.ValidationError, BadEntry) as error:
-        raise TokensError(f"security.tokens: {path}: {error}") from error
+        problem = TOKEN.sub(r"hf_\1_…", str(error))  # Someone may have pasted a token itself into the file.
+        raise TokensError(f"security.tokens: {path}: {problem}") from None
     return entries
 
 
@@ -522,21 +533,14 @@ def make_token(name: str) -> str:
 
 
 def add_entry(path: str, name: str, entry: str) -> None:
-    """Append an entry atomically, creating the file if necessary. Raises TokensError."""
+    """Append an entry, creating the file if necessary. Raises TokensError."""
     before = ""
     if os.path.exists(path):
         if name in read_entries(path):
             raise TokensError(f"{path} has a token {name!r} already: remove its entry first, or choose another name")
         before = read(path)
     separator = "\n" if before else ""
-    new = f"{path}.new"
     try:
-        with open(new, "x", opener=open_private) as file:
-            file.write(before.rstrip("\n") + "\n" * bool(before) + separator + entry)
-            file.flush()
-            os.fsync(file.fileno())
-        if before:
-            shutil.copymode(path, new)
-        os.replace(new, path)
+        rewrite(Path(path), (before.rstrip("\n") + "\n" * bool(before) + separator + entry).encode())
     except OSError as error:
         raise TokensError(f"{error.filename or path} can't be written: {error.strerror}") from error

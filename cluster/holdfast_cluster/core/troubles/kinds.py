@@ -2,7 +2,8 @@
 
 To add a kind:
 
-1. Add it to ``Trouble.Kind`` in admin.proto, to `KINDS`, and to the table in docs/operations/monitoring.md.
+1. Add it to ``Trouble.Kind`` in admin.proto, to `KINDS` with ``is_new``, and to the table in
+   docs/operations/monitoring.md.
 2. Write a *detector*: a cheap function without I/O that yields ``pb.Trouble(kind=…, reason=…)`` while the trouble
    lasts. For a trouble of a node, pass it to `NodeTroubles.add` (``Foundation.troubles``).
 3. Cause it in tests/system/production/test_troubles.py, and give it a row in tests/cluster/workers/test_remedies.py.
@@ -76,6 +77,8 @@ class Kind:
     fails: Probe | None = None
     settle_ms: int = 0
     """How long it must last to reach the log, the metrics and the webhook. Other readers show it at once."""
+    is_new: bool = False
+    """Whether it came after 0.6.0, whose `holdfast status` crashes on a kind that it does not know."""
 
     def __post_init__(self) -> None:
         assert self.fails is None or self.scope is Scope.NODE, "the probe would fail on all nodes at once"
@@ -87,6 +90,7 @@ def _of_work(
     error_after_ms: int | None = None,
     quotes_payloads: bool = True,
     settle_ms: int = 0,
+    is_new: bool = False,
 ) -> Kind:
     return Kind(
         scope=Scope.WORK,
@@ -98,6 +102,7 @@ def _of_work(
         resolved=work_wording.resolved,
         quotes_payloads=quotes_payloads,
         settle_ms=settle_ms,
+        is_new=is_new,
     )
 
 
@@ -173,6 +178,25 @@ KINDS: Mapping[int, Kind] = {
         remedy="replace the files, which the node reads without a restart; peers and clients must trust a new "
         "authority first",
         resolved="the certificates of {subject} are renewed",
+    ),
+    pb.Trouble.TOKEN_EXPIRING: Kind(
+        scope=Scope.NODE,
+        severity=WARNING,
+        summary="{subject} gets requests with a token that expires: {reason}",
+        remedy="create a new token, give it to the holder, and then remove the old entry from the file of tokens on "
+        "every node",
+        resolved="{subject} no longer knows of an expiring token that is in use",
+        is_new=True,
+    ),
+    pb.Trouble.RELOAD_FAILING: Kind(
+        scope=Scope.NODE,
+        severity=WARNING,
+        summary="{subject} can't reload its credentials: {reason}",
+        remedy="fix the cause, and the node reloads by itself; don't restart it before, because it does not start "
+        "with a file that it can't use",
+        resolved="{subject} has reloaded its credentials",
+        settle_ms=15_000,  # A certificate and its key are replaced one after the other.
+        is_new=True,
     ),
     pb.Trouble.CLOCK_SKEW: Kind(
         scope=Scope.NODE,
@@ -259,7 +283,7 @@ KINDS: Mapping[int, Kind] = {
     pb.Trouble.RELEASE_CRASHING: _of_work(ERROR, quotes_payloads=False),
     pb.Trouble.QUEUE_STUCK: _of_work(WARNING, error_after_ms=STANDSTILL_MS),
     pb.Trouble.OBJECT_STUCK: _of_work(WARNING, quotes_payloads=False),
-    pb.Trouble.SAGA_WAITING: _of_work(WARNING, quotes_payloads=False),
+    pb.Trouble.SAGA_WAITING: _of_work(WARNING, quotes_payloads=False, is_new=True),
     pb.Trouble.SERVICE_PAUSED: _of_work(WARNING, quotes_payloads=False),
     pb.Trouble.LIMIT_STOPPED: _of_work(WARNING, quotes_payloads=False),
     pb.Trouble.UNREACHABLE: _of_work(WARNING, quotes_payloads=False, settle_ms=3_000),

@@ -15,7 +15,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from holdfast._client.channels import authorized, open_channel
+from holdfast._client.channels import LastingChannel, authorized
 from holdfast._client.credentials import Credentials, named_namespace
 from holdfast._client.ingress import CHANNEL_OPTIONS, IngressConnection
 from holdfast_cluster.core.config.kafka_subscription import Plan, Subscription, subscription_of
@@ -41,12 +41,18 @@ class ClusterClient:
         """Raise `OSError` if a credentials file can't be read, and `ValueError` if the address is malformed."""
         self.address = address
         self._credentials = credentials
-        self._channel = open_channel(address, CHANNEL_OPTIONS, credentials)
-        self._admin: Any = AdminStub(authorized(self._channel, credentials))
+        self._channel = LastingChannel(address, CHANNEL_OPTIONS, credentials)
+        self._stubs: dict[grpc.aio.Channel, Any] = {}
         self._connections: list[IngressConnection] = []
         self._feeds = 0
         self._blocker = Blocker(address)
         self._plan = Plan({}, ())  # The most recent response.
+
+    @property
+    def _admin(self) -> Any:
+        if (channel := self._channel.current()) not in self._stubs:
+            self._stubs = {channel: AdminStub(authorized(channel, self._credentials))}
+        return self._stubs[channel]
 
     def connection(self) -> IngressConnection:
         """Return a connection for one more feed."""

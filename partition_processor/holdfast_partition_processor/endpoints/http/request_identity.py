@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import json
 import logging
-import os
 import time
 from base64 import urlsafe_b64encode
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from holdfast_proto.followed_files import FollowedFiles
 from holdfast_proto.http_binding import BASE58_ALPHABET, PUBLIC_KEY_PREFIX, TOKEN_HEADER
 
 if TYPE_CHECKING:
@@ -56,9 +56,9 @@ class RequestIdentity:
         """Load the key. Raises IdentityError."""
         self._path = path
         self._clock = clock
-        self._stamp = self._stat()
+        self._file = FollowedFiles([path], self._load, logger, meanwhile="the previous key stays in use")
         self._checked_at = clock()
-        self._use(self._load())
+        self._use(self._file.current())
         self._tokens: dict[tuple[str, str], tuple[float, bytes]] = {}
 
     def fields(self, path: str, key: str = "") -> tuple[tuple[bytes, bytes], ...]:
@@ -74,30 +74,16 @@ class RequestIdentity:
             known = self._tokens[path, key] = now, self._sign(path, key, int(now))
         return SCHEME, (TOKEN_HEADER, known[1])
 
-    def _stat(self) -> tuple[int, int, int]:
-        try:
-            status = os.stat(self._path)
-        except OSError as error:
-            raise IdentityError(f"identity key {self._path} can't be read: {error.strerror}") from error
-        return status.st_ino, status.st_mtime_ns, status.st_size
+    def reload_problem(self) -> str:
+        """Check the file for changes, and return why it can't be used, or nothing."""
+        self._reload_if_changed()
+        return self._file.problem
 
     def _reload_if_changed(self) -> None:
-        """Reload a changed key. An unusable file, perhaps half written, is logged once; the old key stays in use."""
-        try:
-            stamp = self._stat()
-            if stamp != self._stamp:
-                self._stamp = stamp
-                self._use(self._load())
-                self._tokens.clear()
-                logger.info("identity key %s was read again: requests are signed as %s", self._path, self.public_key)
-        except IdentityError as error:
-            if self._problem != str(error):
-                self._problem = str(error)
-                logger.error("%s; the previous key stays in use", error)
-        else:
-            self._problem = ""
-
-    _problem = ""
+        if (key := self._file.current()) is not self._key:
+            self._use(key)
+            self._tokens.clear()
+            logger.info("requests are now signed as %s", self.public_key)
 
     def _load(self) -> Ed25519PrivateKey:
         try:

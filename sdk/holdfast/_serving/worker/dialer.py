@@ -11,13 +11,17 @@ import ssl
 from typing import NamedTuple
 
 from holdfast._client.credentials import SYSTEM, Credentials, metadata_of, named_namespace, with_defaults
+from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import DefinitionError
 from holdfast_proto import http2, text
 from holdfast_proto.back_off import BackOff
+from holdfast_proto.followed_files import FollowedFiles
 from holdfast_proto.grpc_wire import SETTINGS, CallFailed, Code
 from holdfast_proto.http2 import Http2Protocol
 from holdfast_proto.namespaces import method_path
-from holdfast_proto.tls import client_context
+from holdfast_proto.tls import Authorities, follow_authorities
+
+logger = SdkLogger()
 
 SERVICE = "/holdfast.worker.v1.Workers/"
 CONNECT_SECONDS_MAX = 5.0
@@ -64,9 +68,10 @@ class Dialer:
             raise DefinitionError(f"can't read the token (HOLDFAST_TOKEN, HOLDFAST_TOKEN_FILE): {error}") from None
         # If one address asks for TLS, all use it, so that the token never travels in plaintext by accident.
         self._ca = self._credentials.ca or (SYSTEM if any(seed.wants_tls for seed in seeds) else None)
-        self._tls: tuple[int, ssl.SSLContext] | None = None
+        self._tls: FollowedFiles[Authorities] | None = None
         try:
-            self._tls_context()
+            if self._ca is not None:
+                self._tls = follow_authorities(None if self._ca == SYSTEM else text.file_path(self._ca), logger)
         except OSError as error:
             raise DefinitionError(f"can't read the CA file {self._ca} (HOLDFAST_CA): {error}") from None
 
@@ -132,14 +137,8 @@ class Dialer:
         return f"can't connect to {target}: {reason}; check that it is a running node's gRPC port, and {tls}"
 
     def _tls_context(self) -> ssl.SSLContext | None:
-        """Return the context for a new connection, which follows changes of the CA file. Raises OSError."""
-        if self._ca is None:
-            return None
-        file = None if self._ca == SYSTEM else text.file_path(self._ca)
-        modified = 0 if file is None else os.stat(file).st_mtime_ns
-        if self._tls is None or self._tls[0] != modified:
-            self._tls = modified, client_context(file)
-        return self._tls[1]
+        """Return the context for a new connection, which follows changes of the CA file."""
+        return None if self._tls is None else self._tls.current().context
 
 
 async def wait_to_redial(back_off: BackOff, seconds_max: float = math.inf) -> None:

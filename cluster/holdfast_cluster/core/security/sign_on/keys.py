@@ -110,6 +110,12 @@ class ProviderKeys:
         """Whether the latest discovery document names one. False before the first fetch."""
         return self._endpoints is not None and bool(self._endpoints.userinfo_endpoint)
 
+    def reload_problem(self) -> str:
+        """Return why the latest fetch has failed, or nothing."""
+        if not self._problem:
+            return ""
+        return f"the keys of {self._api.issuer} can't be fetched: {self._problem}; the known keys stay valid"
+
     async def endpoints(self) -> Endpoints:
         """Return the latest discovery document, waiting for a fetch if there is none. Raises ProviderUnavailable."""
         if self._endpoints is None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import hmac
+import logging
 import time
 import urllib.request
 from base64 import b64encode, urlsafe_b64decode, urlsafe_b64encode
@@ -20,8 +21,10 @@ from msgspec.structs import replace
 from holdfast_cluster.core.config.rules import is_loopback
 from holdfast_cluster.core.http.redirects import NoRedirects
 from holdfast_proto.text import Unreadable, one_line, read_secret
-from holdfast_proto.tls import client_context
+from holdfast_proto.tls import follow_authorities
 from holdfast_proto.version import VERSION
+
+logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -176,9 +179,20 @@ class ProviderApi:
         """``token_file`` has the bearer token for discovery and keys. Raises OSError if ``ca`` can't be loaded."""
         self.issuer = issuer
         self.token_file = token_file
-        https = urllib.request.HTTPSHandler(context=client_context(ca))
-        proxies = urllib.request.ProxyHandler({} if is_loopback(urlsplit(issuer).hostname or "") else None)
-        self._opener = urllib.request.build_opener(NoRedirects(), https, proxies)
+        self._ca = follow_authorities(ca, logger)
+
+    def authorities(self) -> bytes:
+        return self._ca.current().pem
+
+    def reload_problem(self) -> str:
+        """Check the file ``ca`` for changes, and return why it can't be used, or nothing."""
+        self._ca.current()
+        return self._ca.problem
+
+    def _opener(self) -> urllib.request.OpenerDirector:
+        https = urllib.request.HTTPSHandler(context=self._ca.current().context)
+        proxies = urllib.request.ProxyHandler({} if is_loopback(urlsplit(self.issuer).hostname or "") else None)
+        return urllib.request.build_opener(NoRedirects(), https, proxies)
 
     def discover(self) -> Endpoints:
         url = self.issuer.removesuffix("/") + "/.well-known/openid-configuration"
@@ -236,7 +250,7 @@ class ProviderApi:
     def _exchange(self, request: urllib.request.Request) -> tuple[int, bytes]:
         deadline, body = time.monotonic() + REQUEST_SECONDS_MAX, bytearray()
         try:
-            response = self._opener.open(request, timeout=REQUEST_SECONDS_MAX)
+            response = self._opener().open(request, timeout=REQUEST_SECONDS_MAX)
         except HTTPError as error:
             response = error
         with response:

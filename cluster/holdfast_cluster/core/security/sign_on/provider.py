@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import msgspec
@@ -30,8 +30,9 @@ from holdfast_cluster.core.security.tokens import (
     Explanation,
     Refusal,
     TokensError,
-    file_stamp,
+    check_writers,
 )
+from holdfast_proto.followed_files import FollowedFiles
 from holdfast_proto.text import Unreadable, read_secret
 
 logger = logging.getLogger(__name__)
@@ -58,8 +59,10 @@ class Provider:
         """``audience`` replaces those of the file. Raises TokensError."""
         self.changed: Subscribers[[]] = Subscribers()
         self._path = path
-        self._stamp = file_stamp(SETTING, path)
-        self.settings = read_settings(path)
+        self._issuer_url: str | None = None
+        self._file = FollowedFiles([path], self._read, logger, meanwhile="the earlier grants remain in force")
+        self.settings = self._applied = self._file.current()
+        self._issuer_url = self.settings.issuer
         self._verified: dict[str, Access | Rejection] = {}
         try:
             self._issuers = [self._open(name, audience) for name in self.settings.issuers]
@@ -71,7 +74,6 @@ class Provider:
             raise TokensError(f"{SETTING}: {path}: {error}") from error
         self._first = self._issuers[0]
         self._threads = RequestThreads("sign-on")  # Anyone can start a sign-in, so these are not shared.
-        self._problem = ""
         self._next_reload = 0.0
 
     def _open(self, name: str, audience: str | None) -> Issuer:
@@ -177,6 +179,22 @@ class Provider:
 
     # ------------------------------------------------------------ files
 
+    def reload_problems(self) -> Iterator[str]:
+        """Check the files for changes. Yield, for each file and for the providers' keys, why it is stale or nothing."""
+        self._reload()
+        yield self._file.problem
+        for each in self._issuers:
+            yield each.api.reload_problem()
+            yield each.keys.reload_problem()
+        try:
+            self._client_secret()
+        except SignOnFailed as error:
+            yield f"{SETTING}: {self._path}: {error}"
+
+    def authorities(self) -> dict[str, bytes]:
+        """Return the content of each provider's file ``ca``, by issuer. It is empty without such a file."""
+        return {each.api.issuer: each.api.authorities() for each in self._issuers}
+
     def _client_secret(self) -> str:
         name = self.settings.client_secret_file
         try:
@@ -192,21 +210,20 @@ class Provider:
         if (now := time.monotonic()) < self._next_reload:
             return
         self._next_reload = now + RELOAD_INTERVAL_SECONDS
-        try:
-            if (stamp := file_stamp(SETTING, self._path)) != self._stamp:
-                self._apply(read_settings(self._path))
-                self._stamp = stamp
-                self.changed.notify()
-            self._problem = ""
-        except TokensError as error:
-            if self._problem != str(error):
-                self._problem = str(error)
-                logger.error("%s; the earlier grants remain in force", error)
+        if (latest := self._file.current()) is not self._applied:
+            self._apply(latest)
+            self.changed.notify()
+
+    def _read(self) -> SignOnSettings:
+        """Raises TokensError."""
+        check_writers(SETTING, self._path)
+        found = read_settings(self._path)
+        if self._issuer_url not in (None, found.issuer):  # Its grants are not meant for the present provider's users.
+            raise TokensError(f"{SETTING}: {self._path}: another issuer needs a restart")
+        return found
 
     def _apply(self, changed: SignOnSettings) -> None:
-        present = self.settings
-        if changed.issuer != present.issuer:  # Its grants are not meant for the users of the present provider.
-            raise TokensError(f"{SETTING}: {self._path}: another issuer needs a restart")
+        present, self._applied = self.settings, changed
         grants = {each.issuer: each.grants for each in changed.issuers.values()}
         self.settings = replace(
             present,
@@ -220,7 +237,6 @@ class Provider:
         for each in self._issuers:
             each.file = self.settings
         self._verified.clear()
-        logger.info("%d grants were read again from %s", sum(map(len, grants.values())), self._path)
         if changed != self.settings:
             logger.warning("%s: changes outside of the grants apply after a restart", self._path)
 

@@ -5235,6 +5235,8 @@ class Trouble(_message.Message):
         """Calls wait for a limit of 0."""
         SAGA_WAITING: Trouble._Kind.ValueType  # 28
         """A saga has long been waiting for a running step, before it can be undone."""
+        HANGING: Trouble._Kind.ValueType  # 29
+        """Attempts of a handler stand still for much longer than its earlier ones took."""
         EMPTY_BESIDE_BACKUP: Trouble._Kind.ValueType  # 59
         """Of the cluster:
         The nodes started empty, although backup.url holds an archive of this cluster.
@@ -5321,6 +5323,8 @@ class Trouble(_message.Message):
     """Calls wait for a limit of 0."""
     SAGA_WAITING: Trouble.Kind.ValueType  # 28
     """A saga has long been waiting for a running step, before it can be undone."""
+    HANGING: Trouble.Kind.ValueType  # 29
+    """Attempts of a handler stand still for much longer than its earlier ones took."""
     EMPTY_BESIDE_BACKUP: Trouble.Kind.ValueType  # 59
     """Of the cluster:
     The nodes started empty, although backup.url holds an archive of this cluster.
@@ -5492,7 +5496,7 @@ class Trouble(_message.Message):
     limit: _builtins.str
     """The limit that is stuck. Service, handler and invocation_id are those of its next waiter."""
     step: _builtins.str
-    """The name of the step of invocation_id that a saga waits for."""
+    """The name of the step of invocation_id that hangs, or that a saga waits for."""
     @_builtins.property
     def repair(self) -> Global___Remedy:
         """The action on invocations that remedy names, if it names one."""

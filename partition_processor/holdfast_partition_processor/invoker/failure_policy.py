@@ -8,6 +8,7 @@ An attempt's ``pin`` is the deployment to which the command binds the invocation
 from __future__ import annotations
 
 import random
+import time
 from collections.abc import Callable
 
 from msgspec.structs import replace
@@ -98,6 +99,7 @@ class FailurePolicy:
             self._health.succeeded(resolved)
         if terminal_code is None:
             attempts.count_answer(resolved.deployment.id, now_ms, has_result, False)
+            attempts.durations.count(int(1_000 * (time.perf_counter() - attempt.started_at)), has_result)
             self._outcomes.succeeded(resolved, attempt.session, self._catalog)
             return
         is_fault = terminal_code not in REJECTION_CODES

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from holdfast_partition_processor.model.counts import FAILURES_KEPT, REJECTION_CODES
+from holdfast_partition_processor.model.counts import FAILURES_KEPT, REJECTION_CODES, Durations
 from holdfast_partition_processor.model.invocation import Invocation, Status
 
 
@@ -26,10 +26,14 @@ class PastAttempts:
 
     answered_ms: int = 0
     failures: list[PastFailure] = field(default_factory=list)  # The latest ones, oldest first.
+    durations: Durations = field(default_factory=Durations)
+    """Those of whole invocations, which no attempt of theirs has exceeded."""
 
     def found(self, row: Invocation) -> None:
         last, count = row.last_failure, row.retry_count - row.unreached
         has_ended = row.status is Status.COMPLETED
+        if has_ended and row.failure is None:
+            self.durations.count(max(0, row.completed_ms - max(row.created_ms, row.execute_at_ms)), has_result=True)
         if row.status is Status.SUSPENDED or (has_ended and (row.failure is None or last is None)):
             self.answered_ms = max(self.answered_ms, row.completed_ms or row.status_ms)
             return

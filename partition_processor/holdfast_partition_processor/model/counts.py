@@ -6,8 +6,10 @@ Partition processors and invokers increment these plain numbers, and the node re
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterable
 from enum import StrEnum
+
+import msgspec
 
 from holdfast_log.runtime.latency import LatencyCounts
 from holdfast_partition_processor.model.action import InvocationTimed
@@ -86,12 +88,40 @@ class PartitionCounts:
         found.observe(waited_ms / 1000)
 
 
+class Durations(msgspec.Struct):
+    """How long the attempts of a handler took that ended with a value or a suspension."""
+
+    counts: dict[int, int] = {}
+    """By the bit length of the milliseconds, so each class is twice as long as the one before."""
+    results: int = 0
+    """How many of them ended with a value."""
+
+    def count(self, duration_ms: int, has_result: bool) -> None:
+        bits = duration_ms.bit_length()
+        self.counts[bits] = self.counts.get(bits, 0) + 1
+        self.results += has_result
+
+    def at_least(self, duration_ms: int) -> int:
+        """Return how many attempts may have taken this long."""
+        return sum(count for bits, count in self.counts.items() if bits >= duration_ms.bit_length())
+
+    @staticmethod
+    def sum_of(parts: Iterable[Durations]) -> Durations:
+        total = Durations()
+        for part in parts:
+            total.results += part.results
+            for bits, count in part.counts.items():
+                total.counts[bits] = total.counts.get(bits, 0) + count
+        return total
+
+
 class HandlerAttempts:
     """Counts how the attempts of one handler ended."""
 
     __slots__ = (
         "answered_ms",
         "completed_ms",
+        "durations",
         "failed",
         "failed_ms",
         "failed_on",
@@ -119,6 +149,7 @@ class HandlerAttempts:
         self.failures_on: dict[str, tuple[int, ...]] = {}  # By deployment id, the latest values of `failed_ms`.
         self.completed_ms: dict[str, int] = {}  # By deployment id, when an attempt last ended with a value.
         self.heartbeat_ms = 0  # When a running step last reported progress.
+        self.durations = Durations()
 
     def count_answer(self, deployment_id: str, now_ms: int, has_result: bool, is_error: bool) -> None:
         self.answered_ms, self.failures_ms = now_ms, ()

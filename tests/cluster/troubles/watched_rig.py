@@ -89,6 +89,7 @@ class Member:
             "invokers": {number: self._node.invokers[number]},
             "stalled": {number: self.stalled},
         }
+        self.processors, self.invokers = own["processors"], own["invokers"]
         attention = Attention(
             self.name,
             log=TroubleLog(str),
@@ -221,6 +222,7 @@ def play(scenario: Callable[[WatchedRig], Awaitable[None]], seed: int, directory
     clock = SimpleNamespace(time_ns=lambda: (START_MS + round(1_000 * loop.time())) * 1_000_000)
     with (
         reproducible(seed, loop),
+        mock.patch("time.perf_counter", loop.time),
         mock.patch("holdfast_proto.wall_clock.time", clock),
         mock.patch.object(announcer, "in_daemon_thread", without_thread),
         asyncio.Runner(loop_factory=lambda: loop) as runner,

@@ -235,7 +235,7 @@ ROWS = {
     "saga_waiting": saga_waiting,
     "release_crashing": release_crashing,
     **dict.fromkeys(("disk_full", "disk_filling"), full_disk),
-    **dict.fromkeys(("deadlock", "limit_stuck", "queue_stuck", "object_stuck"), inspection),
+    **dict.fromkeys(("deadlock", "limit_stuck", "queue_stuck", "object_stuck", "hanging"), inspection),
     **dict.fromkeys(("schedule_blocked", "schedule_failed"), inspection),
     # These commands need values or a cluster from the operator, and select no invocations.
     "stranded": ["invocations check"],
@@ -251,6 +251,7 @@ ROWS = {
         "unreachable", "overloaded", "source_blocked", "descriptors_exhausted", "disk_hung", "disk_slow",
         "log_unavailable", "partition_stopped", "certificate_expiring", "clock_skew", "webhook_failing", "no_leader",
         "no_coordinator", "node_disconnected", "node_unresponsive", "cluster_unavailable",
+        "reload_failing", "token_expiring",
     ), ()),
 }  # fmt: skip
 """For each kind, the scenario that runs its remedy, or else all the commands that its remedy may name."""

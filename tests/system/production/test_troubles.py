@@ -376,6 +376,30 @@ def test_what_surrounds_the_cluster_and_what_operators_have_done(site: Site, tmp
 @pytest.mark.long
 @pytest.mark.slow(150)
 @pytest.mark.timeout(1_200)
+@causes("hanging")
+def test_a_release_that_hangs(site: Site) -> None:
+    site.start({"HOLDFAST_INVOKER_STUCK_AFTER": "3s"})
+    site.start_worker("good", "edge")
+    for _ in range(10):
+        site.done("call", "edge/look_up")
+    site.start_worker("hanging", "edge")
+    with site.repeating(lambda: site.send("edge/look_up"), 2):
+        site.wait_until_shown("hanging")
+    site.follow_remedy("hanging")
+    site.done("call", "edge/look_up")
+    assert site.trouble("hanging")["step"] == "connect"
+    site.shape.stop_workers("hanging")
+    site.wait_until_cleared("hanging")
+    eventually(
+        lambda: "look_up" not in site.done("invocations", "list", "--status", "running", "--status", "backing_off"),
+        "all calls have ended",
+        SECONDS_MAX,
+    )
+
+
+@pytest.mark.long
+@pytest.mark.slow(150)
+@pytest.mark.timeout(1_200)
 @causes("token_expiring", "reload_failing")
 def test_a_token_that_expires_and_a_file_with_an_error(site: Site) -> None:
     file = site.shape.directory / "secrets/holdfast-tokens/tokens.toml"

@@ -97,6 +97,16 @@ async def charge(ctx: Context) -> None:
     await ctx.run(crash_in_bad_version)
 
 
+async def connect() -> None:
+    if VERSION == "hanging":
+        await asyncio.Event().wait()
+
+
+@edge.handler
+async def look_up(ctx: Context) -> None:
+    await ctx.run(connect)
+
+
 @edge.handler
 async def approve(ctx: Context) -> None:
     if VERSION == "changed":

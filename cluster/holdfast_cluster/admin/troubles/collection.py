@@ -25,10 +25,12 @@ from holdfast_cluster.admin.deployments.workers import WorkerlessVersions
 from holdfast_cluster.admin.limits import paused_services
 from holdfast_cluster.admin.node_core import NodeCore, ask_other_nodes
 from holdfast_cluster.admin.node_methods import BYTES, NOTHING, NodeMethod, as_msgpack, as_protobuf
+from holdfast_cluster.admin.troubles.standstills import Standstills
 from holdfast_cluster.core.troubles.activity import (
     JUDGED_BY_WINDOW,
     Activity,
     ActivityMeter,
+    hanging_in,
     health_in,
     paused_in,
     troubles_in,
@@ -82,6 +84,7 @@ class TroubleList:
         self._node = node
         self._attention = attention
         self._meter = meter
+        self._standstills = Standstills(node.processors, node.invokers, stuck_after_ms)
         self._workerless = workerless
         self._survey = survey
         self._backup = backup
@@ -108,6 +111,7 @@ class TroubleList:
             silent=set(silent) - {node.name for node in status.nodes if is_expected(node)},
             removed={node.name for node in status.nodes if node.state == pb.ClusterNode.REMOVED},
             handlers=handlers,
+            hanging={(each.service, each.handler) for each in reports if each.kind == pb.Trouble.HANGING},
             lacks_leader=any(not each.leader or each.leader in silent for each in status.partitions),
             is_paused=is_paused,
             leaders_since_ms=self._leaders_since_ms,
@@ -154,11 +158,16 @@ class TroubleList:
         ]
         troubles += list(paused_in(activity, troubles))
         handlers = health_in([*activity.values()], node.router.partitions)
+        troubles += hanging_in([*activity.values()], handlers, node.catalog, listed=self.latest, now_ms=now_ms)
         silent = [name for name, each in lists.items() if each is None or name not in activity]
         return Reports(with_failing_handlers(troubles, handlers, node.catalog, now_ms), silent, handlers)
 
     def _activity(self, now_ms: int) -> Activity:
-        return replace(self._meter.read(now_ms), paused_ms=dict(paused_services(self._node.catalog)))
+        return replace(
+            self._meter.read(now_ms),
+            paused_ms=dict(paused_services(self._node.catalog)),
+            standstills=self._standstills.find(now_ms),
+        )
 
     def _listing(self, reports: list[pb.Trouble], silent: list[str]) -> Listing:
         """Give each trouble a start. Some detectors don't know it, and others see only the recent past."""

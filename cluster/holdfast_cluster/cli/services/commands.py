@@ -238,6 +238,8 @@ def _state(item: admin_pb2.Service, is_down: bool) -> str:
             parts.append("paused")
         elif trouble.kind in (admin_pb2.Trouble.QUEUE_STUCK, admin_pb2.Trouble.OBJECT_STUCK):
             parts.append(f"{trouble.handler}: {trouble.invocations:,} stuck")
+        elif trouble.kind == admin_pb2.Trouble.HANGING:
+            parts.append(f"{trouble.handler}: {trouble.invocations:,} hanging")
         elif trouble.kind == admin_pb2.Trouble.MOSTLY_FAILING:
             parts.append(f"{trouble.handler}: mostly fails")
         elif trouble.kind == admin_pb2.Trouble.FAILING:

@@ -361,7 +361,7 @@ class InvokerConfig(Section, frozen=True):
         Meta(
             ge=SECOND,
             le=YEAR,
-            description="Time without progress after which a queue or a full limit is reported.",
+            description="Time without progress after which a queue, limit or hanging call is reported.",
         ),
     ] = 30 * SECOND
     blocks: Annotated[

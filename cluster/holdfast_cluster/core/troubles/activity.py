@@ -1,11 +1,11 @@
-"""Finds the troubles that no single node can judge: failing handlers, stuck queues and crashing releases.
+"""Finds the troubles that no single node can judge: failing or hanging handlers, stuck queues, crashing releases.
 
 A node sees only the partitions that it leads. So each reports its `Activity`, and `troubles_in` judges the sum.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import msgspec
@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from holdfast_cluster.core.metrics.history import History
 from holdfast_cluster.core.troubles.handler_health import RECENT_MS, HandlerHealth, combined, from_rows, with_stored
+from holdfast_cluster.core.troubles.hanging import Standstill, hanging_attempts
 from holdfast_cluster.core.troubles.kinds import OF_FAILING_HANDLER
 from holdfast_cluster.core.troubles.outcomes import (
     MESSAGE_CHARACTERS_MAX,
@@ -31,6 +32,7 @@ from holdfast_partition_processor.leader.stalled import StalledInvocations
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_partition_processor.model.counts import ONE_CRASH_MS, AttemptCounts
 from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.workers import version_at
 
 NO_SLOT = "its partition runs the maximum number of attempts (invoker.concurrent_attempts_max)"
@@ -38,7 +40,7 @@ CRASHES_MIN, CRASH_GAP_MS = 3, 7 * 60_000
 """A longer gap ends a series of crashes. Kubernetes waits up to five minutes before a restart."""
 NEW_RELEASE_MS = 3_600_000
 """How long a release is suspected although no node remembers a success of its predecessor."""
-JUDGED_BY_WINDOW = (pb.Trouble.MOSTLY_FAILING, pb.Trouble.RELEASE_CRASHING)
+JUDGED_BY_WINDOW = (pb.Trouble.MOSTLY_FAILING, pb.Trouble.RELEASE_CRASHING, pb.Trouble.HANGING)
 """The kinds that may have begun before their ``since_ms``."""
 
 
@@ -74,6 +76,7 @@ class Activity(msgspec.Struct):
     handlers: dict[Handler, HandlerHealth] = {}
     stored: dict[int, dict[Handler, HandlerHealth]] = {}
     """What the rows showed when the node began to lead, for each partition that it has scanned."""
+    standstills: dict[Handler, list[Standstill]] = {}
 
 
 class ActivityMeter:
@@ -160,6 +163,7 @@ class ActivityMeter:
                     completed_ms=attempts.completed_ms,
                     failures_on=attempts.failures_on,
                     gave_up_ms=attempts.gave_up_ms,
+                    durations=attempts.durations,
                 )
             )
         for name, stalls in (each for stalled in self._stalled.values() for each in stalled.handlers.items()):
@@ -188,7 +192,11 @@ def troubles_in(reports: Sequence[Activity], catalog: Catalog, *, now_ms: int, s
 
 def health_in(reports: Sequence[Activity], partitions: int) -> dict[Handler, HandlerHealth]:
     """The rows count only when all partitions are scanned, because any of them may hold the latest success."""
-    handlers = _by_handler(report.handlers for report in reports)
+    standing = {
+        name: HandlerHealth(standstill_since_ms=min(each.since_ms for each in own))
+        for name, own in _standstills(reports).items()
+    }
+    handlers = _by_handler([standing, *(report.handlers for report in reports)])
     scanned = {partition: each for report in reports for partition, each in report.stored.items()}
     if len(scanned) == partitions:
         for name, stored in _by_handler(scanned.values()).items():
@@ -260,6 +268,56 @@ def _rollback_target(name: Handler, health: HandlerHealth, catalog: Catalog, now
         health.fails_on(each.id) for each in catalog.deployments.values() if version_at(each.address) == previous
     )
     return previous if is_suspect and not fails_too else ""
+
+
+def hanging_in(
+    reports: Sequence[Activity],
+    handlers: Mapping[Handler, HandlerHealth],
+    catalog: Catalog,
+    *,
+    listed: Iterable[pb.Trouble],
+    now_ms: int,
+) -> Iterator[pb.Trouble]:
+    """Yield a trouble for each handler whose attempts hang, with the step of most. ``listed`` is the previous list."""
+    reported = {(each.service, each.handler): each.since_ms for each in listed if each.kind == pb.Trouble.HANGING}
+    for name, standstills in _standstills(reports).items():
+        hanging = hanging_attempts(standstills, handlers[name], now_ms, reported_since_ms=reported.get(name))
+        if not hanging:
+            continue
+        [(step, _)] = Counter(each.step for each in hanging).most_common(1)
+        trouble = pb.Trouble(
+            kind=pb.Trouble.HANGING,
+            service=name[0],
+            handler=name[1],
+            step=step,
+            invocations=len(hanging),
+            invocation_id=encode_invocation_id(next(each.invocation_id for each in hanging if each.step == step)),
+            since_ms=hanging[0].since_ms,
+        )
+        deployment_id, *others = {each.deployment_id for each in hanging}
+        if not others and (release := catalog.deployments.get(deployment_id)) is not None:
+            _blame_release(trouble, release, handlers[name], catalog)
+        yield trouble
+
+
+def _standstills(reports: Sequence[Activity]) -> dict[Handler, list[Standstill]]:
+    found = defaultdict[Handler, list[Standstill]](list)
+    for name, own in (each for report in reports for each in report.standstills.items()):
+        found[name] += own
+    return found
+
+
+def _blame_release(trouble: pb.Trouble, release: Deployment, health: HandlerHealth, catalog: Catalog) -> None:
+    """Name the release if the handler has never succeeded on it but works on another, and offer a rollback to that."""
+    working = [
+        each for id, each in catalog.deployments.items() if id in health.completed_ms and not health.fails_on(id)
+    ]
+    if release.id in health.completed_ms or not working:
+        return
+    trouble.deployment_id, trouble.address = release.id, release.address
+    use, previous = catalog.uses.get(trouble.service), _previous_version(release, catalog)
+    if use is not None and use.share_of(release.id) and any(version_at(each.address) == previous for each in working):
+        trouble.previous_version = previous
 
 
 def paused_in(reports: Mapping[str, Activity], troubles: Iterable[pb.Trouble]) -> Iterator[pb.Trouble]:

@@ -18,6 +18,7 @@ from holdfast_proto.namespaces import qualify
 
 _REPORTED_BY_LEADERS = (pb.Trouble.BACKUP_FAILING, pb.Trouble.EMPTY_BESIDE_BACKUP, pb.Trouble.UNDER_REPLICATED)
 _HIDDEN_BY_PAUSE = (
+    pb.Trouble.HANGING,
     pb.Trouble.QUEUE_STUCK,
     pb.Trouble.LIMIT_STUCK,
     pb.Trouble.LIMIT_STOPPED,
@@ -44,6 +45,8 @@ class Evidence:
     """The members that did not respond."""
     removed: Collection[str] = ()
     handlers: Mapping[Handler, HandlerHealth] = field(default_factory=dict)
+    hanging: Collection[Handler] = ()
+    """No trouble of these handlers is over: a queue, for example, may only have drained into attempts that hang."""
     lacks_leader: bool = False
     """Whether a partition has no leader, or one that did not respond."""
     is_paused: bool = False
@@ -52,9 +55,13 @@ class Evidence:
     stuck_after_ms: int = 0
 
     def health_of(self, key: Key) -> HandlerHealth:
-        _, namespace, subject = key
-        service, _, handler = subject.rpartition("/")
-        return self.handlers.get((qualify(namespace, service), handler), HandlerHealth())
+        return self.handlers.get(_handler_of(key), HandlerHealth())
+
+
+def _handler_of(key: Key) -> Handler:
+    _, namespace, subject = key
+    service, _, handler = subject.rpartition("/")
+    return qualify(namespace, service), handler
 
 
 def ending_of(key: Key, evidence: Evidence, *, announced_ms: int, now_ms: int) -> Ending | None:
@@ -67,6 +74,10 @@ def ending_of(key: Key, evidence: Evidence, *, announced_ms: int, now_ms: int) -
         return None if is_unseen else Ending.GONE
     discovered_ms = evidence.leaders_since_ms + _discovery_ms(kind, evidence.stuck_after_ms)
     if evidence.lacks_leader or (announced_ms < evidence.leaders_since_ms and now_ms < discovered_ms):
+        return None
+    if _handler_of(key) in evidence.hanging:
+        return None
+    if kind == pb.Trouble.HANGING and _may_still_hang(evidence.health_of(key), announced_ms, now_ms):
         return None
     if kind in OF_FAILING_HANDLER:
         health = evidence.health_of(key)
@@ -83,8 +94,16 @@ def ending_of(key: Key, evidence: Evidence, *, announced_ms: int, now_ms: int) -
     return None if is_hidden else Ending.GONE
 
 
+def _may_still_hang(health: HandlerHealth, announced_ms: int, now_ms: int) -> bool:
+    """A restart of the app or of a node starts the attempts anew, so it takes a success or the end of all work."""
+    if 0 < health.standstill_since_ms <= announced_ms:
+        return True
+    return health.has_work(now_ms) and not health.works(since_ms=announced_ms, now_ms=now_ms)
+
+
 def _discovery_ms(kind: int, stuck_after_ms: int) -> int:
     """Return how long a new leader may take to find a trouble that its predecessor has reported."""
     if kind in (pb.Trouble.SERVICE_PAUSED, pb.Trouble.CLUSTER_PAUSED):
         return 0
-    return DISCOVERY_MS + (stuck_after_ms if kind in (pb.Trouble.QUEUE_STUCK, pb.Trouble.LIMIT_STUCK) else 0)
+    is_standstill = kind in (pb.Trouble.QUEUE_STUCK, pb.Trouble.LIMIT_STUCK, pb.Trouble.HANGING)
+    return DISCOVERY_MS + (stuck_after_ms if is_standstill else 0)

@@ -149,11 +149,7 @@ class Announcer:
         endings = ((each, ending_of(each.key, evidence, announced_ms=each.at_ms, now_ms=now_ms)) for each in unlisted)
         absent = [replace(each, end_line=_end_line(each, ending)) for each, ending in endings if ending is not None]
         self._absent_since_ms = since = {each.key: self._absent_since_ms.get(each.key, now_ms) for each in absent}
-        return [
-            each
-            for each in absent
-            if now_ms - since[each.key] >= (RECURRING_END_AFTER_MS if each.has_recurred else END_AFTER_MS)
-        ]
+        return [each for each in absent if now_ms - since[each.key] >= _end_after_ms(each, evidence)]
 
     # ------------------------------------------------------------ delivery
 
@@ -223,6 +219,12 @@ def _is_announced(trouble: pb.Trouble) -> bool:
 
 def _urgency(trouble: pb.Trouble) -> tuple[int, bool]:
     return -trouble.severity, trouble.circumstance == pb.Trouble.BY_OPERATOR
+
+
+def _end_after_ms(record: Record, evidence: Evidence) -> int:
+    """Attempts that a restart of their app has begun anew take a while to be seen hanging again."""
+    unseen_ms = evidence.stuck_after_ms if record.key[0] == pb.Trouble.HANGING else 0
+    return unseen_ms + (RECURRING_END_AFTER_MS if record.has_recurred else END_AFTER_MS)
 
 
 def _has_eased(trouble: pb.Trouble, record: Record, evidence: Evidence) -> bool:

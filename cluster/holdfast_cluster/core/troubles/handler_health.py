@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from holdfast_cluster.core.troubles.outcomes import MESSAGE_CHARACTERS_MAX, WINDOW_MS_MAX
 from holdfast_partition_processor.leader.past_attempts import PastAttempts
-from holdfast_partition_processor.model.counts import FAILURES_KEPT
+from holdfast_partition_processor.model.counts import FAILURES_KEPT, Durations
 
 FAILING_SPAN_MS_MIN = 3_000
 """Failures within a shorter time are one event, such as the loss of a worker with all its attempts."""
@@ -33,7 +33,12 @@ class HandlerHealth(msgspec.Struct):
     completed_ms: dict[str, int] = {}
     failures_on: dict[str, tuple[int, ...]] = {}
     gave_up_ms: int = 0
+    durations: Durations = msgspec.field(default_factory=Durations)
 
+    stored_durations: Durations = msgspec.field(default_factory=Durations)
+    """As in `PastAttempts`."""
+    standstill_since_ms: int = 0
+    """Since when the oldest `Standstill` lasts."""
     retrying: int = 0
     """The invocations that have failed, and have made no progress since."""
     retrying_since_ms: int = 0
@@ -75,6 +80,7 @@ def from_rows(past: PastAttempts, now_ms: int) -> HandlerHealth:
         failing_since_ms=_earliest(each.at_ms for each in failures),
         last_failure=failures[-1].message[:MESSAGE_CHARACTERS_MAX] if failures else "",
         answered_ms=past.answered_ms,
+        stored_durations=past.durations,
         gave_up_ms=max((each.at_ms for each in failures if each.has_given_up), default=0),
     )
 
@@ -108,6 +114,9 @@ def combined(parts: list[HandlerHealth]) -> HandlerHealth:
             for id in {id for part in parts for id in part.failures_on}
         },
         gave_up_ms=max(part.gave_up_ms for part in parts),
+        durations=Durations.sum_of(part.durations for part in parts),
+        stored_durations=Durations.sum_of(part.stored_durations for part in parts),
+        standstill_since_ms=_earliest(part.standstill_since_ms for part in parts),
         retrying=sum(part.retrying for part in parts),
         retrying_since_ms=_earliest(part.retrying_since_ms for part in parts),
         awaits_app=any(part.awaits_app for part in parts),

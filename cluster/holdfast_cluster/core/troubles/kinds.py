@@ -282,6 +282,7 @@ KINDS: Mapping[int, Kind] = {
     pb.Trouble.MOSTLY_FAILING: _of_work(ERROR),
     pb.Trouble.RELEASE_CRASHING: _of_work(ERROR, quotes_payloads=False),
     pb.Trouble.QUEUE_STUCK: _of_work(WARNING, error_after_ms=STANDSTILL_MS),
+    pb.Trouble.HANGING: _of_work(WARNING, quotes_payloads=False, is_new=True),
     pb.Trouble.OBJECT_STUCK: _of_work(WARNING, quotes_payloads=False),
     pb.Trouble.SAGA_WAITING: _of_work(WARNING, quotes_payloads=False, is_new=True),
     pb.Trouble.SERVICE_PAUSED: _of_work(WARNING, quotes_payloads=False),

@@ -93,6 +93,11 @@ def summary(trouble: pb.Trouble) -> str:
             return f"service {trouble.service} is paused{_since(trouble)}: its calls are accepted, and wait"
         case pb.Trouble.QUEUE_STUCK:
             return f"the queue of {name} has not moved{_since(trouble)}, and {_counted(count)}: {_reason(trouble)}"
+        case pb.Trouble.HANGING:
+            what = f"{trouble.invocation_id} of {name} has" if count == 1 else f"{count:,} invocations of {name} have"
+            where = f"in the step {one_line(trouble.step)!r}" if trouble.step else "outside of any step"
+            release = f"; the handler has worked before, but never on {_app(trouble)}" if trouble.address else ""
+            return f"{what} been hanging{_since(trouble)} {where}{release}"
         case pb.Trouble.SAGA_WAITING:
             step = f"the step {one_line(trouble.step)!r} of {trouble.invocation_id} of {name}"
             others = f" (one of {count:,} such invocations)" if count > 1 else ""
@@ -133,6 +138,8 @@ def remedy(trouble: pb.Trouble) -> str:
     undo = f"undo the release, or run `{rollback}` and make sure that this version has workers"
     if trouble.kind == pb.Trouble.RELEASE_CRASHING:
         return undo
+    if trouble.kind == pb.Trouble.HANGING:
+        return f"{undo}. Then stop the workers of {_app(trouble)}, so that the calls that hang move and run again"
     return f"{undo}. For the calls that have failed: {_repair(trouble)}"
 
 
@@ -210,6 +217,12 @@ def _repair(trouble: pb.Trouble) -> str:
                 f"`{running}` shows what uses the capacity; cancel or kill those that hang, or add workers. A hung "
                 "thread keeps its place even then, unless the worker has `replace_hung_after`"
             )
+        case pb.Trouble.HANGING:
+            return (
+                f"`holdfast invocations why {trouble.invocation_id}` shows one; repair what the code waits for, or "
+                "restart the app, which runs the unfinished steps again. Give steps a `timeout`, and let those that "
+                "are meant to take long call `heartbeat`"
+            )
         case pb.Trouble.SAGA_WAITING:
             advice = END_WAIT_FOR_COMMIT if trouble.circumstance == pb.Trouble.IN_COMMIT else END_WAIT_FOR_STEP
             return advice.format(id=trouble.invocation_id)
@@ -253,6 +266,8 @@ def resolved(trouble: pb.Trouble) -> str:
             return f"the limit {one_line(trouble.limit)} stops no call any more"
         case pb.Trouble.SERVICE_PAUSED:
             return f"service {trouble.service} is no longer paused"
+        case pb.Trouble.HANGING:
+            return f"{trouble.service}/{trouble.handler} is no longer reported as hanging"
         case pb.Trouble.SAGA_WAITING:
             return f"no saga is reported as waiting for a step of {trouble.service}/{trouble.handler} any more"
         case pb.Trouble.QUEUE_STUCK | pb.Trouble.OBJECT_STUCK:

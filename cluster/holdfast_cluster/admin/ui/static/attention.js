@@ -83,6 +83,8 @@ function trouble(one, load) {
 		case "empty_beside_backup":
 		case "cluster_unavailable":
 			return asWorded(one);
+		case "hanging":
+			return asWorded(one, one.previous_version && coversNamespace() ? rollBackButton(one.previous_version, load) : button(`invocations/${one.invocation_id}`, "Show one"));
 		case "saga_waiting":
 			return asWorded(one, button(`invocations/${one.invocation_id}`, "Show the step"));
 		case "object_stuck":

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections import deque
 from collections.abc import Callable
 from typing import Any
 
 from holdfast_cluster.programs.bench.caller import Caller, Finished
-from holdfast_cluster.programs.bench.load import InFlight, Load, Rate
+from holdfast_cluster.programs.bench.confirmation import Confirmation, confirm
+from holdfast_cluster.programs.bench.load import OUTSTANDING_MAX, InFlight, Load, Rate
 from holdfast_cluster.programs.bench.result import Result
 from holdfast_cluster.programs.bench.search import Goal, highest_rate
 from holdfast_cluster.programs.bench.trial import Trial
@@ -55,15 +57,36 @@ class Pool(Caller):
         self._waiting.clear()
 
 
+class RateLimited(Caller):
+    """At most ``per_minute`` calls start in any minute, and they may start together. Each takes 10 ms."""
+
+    def __init__(self, per_minute: int) -> None:
+        self._starts = deque([-math.inf] * per_minute)
+
+    def start(self, finished: Finished, since: float) -> None:
+        loop = asyncio.get_running_loop()
+        self._starts.append(max(loop.time(), self._starts.popleft() + 60))
+        loop.call_at(self._starts[-1] + 0.01, finished, since, None)
+
+    async def close(self) -> None:
+        self._starts.clear()
+
+
 def load(caller: Caller, pace: InFlight | Rate, **options: Any) -> Result:
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         return runner.run(Load(caller, pace, clock=runner.get_loop().time, **options).run())
 
 
-def search(caller: Caller, goal: Goal) -> list[Trial]:
-    async def run(per_second: float, seconds: float) -> Result:
+def search(caller: Caller, goal: Goal, *, confirms: bool = False) -> list[Trial]:
+    async def run(per_second: float, seconds: float, outstanding_max: int = OUTSTANDING_MAX) -> Result:
         clock, drain_seconds = asyncio.get_running_loop().time, goal.drain_seconds(seconds)
-        return await Load(caller, Rate(per_second), seconds=seconds, drain_seconds=drain_seconds, clock=clock).run()
+        pace = Rate(per_second, min(outstanding_max, OUTSTANDING_MAX))
+        return await Load(caller, pace, seconds=seconds, drain_seconds=drain_seconds, clock=clock).run()
+
+    async def run_long(planned: Confirmation) -> Result:
+        await asyncio.sleep(planned.rest_seconds)
+        return await run(planned.per_second, planned.seconds, planned.outstanding_max)
 
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-        return runner.run(highest_rate(run, goal))
+        trials = runner.run(highest_rate(run, goal))
+        return runner.run(confirm(run_long, goal, trials)) if confirms else trials

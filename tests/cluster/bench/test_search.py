@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
+import math
 
 import pytest
 
 from holdfast_cluster.programs.bench.caller import CallFailed, Failure, FunctionCaller
+from holdfast_cluster.programs.bench.confirmation import is_confirmed
 from holdfast_cluster.programs.bench.load import Rate
 from holdfast_cluster.programs.bench.result import Result
 from holdfast_cluster.programs.bench.search import (
@@ -20,7 +23,7 @@ from holdfast_cluster.programs.bench.search import (
 )
 from holdfast_cluster.programs.bench.trend import Growth
 from holdfast_cluster.programs.bench.trial import Trial
-from tests.cluster.bench.pool import SPREADS, Pool, load, search
+from tests.cluster.bench.pool import SPREADS, Pool, RateLimited, load, search
 
 POOLS = [(1, 0.005), (1, 0.1), (4, 0.1), (1, 0.5), (5, 0.5), (1, 3), (4, 2), (20, 2), (50, 8)]
 """The number of connections, and the mean seconds of a call."""
@@ -39,7 +42,7 @@ def answer(trials: list[Trial]) -> Trial:
 def test_the_answer_is_within_15_percent_of_the_capacity(connections: int, seconds: float, spread: str, seed: int):
     """The p99 is so generous that only falling behind limits the rate."""
     pool = Pool(connections, seconds, spread, seed=seed)
-    trials = search(pool, Goal(max(10, 30 * seconds)))
+    trials = search(pool, Goal(max(10, 30 * seconds)), confirms=seed == 1)
     # The mean of 100 calls that vary widely is itself off by 10 %. Then the report must warn.
     is_warned = pool.capacity * TRIAL_SECONDS_MAX <= 100 and uncertain_trial(trials) is not None
     assert answer(trials).per_second == pytest.approx(pool.capacity, rel=0.25 if is_warned else 0.15)
@@ -52,6 +55,39 @@ def test_a_rate_whose_queue_grows_does_not_pass_though_it_meets_the_p99(seconds_
     trials = search(Pool(1, 0.1, newest_first=newest_first), Goal(10, seconds_max=seconds_max))
     assert answer(trials).per_second == pytest.approx(10, rel=0.15)
     assert any(trial.per_second > 15 and trial.p99_seconds < 10 for trial in trials)
+
+
+@pytest.mark.parametrize(
+    ("per_minute", "p99_seconds", "ceiling"),
+    [
+        pytest.param(300, 3, 16, marks=pytest.mark.slow),
+        *(
+            pytest.param(*each, marks=pytest.mark.long)
+            for each in itertools.product((30, 300, 1_000), (0.1, 30), (20, math.inf))
+        ),
+    ],
+)
+def test_the_burst_of_a_rate_limit_is_not_promised(per_minute: int, p99_seconds: float, ceiling: float):
+    best = answer(search(RateLimited(per_minute), Goal(p99_seconds, ceiling), confirms=True))
+    assert 0.85 * per_minute <= 60 * best.per_second <= 1.05 * per_minute
+    assert is_confirmed(best)
+
+
+@pytest.mark.parametrize(("seconds_max", "confirming"), [(300, [(10, 120)]), (5, [])])
+def test_one_trial_confirms_a_sustained_rate_unless_the_duration_is_chosen(seconds_max: float, confirming: list):
+    trials = search(Pool(1, 0.01), Goal(1, 10, seconds_max=seconds_max), confirms=True)
+    assert [(trial.per_second, trial.seconds) for trial in trials if trial.is_confirming] == confirming
+    assert (answer(trials).per_second, is_confirmed(answer(trials))) == (10, bool(confirming))
+
+
+def test_no_rate_is_promised_if_a_quota_runs_out_during_the_confirmation():
+    async def call(number: int) -> None:
+        if number >= 200:
+            raise CallFailed("failed 402")
+
+    trials = search(FunctionCaller(call), Goal(1, 10), confirms=True)
+    assert any(trial.passed for trial in trials)
+    assert highest_passed(trials) is None
 
 
 def test_a_tight_p99_limits_the_rate_below_the_capacity():

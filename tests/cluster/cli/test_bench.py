@@ -257,6 +257,7 @@ def test_a_search_stays_below_its_ceiling_and_fails_without_an_answer(node: Real
     run = measured(node, "shop/quick", "--p99", "30s", "--rate", "0.01", "--duration", "1m")  # This is one call.
     assert (run["highest_rate"], [trial["seconds"] for trial in run["trials"]]) == (0.01, [60])
     assert "--duration" in run["warning"]
+    assert run["confirmed"] is False
     run = measured(node, "shop/slow", "0.05", "--p99", "10ms", "--rate", "2", "--duration", "0.1", code=1)
     assert (run["highest_rate"], [trial["passed"] for trial in run["trials"]]) == (None, [False, False])
     short = node.cli("bench", "shop/slow", "0.2", "--p99", "30s", "--rate", "2", "--duration", "0.1")
@@ -264,12 +265,13 @@ def test_a_search_stays_below_its_ceiling_and_fails_without_an_answer(node: Real
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1_200)
+@pytest.mark.timeout(2_400)
 @pytest.mark.parametrize(("connections", "seconds"), [(2, 0.04), (1, 0.5), (6, 1.5)])
 @pytest.mark.discards_work
 def test_a_search_finds_the_capacity_of_a_pool(node: RealNode, connections: int, seconds: float):
     run = measured(node, "shop/pooled", json.dumps({"connections": connections, "seconds": seconds}), "--p99", "10s")
     assert run["highest_rate"] == pytest.approx(connections / seconds, rel=0.15), run["trials"]
+    assert run["confirmed"]
 
 
 @pytest.mark.parametrize(

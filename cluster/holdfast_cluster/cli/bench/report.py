@@ -12,6 +12,7 @@ import click
 from holdfast_cluster.cli.bench.plot import ASCII_BLOCKS, BLOCKS, LABEL_COLUMNS, plot, points_of
 from holdfast_cluster.cli.bench.runs import Plan, Run
 from holdfast_cluster.cli.common.output import advice, one_line, print_json, printable
+from holdfast_cluster.programs.bench.confirmation import CONFIRMING_SECONDS, is_confirmed
 from holdfast_cluster.programs.bench.histogram import Histogram
 from holdfast_cluster.programs.bench.load import Rate
 from holdfast_cluster.programs.bench.result import INTERVALS_MAX
@@ -113,6 +114,11 @@ def _trial_text(trial: Trial) -> str:
 
 
 def _warning(trials: list[Trial]) -> str:
+    if (best := highest_passed(trials)) is not None and not is_confirmed(best):
+        return (
+            f"{_rate(best.per_second)} was held for only {best.seconds:g} s, which the burst of a rate limit may "
+            f"allow. Confirm it with --rate {best.per_second:g} --duration {CONFIRMING_SECONDS:g}s, without --p99."
+        )
     if (trial := uncertain_trial(trials)) is None:
         return ""
     rate = _rate(trial.per_second)
@@ -166,6 +172,7 @@ def _document(run: Run) -> dict[str, Any]:
             for point in points_of(result, INTERVALS_MAX)
         ],
         "highest_rate": None if best is None else best.per_second,
+        "confirmed": None if best is None else is_confirmed(best),
         "trials": [
             {
                 "rate": trial.per_second,

@@ -17,6 +17,7 @@ from holdfast_cluster.cli.bench.interrupts import Interrupts
 from holdfast_cluster.cli.common.connection import Access, access_to
 from holdfast_cluster.cli.common.failure import FAILED, NOT_FOUND, CommandFailed
 from holdfast_cluster.cli.common.output import Progress, printable
+from holdfast_cluster.programs.bench.confirmation import Confirmation, confirm
 from holdfast_cluster.programs.bench.grpc_caller import GrpcCaller
 from holdfast_cluster.programs.bench.load import DRAIN_SECONDS_MAX, InFlight, Load, Phase, Rate
 from holdfast_cluster.programs.bench.observer import Observer
@@ -149,16 +150,38 @@ class _Runner:
         runs: list[Run] = []
 
         async def trial(per_second: float, seconds: float) -> Result | None:
+            if runs and self.interrupts.count:
+                return None
             pace = Rate(per_second, self.plan.in_flight)
             runs.append(await self._measure(pace, seconds, goal.drain_seconds(seconds)))
             return None if self.interrupts.count else runs[-1].result  # Half a trial proves nothing.
 
-        trials = await highest_rate(trial, goal)
+        async def confirming_trial(planned: Confirmation) -> Result | None:
+            await self._rest(planned.rest_seconds)
+            if self.interrupts.count:
+                return None
+            pace = Rate(planned.per_second, min(planned.outstanding_max, self.plan.in_flight))
+            run = await self._measure(pace, planned.seconds, goal.drain_seconds(planned.seconds))
+            if pace.outstanding_max < self.plan.in_flight:  # The verdict must not blame --in-flight.
+                run = replace(run, facts=replace(run.facts, held_back=0))
+            runs.append(run)
+            return None if self.interrupts.count else run.result
+
+        trials = await confirm(confirming_trial, goal, await highest_rate(trial, goal, self._rest))
         if not trials:
             return runs[0]
         passed, failed = highest_passed(trials), lowest_failed(trials)
         shown, limiting = passed or failed or trials[-1], failed or passed or trials[-1]
         return replace(runs[trials.index(shown)], facts=runs[trials.index(limiting)].facts, trials=trials)
+
+    async def _rest(self, seconds: float) -> None:
+        until = time.monotonic() + seconds
+        with Progress() as progress:
+            while not self.interrupts.count and (left := until - time.monotonic()) > 0:
+                text = f"pausing for {left:.0f} s before the next trial"
+                progress.show(text)
+                self._log(text)
+                await asyncio.sleep(POLL_SECONDS)
 
     async def _measure(self, pace: InFlight | Rate, seconds: float, drain_seconds: float = DRAIN_SECONDS_MAX) -> Run:
         load = Load(self.caller, pace, seconds=seconds, calls=self.plan.calls, drain_seconds=drain_seconds)
@@ -194,10 +217,14 @@ class _Runner:
         state = "finishing" if load.phase is Phase.DRAINING else f"{result.seconds:.0f}/{load.seconds:g} s"
         p99 = f", p99 {result.latencies.percentile(99) * 1000:,.1f} ms" if result.succeeded else ""
         counts = f"{result.succeeded:,} done, {result.failed:,} failed, {load.outstanding:,} open"
-        progress.show(f"{state}{rate}: {counts}, {result.per_second:,.0f}/s{p99}")
+        text = f"{state}{rate}: {counts}, {result.per_second:,.0f}/s{p99}"
+        progress.show(text)
+        self._log(text)
+
+    def _log(self, text: str) -> None:
         if self.logs_progress and time.monotonic() - self._logged_at >= LOGGED_PROGRESS_SECONDS:
             self._logged_at = time.monotonic()
-            click.echo(printable(f"{self.name}, {state}{rate}: {counts}, {result.per_second:,.0f}/s{p99}"), err=True)
+            click.echo(printable(f"{self.name}, {text}"), err=True)
 
 
 def _check_hope(load: Load) -> None:

@@ -2,11 +2,12 @@
 
 It climbs from a low rate until a trial fails, because a slow handler would need minutes for the calls of one fast
 trial. Then it narrows the rate. Only from then on does it repeat an undecided trial for longer, so it spends its time
-near the answer.
+near the answer. The module `confirmation` then checks that answer.
 """
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
@@ -19,6 +20,10 @@ from holdfast_cluster.programs.bench.trial import CALLS_MIN, LATENCIES_PER_TRIAL
 
 TRIAL_SECONDS_MIN, TRIAL_SECONDS_MAX = 5.0, 300.0
 """These apply unless the user has chosen a duration."""
+PERIOD_SECONDS = 60.0
+"""The longest period of a rate limit that a confirmation is sure to reveal."""
+LIMITED_SECONDS_MIN = PERIOD_SECONDS / 4
+"""If a short trial uses up such a limit, calls wait for much of its period. Faster searches need no pauses."""
 FIRST_CALLS = 5
 LOW_PER_SECOND = 1.0
 """The search goes below this rate only for calls that overlap."""
@@ -28,8 +33,8 @@ STEP_MAX = 4
 CLIMBING_SHARE_MIN = 0.6
 """The search climbs past an uncertain trial only if its throughput was at least this share of its rate."""
 REPEAT_FACTOR = 3
-TRIALS_MAX = 32
-"""Enough to climb to 100,000 a second, to close in on the limit, and to repeat some trials."""
+TRIALS_MAX = 40
+"""Enough to climb to 100,000 a second, to close in on the limit, to repeat some trials, and to confirm the answer."""
 PRECISION = 1.1
 """The search ends when the lowest rate that failed is within this factor of the highest that passed."""
 
@@ -42,7 +47,8 @@ class Goal:
     seconds_max: float = TRIAL_SECONDS_MAX
 
     def drain_seconds(self, seconds: float) -> float:
-        """Return how long to wait for the backlog of a trial of this length."""
+        """Return how long to wait for the backlog of a trial of this length. A rate limit may hold it for periods."""
+        seconds = max(seconds, min(PERIOD_SECONDS, self.seconds_max))
         return max(DRAIN_SECONDS_MAX, self.p99_seconds) + STEP_MAX * seconds
 
 
@@ -52,7 +58,9 @@ class NextTrial(NamedTuple):
 
 
 def highest_passed(trials: Sequence[Trial]) -> Trial | None:
-    return max((trial for trial in trials if trial.passed), key=lambda trial: trial.per_second, default=None)
+    """Return the trial with the answer. Confirming trials, if there are any, overrule the others."""
+    counted = [trial for trial in trials if trial.is_confirming] or trials
+    return max((trial for trial in counted if trial.passed), key=lambda trial: trial.per_second, default=None)
 
 
 def lowest_failed(trials: Sequence[Trial]) -> Trial | None:
@@ -139,6 +147,12 @@ def _rate_between(low: Trial, high: Trial) -> float:
     return max(low.per_second * PRECISION, min(likely, high.per_second / math.sqrt(PRECISION)))
 
 
+def _may_have_used_up_a_limit(trials: Sequence[Trial]) -> bool:
+    """Return whether the last trial may have failed on a rate limit, which would hold up the next trial too."""
+    has_failed = trials[-1].outcome in (Outcome.MISSED, Outcome.FELL_BEHIND)
+    return has_failed and any(trial.result.latencies.max > LIMITED_SECONDS_MIN for trial in trials)
+
+
 def reason_to_end(trials: Sequence[Trial]) -> str:
     """Return why no trial may follow these, or an empty string."""
     last, result = trials[-1], trials[-1].result
@@ -151,13 +165,21 @@ def reason_to_end(trials: Sequence[Trial]) -> str:
     return f"it had run {TRIALS_MAX} trials" if len(trials) >= TRIALS_MAX else ""
 
 
-async def highest_rate(run: Callable[[float, float], Awaitable[Result | None]], goal: Goal) -> list[Trial]:
+async def highest_rate(
+    run: Callable[[float, float], Awaitable[Result | None]],
+    goal: Goal,
+    rest: Callable[[float], Awaitable[None]] = asyncio.sleep,
+) -> list[Trial]:
     """Return the trials in their order; `highest_passed` picks the answer.
 
-    ``run`` runs a load at the given rate for the given seconds, or returns None to end the search.
+    ``run`` runs a load at the given rate for the given seconds, or returns None to end the search. ``rest`` pauses.
     """
     trials: list[Trial] = []
-    while (planned := next_trial(trials, goal)) is not None and (result := await run(*planned)) is not None:
+    while (planned := next_trial(trials, goal)) is not None:
+        if trials and goal.seconds_max > goal.seconds_min and _may_have_used_up_a_limit(trials):
+            await rest(PERIOD_SECONDS)
+        if (result := await run(*planned)) is None:
+            break
         is_longest = planned.seconds >= goal.seconds_max
         trials.append(Trial(*planned, is_longest=is_longest, p99_seconds_max=goal.p99_seconds, result=result))
     return trials

@@ -42,6 +42,8 @@ class Trial:
     """Whether the search may run no longer trial. Then the likelier outcome stands, even if it is not certain."""
     p99_seconds_max: float
     result: Result
+    is_confirming: bool = False
+    """Whether it is one of the long trials that follow the search; see `confirmation`."""
 
     @property
     def p99_seconds(self) -> float:

@@ -99,13 +99,19 @@ spec:
       external:
         metric: # All services of an app share its workers, so one stands for all.
           name: holdfast_capacity_used_percent
-          selector: {matchLabels: {service: "orders"}}
+          selector:
+            matchLabels: {service: "orders"}
+            matchExpressions: # The empty value matches if Prometheus does not set this label.
+              - {key: holdfast_cluster, operator: In, values: ["default_holdfast", ""]}
         target: {type: Value, value: "70"}
     - type: External
       external:
         metric: # The autoscaler adds up the series that match.
           name: holdfast_queue_length
-          selector: {matchExpressions: [{key: service, operator: In, values: ["orders"]}]}
+          selector:
+            matchExpressions:
+              - {key: service, operator: In, values: ["orders"]}
+              - {key: holdfast_cluster, operator: In, values: ["default_holdfast", ""]}
         target: {type: AverageValue, averageValue: "50"}
   behavior:
     scaleDown:

@@ -1,17 +1,18 @@
 # Each alert links to its section of docs/operations/runbook.md.
+# Every rule keeps the labels that tell clusters apart: docs/operations/monitoring.md#several-clusters-in-one-prometheus
 groups:
   # These two cover every trouble that `holdfast status` shows, except notes. docs/operations/monitoring.md lists the kinds.
   - name: holdfast-troubles
     rules:
       - alert: HoldfastError
-        expr: min by (kind, subject) (holdfast_trouble_since_timestamp_seconds{severity="error"})
+        expr: min by (holdfast_cluster, job, namespace, cluster, kind, subject) (holdfast_trouble_since_timestamp_seconds{severity="error"})
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.kind }}: {{ $labels.subject }}; `holdfast status` has the remedy"
           runbook: docs/operations/runbook.md#any-trouble
 
       - alert: HoldfastWarning
-        expr: min by (kind, subject) (holdfast_trouble_since_timestamp_seconds{severity="warning"})
+        expr: min by (holdfast_cluster, job, namespace, cluster, kind, subject) (holdfast_trouble_since_timestamp_seconds{severity="warning"})
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.kind }}: {{ $labels.subject }}; `holdfast status` has the remedy"
@@ -21,7 +22,9 @@ groups:
   - name: holdfast
     rules:
       - alert: HoldfastNodeDown
-        expr: up{job="holdfast"} == 0
+        expr: >- # A target in another job is a node if it is labelled as one, or has answered as one.
+          up{job="holdfast"} == 0 or up{holdfast_cluster!=""} == 0
+          or (up == 0 and on (job, instance) last_over_time(holdfast_node_ready[1d]))
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -29,7 +32,7 @@ groups:
           runbook: docs/operations/runbook.md#a-node-is-lost
 
       - alert: HoldfastPartitionWithoutLeader
-        expr: sum by (partition) (holdfast_partition_leading) == 0
+        expr: sum by (holdfast_cluster, job, namespace, cluster, partition) (holdfast_partition_leading) == 0
         for: 30s
         labels: {severity: critical}
         annotations:
@@ -68,7 +71,7 @@ groups:
 
       - alert: HoldfastDiskSlow
         expr: >-
-          histogram_quantile(0.99, sum by (instance, le) (rate(holdfast_journal_flush_duration_seconds_bucket[5m]))) > 0.1
+          histogram_quantile(0.99, sum by (holdfast_cluster, job, namespace, cluster, instance, le) (rate(holdfast_journal_flush_duration_seconds_bucket[5m]))) > 0.1
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -92,7 +95,7 @@ groups:
           runbook: docs/operations/runbook.md#a-disk-is-full-or-slow
 
       - alert: HoldfastReplicaMissing
-        expr: max by (partition) (holdfast_raft_members_behind) > 0
+        expr: max by (holdfast_cluster, job, namespace, cluster, partition) (holdfast_raft_members_behind) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -107,7 +110,7 @@ groups:
           runbook: docs/operations/runbook.md#a-node-is-lost
 
       - alert: HoldfastEndpointUnreachable
-        expr: min by (address) (holdfast_endpoint_up) == 0
+        expr: min by (holdfast_cluster, job, namespace, cluster, address) (holdfast_endpoint_up) == 0
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -115,7 +118,7 @@ groups:
           runbook: docs/operations/runbook.md#an-app-does-not-answer
 
       - alert: HoldfastInvocationsStranded
-        expr: sum by (service) (holdfast_invocations_stranded) > 0
+        expr: sum by (holdfast_cluster, job, namespace, cluster, service) (holdfast_invocations_stranded) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -123,7 +126,7 @@ groups:
           runbook: docs/operations/runbook.md#invocations-are-stranded
 
       - alert: HoldfastInvocationsPaused
-        expr: sum by (service, handler) (holdfast_invocations_stalled{state="paused"}) > 0
+        expr: sum by (holdfast_cluster, job, namespace, cluster, service, handler) (holdfast_invocations_stalled{state="paused"}) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -131,7 +134,7 @@ groups:
           runbook: docs/operations/runbook.md#invocations-are-paused-or-fail
 
       - alert: HoldfastInvocationsFailing
-        expr: sum by (service, handler) (holdfast_invocations_stalled{state="failing"}) > 0
+        expr: sum by (holdfast_cluster, job, namespace, cluster, service, handler) (holdfast_invocations_stalled{state="failing"}) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -140,15 +143,15 @@ groups:
 
       - alert: HoldfastHandlerFails
         expr: >-
-          sum by (service, handler) (increase(holdfast_handler_attempts_total{outcome="failed"}[10m])) > 5
-          unless sum by (service, handler) (increase(holdfast_handler_attempts_total{outcome="succeeded"}[10m])) > 0
+          sum by (holdfast_cluster, job, namespace, cluster, service, handler) (increase(holdfast_handler_attempts_total{outcome="failed"}[10m])) > 5
+          unless sum by (holdfast_cluster, job, namespace, cluster, service, handler) (increase(holdfast_handler_attempts_total{outcome="succeeded"}[10m])) > 0
         labels: {severity: warning}
         annotations:
           summary: "Every attempt of {{ $labels.service }}/{{ $labels.handler }} has failed for ten minutes"
           runbook: docs/operations/runbook.md#invocations-are-paused-or-fail
 
       - alert: HoldfastSourceStalled
-        expr: max by (source) (holdfast_source_stalled) == 1
+        expr: max by (holdfast_cluster, job, namespace, cluster, source) (holdfast_source_stalled) == 1
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -156,15 +159,15 @@ groups:
           runbook: docs/operations/runbook.md#a-source-makes-no-progress
 
       - alert: HoldfastScheduleFails
-        expr: sum by (service, handler) (increase(holdfast_schedule_runs_total{outcome="failed"}[1h])) > 0
+        expr: sum by (holdfast_cluster, job, namespace, cluster, service, handler) (increase(holdfast_schedule_runs_total{outcome="failed"}[1h])) > 0
         labels: {severity: warning}
         annotations:
           summary: "A scheduled run of {{ $labels.service }}/{{ $labels.handler }} failed within the last hour"
           runbook: docs/operations/runbook.md#a-schedule-fails
       - alert: HoldfastScheduleSkips
         expr: >-
-          sum by (service, handler) (increase(holdfast_schedule_runs_total{outcome="skipped"}[1h])) > 0
-          unless sum by (service, handler) (increase(holdfast_schedule_runs_total{outcome="started"}[1h])) > 0
+          sum by (holdfast_cluster, job, namespace, cluster, service, handler) (increase(holdfast_schedule_runs_total{outcome="skipped"}[1h])) > 0
+          unless sum by (holdfast_cluster, job, namespace, cluster, service, handler) (increase(holdfast_schedule_runs_total{outcome="started"}[1h])) > 0
         labels: {severity: warning}
         annotations:
           summary: "Every scheduled run of {{ $labels.service }}/{{ $labels.handler }} in the last hour was skipped"

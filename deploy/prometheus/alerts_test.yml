@@ -121,3 +121,41 @@ tests:
             exp_annotations:
               summary: The backup of a fails or lags; see `holdfast backup status`
               runbook: docs/operations/runbook.md#the-backup-is-behind
+  - name: a healthy cluster does not hide the lost quorum of another, whichever label tells them apart
+    interval: 15s
+    input_series:
+      - {series: 'holdfast_partition_leading{instance="a",zone="x",partition="0"}', values: "1x20"}
+      - {series: 'holdfast_partition_leading{instance="b",zone="y",partition="0"}', values: "0x20"}
+      - {series: 'holdfast_partition_leading{instance="c",holdfast_cluster="shop",partition="0"}', values: "0x20"}
+      - {series: 'holdfast_partition_leading{instance="c",job="shop",partition="0"}', values: "0x20"}
+      - {series: 'holdfast_partition_leading{instance="c",namespace="shop",partition="0"}', values: "0x20"}
+      - {series: 'holdfast_partition_leading{instance="c",cluster="shop",partition="0"}', values: "0x20"}
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: HoldfastPartitionWithoutLeader
+        exp_alerts:
+          - exp_labels: {holdfast_cluster: shop, partition: "0", severity: critical}
+            exp_annotations: &leaderless
+              summary: No node serves partition 0
+              runbook: docs/operations/runbook.md#a-quorum-is-lost
+          - {exp_labels: {job: shop, partition: "0", severity: critical}, exp_annotations: *leaderless}
+          - {exp_labels: {namespace: shop, partition: "0", severity: critical}, exp_annotations: *leaderless}
+          - {exp_labels: {cluster: shop, partition: "0", severity: critical}, exp_annotations: *leaderless}
+  - name: a node that is down raises an alert in any job, and another program does not
+    interval: 1m
+    input_series:
+      - {series: 'up{instance="a",job="holdfast"}', values: "0x30"}
+      - {series: 'up{instance="a",job="shop",holdfast_cluster="shop"}', values: "0x30"}
+      - {series: 'up{instance="a",job="staging"}', values: "1 0x30"}
+      - {series: 'holdfast_node_ready{instance="a",job="staging"}', values: "1 stale"}
+      - {series: 'up{instance="a",job="holdfast-workers"}', values: "1 0x30"}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: HoldfastNodeDown
+        exp_alerts:
+          - exp_labels: {instance: a, job: holdfast, severity: critical}
+            exp_annotations: &down
+              summary: a does not respond
+              runbook: docs/operations/runbook.md#a-node-is-lost
+          - {exp_labels: {instance: a, job: shop, holdfast_cluster: shop, severity: critical}, exp_annotations: *down}
+          - {exp_labels: {instance: a, job: staging, severity: critical}, exp_annotations: *down}

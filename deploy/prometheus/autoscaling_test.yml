@@ -24,3 +24,18 @@ tests:
           - {labels: 'holdfast_capacity_used_percent{service="orders"}', value: 75}
           - {labels: 'holdfast_capacity_used_percent{service="billing"}', value: 75}
           - {labels: 'holdfast_capacity_used_percent{service="mail"}', value: 0}
+  - name: an idle cluster does not lower the use of a full one with the same service and version
+    interval: 15s
+    input_series:
+      - {series: 'holdfast_queue_length{holdfast_cluster="shop", service="orders", version="v1"}', values: 0x8}
+      - {series: 'holdfast_app_capacity{holdfast_cluster="shop", version="v1"}', values: 64x8}
+      - {series: 'holdfast_app_free_capacity{holdfast_cluster="shop", version="v1"}', values: 0x8}
+      - {series: 'holdfast_queue_length{holdfast_cluster="staging", service="orders", version="v1"}', values: 0x8}
+      - {series: 'holdfast_app_capacity{holdfast_cluster="staging", version="v1"}', values: 64x8}
+      - {series: 'holdfast_app_free_capacity{holdfast_cluster="staging", version="v1"}', values: 64x8}
+    promql_expr_test:
+      - expr: holdfast_capacity_used_percent
+        eval_time: 2m
+        exp_samples:
+          - {labels: 'holdfast_capacity_used_percent{holdfast_cluster="shop", service="orders"}', value: 100}
+          - {labels: 'holdfast_capacity_used_percent{holdfast_cluster="staging", service="orders"}', value: 0}

@@ -13,6 +13,7 @@ scrape_configs:
           - holdfast-0.holdfast-nodes.default.svc:9070
           - holdfast-1.holdfast-nodes.default.svc:9070
           - holdfast-2.holdfast-nodes.default.svc:9070
+        # labels: {holdfast_cluster: default_holdfast} # NAMESPACE_RELEASE, if this Prometheus scrapes several clusters
     scheme: https
     tls_config: {ca_file: /secrets/holdfast-tls/ca.crt, server_name: holdfast}
     authorization: {credentials_file: /secrets/holdfast-prometheus/prometheus.token}

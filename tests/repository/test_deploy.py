@@ -28,6 +28,7 @@ from tests.tools import tool
 DEPLOY = ROOT / "deploy"
 WORKFLOWS = sorted((ROOT / ".github" / "workflows").glob("*.yml"))
 DASHBOARD = DEPLOY / "grafana" / "holdfast.json"
+CLUSTER_LABELS = {"holdfast_cluster", "job", "namespace", "cluster"}
 
 
 def assert_accepted(*command: str | Path, cwd: Path = ROOT) -> None:
@@ -222,9 +223,9 @@ def series() -> Iterator[tuple[str, set[str]]]:
 @pytest.mark.parametrize("query", [*(rule["expr"] for rule in alerts()), *dashboard_queries()])
 def test_queries_use_existing_metrics_and_labels(query: str) -> None:
     known = dict(series())
-    asked = re.findall(r"\b((?:holdfast|process|python)_\w+)(?:\{([^}]*)\})?", query)
+    asked = re.findall(r"\b(?!holdfast_cluster\b)((?:holdfast|process|python)_\w+)(?:\{([^}]*)\})?", query)
     assert asked or query.startswith("up{"), query
-    of_prometheus = {"instance", "job"}
+    of_prometheus = {"instance", *CLUSTER_LABELS}
     for name, selector in asked:
         assert name in known, f"{name} does not exist"
         used = set(re.findall(r"(\w+)\s*[=!]~?\"", selector))
@@ -232,6 +233,19 @@ def test_queries_use_existing_metrics_and_labels(query: str) -> None:
     grouped = {label for labels in re.findall(r"\bby \(([^)]*)\)", query) for label in re.split(r",\s*", labels)}
     labels = set().union(*(known[name] for name, _ in asked)) if asked else set()
     assert grouped <= labels | of_prometheus, query
+
+
+@pytest.mark.parametrize("file", ["alerts.yml", "autoscaling.yml"])
+def test_no_rule_combines_the_series_of_two_clusters(file: str) -> None:
+    groups = yaml.safe_load((DEPLOY / "prometheus" / file).read_text())["groups"]
+    for query in (rule["expr"] for group in groups for rule in group["rules"]):
+        assert not re.search(r"\b(sum|min|max|avg|count|group)\s*\(", query), query
+        for labels in re.findall(r"\b(?:by|on) \(([^)]*)\)", query):
+            assert labels == "job, instance" or set(labels.split(", ")) >= CLUSTER_LABELS, query
+
+
+def test_every_panel_shows_only_the_chosen_cluster() -> None:
+    assert [query for query in dashboard_queries() if 'holdfast_cluster=~"$holdfast_cluster"' not in query] == []
 
 
 def test_each_alert_links_to_a_section_of_the_runbook() -> None:

@@ -299,6 +299,9 @@ def _journal(log: LogNode) -> Iterator[Reading]:
     yield Reading(m.JOURNAL_BYTES, log.flushed_bytes)
     yield Reading(m.JOURNAL_SEGMENTS, log.wal.segment_count)
     yield Reading(m.JOURNAL_FULL, log.space.problem is not None)
+    if (volume := log.space.reading) is not None:
+        yield Reading(m.DISK_SIZE, volume.total_bytes)
+        yield Reading(m.DISK_FREE, volume.free_bytes)
 
 
 def _sum(parts: Iterable[LatencyCounts]) -> LatencyCounts:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import yaml
 
+from tests.system.production.pod import Manifest
 from tests.tools import ROOT, tool
 
 CHART = ROOT / "deploy/helm/holdfast"
@@ -31,3 +32,15 @@ def chart_of(commit: str, directory: Path) -> Path:
     archive = subprocess.check_output([tool("git history"), "archive", commit, path], cwd=ROOT)
     subprocess.run(["tar", "-x"], input=archive, cwd=directory, check=True)
     return directory / path
+
+
+def adapter_query(metric: Manifest) -> str:
+    """Return the query that prometheus-adapter makes for one of an autoscaler's metrics."""
+    name, selector = (metric["external"]["metric"][field] for field in ("name", "selector"))
+    matchers = [f'{label}="{value}"' for label, value in selector.get("matchLabels", {}).items()]
+    for each in selector["matchExpressions"]:
+        assert each["operator"] == "In", each
+        matchers.append(f'{each["key"]}=~"{"|".join(each["values"])}"')
+    rules = yaml.safe_load((ROOT / "deploy/prometheus/adapter.yml").read_text())["externalRules"]
+    [query] = [rule["metricsQuery"] for rule in rules if rule["seriesQuery"] == name]
+    return query.replace("<<.Series>>", name).replace("<<.LabelMatchers>>", ",".join(matchers))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import random
 import shutil
+import subprocess
 from decimal import Decimal
 from pathlib import Path
 
@@ -12,9 +13,10 @@ import pytest
 import yaml
 
 from holdfast_proto.quantity import parse_size
-from tests.system.production.chart import APP, CHART, COMPANY, chart_of, template
+from tests.system.production.chart import APP, CHART, COMPANY, adapter_query, chart_of, template
 from tests.system.production.pod import Manifest
 from tests.system.releases import FIFTH
+from tests.tools import tool
 
 pytestmark = pytest.mark.slow
 
@@ -122,6 +124,25 @@ def test_only_what_is_asked_for_is_exposed(company: Objects) -> None:
         for rule in ingress["spec"]["rules"]
         for path in rule["http"]["paths"]
     ] == [("*.example.com", "/", "http"), ("calls.example.com", "/orders", "http"), ("ui.example.com", "/", "admin")]
+
+
+def test_each_autoscaler_reads_only_the_cluster_that_its_monitor_scrapes(tmp_path: Path) -> None:
+    values = json.dumps(NO_SECRETS | {"serviceMonitor": {"enabled": True}, "workers": {"orders": AUTOSCALED}})
+    series, queries = [], []
+    for number, (namespace, release) in enumerate([("shop", "a"), ("n" * 63, "a"), ("n" * 63, "b")], 1):
+        rendered = template(values, "--namespace", namespace, release=release).stdout
+        specs = {each["kind"]: each.get("spec") for each in yaml.safe_load_all(rendered) if each}
+        relabelings = specs["ServiceMonitor"]["endpoints"][0]["relabelings"]
+        [label] = [each["replacement"] for each in relabelings if each.get("targetLabel") == "holdfast_cluster"]
+        assert len(label) <= 63
+        for metric in specs["HorizontalPodAutoscaler"]["metrics"]:
+            name = metric["external"]["metric"]["name"]
+            series.append({"series": f'{name}{{service="orders",holdfast_cluster="{label}"}}', "values": str(number)})
+            expected = [{"labels": '{service="orders"}', "value": number}]
+            queries.append({"expr": adapter_query(metric), "exp_samples": expected})
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": queries}
+    (tmp_path / "test.yml").write_text(yaml.safe_dump({"tests": [test]}))
+    subprocess.run([tool("promtool"), "test", "rules", tmp_path / "test.yml"], check=True, timeout=60)
 
 
 def test_the_monitor_scrapes_each_node_once_with_secrets_that_exist() -> None:

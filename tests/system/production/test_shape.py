@@ -14,11 +14,11 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-import yaml
 
 from holdfast_proto.tls import client_context
 from tests.system.backup.seaweed import BUCKET, s3_server
 from tests.system.production import image
+from tests.system.production.chart import adapter_query
 from tests.system.production.image import Image
 from tests.system.production.pod import Pod
 from tests.system.production.shape import ProductionShape, plain_manifests
@@ -131,11 +131,7 @@ def values_of(prometheus: Pod, query: str) -> list[float]:
 def autoscaler_input(prometheus: Pod, number: int) -> list[float]:
     """Return what the adapter's query yields for a metric of the workers' autoscaler."""
     [autoscaler] = [each for each in plain_manifests() if each["kind"] == "HorizontalPodAutoscaler"]
-    name = autoscaler["spec"]["metrics"][number]["external"]["metric"]["name"]
-    [rule] = yaml.safe_load((ROOT / "deploy/prometheus/adapter.yml").read_text())["externalRules"]
-    assert name in rule["seriesQuery"]
-    query = rule["metricsQuery"].replace("<<.Series>>", name).replace("<<.LabelMatchers>>", 'service="orders"')
-    return values_of(prometheus, query)
+    return values_of(prometheus, adapter_query(autoscaler["spec"]["metrics"][number]))
 
 
 @pytest.mark.slow(120)

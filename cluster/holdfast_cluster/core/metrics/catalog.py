@@ -206,6 +206,8 @@ FLUSH_DURATION = _add("journal_flush_duration_seconds", H, "Time for one write a
 JOURNAL_BYTES = _add("journal_written_bytes_total", C, "Bytes written to the write-ahead log, including padding.")
 JOURNAL_SEGMENTS = _add("journal_segments", G, "Segment files of the write-ahead log that hold data.")
 JOURNAL_FULL = _add("journal_full", G, "1 if the disk has too little space for new work.")
+DISK_SIZE = _add("disk_size_bytes", G, "Size of the volume that holds the data directory.")
+DISK_FREE = _add("disk_free_bytes", G, "Free space on the volume that holds the data directory.")
 
 # Listeners and node.
 HTTP_ANSWERS = _add("http_answers_total", C, "HTTP responses: ingress or admin, by status.", "listener", "code")

@@ -8,6 +8,12 @@ work without the values that an earlier chart lacked.
 {{- .Values.fullnameOverride | default .Release.Name }}
 {{- end }}
 
+{{/* The value of the label holdfast_cluster in Prometheus. An autoscaler's selector allows 63 characters. */}}
+{{- define "holdfast.metricsLabel" -}}
+{{- $label := printf "%s_%s" .Release.Namespace (include "holdfast.name" .) }}
+{{- if gt (len $label) 63 }}{{ trunc 54 $label }}_{{ sha256sum $label | trunc 8 }}{{ else }}{{ $label }}{{ end }}
+{{- end }}
+
 {{/* Takes a map, and is empty if that has `enabled: false`. */}}
 {{- define "holdfast.isEnabled" -}}
 {{- if ne (toString .enabled) "false" }}true{{ end }}

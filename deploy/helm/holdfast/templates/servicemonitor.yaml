@@ -27,6 +27,7 @@ spec:
       honorLabels: true
       relabelings:
         - {action: replace, targetLabel: job, replacement: holdfast} # the alerts select this job
+        - {action: replace, targetLabel: holdfast_cluster, replacement: {{ include "holdfast.metricsLabel" . | quote }}}
         - {action: labeldrop, regex: service} # in Holdfast's metrics, this label names a service of an app
         {{- range $monitor.relabelings }}
         - {{ toJson . }}

@@ -109,13 +109,19 @@ spec:
       external:
         metric: # All services of an app share its workers, so one stands for all.
           name: holdfast_capacity_used_percent
-          selector: {matchLabels: {service: {{ first $services | quote }}}}
+          selector:
+            matchLabels: {service: {{ first $services | quote }}}
+            matchExpressions: # The empty value matches if Prometheus does not set this label.
+              - {key: holdfast_cluster, operator: In, values: [{{ include "holdfast.metricsLabel" $ | quote }}, ""]}
         target: {type: Value, value: {{ quote $app.autoscaling.usedPercent }}}
     - type: External
       external:
         metric: # The autoscaler adds up the series that match.
           name: holdfast_queue_length
-          selector: {matchExpressions: [{key: service, operator: In, values: {{ toJson $services }}}]}
+          selector:
+            matchExpressions:
+              - {key: service, operator: In, values: {{ toJson $services }}}
+              - {key: holdfast_cluster, operator: In, values: [{{ include "holdfast.metricsLabel" $ | quote }}, ""]}
         target: {type: AverageValue, averageValue: {{ quote $app.autoscaling.queuedPerPod }}}
   behavior:
     scaleDown:

@@ -58,6 +58,7 @@ PARTS: dict[str, dict[str, tuple[str, ...]]] = {
         "queue": ("tests/system/test_long_queue.py",),
         "drill": ("tests/system/production",),
         "kubernetes": ("tests/system/production/test_kubernetes.py",),
+        "runbook": ("tests/system/runbook",),
         "troubles": ("tests/system/production/test_troubles.py",),
     },
 }

@@ -20,6 +20,7 @@ from holdfast_log.raft.membership import Configuration, encode_configuration
 from holdfast_log.record import NO_PARTITION, Record, RecordKind
 from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.runtime.files import Disk
+from holdfast_log.runtime.ownership import inherit_owner
 from holdfast_log.types import Entry, EntryKind, WrongDirectory
 from holdfast_log.wal.identity import (
     RESTORED,
@@ -64,6 +65,10 @@ def new_directory(directory: Path) -> Iterator[Path]:
         except BaseException:
             _delete_written(directory)  # The marker stays: a node started here would found an empty cluster.
             raise
+        finally:
+            for path in directory.iterdir():
+                if path.name != "lost+found":
+                    inherit_owner(path)
         marker.unlink()
         disk.sync_directory(str(directory))
         disk.sync_directory(str(directory.absolute().parent))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import json
+import os
 import shutil
 from contextlib import closing
 from pathlib import Path
@@ -30,6 +31,7 @@ from holdfast_partition_processor.model.pause import paused_since_ms
 from holdfast_partition_processor.tables.store import LmdbStore
 from tests.cluster.backup.built_archive import watch_tables
 from tests.partition_processor.leader.fakes import invoke
+from tests.skips import needs_privileges
 
 LOG = public_log_group(0)
 MIB = 1024 * 1024
@@ -110,6 +112,31 @@ def test_each_group_comes_from_its_most_recent_replica(tmp_path):
     assert files(a) == before | {a / "replaced-by": b"new\n"}
     with pytest.raises(WrongDirectory, match="replaced with cluster 'new'"):
         start_log(a, "old", "a")
+
+
+def test_what_root_writes_belongs_to_the_owner_of_its_directory(tmp_path):
+    if os.geteuid() != 0:
+        needs_privileges("only root can give files to another user")
+    old, private, link = survivor(tmp_path / "a", WHOLE), tmp_path / "private", tmp_path / "link"
+    private.mkdir()
+    link.symlink_to(private)  # systemd arranges a state directory like this.
+    for directory in (old, private):
+        os.chown(directory, 912, 913)
+
+    assert recover(link, old, "--yes").exit_code == 0
+
+    written = [old / "replaced-by", private / "identity.json", *private.rglob("*")]
+    assert {(each.stat().st_uid, each.stat().st_gid) for each in written} == {(912, 913)}
+
+
+def test_a_recovery_succeeds_with_a_warning_if_root_may_not_change_owners(tmp_path, monkeypatch, caplog):
+    if os.geteuid() != 0:
+        needs_privileges("only root can give files to another user")
+    (new := tmp_path / "new").mkdir()
+    os.chown(new, 912, 913)
+    monkeypatch.setattr(os, "chown", Mock(side_effect=PermissionError(errno.EPERM, "not permitted")))
+    assert recover(new, survivor(tmp_path / "a", WHOLE), "--yes").exit_code == 0
+    assert (calls(new, 0), "user 912" in caplog.text) == ([1], True)
 
 
 @pytest.mark.parametrize("lost", [1, LOG])

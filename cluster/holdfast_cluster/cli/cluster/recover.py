@@ -69,7 +69,7 @@ def recover(
 
     \b
     Examples:
-      holdfast cluster recover /var/lib/holdfast.old --config /etc/holdfast/node-1.toml --dry-run
+      holdfast cluster recover /var/lib/holdfast.old --config /etc/holdfast.toml --data-dir /var/lib/holdfast --dry-run
       holdfast cluster recover node-1 node-4 --data-dir new --set node.cluster=shop-2
       holdfast cluster recover holdfast-data --data-dir holdfast-data-16 --partitions 16
     """

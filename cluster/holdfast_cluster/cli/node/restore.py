@@ -107,9 +107,9 @@ def restore(
 
     \b
     Examples:
-      holdfast restore s3://backups/holdfast --config /etc/holdfast/node-1.toml
+      holdfast restore s3://backups/holdfast --config /etc/holdfast.toml --data-dir /var/lib/holdfast
       holdfast restore file:///mnt/backups --data-dir /var/lib/holdfast --until 2026-03-01T12:00:00Z
-      holdfast restore s3://backups/holdfast --config /etc/holdfast/node-1.toml --partitions 16
+      holdfast restore s3://backups/holdfast --config /etc/holdfast.toml --data-dir /var/lib/holdfast --partitions 16
     """
     until_ms = _until_ms(until)
     with reporting_errors(), Progress() as progress:

@@ -32,6 +32,7 @@ from holdfast_cluster.core.recovery.survivors import RecoveryRefused, Survivor, 
 from holdfast_log.node.founding import TERM_MARGIN, NewWal
 from holdfast_log.node.succession import SUCCESSOR, write_generation, write_predecessors, write_successor
 from holdfast_log.runtime.disk import FileDisk
+from holdfast_log.runtime.ownership import inherit_owner
 from holdfast_log.types import EntryKind, group_name, public_log_group
 from holdfast_log.wal.identity import RESTORED, UNFINISHED_RESTORE, NodeIdentity
 from holdfast_partition_processor.machine.audit import record_event
@@ -232,6 +233,7 @@ def retire(survivors: Survivors, successor: str) -> list[str]:
     for survivor in survivors.directories:
         try:
             write_successor(FileDisk(), str(survivor.path), successor)
+            inherit_owner(survivor.path / SUCCESSOR)
         except OSError as error:
             warnings.append(f"{survivor.path} can't be marked as replaced, so never start a node on it: {error}")
     return warnings

@@ -326,6 +326,8 @@ class Deployment(_message.Message):
     DRAINED_FIELD_NUMBER: _builtins.int
     HTTP_FIELD_NUMBER: _builtins.int
     ENDPOINT_FIELD_NUMBER: _builtins.int
+    TAKES_CALLS_FIELD_NUMBER: _builtins.int
+    IS_FALLBACK_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """dp_..."""
     address: _builtins.str
@@ -336,7 +338,11 @@ class Deployment(_message.Message):
     pinned_invocations: _builtins.int
     """The unfinished invocations that can't continue on another deployment."""
     drained: _builtins.bool
-    """True if no invocation is pinned to it and it is no service's latest."""
+    """True if no invocation is pinned to it, and it takes no calls."""
+    takes_calls: _builtins.bool
+    """It is a service's latest, has a share, or is a fallback. Set with `endpoint`."""
+    is_fallback: _builtins.bool
+    """It takes the calls that a newer version can't run. Set by ListDeployments, GetDeployment and ListWorkers."""
     @_builtins.property
     def services(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceRevision]: ...
     @_builtins.property
@@ -364,14 +370,21 @@ class Deployment(_message.Message):
         drained: _builtins.bool = ...,
         http: Global___HttpEndpoint | None = ...,
         endpoint: Global___EndpointState | None = ...,
+        takes_calls: _builtins.bool | None = ...,
+        is_fallback: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_pinned_invocations", b"_pinned_invocations", "endpoint", b"endpoint", "http", b"http", "pinned_invocations", b"pinned_invocations"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_pinned_invocations", b"_pinned_invocations", "_takes_calls", b"_takes_calls", "endpoint", b"endpoint", "http", b"http", "pinned_invocations", b"pinned_invocations", "takes_calls", b"takes_calls"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_pinned_invocations", b"_pinned_invocations", "address", b"address", "created_at_ms", b"created_at_ms", "drained", b"drained", "endpoint", b"endpoint", "http", b"http", "id", b"id", "max_protocol_version", b"max_protocol_version", "metadata", b"metadata", "min_protocol_version", b"min_protocol_version", "pinned_invocations", b"pinned_invocations", "sdk", b"sdk", "services", b"services"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_pinned_invocations", b"_pinned_invocations", "_takes_calls", b"_takes_calls", "address", b"address", "created_at_ms", b"created_at_ms", "drained", b"drained", "endpoint", b"endpoint", "http", b"http", "id", b"id", "is_fallback", b"is_fallback", "max_protocol_version", b"max_protocol_version", "metadata", b"metadata", "min_protocol_version", b"min_protocol_version", "pinned_invocations", b"pinned_invocations", "sdk", b"sdk", "services", b"services", "takes_calls", b"takes_calls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__pinned_invocations: _TypeAlias = _typing.Literal["pinned_invocations"]  # noqa: Y015
     _WhichOneofArgType__pinned_invocations: _TypeAlias = _typing.Literal["_pinned_invocations", b"_pinned_invocations"]  # noqa: Y015
+    _WhichOneofReturnType__takes_calls: _TypeAlias = _typing.Literal["takes_calls"]  # noqa: Y015
+    _WhichOneofArgType__takes_calls: _TypeAlias = _typing.Literal["_takes_calls", b"_takes_calls"]  # noqa: Y015
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__pinned_invocations) -> _WhichOneofReturnType__pinned_invocations | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__takes_calls) -> _WhichOneofReturnType__takes_calls | None: ...
 
 Global___Deployment: _TypeAlias = Deployment  # noqa: Y015
 

@@ -164,6 +164,11 @@ class AdminStub(object):
                 request_serializer=holdfast__proto_dot_admin__pb2.SteerInvocationsRequest.SerializeToString,
                 response_deserializer=holdfast__proto_dot_admin__pb2.SteerInvocationsResponse.FromString,
                 _registered_method=True)
+        self.ResetFailedSteps = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/ResetFailedSteps',
+                request_serializer=holdfast__proto_dot_admin__pb2.ResetInvocationRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.ResetInvocationResponse.FromString,
+                _registered_method=True)
         self.PreviewJob = channel.unary_unary(
                 '/holdfast.admin.v1.Admin/PreviewJob',
                 request_serializer=holdfast__proto_dot_admin__pb2.CreateJobRequest.SerializeToString,
@@ -602,6 +607,14 @@ class AdminServicer(object):
 
     def SteerInvocations(self, request, context):
         """Applies one of the above to many invocations. A failure for one does not stop the others.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ResetFailedSteps(self, request, context):
+        """Like ResetInvocation without from_step, but repeats only the failed ones of several parallel steps, and what
+        followed. It is a method and not a field, since a node that overlooked the field would make another reset.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1102,6 +1115,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.SteerInvocations,
                     request_deserializer=holdfast__proto_dot_admin__pb2.SteerInvocationsRequest.FromString,
                     response_serializer=holdfast__proto_dot_admin__pb2.SteerInvocationsResponse.SerializeToString,
+            ),
+            'ResetFailedSteps': grpc.unary_unary_rpc_method_handler(
+                    servicer.ResetFailedSteps,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.ResetInvocationRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.ResetInvocationResponse.SerializeToString,
             ),
             'PreviewJob': grpc.unary_unary_rpc_method_handler(
                     servicer.PreviewJob,
@@ -2071,6 +2089,33 @@ class Admin(object):
             '/holdfast.admin.v1.Admin/SteerInvocations',
             holdfast__proto_dot_admin__pb2.SteerInvocationsRequest.SerializeToString,
             holdfast__proto_dot_admin__pb2.SteerInvocationsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ResetFailedSteps(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/ResetFailedSteps',
+            holdfast__proto_dot_admin__pb2.ResetInvocationRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.ResetInvocationResponse.FromString,
             options,
             channel_credentials,
             insecure,

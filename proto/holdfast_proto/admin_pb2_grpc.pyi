@@ -79,6 +79,10 @@ class AdminStub:
     """Runs a completed or paused invocation again under its own id, from one of its steps."""
     SteerInvocations: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SteerInvocationsRequest, _admin_pb2.SteerInvocationsResponse]
     """Applies one of the above to many invocations. A failure for one does not stop the others."""
+    ResetFailedSteps: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ResetInvocationRequest, _admin_pb2.ResetInvocationResponse]
+    """Like ResetInvocation without from_step, but repeats only the failed ones of several parallel steps, and what
+    followed. It is a method and not a field, since a node that overlooked the field would make another reset.
+    """
     PreviewJob: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CreateJobRequest, _admin_pb2.JobPreview]
     """Counts the invocations that a job would select."""
     CreateJob: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CreateJobRequest, _admin_pb2.Job]
@@ -230,6 +234,10 @@ class AdminAsyncStub(AdminStub):
     """Runs a completed or paused invocation again under its own id, from one of its steps."""
     SteerInvocations: _aio.UnaryUnaryMultiCallable[_admin_pb2.SteerInvocationsRequest, _admin_pb2.SteerInvocationsResponse]  # type: ignore[assignment]
     """Applies one of the above to many invocations. A failure for one does not stop the others."""
+    ResetFailedSteps: _aio.UnaryUnaryMultiCallable[_admin_pb2.ResetInvocationRequest, _admin_pb2.ResetInvocationResponse]  # type: ignore[assignment]
+    """Like ResetInvocation without from_step, but repeats only the failed ones of several parallel steps, and what
+    followed. It is a method and not a field, since a node that overlooked the field would make another reset.
+    """
     PreviewJob: _aio.UnaryUnaryMultiCallable[_admin_pb2.CreateJobRequest, _admin_pb2.JobPreview]  # type: ignore[assignment]
     """Counts the invocations that a job would select."""
     CreateJob: _aio.UnaryUnaryMultiCallable[_admin_pb2.CreateJobRequest, _admin_pb2.Job]  # type: ignore[assignment]
@@ -534,6 +542,16 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.SteerInvocationsResponse, _abc.Awaitable[_admin_pb2.SteerInvocationsResponse]]:
         """Applies one of the above to many invocations. A failure for one does not stop the others."""
+
+    @_abc_1.abstractmethod
+    def ResetFailedSteps(
+        self,
+        request: _admin_pb2.ResetInvocationRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ResetInvocationResponse, _abc.Awaitable[_admin_pb2.ResetInvocationResponse]]:
+        """Like ResetInvocation without from_step, but repeats only the failed ones of several parallel steps, and what
+        followed. It is a method and not a field, since a node that overlooked the field would make another reset.
+        """
 
     @_abc_1.abstractmethod
     def PreviewJob(

@@ -116,9 +116,9 @@ class Payments:
         registered = self._node.json("deployments", "register", self.start(fixed=fixed))
         return str(registered["deployment"]["id"])
 
-    def start_worker(self, version: str) -> Process:
+    def start_worker(self, version: str, *, fixed: bool = True) -> Process:
         """Start a worker, and wait until it has connected."""
-        environment = {**self._environment(True), "HOLDFAST_CONNECT": self._node.address, "HOLDFAST_VERSION": version}
+        environment = {**self._environment(fixed), "HOLDFAST_CONNECT": self._node.address, "HOLDFAST_VERSION": version}
         log = self._node.directory / f"{version}.log"
         worker = Process(version, [sys.executable, "-m", "tests.ui.payments"], log, environment)
         self.processes.append(worker)

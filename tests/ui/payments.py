@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 
 from holdfast import Context, RetryPolicy, Service, TerminalError, serve
@@ -30,6 +31,17 @@ async def pay(ctx: Context, currency: str) -> float:
 async def close(ctx: Context, customer: str) -> str:
     await ctx.run(lambda: None, name="book")
     return await ctx.run(print_receipt, customer)
+
+
+@payments.handler
+async def close_all(ctx: Context) -> str:
+    receipt, _ = await asyncio.gather(
+        ctx.run(print_receipt, "all"), ctx.run(lambda: None, name="book"), return_exceptions=True
+    )
+    await ctx.run(lambda: None, name="report")
+    if isinstance(receipt, BaseException):
+        raise TerminalError("a receipt is missing")
+    return receipt
 
 
 @payments.handler(inactivity_timeout=0)

@@ -8,6 +8,7 @@ import pytest
 
 from tests.ui.conftest import confirm, open_dialog, open_page, press, send, wait_for_status, wait_for_text
 from tests.ui.hostile import HOSTILE
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -105,8 +106,26 @@ def test_a_setting_is_overridden_and_the_openapi_document_is_saved(node, payment
     page.locator("tr", has_text="retry_max_attempts").get_by_text("an operator").wait_for()
     settings = node.json("services", "configure", payments.name)["settings"]
     overridden = {each["handler"]: each["overrides"]["retry_max_attempts"] for each in settings}
-    assert overridden == {"pay": 7, "close": None, "wait": None}
+    assert overridden == {"pay": 7, "close": None, "close_all": None, "wait": None}
 
     with page.expect_download() as saved:
         press(page, "OpenAPI")
     assert json.loads(saved.value.path().read_text()) == node.json("services", "openapi", payments.name)
+
+
+def test_the_fallback_of_a_failing_release_is_not_called_unused(node, payments, page):
+    old, new = f"{payments.name}-1", f"{payments.name}-2"
+    payments.start_worker(old)
+    payments.start_worker(new, fixed=False)
+    open_page(page, node, "deployments")
+    card = page.locator(".deployments li", has=page.locator("header", has_text=old))
+    wait_for_text(card, "It can be removed")
+
+    def falls_back():  # Each node judges the release by its own attempts.
+        send(node, f"{payments.name}/pay", "CHF")
+        return deployments_of(node, payments.name)[f"worker://{old}"].get("is_fallback")
+
+    eventually(falls_back, "the old version is a fallback")
+    wait_for_text(page, f"except those that fall back to {old}")
+    assert "It can be removed" not in card.inner_text()
+    wait_for_text(open_dialog(card, "Remove…"), "Without it, they fail")

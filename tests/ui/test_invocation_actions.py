@@ -62,6 +62,19 @@ def test_a_restart_and_a_reset_from_a_step_offer_the_deployment(node, payments, 
     assert wait_for_status(node, failed, "completed")["output"] == "printed"
 
 
+def test_a_reset_repeats_only_the_failed_steps(node, payments, page):
+    payments.register(fixed=False)
+    failed = send(node, f"{payments.name}/close_all")
+    wait_for_status(node, failed, "completed")
+    payments.register(fixed=True)
+    open_page(page, node, f"invocations/{failed}")
+    dialog = open_dialog(page, "Reset…", only_failed=True, force=True)
+    wait_for_text(dialog, "print_receipt, report")
+    press(dialog, "Reset")
+    wait_for_text(page, "printed")
+    assert wait_for_status(node, failed, "completed")["output"] == "printed"
+
+
 def test_an_invocation_is_paused_cancelled_and_purged(node, page):
     waiting = send(node, f"stock/{hostile('shelf')}/recount")
     open_page(page, node, f"invocations/{waiting}")

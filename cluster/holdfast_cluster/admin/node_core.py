@@ -19,6 +19,7 @@ from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
 from holdfast_partition_processor.endpoints.watch import EndpointWatch
 from holdfast_partition_processor.invoker.invoker import Invoker
+from holdfast_partition_processor.invoker.version_health import VersionHealth
 from holdfast_partition_processor.leader.mover import Mover
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.stalled import StalledInvocations
@@ -47,6 +48,7 @@ class NodeCore:
     """Like ``remote``, None in a cluster of one node."""
     sessions: EndpointSessions
     endpoints: EndpointWatch
+    version_health: VersionHealth = field(default_factory=VersionHealth)
     history: History = field(default_factory=History)
     outcomes: Outcomes = field(default_factory=Outcomes)
     processors: dict[int, PartitionProcessor] = field(default_factory=dict)

@@ -342,11 +342,26 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
     )
     async def ResetInvocation(self, request: pb.ResetInvocationRequest) -> pb.ResetInvocationResponse:
         """Run a completed or paused invocation again under its own id, from one of its steps."""
+        return await self._reset(request, only_failed=False)
+
+    @operation(
+        OPERATE,
+        restriction=restrictions.onto_deployment,
+        leader_of=_partition_of_invocation,
+        idempotent=False,
+        rest="POST /invocations/{invocation=id}/reset-failed-steps",
+    )
+    async def ResetFailedSteps(self, request: pb.ResetInvocationRequest) -> pb.ResetInvocationResponse:
+        """Reset an invocation, and repeat only the failed ones of its parallel steps and what followed them."""
+        return await self._reset(request, only_failed=True)
+
+    async def _reset(self, request: pb.ResetInvocationRequest, *, only_failed: bool) -> pb.ResetInvocationResponse:
         invocation_id, partition = self._locate(request.id)
         row = _row(partition.storage, invocation_id, request.id)
         mover = self._node.movers.get(partition.partition)
         stay = None if mover is None else mover.stay_of(row.id)
-        return await reset(partition, self._node.catalog, row, request, partial(gone_among, self._node), stay)
+        find_gone = partial(gone_among, self._node)
+        return await reset(partition, self._node.catalog, row, request, find_gone, stay, only_failed=only_failed)
 
     @operation(OPERATE, restriction=restrictions.steer_invocations, audit=Audit.PER_ITEM)
     async def SteerInvocations(

@@ -373,6 +373,7 @@ def _build_core(base: Foundation, metadata: Coordination, apps: Apps) -> NodeCor
         others=None if fabric is None else NodeRequests(fabric.links, methods.answer),
         sessions=apps.sessions,
         endpoints=apps.watch,
+        version_health=apps.capacity.health,
     )
 
 

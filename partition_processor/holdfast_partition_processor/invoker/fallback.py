@@ -57,6 +57,8 @@ class Fallback:
         is_invited = inviter is not None and inviter in self._workers(previous) and self.takes_overflow(previous)
         chosen = previous if is_invited or self.takes_all(previous) else self._in_use(previous)
         self._health.began(chosen)
+        if chosen is previous:
+            self._health.fell_back(previous)
         return chosen
 
     def takes_all(self, previous: ResolvedHandler) -> bool:

@@ -27,6 +27,10 @@ PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 5.0, 60.0
 """The pause between trials, which doubles: an invocation that fails its trial stays with the failing version."""
 CRASHES_MIN, CRASH_WINDOW_SECONDS = 3, 60.0
 """A version keeps crashing if it has crashed this often within this time, even if other attempts succeed."""
+TAKEN_CALL_SECONDS = 10.0
+"""How long a previous version is a fallback after it has taken a call. Scripts wait for it to drain, so it is short."""
+FAILING_SECONDS = 15 * 60.0
+"""How long it is one after the latest failure of a failing handler. That bridges the gaps between rare calls."""
 
 
 @dataclass(slots=True)
@@ -34,6 +38,7 @@ class _Failures:
     invocations: set[bytes] = field(default_factory=set)  # At most `FAILED_MIN`.
     pause_seconds: float = PAUSE_SECONDS_MIN
     trial_at: float = -inf  # In the loop's time; set once the handler is failing.
+    failed_at: float = -inf  # The time of the latest failure.
 
 
 class VersionHealth:
@@ -43,6 +48,7 @@ class VersionHealth:
         self.failures: dict[tuple[str, str, str], _Failures] = {}
         """By deployment id, service and handler: what has failed since an attempt last succeeded."""
         self._crashes: dict[str, deque[float]] = {}  # The times of the latest ones, by deployment id.
+        self._fell_back_at: dict[tuple[str, str], tuple[str, float]] = {}  # By service and handler: where and when.
 
     def failed(self, handler: ResolvedHandler, invocation_id: bytes, catalog: Catalog, *, is_crash: bool) -> None:
         """Record the failure of an attempt or of a step."""
@@ -50,6 +56,7 @@ class VersionHealth:
         if key not in self.failures:
             self._forget_removed(catalog)
         failures = self.failures.setdefault(key, _Failures())
+        failures.failed_at = now
         if len(failures.invocations) < FAILED_MIN:
             failures.invocations.add(invocation_id)
             if len(failures.invocations) == FAILED_MIN:
@@ -72,6 +79,23 @@ class VersionHealth:
         if failures is not None and -inf < failures.trial_at <= _now():
             failures.pause_seconds = min(2 * failures.pause_seconds, PAUSE_SECONDS_MAX)
             failures.trial_at = _now() + failures.pause_seconds
+
+    def fell_back(self, previous: ResolvedHandler) -> None:
+        """Record that the previous version gets a new invocation."""
+        self._fell_back_at[previous.service.name, previous.handler.name] = previous.deployment.id, _now()
+
+    def fallbacks(self, catalog: Catalog) -> set[str]:
+        """Return the ids of the previous versions that have lately taken a call, or whose successor keeps failing."""
+        now, found = _now(), set[str]()
+        for names, previous in catalog.previous.items():
+            in_use = catalog.resolve(*names)
+            taker, taken_at = self._fell_back_at.get(names, ("", -inf))
+            failures = self.failures.get(_key(in_use), _Failures())
+            has_taken_call = taker == previous.deployment.id and now < taken_at + TAKEN_CALL_SECONDS
+            keeps_failing = len(failures.invocations) == FAILED_MIN and now < failures.failed_at + FAILING_SECONDS
+            if has_taken_call or keeps_failing or self.keeps_crashing(in_use.deployment.id):
+                found.add(previous.deployment.id)
+        return found
 
     def is_failing(self, handler: ResolvedHandler, *, has_workers: bool) -> bool:
         """A single crash suffices while the version has no worker left."""

@@ -90,7 +90,15 @@ class Management:
         await self._ask_about(target, "ResumeInvocation", request, safe_to_repeat=False)
 
     async def reset(
-        self, target: ResultTarget, *, from_step: str | int | None, on: str, force: bool, dry_run: bool, key: str | None
+        self,
+        target: ResultTarget,
+        *,
+        from_step: str | int | None,
+        only_failed: bool,
+        on: str,
+        force: bool,
+        dry_run: bool,
+        key: str | None,
     ) -> ResetResult:
         """``key`` is the idempotency key of the reset. The default is a new one, so that a retry is safe."""
         request = pb.ResetInvocationRequest(
@@ -100,9 +108,8 @@ class Management:
             force=_flag("force", force),
             dry_run=_flag("dry_run", dry_run),
         )
-        done: pb.ResetInvocationResponse = await self._ask_about(
-            target, "ResetInvocation", request, safe_to_repeat=True
-        )
+        method = "ResetFailedSteps" if _flag("only_failed", only_failed) else "ResetInvocation"
+        done: pb.ResetInvocationResponse = await self._ask_about(target, method, request, safe_to_repeat=True)
         return ResetResult(
             id=done.invocation_id,
             earlier_run_id=done.earlier_run_id or None,

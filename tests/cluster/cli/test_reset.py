@@ -9,8 +9,8 @@ import pytest
 from tests.cluster.real_node import RealNode
 
 APP = """
-import os
-from holdfast import TerminalError, Workflow, WorkflowContext, serve
+import asyncio, os
+from holdfast import Context, Service, TerminalError, Workflow, WorkflowContext, serve
 
 orders = Workflow(os.environ["NAME"])
 
@@ -28,7 +28,17 @@ async def place(ctx: WorkflowContext) -> str:
     await ctx.run(charge, ctx.key)
     return await ctx.run(ship)
 
-serve([orders])
+payroll = Service(os.environ["NAME"] + "_payroll")
+
+@payroll.handler
+async def pay(ctx: Context) -> list:
+    results = await asyncio.gather(ctx.run(ship), ctx.run(charge, "paid"), return_exceptions=True)
+    await ctx.run(charge, "report")
+    if isinstance(results[0], TerminalError):
+        raise TerminalError("one has failed")
+    return results
+
+serve([orders, payroll])
 """
 
 
@@ -64,5 +74,22 @@ def test_failed_workflows_are_reset_by_id_by_filter_and_by_restart(real: RealNod
         assert "unknown carrier" in shown
         real.done("invocations", "purge", ids[0])
         assert real.cli("invocations", "describe", earlier).code == 3
+
+        fixed.unlink()
+        charges.unlink()
+        payroll = real.cli("call", f"{name}_payroll/pay", "--json").json["invocation_id"]
+        fixed.touch()
+        only_failed = "invocations", "reset", "--only-failed", "--force"
+        for misuse in (
+            [payroll, ids[1]],
+            ["--service", name, "--yes"],
+            [payroll, "--detach"],
+            [payroll, "--from", "1"],
+        ):
+            assert real.cli(*only_failed, *misuse).code == 2
+        assert real.json(*only_failed, payroll, "--dry-run")["repeated_steps"] == ["ship", "charge"]
+        real.done(*only_failed, payroll)
+        assert "shipped" in real.done("invocations", "attach", payroll)
+        assert charges.read_text().split() == ["paid", "report", "report"]
     finally:
         app.stop()

@@ -5,6 +5,7 @@ import re
 import pytest
 
 from holdfast import Client, Context, RetryPolicy, Service
+from holdfast_proto.workers import FAILED_MIN
 from tests.cluster.workers.helpers import command, soon, worker
 from tests.cluster.workers.test_moves import AN_HOUR, QUICK, node, reach, rolled  # noqa: F401
 
@@ -154,3 +155,31 @@ async def test_why_leads_off_a_bad_canary(node, name, retry):
             await run_advised(node, why, "workers ramp")
             assert "a canary" in node.done("invocations", "why", sent.id)
         await follow_why(node, client, sent)
+
+
+async def test_the_cleanup_after_a_failing_release_spares_the_version_that_works(node):
+    def shop(prices):
+        service = Service("spared", retry=AN_HOUR)
+
+        @service.handler
+        async def order(ctx: Context) -> int:
+            await ctx.run(lambda: None, name="begin")
+            return prices["tea"]
+
+        return service
+
+    def deployments(*options):
+        return {each["address"]: each["id"] for each in node.json("deployments", "list", *options)["deployments"]}
+
+    async with worker(node, "spared-1", shop({"tea": 3})), worker(node, "spared-2", shop({})):
+        old = deployments("--drained")["worker://spared-1"]
+        async with Client(node.address) as client:
+            for _ in range(FAILED_MIN):
+                await why_with(node, await client.send_by_name("spared", "order"), "is backing off")
+        await command(node, "deployments", "remove", "--drained")
+        assert old in deployments().values()
+        assert "(fallback)" in node.done("workers", "list")
+        for options in (["--dry-run"], []):
+            by_id = node.cli("deployments", "remove", old, *options)
+            assert (by_id.code, "warning" in by_id.err) == (0, True)
+        assert old not in deployments().values()

@@ -169,6 +169,30 @@ async def test_a_failing_handler_is_tried_again_after_a_pause_and_gets_its_work_
     assert release.begin() == "2"
 
 
+@pytest.mark.parametrize("ending", ["success", "silence"])
+async def test_the_previous_version_is_a_fallback_while_its_successor_keeps_failing(release, monkeypatch, ending):
+    health = release.capacity.health
+    release.begin()
+    release.fail(release.new, version_health.FAILED_MIN - 1)
+    assert not health.fallbacks(release.catalog)
+    release.fail(release.new, 1)
+    assert health.fallbacks(release.catalog) == {"1"}
+    if ending == "success":
+        release.finish(release.new, output() + end())
+    else:
+        monkeypatch.setattr(version_health, "FAILING_SECONDS", 0)
+    assert not health.fallbacks(release.catalog)
+
+
+async def test_the_previous_version_is_a_fallback_for_a_while_after_it_has_taken_a_call(release, monkeypatch):
+    health = release.capacity.health
+    release.new.node.peer_is_draining = True
+    assert (release.begin(), health.fallbacks(release.catalog)) == ("1", {"1"})
+    assert not health.fallbacks(Catalog.of([version(1), version(2), version(3)]))
+    monkeypatch.setattr(version_health, "TAKEN_CALL_SECONDS", 0)
+    assert not health.fallbacks(release.catalog)
+
+
 async def test_one_invocation_that_keeps_failing_condemns_no_version(release):
     row = release.row()
     for attempt in range(1, 5):

@@ -258,6 +258,9 @@ def test_a_single_server_reports_its_period_which_a_restore_and_a_recovery_begin
     cluster.start()
     shop.deploy("v1", CURRENT)
     shop.begin("open-0")
+    [opened] = shop.ask("invocations", "list", "--service", "orders")["invocations"]
+    unknown = run_cli("invocations", "reset", opened["id"], "--only-failed", "--address", cluster.grpc[0])
+    assert "its release is older" in unknown.err, "the previous release must not read it as a plain reset"
     upgraded_ms = time.time() * 1000
     install(cluster, 0, CURRENT)
     assert shop.ask("cluster", "finish-upgrade", "--dry-run")["changed"]

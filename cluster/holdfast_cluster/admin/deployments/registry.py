@@ -24,6 +24,7 @@ import msgspec
 from msgspec.structs import replace
 
 from holdfast_cluster.admin.commands import submit_command
+from holdfast_cluster.admin.deployments.usage import Usage
 from holdfast_cluster.admin.invocations.listing import count_pinned
 from holdfast_cluster.admin.node_core import NodeCore
 from holdfast_cluster.admin.node_methods import NodeMethod, as_json
@@ -345,7 +346,7 @@ class DeploymentAdmin:
         async with self._lock:
             deployment = self.deployment(deployment_id)
             if not force:
-                await self._check_unused(deployment)
+                await self._check_removable(deployment)
             if (version := version_at(deployment.address)) is not None:
                 may_return = deployment.has_lost_workers and not force
                 await self._mark(version, _mark_of(deployment) if may_return else REMOVED_BY_OPERATOR)
@@ -366,11 +367,6 @@ class DeploymentAdmin:
         if found is None:
             raise NotFound(f"service {name[:80]!r} is not registered")
         return found
-
-    def latest_of(self, deployment: Deployment) -> list[str]:
-        """Return the services whose new invocations go to ``deployment``, all or a share of them."""
-        uses = self._host.catalog.uses
-        return [item.name for item in deployment.services if uses[item.name].share_of(deployment.id)]
 
     async def count(self, deployments: Sequence[Deployment]) -> list[int]:
         """Count the unfinished invocations of each deployment."""
@@ -438,13 +434,10 @@ class DeploymentAdmin:
             continue
         return fresh
 
-    async def _check_unused(self, deployment: Deployment) -> None:
-        reasons = []
-        if latest := self.latest_of(deployment):
-            reasons.append(f"it is the latest of {', '.join(latest)}")
-        if pinned := (await self.count([deployment]))[0]:
-            reasons.append(f"{pinned:,} invocation{'s are' if pinned > 1 else ' is'} pinned to it")
-        if reasons:
+    async def _check_removable(self, deployment: Deployment) -> None:
+        catalog = self._host.catalog
+        [pinned] = await self.count([deployment])
+        if reasons := Usage.of(catalog, deployment, pinned=pinned).obstacles:
             raise Refused(
                 f"deployment {deployment.id} ({deployment.address}) is in use: {' and '.join(reasons)}; "
                 "register a newer deployment and let its invocations end, or use force"

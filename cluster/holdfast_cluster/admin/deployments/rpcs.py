@@ -8,12 +8,14 @@ from msgspec.structs import replace
 
 from holdfast_cluster.admin.access import namespace_rules, restrictions
 from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
+from holdfast_cluster.admin.deployments.usage import Usage
 from holdfast_cluster.admin.deployments.view import (
     add_endpoint_states,
     deployment_message,
     offered,
 )
 from holdfast_cluster.admin.deployments.workers import (
+    find_fallbacks,
     list_workers,
     local_workers,
 )
@@ -82,20 +84,23 @@ class DeploymentRpcs:
         catalog = self._node.catalog
         oldest_first = sorted(catalog.deployments.values(), key=lambda item: (item.created_at_ms, item.id))
         response = pb.ListDeploymentsResponse(deployments=[deployment_message(catalog, item) for item in oldest_first])
-        if request.count_invocations:
-            counts = await self._deployments.count(oldest_first)
-            for item, pinned in zip(response.deployments, counts, strict=True):
-                item.pinned_invocations = pinned
-                item.drained = not pinned and not any(
-                    catalog.uses[each.name].share_of(item.id) for each in item.services
-                )
+        counts = await self._deployments.count(oldest_first) if request.count_invocations else [0] * len(oldest_first)
+        fallbacks = await find_fallbacks(self._node)
+        for item, row, pinned in zip(response.deployments, oldest_first, counts, strict=True):
+            usage = Usage.of(catalog, row, pinned=pinned, is_fallback=row.id in fallbacks)
+            item.takes_calls, item.is_fallback = usage.takes_calls, usage.is_fallback
+            if request.count_invocations:
+                item.pinned_invocations, item.drained = pinned, usage.is_unused
         await add_endpoint_states(self._node.endpoints, catalog, response.deployments)
         return response
 
     @operation(READ, restriction=restrictions.get_deployment, leader_of=catalog_partition)
     async def GetDeployment(self, request: pb.GetDeploymentRequest) -> pb.Deployment:
-        found = deployment_message(self._node.catalog, self._deployments.deployment(request.id))
+        catalog, row = self._node.catalog, self._deployments.deployment(request.id)
+        found = deployment_message(catalog, row)
         await add_endpoint_states(self._node.endpoints, self._node.catalog, [found])
+        found.is_fallback = found.id in await find_fallbacks(self._node)
+        found.takes_calls = Usage.of(catalog, row, pinned=0, is_fallback=found.is_fallback).takes_calls
         return found
 
     @operation(OPERATE, restriction=restrictions.remove_deployment, leader_of=catalog_partition)

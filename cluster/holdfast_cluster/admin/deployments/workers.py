@@ -35,10 +35,14 @@ SDK_CHARACTERS_MAX = 200
 
 
 def local_workers(node: NodeCore) -> pb.ListWorkersResponse:
-    """Return this node's workers and queues. Of each version, only the name and the workers are set."""
+    """Return this node's workers and queues. Of each version, only the name, workers and is_fallback are set."""
     response = pb.ListWorkersResponse(queues=local_queues(node))
+    catalog = node.catalog
+    fallbacks = {version_at(catalog.deployments[each].address) for each in node.version_health.fallbacks(catalog)}
     for pool in node.sessions.worker_pools.values():
-        response.versions.add(version=pool.version).workers.extend(
+        version = response.versions.add(version=pool.version)
+        version.deployment.is_fallback = pool.version in fallbacks
+        version.workers.extend(
             pb.Worker(
                 name=session.name,
                 sdk=one_line(session.mux.peer_name, SDK_CHARACTERS_MAX),
@@ -66,9 +70,19 @@ async def list_workers(node: NodeCore) -> pb.ListWorkersResponse:
     response.queues.extend(merged_queues(queue for report in reports for queue in report.queues))
     for deployment in sorted(node.catalog.deployments.values(), key=lambda each: (each.created_at_ms, each.id)):
         if (version := version_at(deployment.address)) is not None:
-            workers = _merged(worker for each in reported if each.version == version for worker in each.workers)
-            response.versions.append(_version_message(node.catalog, deployment, version, workers))
+            own = [each for each in reported if each.version == version]
+            workers = _merged(worker for each in own for worker in each.workers)
+            message = _version_message(node.catalog, deployment, version, workers)
+            message.deployment.is_fallback = bool(workers) and any(each.deployment.is_fallback for each in own)
+            response.versions.append(message)
     return response
+
+
+async def find_fallbacks(node: NodeCore) -> set[str]:
+    """Return the ids of the deployments that any node uses as a fallback."""
+    if not node.catalog.previous:
+        return set()
+    return {each.deployment.id for each in (await list_workers(node)).versions if each.deployment.is_fallback}
 
 
 def _version_message(

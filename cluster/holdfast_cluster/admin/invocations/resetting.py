@@ -1,4 +1,4 @@
-"""Serves ResetInvocation: plans the reset on the leader in order to describe it, and submits it."""
+"""Serves ResetInvocation and ResetFailedSteps: plans the reset on the leader to describe it, and submits it."""
 
 from __future__ import annotations
 
@@ -21,11 +21,12 @@ from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.invocation.lifecycle import KILLED
 from holdfast_partition_processor.machine.reset import earlier_runs
 from holdfast_partition_processor.machine.reset.cause import first_survived_failure, unblamed_failures
+from holdfast_partition_processor.machine.reset.parallel_failures import find_parallel_failures
 from holdfast_partition_processor.machine.reset.plan import Planner, ResetPlan, ResetRefused
-from holdfast_partition_processor.machine.reset.recorded_run import listed
+from holdfast_partition_processor.machine.reset.recorded_run import RecordedRun, listed
 from holdfast_partition_processor.machine.reset.refusal import check_plan
 from holdfast_partition_processor.machine.reset.reset import repeated_reset
-from holdfast_partition_processor.model.action import Reply
+from holdfast_partition_processor.model.action import Outcome, Reply
 from holdfast_partition_processor.model.command import HandlerType, ResetInvocation
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.release import GONE_CALLEES_FORMAT
@@ -56,8 +57,12 @@ async def reset(
     request: pb.ResetInvocationRequest,
     find_gone: Callable[[list[bytes]], Awaitable[set[bytes]]],
     stay: Stay | None = None,
+    *,
+    only_failed: bool = False,
 ) -> pb.ResetInvocationResponse:
     """``find_gone`` asks the partitions which of these invocations they no longer have. Raises AdminError."""
+    if only_failed and request.from_step:
+        raise InvalidRequest("a reset of only the failed steps chooses its own start, so it can't have from_step")
     response = pb.ResetInvocationResponse(invocation_id=encode_invocation_id(row.id))
     if (earlier := repeated_reset(row, _digest(request.idempotency_key))) is not None:
         response.earlier_run_id, response.from_entry = encode_invocation_id(earlier.earlier_run), earlier.entry
@@ -68,15 +73,18 @@ async def reset(
     notation = Notation.CALLS if request.advice_as_calls else Notation.COMMANDS
     try:
         planner = Planner(storage, row, now_ms, notation=notation)
+        if only_failed:
+            command = replace(command, from_step=str(_cut_at_failed_steps(planner.run)))
         plan = planner.plan(command.from_step)
         if planner.log_format >= GONE_CALLEES_FORMAT:
             needed = plan.needed_callees(partition.storage)
             gone = await find_gone(list(needed.values()))
             plan = plan.with_gone_callees([each for each, callee in needed.items() if callee in gone])
-        caveats = [note[0].upper() + note[1:] for note in _cancellation_notes(plan)]
-        if mismatch is None and command.from_step and _was_interrupted(row):
+        caveats = [_as_sentence(note) for note in _cancellation_notes(plan)]
+        if mismatch is None and request.from_step and _was_interrupted(row):
             caveats.insert(0, _MISMATCH_CAVEAT.format(notation.start()))
-        offer = _KNOWN_MISMATCH.format(mismatch, notation.start(mismatch)) if mismatch else ""
+        parallel = _later_steps(plan) if only_failed else _advice_on_parallel_steps(plan, notation)
+        offer = _KNOWN_MISMATCH.format(mismatch, notation.start(mismatch)) if mismatch else _as_sentence(parallel)
         check_plan(planner, plan, request.force, caveats, offer)
     except ResetRefused as refused:
         raise refusal_of(
@@ -90,7 +98,7 @@ async def reset(
     response.kept.extend(each.name for each in plan.kept_steps[-STEPS_LISTED_MAX:])
     response.repeated_steps.extend(repeated)
     response.deployment_id, response.new_references = command.deployment, plan.has_new_references
-    response.warnings.extend((*plan.doubts, *_notes(planner, plan)))
+    response.warnings.extend((*plan.doubts, *_notes(planner, plan), *filter(None, [parallel])))
     return response
 
 
@@ -132,6 +140,47 @@ def _digest(key: str) -> bytes:
 def _was_interrupted(row: Invocation) -> bool:
     """Return whether a mismatch may have stopped it. A kill forgets the last failure, and stranding is not stored."""
     return row.status is Status.PAUSED or row.failure == KILLED
+
+
+def _as_sentence(note: str) -> str:
+    return note[:1].upper() + note[1:]
+
+
+def _cut_at_failed_steps(run: RecordedRun) -> int:
+    """Raises ResetRefused, which force does not overrule: the operator has asked to keep the successful steps."""
+    found = find_parallel_failures(run)
+    if found is None:
+        raise ResetRefused(Outcome.CONFLICT, "none of its steps has failed beside others; reset it without this option")
+    if found.lost:
+        raise ResetRefused(
+            Outcome.CONFLICT,
+            f"a reset can't repeat only {listed(found.failed)}, because {listed(found.lost)} began after the first "
+            "failure and would be done twice; do the failed work in a new invocation",
+        )
+    return found.cut
+
+
+def _later_steps(plan: ResetPlan) -> str:
+    later = [each for each in plan.repeated_work if each.index >= plan.cut]
+    if not later:
+        return ""
+    return (
+        f"these later steps run again if the handler reaches them: {listed(later, STEPS_LISTED_MAX)}; check that none "
+        "of them has done the failed work in another way"
+    )
+
+
+def _advice_on_parallel_steps(plan: ResetPlan, notation: Notation) -> str:
+    """Offer `--only-failed` if the plan repeats no step, or repeats the successful neighbours of failed steps."""
+    found, repeated = find_parallel_failures(plan.run), set(plan.repeated_work)
+    if found is None or plan.run.undos_dropped_at(found.cut):
+        return ""
+    twice = [each for each in found.succeeded if each in repeated]
+    advice = [f"this reset repeats {listed(twice)}, which has succeeded"] if twice else []
+    if not found.lost and (twice or not repeated):
+        command = notation.reset(encode_invocation_id(plan.run.row.id), only_failed=True, dry_run=True)
+        advice.append(f"to repeat only {listed(found.failed)} of its parallel steps, see the plan of `{command}`")
+    return "; ".join(advice)
 
 
 def _cancellation_notes(plan: ResetPlan) -> Iterator[str]:
@@ -182,4 +231,4 @@ def _notes(planner: Planner, plan: ResetPlan) -> Iterator[str]:
     if not plan.repeated_steps and plan.cut == row.output_index and run.cancellation is None:
         yield "no step runs again, so the handler ends as before unless its code has changed"
         if caught := [each for each in run.steps if run.result_of(each) in planner.cause.caught]:
-            yield f"the handler has caught the failure of {listed(caught)}, which is kept; `{start()}` runs it again"
+            yield f"the handler has caught the failure of {listed(caught)}, which is kept"

@@ -102,6 +102,8 @@ class _DeploymentFields(TypedDict):
     endpoint: pb.EndpointState
     pinned_invocations: NotRequired[int]
     drained: NotRequired[bool]
+    takes_calls: NotRequired[bool]
+    is_fallback: NotRequired[bool]
 
 
 class DeploymentSummary(_DeploymentFields):
@@ -287,6 +289,10 @@ def _fields(deployment: pb.Deployment) -> _DeploymentFields:
     if deployment.HasField("pinned_invocations"):
         fields["pinned_invocations"] = deployment.pinned_invocations
         fields["drained"] = deployment.drained
+    if deployment.HasField("takes_calls"):
+        fields["takes_calls"] = deployment.takes_calls
+    if deployment.is_fallback:
+        fields["is_fallback"] = True
     return fields
 
 

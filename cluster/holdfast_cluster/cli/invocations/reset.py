@@ -31,6 +31,11 @@ _CANCELLED_WORK = "a paused invocation that was cancelled stays cancelled, unles
     help="The first step to run again: its name, or its entry as `describe` numbers them. Default: what has failed.",
 )  # fmt: skip
 @click.option(
+    "--only-failed",
+    is_flag=True,
+    help="With one ID: of several parallel steps, repeat only those that failed. Later steps run again too.",
+)
+@click.option(
     "--on",
     "where",
     metavar="DEPLOYMENT",
@@ -46,6 +51,7 @@ _CANCELLED_WORK = "a paused invocation that was cancelled stays cancelled, unles
 def reset(
     ids: tuple[str, ...],
     from_step: str | None,
+    only_failed: bool,
     where: str | None,
     force: bool,
     idempotency_key: str | None,
@@ -64,12 +70,16 @@ def reset(
       holdfast invocations reset inv_1... --dry-run
       holdfast invocations reset inv_1... --from ship
       holdfast invocations reset --service orders --status failed_by_error --since 1h --yes
+      holdfast invocations reset inv_1... --only-failed --dry-run
     """
+    if only_failed and from_step is not None:
+        raise CommandFailed("pass either --from or --only-failed", USAGE)
     fields: dict[str, Any] = {"from_step": from_step or "", "deployment": where or "", "force": force}
     is_single = len(ids) == 1 and filter_of(filters) == InvocationFilter()
     if not is_single or filters["detach"] or filters["rate"] is not None:
-        if idempotency_key is not None:
-            raise CommandFailed("--idempotency-key needs a single ID, without filters, --rate and --detach", USAGE)
+        if only_failed or idempotency_key is not None:
+            option = "--only-failed" if only_failed else "--idempotency-key"
+            raise CommandFailed(f"{option} needs a single ID, without filters, --rate and --detach", USAGE)
         may_be_paused = ids or "paused" in {DETAILED_STATUSES.get(each, each) for each in filter_of(filters).statuses}
         if may_be_paused and not as_json:  # A bulk action does not return the warnings of each reset.
             click.echo(_CANCELLED_WORK, err=True)
@@ -83,7 +93,7 @@ def reset(
         id=ids[0], idempotency_key=idempotency_key or "", dry_run=is_dry_run(), **fields
     )
     with connect(address) as node:
-        response = node.rpc(node.admin.ResetInvocation, request)
+        response = node.rpc(node.admin.ResetFailedSteps if only_failed else node.admin.ResetInvocation, request)
     if as_json:
         print_json(document_of(response) | ({"dry_run": True} if request.dry_run else {}))
     else:

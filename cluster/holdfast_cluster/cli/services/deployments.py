@@ -243,6 +243,7 @@ def remove(deployment_id: str | None, drained: bool, force: bool, yes: bool, add
         return
     with connect(address) as node:
         found = _get_deployment(node, deployment_id)
+        _warn_if_fallback(found)
         if force and not yes:
             confirm(f"Remove {found.id} at {found.address}, even if it is in use?", declined="nothing was removed")
         request = admin_pb2.RemoveDeploymentRequest(id=deployment_id, force=force)
@@ -259,11 +260,11 @@ def _would_remove(deployment_id: str | None, force: bool, address: str, as_json:
 
     with connect(address) as node:
         if deployment_id is not None:
-            _get_deployment(node, deployment_id)
+            _warn_if_fallback(_get_deployment(node, deployment_id))
         request = admin_pb2.ListDeploymentsRequest(count_invocations=True)
         listed = node.rpc(node.admin.ListDeployments, request).deployments
     found = [item for item in listed if (item.drained if deployment_id is None else item.id == deployment_id)]
-    if deployment_id is not None and not force and not found[0].drained:
+    if deployment_id is not None and not force and _needs_force(found[0]):
         latest = ", ".join(service.name for service in found[0].services if service.latest)
         note = f" and it has the latest revision of {latest}" if latest else ""
         pinned = f"{found[0].pinned_invocations:,} invocations are pinned to it{note}"
@@ -271,6 +272,18 @@ def _would_remove(deployment_id: str | None, force: bool, address: str, as_json:
     print_dry_run(
         f"remove {', '.join(item.id for item in found) or 'nothing'}", as_json, ids=[item.id for item in found]
     )
+
+
+def _needs_force(counted: admin_pb2.Deployment) -> bool:
+    if counted.is_fallback:
+        return counted.pinned_invocations > 0 or any(service.latest for service in counted.services)
+    return not counted.drained
+
+
+def _warn_if_fallback(deployment: admin_pb2.Deployment) -> None:
+    if deployment.is_fallback:
+        warning = "takes the calls that a newer version can't run; without it, they fail or wait there"
+        click.echo(printable(f"warning: {deployment.address} {warning}"), err=True)
 
 
 def _remove_drained(address: str, as_json: bool) -> None:

@@ -82,6 +82,10 @@ def list_workers(address: str, as_json: bool) -> None:
             empty="no worker is connected",
         )
     print_queues(response.queues)
+    for each in response.versions:
+        if each.deployment.is_fallback:
+            note = f"whatever the shares are, version {each.version} takes the calls that a newer version can't run"
+            click.echo(printable(f"note: {note}"), err=True)
     if response.silent_nodes:
         click.echo(printable(f"note: no response from {', '.join(response.silent_nodes)}"), err=True)
 
@@ -173,6 +177,8 @@ def _set_share(version: str, share: int, dry_run: bool, address: str, as_json: b
 
 
 def _state(version: admin_pb2.WorkerVersion) -> str:
+    if version.deployment.is_fallback:
+        return f"{version.state} (fallback)"
     if version.rolled_back_to:
         return f"{version.state} (rollback)"
     is_pending = version.state and version.ramp < FULL_SHARE and version.ramp != version.share

@@ -74,6 +74,10 @@ class InMemoryAdmin:
         partition, row = self._locate(request.id)
         return await resetting.reset(partition, self._catalog(), row, request, self._find_gone)
 
+    async def ResetFailedSteps(self, request: pb.ResetInvocationRequest) -> pb.ResetInvocationResponse:
+        partition, row = self._locate(request.id)
+        return await resetting.reset(partition, self._catalog(), row, request, self._find_gone, only_failed=True)
+
     async def Query(self, request: pb.QueryRequest) -> pb.QueryResponse:
         """Run a statement on the tables of the partitions. SQLite is imported on first use, as few tests need it."""
         from holdfast_cluster.admin.sql import engine

@@ -62,6 +62,12 @@ def unblamed_failures(run: RecordedRun) -> set[Entry]:
     return {failures[each] for each in results} - set(run.undos)
 
 
+def retriable_failures(run: RecordedRun) -> dict[Entry, Entry]:
+    """Return the command of each failed result that a reset can take back, and that no cancellation has caused."""
+    failures = _failures(run)
+    return {each: failures[each] for each in _before_cancellation(run, failures)}
+
+
 def first_survived_failure(run: RecordedRun, commands: Iterable[Entry], cause: Cause) -> Entry | None:
     """Return the earliest failure of these commands from which the run may have recovered."""
     results = (result for each in commands if (result := run.result_of(each)) is not None and result.is_failure)

@@ -149,7 +149,7 @@ export const stoppedNames = async () => (await query("SELECT pattern FROM limit_
 export const openApi = async name => (await request("GET", `api/services/${part(name)}/openapi`)).text;
 
 export const act = (verb, ids, deployment) => rest("POST", `internal/invocations_batch_operations/${verb}`, { invocation_ids: ids, deployment }, 60);
-export const reset = (id, fields) => rest("POST", `invocations/${part(id)}/reset`, fields);
+export const reset = (id, fields, onlyFailed) => rest("POST", `invocations/${part(id)}/${onlyFailed ? "reset-failed-steps" : "reset"}`, fields);
 export const restartFrom = (id, entry, deployment) => rest("PATCH", `invocations/${part(id)}/restart-as-new?${parameters({ keep_through: entry - 1, deployment })}`);
 const TEXT = { "content-type": "text/plain; charset=utf-8" };
 /** For a signal and an awakeable, `body` is the error's message if `rejects` is set, and otherwise JSON. */

@@ -89,15 +89,18 @@ async function countedDeployment(id) {
 	return found;
 }
 
+export const FALLBACK = "It takes the calls that a newer version can't run.";
+
 export function removeDeployment({ id }, name) {
 	return formDialog({
 		title: `Remove ${name}?`,
 		explanation: "No more invocations are sent there.",
 		fields: [{ name: "force", label: "Remove it even if it is in use", type: "checkbox" }],
 		async preview({ force }) {
-			const { services, pinned_invocations: pinned, drained } = await countedDeployment(id);
-			if (drained) return h("p", "It is not in use: no invocation needs it, and it has no service's latest revision.");
+			const { services, pinned_invocations: pinned, drained, is_fallback } = await countedDeployment(id);
+			if (drained) return h("p", "It is not in use: no invocation needs it, and it takes no calls.");
 			const latest = services.filter(one => one.latest).map(one => one.name);
+			if (is_fallback && !pinned && !latest.length) return warning(FALLBACK, " Without it, they fail or wait there.");
 			const uses = [pinned > 0 && count(pinned, "unfinished invocation"), latest.length > 0 && `the latest revision of ${latest.join(", ")}`];
 			const use = `It is in use: it has ${uses.filter(Boolean).join(" and ")}.`;
 			if (!force) throw new InputError(use);
@@ -115,7 +118,7 @@ export function removeDrainedDeployments() {
 	let drained;
 	return formDialog({
 		title: "Remove unused deployments?",
-		explanation: "These have no unfinished invocation and no service's latest revision.",
+		explanation: "These have no unfinished invocation, and take no calls.",
 		async preview() {
 			drained = (await api.countedDeployments()).filter(one => one.drained);
 			if (!drained.length) throw new InputError("Every deployment is in use.");

@@ -1,7 +1,7 @@
 // The deployments page: the endpoints that nodes dial, and the versions of workers with their connected processes.
 import { h } from "./dom.js";
 import * as api from "./api.js";
-import { crashNotice, moveDeployment, rampWorkers, registerDeployment, removeDeployment, removeDrainedDeployments, rollBackWorkers } from "./deployment-actions.js";
+import { crashNotice, FALLBACK, moveDeployment, rampWorkers, registerDeployment, removeDeployment, removeDrainedDeployments, rollBackWorkers } from "./deployment-actions.js";
 import { versionName } from "./deployment-choice.js";
 import { count, number } from "./format.js";
 import { actionButton, warning } from "./forms.js";
@@ -14,8 +14,10 @@ export function endpointStatus({ endpoint: { state, since_ms, failure } }) {
 	return h("span", { class: `state ${shape}`, title: failure || null }, icon(shape), h("span", word, state === "down" && since_ms > 0 && [" for ", ago(since_ms)]));
 }
 
-const isLatest = deployment => deployment.isRamp || deployment.services.some(one => one.latest);
-const isNeeded = deployment => deployment.pinned > 0 || deployment.queued > 0 || isLatest(deployment);
+// The node decides which deployments take calls. One of release 0.6.0 does not say, so then none is called unused.
+const isNeeded = deployment => deployment.takes_calls || deployment.pinned > 0;
+const isUnused = deployment => "takes_calls" in deployment && !isNeeded(deployment);
+const sharesService = (one, other) => one.services.some(({ name }) => other.services.some(each => each.name === name));
 
 export default function deployments({ load }) {
 	const button = (label, action, props) => actionButton("operate", label, () => action().then(load), props);
@@ -38,6 +40,7 @@ export default function deployments({ load }) {
 				queued: queued(one.id),
 				unstarted: unstarted(one).reduce((sum, row) => sum + row.n, 0),
 				isRamp: isRamp(one.id),
+				fallback: all.find(other => other.is_fallback && other !== one && sharesService(one, other)),
 				isWayBack: crashes.some(trouble => trouble.previous_version === versionName(one) && all.some(other => other.id === trouble.deployment_id)),
 				crash: crashes.find(trouble => trouble.deployment_id === one.id)
 			});
@@ -51,7 +54,7 @@ export default function deployments({ load }) {
 					"Deployments",
 					quiet(number(all.length)),
 					h("span.grow"),
-					all.some(one => !isNeeded(one)) && button("Remove unused…", removeDrainedDeployments),
+					all.some(isUnused) && button("Remove unused…", removeDrainedDeployments),
 					versions.length > 0 && namespaceButton("Roll back…", () => rollBackWorkers()),
 					namespaceButton("Register…", registerDeployment, { class: "primary" })
 				),
@@ -101,7 +104,8 @@ export default function deployments({ load }) {
 				h(
 					"p",
 					h("span.tag", use),
-					share > 0 && ` It gets ${share}% of the new invocations.`,
+					share > 0 && ` It gets ${share}% of the new invocations${deployment.fallback && !deployment.isRamp ? `, except those that fall back to ${versionName(deployment.fallback)}` : ""}.`,
+					deployment.is_fallback && ` ${FALLBACK}`,
 					ramp < 100 && ramp !== share && ` Its share is set to ${ramp}%.`,
 					isChosen && " An operator has rolled back to it."
 				),
@@ -161,7 +165,7 @@ function card(deployment, isDown, title, ...more) {
 			"p",
 			work(deployment),
 			quiet(", registered ", ago(created_at), " ago. "),
-			deployment.isWayBack ? "A rollback would return to it." : !isNeeded(deployment) && "It can be removed."
+			deployment.isWayBack ? "A rollback would return to it." : isUnused(deployment) && "It can be removed."
 		),
 		more
 	);

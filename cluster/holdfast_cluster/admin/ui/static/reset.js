@@ -5,6 +5,7 @@ import { commandLine, formDialog, previewList, warning } from "./forms.js";
 import { richText } from "./parts.js";
 
 const names = steps => steps.join(", ") || "nothing";
+const ONLY_FAILED = { name: "only_failed", type: "checkbox", label: "Only the failed steps", hint: "Keep the parallel steps that succeeded. Later steps run again." };
 
 /** `lane` is the line of the timeline to start from; without it, the node chooses. Resolves to the response, or null. */
 export function resetDialog(row, choice, lane) {
@@ -13,9 +14,9 @@ export function resetDialog(row, choice, lane) {
 	return formDialog({
 		title: lane ? `Reset from ${lane.name || "here"}?` : `Reset ${row.target}?`,
 		explanation: "It runs again under the same id, and keeps the results of earlier steps. This run stays visible as an earlier run.",
-		fields: [...choice.fields, { name: "force", type: "checkbox", label: "Force", hint: "Reset although Holdfast can't tell that it is safe." }],
-		async preview({ deployment, force }) {
-			const plan = await api.reset(row.id, { from_step, deployment, force, dry_run: true });
+		fields: [...choice.fields, ...(lane ? [] : [ONLY_FAILED]), { name: "force", type: "checkbox", label: "Force", hint: "Reset although Holdfast can't tell that it is safe." }],
+		async preview({ deployment, only_failed, force }) {
+			const plan = await api.reset(row.id, { from_step, deployment, force, dry_run: true }, only_failed);
 			return [
 				previewList([
 					["Kept", names(plan.kept)],
@@ -27,7 +28,8 @@ export function resetDialog(row, choice, lane) {
 			];
 		},
 		confirm: "Reset",
-		command: ({ deployment, force }) => commandLine("invocations", "reset", row.id, from_step && ["--from", from_step], deployment && ["--on", deployment], force && "--force"),
-		submit: ({ deployment, force }) => api.reset(row.id, { from_step, deployment, force, idempotency_key })
+		command: ({ deployment, only_failed, force }) =>
+			commandLine("invocations", "reset", row.id, from_step && ["--from", from_step], only_failed && "--only-failed", deployment && ["--on", deployment], force && "--force"),
+		submit: ({ deployment, only_failed, force }) => api.reset(row.id, { from_step, deployment, force, idempotency_key }, only_failed)
 	});
 }

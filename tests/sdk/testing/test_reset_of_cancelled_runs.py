@@ -7,13 +7,14 @@ from typing import Any
 
 import pytest
 
-from holdfast import Context, Event, RetryPolicy, Service, TerminalError, saga
+from holdfast import Context, Event, RetryPolicy, Service, TerminalError
 from holdfast.testing import Engine
 from holdfast_partition_processor.machine.invocation import signals, stopping
 from holdfast_partition_processor.machine.reset import plan
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.tables import sortable_id
 from holdfast_proto.identifiers import decode_invocation_id
+from tests.sdk.testing.test_reset import rows
 
 shop, withdrawn = Service("shop", retry=RetryPolicy(max_attempts=1)), Event("withdrawn")
 ledger: list[str] = []
@@ -37,11 +38,9 @@ def clean_up() -> None:
 
 @shop.handler(deadline="1h")
 async def order(ctx: Context) -> None:
-    async with saga(ctx) as steps:
-        steps.undo(act, "release")
-        await ctx.step(name="reserve")(act, "reserve")
-        await ctx.signal("go", str)
-        await ctx.run(act, "charge")
+    await ctx.run(act, "reserve")
+    await ctx.signal("go", str)
+    await ctx.run(act, "charge")
 
 
 @shop.handler(deadline="1h")
@@ -119,6 +118,19 @@ async def test_a_requested_cancellation_outlasts_two_resets(causes: str, start: 
         assert (raised.value.code, ledger) == (409, ["draft"])
 
 
+async def test_a_cancellation_that_precedes_the_cut_is_kept_although_the_handler_had_not_seen_it() -> None:
+    async with Engine([shop]) as engine:
+        handle = await paused_after(engine, "client")
+        await handle.reset(from_step=1)  # The cancellation becomes entry 1.
+        await engine.settle()
+        await handle.pause()
+        await engine.settle()
+        bugs.clear()
+        await handle.reset(from_step=2)
+        await engine.settle()
+        assert ((await handle.status()).status, ledger) == ("failed", ["draft"])
+
+
 async def test_a_def_handler_begins_no_step_before_it_gets_the_cancellation() -> None:
     async with Engine([shop]) as engine:
         handle = await paused_after(engine, "client", bill_in_thread)
@@ -144,7 +156,8 @@ async def test_a_callee_that_was_cancelled_with_its_caller_stays_ended() -> None
         bugs.clear()
         await handle.reset(from_step=3, force=True)
         await engine.settle()
-        assert ((await handle.status()).status, ledger) == ("failed", ["reserve", "release"])
+        assert ((await handle.status()).status, ledger) == ("failed", ["reserve"])
+        assert await rows(engine, "SELECT count(*) FROM sys_invocation WHERE target_handler_name = 'order'") == [[1]]
 
 
 async def test_format_6_decides_as_replicas_of_that_release_do(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -53,18 +53,18 @@ async def in_calls(ctx: Context) -> None:
 
 
 @payroll.handler
-async def in_tasks(ctx: Context, at_once: int) -> None:
-    slots = asyncio.Semaphore(at_once)
-
+async def in_tasks(ctx: Context, turns: list[str]) -> None:
     async def one(name: str) -> None:
-        async with slots:
-            try:
-                await ctx.step(name=f"pay {name}")(pay, name)
-            except TerminalError:
-                await ctx.run(lambda: None, name="complain")
-                raise
+        try:
+            await ctx.step(name=f"pay {name}")(pay, name)
+        except TerminalError:
+            await ctx.run(lambda: None, name="complain")
+            raise
 
-    await conclude(ctx, await asyncio.gather(*map(one, "abcde"), return_exceptions=True))
+    results: list[Any] = []
+    for turn in turns:
+        results += await asyncio.gather(*map(one, turn), return_exceptions=True)
+    await conclude(ctx, results)
 
 
 @payroll.handler
@@ -108,7 +108,9 @@ async def failed(*call: Any) -> AsyncIterator[Any]:
         yield handle
 
 
-@pytest.mark.parametrize("call", [[in_steps], [in_calls], [in_tasks, 5], [in_thread], [in_batches, ["ac", "bde"]]])
+@pytest.mark.parametrize(
+    "call", [[in_steps], [in_calls], [in_tasks, ["abcde"]], [in_thread], [in_batches, ["ac", "bde"]]]
+)
 async def test_everybody_is_paid_once_even_if_it_takes_two_resets(call: list[Any]) -> None:
     async with failed(*call) as handle:
         blocked.add("d")
@@ -126,7 +128,7 @@ async def test_everybody_is_paid_once_even_if_it_takes_two_resets(call: list[Any
 @pytest.mark.parametrize(
     ("call", "reason"),
     [
-        ([in_tasks, 2], "done twice"),
+        ([in_tasks, ["abd", "ce"]], "done twice"),
         ([in_batches, ["abd", "ce"]], "done twice"),
         ([in_batches, list("abcde")], "beside others"),
         ([in_saga], "a saga was undone"),

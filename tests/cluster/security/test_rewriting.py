@@ -47,6 +47,20 @@ def test_the_owner_the_group_the_mode_and_a_link_stay(file: Path, write) -> None
     assert access(file.with_name("fresh"))[2] == 0o600
 
 
+def test_a_link_to_a_read_only_volume_is_replaced(file: Path, monkeypatch) -> None:
+    before, link, plain_open = file.read_bytes(), file.with_name("link"), rewriting.open_private
+    link.symlink_to(file.name)
+
+    def open_private(path, flags):
+        if Path(path) == rewriting.draft_of(file):
+            raise OSError(errno.EROFS, "Read-only file system")
+        return plain_open(path, flags)
+
+    monkeypatch.setattr(rewriting, "open_private", open_private)
+    rewrite(link, b"new")
+    assert (file.read_bytes(), link.read_bytes(), access(link)) == (before, b"new", access(file))
+
+
 def test_an_access_list_is_copied_and_not_inherited(file: Path) -> None:
     name, entries = "system.posix_acl_access", [(1, 6, -1), (2, 4, os.getuid()), (4, 0, -1), (16, 4, -1), (32, 0, -1)]
     acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *each) for each in entries)
@@ -66,7 +80,7 @@ def test_an_access_list_is_copied_and_not_inherited(file: Path) -> None:
 def test_a_user_who_cannot_create_an_equal_file_writes_in_place(file: Path, forbidden: str) -> None:
     before = access(file)
     file.write_text("a longer text")
-    with mock.patch(forbidden, side_effect=PermissionError):
+    with mock.patch(forbidden, side_effect=PermissionError(errno.EACCES, "Permission denied")):
         rewrite(file, b"short")
     assert (access(file), file.read_text(), list(file.parent.iterdir())) == (before, "short", [file])
 
@@ -74,8 +88,8 @@ def test_a_user_who_cannot_create_an_equal_file_writes_in_place(file: Path, forb
 def test_a_user_who_can_only_replace_the_file_is_warned(file: Path, caplog) -> None:
     before = access(file)
     with (
-        mock.patch("os.fchown", side_effect=PermissionError),
-        mock.patch.object(Path, "open", side_effect=PermissionError),
+        mock.patch("os.fchown", side_effect=PermissionError(errno.EACCES, "Permission denied")),
+        mock.patch.object(Path, "open", side_effect=PermissionError(errno.EACCES, "Permission denied")),
     ):
         rewrite(file, b"new")
     assert (file.read_text(), str(file) in caplog.text) == ("new", access(file) != before)

@@ -15,6 +15,7 @@ from typing import BinaryIO
 
 logger = logging.getLogger(__name__)
 
+_READ_ONLY = (errno.EACCES, errno.EPERM, errno.EROFS)
 _ACCESS_ATTRIBUTES = ("system.posix_acl_access", "security.selinux")
 
 
@@ -31,10 +32,20 @@ def draft_of(path: Path) -> Path:
 def rewrite(path: Path, content: bytes) -> None:
     """Replace a file's content, and keep its owner, group, mode and ACL. A new file is private. Raises OSError.
 
-    A symbolic link stays, and its target is rewritten. The change is atomic, unless this user may write the file but
-    can't create an equal one beside it.
+    A symbolic link stays, and its target is rewritten; only a link to a read-only file is replaced. The change is
+    atomic, unless this user may write the file but can't create an equal one beside it.
     """
-    target, draft = Path(os.path.realpath(path)), draft_of(path)
+    try:
+        _replace(Path(os.path.realpath(path)), content)
+    except OSError as error:
+        if not (path.is_symlink() and error.errno in _READ_ONLY):
+            raise
+        _replace(path, content)
+        logger.warning("%s was a link to a file that can't be written, and is a file of its own now", path)
+
+
+def _replace(target: Path, content: bytes) -> None:
+    draft = Path(f"{target}.new")
     try:
         file = open(draft, "xb", opener=open_private)  # noqa: SIM115 - closed below
     except PermissionError:
@@ -53,7 +64,9 @@ def rewrite(path: Path, content: bytes) -> None:
         draft.unlink(missing_ok=True)
         raise
     if lost:
-        logger.warning("this user can't keep %s of %s; check that its readers still have access", ", ".join(lost), path)
+        logger.warning(
+            "this user can't keep %s of %s; check that its readers still have access", ", ".join(lost), target
+        )
 
 
 def _copy_access(source: Path, descriptor: int) -> list[str]:
@@ -93,7 +106,9 @@ def _overwrite(path: Path, content: bytes) -> bool:
     try:
         with path.open("r+b") as file:
             _write(file, content)
-    except (PermissionError, FileNotFoundError):
+    except OSError as error:
+        if error.errno not in (*_READ_ONLY, errno.ENOENT):
+            raise
         return False
     return True
 

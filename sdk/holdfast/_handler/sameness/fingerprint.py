@@ -133,7 +133,8 @@ class _Reader:
         self.is_too_large = False
 
     def read(self, value: Any) -> Fingerprint:
-        level, seen = [value], set[int]()
+        level: list[Any] = [value]
+        seen = set[int]()
         try:
             while kinds := {
                 each for each in set(map(class_of, level)) if nature_of_class(each, self._app) != "constant"
@@ -164,7 +165,9 @@ class _Reader:
         else:
             values = [*map(self._members, values)]
         self._found += map(len, values)
-        return [*chain.from_iterable([*values, *map(kind.values, values)] if dict in kind.__mro__ else values)]
+        if dict in kind.__mro__:
+            values = values + [each.values() for each in values]
+        return [*chain[Any].from_iterable(values)]
 
     def _members(self, value: Any) -> list[Any]:
         nature = nature_of(value, self._app)

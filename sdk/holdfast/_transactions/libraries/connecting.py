@@ -158,7 +158,7 @@ def _keep_in_scope(scoped: Any, session: Any, stack: AsyncExitStack) -> None:
     """Let a helper's ``remove`` only close the session. Later writes would get a new one, outside the transaction.
 
     Other threads use ``scoped`` meanwhile, so its method is replaced for good, and is unchanged for their sessions."""
-    vars(scoped).setdefault("remove", partial(_remove_unless_lent, scoped, scoped.remove))
+    scoped.__dict__.setdefault("remove", partial(_remove_unless_lent, scoped, scoped.remove))
     _LENT_SESSIONS.append(session)
     stack.callback(_LENT_SESSIONS.remove, session)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 from msgspec.structs import replace
@@ -24,13 +25,14 @@ from holdfast_cluster.admin.operations import (
     catalog_partition,
     operation,
 )
+from holdfast_cluster.admin.troubles.collection import TroubleList
 from holdfast_cluster.core.routing.admin_error import InvalidRequest
 from holdfast_cluster.core.security.permissions import Permission
 from holdfast_partition_processor.catalog.registration import Registration, RegistrationOutcome
 from holdfast_partition_processor.endpoints.http.uri import is_http
 from holdfast_partition_processor.model.command import HttpEndpoint
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.workers import FULL_SHARE
+from holdfast_proto.workers import FULL_SHARE, version_at
 
 _OUTCOMES = {
     RegistrationOutcome.CREATED: pb.RegisterDeploymentResponse.CREATED,
@@ -44,6 +46,17 @@ READ, OPERATE = Permission.READ, Permission.OPERATE
 class DeploymentRpcs:
     _node: NodeCore
     _deployments: DeploymentAdmin
+    troubles: TroubleList
+
+    async def _fallbacks(self) -> set[str]:
+        """Return the ids of the versions that take calls for a newer one, or to which a trouble advises a rollback."""
+        catalog = self._node.catalog
+        if not catalog.previous:
+            return set()
+        taking_calls, listing = await asyncio.gather(find_fallbacks(self._node), self.troubles.reported())
+        advised = {each.previous_version for each in listing.troubles}
+        running = (each for each in catalog.deployments.values() if not each.has_lost_workers)
+        return taking_calls | {each.id for each in running if version_at(each.address) in advised}
 
     @operation(OPERATE, namespace_rule=namespace_rules.register_deployment, leader_of=catalog_partition)
     async def RegisterDeployment(self, request: pb.RegisterDeploymentRequest) -> pb.RegisterDeploymentResponse:
@@ -85,7 +98,7 @@ class DeploymentRpcs:
         oldest_first = sorted(catalog.deployments.values(), key=lambda item: (item.created_at_ms, item.id))
         response = pb.ListDeploymentsResponse(deployments=[deployment_message(catalog, item) for item in oldest_first])
         counts = await self._deployments.count(oldest_first) if request.count_invocations else [0] * len(oldest_first)
-        fallbacks = await find_fallbacks(self._node)
+        fallbacks = await self._fallbacks()
         for item, row, pinned in zip(response.deployments, oldest_first, counts, strict=True):
             usage = Usage.of(catalog, row, pinned=pinned, is_fallback=row.id in fallbacks)
             item.takes_calls, item.is_fallback = usage.takes_calls, usage.is_fallback
@@ -99,7 +112,7 @@ class DeploymentRpcs:
         catalog, row = self._node.catalog, self._deployments.deployment(request.id)
         found = deployment_message(catalog, row)
         await add_endpoint_states(self._node.endpoints, self._node.catalog, [found])
-        found.is_fallback = found.id in await find_fallbacks(self._node)
+        found.is_fallback = found.id in await self._fallbacks()
         found.takes_calls = Usage.of(catalog, row, pinned=0, is_fallback=found.is_fallback).takes_calls
         return found
 

@@ -15,7 +15,7 @@ class Usage:
     pinned: int
     """Its unfinished invocations."""
     is_fallback: bool
-    """Whether it takes the calls that a newer version can't run; see `VersionHealth.fallbacks`."""
+    """Whether it takes the calls that a newer version can't run, or a trouble advises rolling back to it."""
 
     @classmethod
     def of(cls, catalog: Catalog, deployment: Deployment, *, pinned: int, is_fallback: bool = False) -> Usage:

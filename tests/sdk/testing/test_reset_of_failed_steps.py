@@ -150,3 +150,9 @@ async def test_other_resets_advise_the_option_and_no_start_that_pays_twice() -> 
         with pytest.raises(IngressError) as refused:
             await handle.reset(from_step=2, only_failed=True, force=True)
         assert refused.value.code == 400
+
+
+async def test_the_plan_names_the_failures_of_an_earlier_batch_which_it_keeps() -> None:
+    async with failed(in_batches, ["ab", "cd"]) as handle:
+        with pytest.raises(IngressError, match=r"earlier failure of pay \(entry 2\) is kept"):
+            await handle.reset(only_failed=True)

@@ -20,7 +20,11 @@ from holdfast_partition_processor.leader.mover import Stay
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.invocation.lifecycle import KILLED
 from holdfast_partition_processor.machine.reset import earlier_runs
-from holdfast_partition_processor.machine.reset.cause import first_survived_failure, unblamed_failures
+from holdfast_partition_processor.machine.reset.cause import (
+    first_survived_failure,
+    retriable_failures,
+    unblamed_failures,
+)
 from holdfast_partition_processor.machine.reset.parallel_failures import find_parallel_failures
 from holdfast_partition_processor.machine.reset.plan import Planner, ResetPlan, ResetRefused
 from holdfast_partition_processor.machine.reset.recorded_run import RecordedRun, listed
@@ -83,7 +87,7 @@ async def reset(
         caveats = [_as_sentence(note) for note in _cancellation_notes(plan)]
         if mismatch is None and request.from_step and _was_interrupted(row):
             caveats.insert(0, _MISMATCH_CAVEAT.format(notation.start()))
-        parallel = _later_steps(plan) if only_failed else _advice_on_parallel_steps(plan, notation)
+        parallel = "; ".join(_notes_on_failed_steps(plan)) if only_failed else _advice_on_parallel_steps(plan, notation)
         offer = _KNOWN_MISMATCH.format(mismatch, notation.start(mismatch)) if mismatch else _as_sentence(parallel)
         check_plan(planner, plan, request.force, caveats, offer)
     except ResetRefused as refused:
@@ -160,14 +164,15 @@ def _cut_at_failed_steps(run: RecordedRun) -> int:
     return found.cut
 
 
-def _later_steps(plan: ResetPlan) -> str:
-    later = [each for each in plan.repeated_work if each.index >= plan.cut]
-    if not later:
-        return ""
-    return (
-        f"these later steps run again if the handler reaches them: {listed(later, STEPS_LISTED_MAX)}; check that none "
-        "of them has done the failed work in another way"
-    )
+def _notes_on_failed_steps(plan: ResetPlan) -> Iterator[str]:
+    failed = set(retriable_failures(plan.run).values())
+    if kept := [each for each in plan.kept_steps if each in failed]:
+        yield f"the earlier failure of {listed(kept, STEPS_LISTED_MAX)} is kept, so that work is not repeated"
+    if later := [each for each in plan.repeated_work if each.index >= plan.cut]:
+        yield (
+            f"these later steps run again if the handler reaches them: {listed(later, STEPS_LISTED_MAX)}; check that "
+            "none of them has done the failed work in another way"
+        )
 
 
 def _advice_on_parallel_steps(plan: ResetPlan, notation: Notation) -> str:

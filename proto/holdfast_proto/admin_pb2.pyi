@@ -5403,6 +5403,8 @@ class Trouble(_message.Message):
         """MOSTLY_FAILING: the codes of the failures blame the callers."""
         HAS_STAND_IN: Trouble._Circumstance.ValueType  # 9
         """RELEASE_CRASHING: the version has no worker, and another one completes its calls."""
+        CALLERS_GOT_FAILURES: Trouble._Circumstance.ValueType  # 14
+        """MOSTLY_FAILING: other handlers have received the failures, and have reacted."""
         IN_COMMIT: Trouble._Circumstance.ValueType  # 12
         """SAGA_WAITING: the step is a commit, for which even a second cancellation waits."""
 
@@ -5428,6 +5430,8 @@ class Trouble(_message.Message):
     """MOSTLY_FAILING: the codes of the failures blame the callers."""
     HAS_STAND_IN: Trouble.Circumstance.ValueType  # 9
     """RELEASE_CRASHING: the version has no worker, and another one completes its calls."""
+    CALLERS_GOT_FAILURES: Trouble.Circumstance.ValueType  # 14
+    """MOSTLY_FAILING: other handlers have received the failures, and have reacted."""
     IN_COMMIT: Trouble.Circumstance.ValueType  # 12
     """SAGA_WAITING: the step is a commit, for which even a second cancellation waits."""
 
@@ -5441,7 +5445,7 @@ class Trouble(_message.Message):
     REPAIR_FIELD_NUMBER: _builtins.int
     FAILURE_CODE_FIELD_NUMBER: _builtins.int
     FAILED_STEP_FIELD_NUMBER: _builtins.int
-    INVOCATIONS_WITH_CODE_FIELD_NUMBER: _builtins.int
+    INVOCATIONS_WITH_CAUSE_FIELD_NUMBER: _builtins.int
     PREVIOUS_VERSION_FIELD_NUMBER: _builtins.int
     WAITING_SINCE_MS_FIELD_NUMBER: _builtins.int
     ENDED_INVOCATIONS_FIELD_NUMBER: _builtins.int
@@ -5474,11 +5478,11 @@ class Trouble(_message.Message):
     remedy: _builtins.str
     """What to do, human-readable. Commands are in backticks."""
     failure_code: _builtins.int
-    """The code with which the invocations have failed. MOSTLY_FAILING: the most common."""
+    """The code with which the invocations have failed. If they differ, the most common."""
     failed_step: _builtins.str
     """The step in which they have failed; empty for the handler, absent if it varies."""
-    invocations_with_code: _builtins.int
-    """MOSTLY_FAILING: how many of its invocations have failure_code."""
+    invocations_with_cause: _builtins.int
+    """How many of its invocations have that code and step, if others may not."""
     previous_version: _builtins.str
     """The version to which a crashing or failing release can be rolled back."""
     waiting_since_ms: _builtins.int
@@ -5539,7 +5543,7 @@ class Trouble(_message.Message):
         repair: Global___Remedy | None = ...,
         failure_code: _builtins.int | None = ...,
         failed_step: _builtins.str | None = ...,
-        invocations_with_code: _builtins.int = ...,
+        invocations_with_cause: _builtins.int = ...,
         previous_version: _builtins.str = ...,
         waiting_since_ms: _builtins.int = ...,
         ended_invocations: _builtins.int = ...,
@@ -5563,7 +5567,7 @@ class Trouble(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_failed_step", b"_failed_step", "_failure_code", b"_failure_code", "failed_step", b"failed_step", "failure_code", b"failure_code", "repair", b"repair"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_failed_step", b"_failed_step", "_failure_code", b"_failure_code", "address", b"address", "circumstance", b"circumstance", "deployment_id", b"deployment_id", "ended_invocations", b"ended_invocations", "failed_step", b"failed_step", "failure_code", b"failure_code", "handler", b"handler", "invocation_id", b"invocation_id", "invocations", b"invocations", "invocations_with_code", b"invocations_with_code", "involved", b"involved", "is_latest", b"is_latest", "kind", b"kind", "limit", b"limit", "namespace", b"namespace", "nodes", b"nodes", "partitions", b"partitions", "previous_version", b"previous_version", "reason", b"reason", "remedy", b"remedy", "repair", b"repair", "schedule", b"schedule", "schedules", b"schedules", "service", b"service", "severity", b"severity", "since_ms", b"since_ms", "source", b"source", "step", b"step", "subject", b"subject", "summary", b"summary", "waiting_since_ms", b"waiting_since_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_failed_step", b"_failed_step", "_failure_code", b"_failure_code", "address", b"address", "circumstance", b"circumstance", "deployment_id", b"deployment_id", "ended_invocations", b"ended_invocations", "failed_step", b"failed_step", "failure_code", b"failure_code", "handler", b"handler", "invocation_id", b"invocation_id", "invocations", b"invocations", "invocations_with_cause", b"invocations_with_cause", "involved", b"involved", "is_latest", b"is_latest", "kind", b"kind", "limit", b"limit", "namespace", b"namespace", "nodes", b"nodes", "partitions", b"partitions", "previous_version", b"previous_version", "reason", b"reason", "remedy", b"remedy", "repair", b"repair", "schedule", b"schedule", "schedules", b"schedules", "service", b"service", "severity", b"severity", "since_ms", b"since_ms", "source", b"source", "step", b"step", "subject", b"subject", "summary", b"summary", "waiting_since_ms", b"waiting_since_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__failed_step: _TypeAlias = _typing.Literal["failed_step"]  # noqa: Y015
     _WhichOneofArgType__failed_step: _TypeAlias = _typing.Literal["_failed_step", b"_failed_step"]  # noqa: Y015

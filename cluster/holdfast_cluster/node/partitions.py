@@ -152,7 +152,11 @@ class PartitionHost:
             on_fatal=self._base.fail,
             on_leader=self._leadership_changed,
             format_min=PEER_FORMAT_MIN,
-            counts=PartitionCounts(on_ended=self._core.history.count, on_failure=self._core.outcomes.count_failure),
+            counts=PartitionCounts(
+                on_ended=self._core.history.count,
+                on_failure=self._core.outcomes.count_failure,
+                on_rerun=self._core.outcomes.forget_failure,
+            ),
             options=ProcessorOptions(write_back=write_back),
         )
         leader = LocalLeader(

@@ -48,12 +48,14 @@ class StallCause(NamedTuple):
     """That of the last failure. None if a person holds them."""
     step: str | None = None
     """Empty if the handler's own code has failed. None if they may have failed in different steps."""
+    is_brief: bool = False
+    """Whether they are retried, and have not failed for long enough to be a trouble by themselves."""
 
 
 class HandlerStalls:
     """The stalled invocations of one handler. Each dictionary maps an invocation id to the time at which it stalled."""
 
-    __slots__ = ("_causes", "by_cause", "failing", "failing_persistently", "paused", "unreachable")
+    __slots__ = ("_causes", "by_cause", "failing", "failing_persistently", "messages", "paused", "unreachable")
 
     def __init__(self) -> None:
         self.paused: dict[bytes, int] = {}
@@ -62,7 +64,9 @@ class HandlerStalls:
         self.unreachable: dict[bytes, int] = {}
         """Invocations that have failed only because their endpoint can't be reached, and are not spilled."""
         self.by_cause: dict[StallCause, dict[bytes, int]] = {}
-        """The invocations that are paused or fail persistently."""
+        """The invocations that are paused or failing."""
+        self.messages: dict[StallCause, str] = {}
+        """The latest failure of each of those causes."""
         self._causes: dict[bytes, StallCause] = {}
 
     @property
@@ -71,21 +75,23 @@ class HandlerStalls:
 
     def put(self, row: Invocation) -> None:
         self._classify(row)
-        since_ms = self.paused.get(row.id, self.failing_persistently.get(row.id))
+        since_ms = self.paused.get(row.id, self.failing_persistently.get(row.id, self.failing.get(row.id)))
         before, cause = self._causes.pop(row.id, None), None if since_ms is None else self._cause_of(row)
         if before is not None and before != cause:
             del self.by_cause[before][row.id]
             if not self.by_cause[before]:
-                del self.by_cause[before]
+                del self.by_cause[before], self.messages[before]
         if cause is not None and since_ms is not None:
             self._causes[row.id] = cause
+            self.messages[cause] = "" if row.last_failure is None else row.last_failure.failure.message
             self.by_cause.setdefault(cause, {})[row.id] = since_ms
 
     def _cause_of(self, row: Invocation) -> StallCause:
         is_paused, last = row.status is Status.PAUSED, row.last_failure
         if last is None or detailed_status(row) == "held":
-            return StallCause(is_paused)
-        cause = StallCause(is_paused, last.failure.code, last.related_name if last.related_index >= 0 else "")
+            return StallCause(is_paused, is_brief=row.id in self.failing)
+        step = last.related_name if last.related_index >= 0 else ""
+        cause = StallCause(is_paused, last.failure.code, step, is_brief=row.id in self.failing)
         return cause if cause in self.by_cause or len(self.by_cause) < STEP_CAUSES_MAX else cause._replace(step=None)
 
     def _classify(self, row: Invocation) -> None:

@@ -137,6 +137,7 @@ class InvocationTimed(msgspec.Struct, frozen=True, gc=False):
     failure: Failure | None = None
     is_withdrawn: bool = False
     """Whether it was cancelled, killed or superseded, which says nothing about its handler."""
+    id: bytes = b""
 
 
 class ScheduleChanged(msgspec.Struct, frozen=True):

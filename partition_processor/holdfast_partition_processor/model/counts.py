@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable, Container, Iterable
 from enum import StrEnum
+from typing import NamedTuple
 
 import msgspec
 
@@ -42,6 +43,13 @@ class FailureClass(StrEnum):
     """The handler is not in the pinned deployment, or not in any."""
 
 
+class FailureCause(NamedTuple):
+    code: int
+    step: str | None = None
+    """Empty for the handler's own code, and None if it is not known."""
+    has_failed_caller: bool = False
+
+
 class PartitionCounts:
     """The counters of one partition on this node, since the node started."""
 
@@ -55,6 +63,7 @@ class PartitionCounts:
         "moved",
         "on_ended",
         "on_failure",
+        "on_rerun",
         "schedule_runs",
         "succeeded",
     )
@@ -62,7 +71,8 @@ class PartitionCounts:
     def __init__(
         self,
         on_ended: Callable[[str, str, int, bool, int], None] | None = None,
-        on_failure: Callable[[InvocationTimed], None] | None = None,
+        on_failure: Callable[[InvocationTimed, FailureCause | None], None] | None = None,
+        on_rerun: Callable[[Invocation, FailureCause], None] | None = None,
     ) -> None:
         self.accepted = 0  # Commands that this node accepted as the leader.
         self.appended = 0  # Accepted commands that were appended to the log.
@@ -74,7 +84,9 @@ class PartitionCounts:
         self.on_ended = on_ended
         """Called for ended invocations with their service, handler, duration in ms, failure flag and count."""
         self.on_failure = on_failure
-        """Also called for those that ended with a failure."""
+        """Also called for those that ended with a failure, with its cause if they are retained."""
+        self.on_rerun = on_rerun
+        """Called with the copy of a failed run that a new run has replaced."""
         self.limit_waits: dict[str, LatencyCounts] = {}
         """For each service, how long invocations waited for permits."""
         self.schedule_runs = Counter[tuple[str, str, str]]()

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 
 from holdfast_cluster.core.troubles.announcer import LINE_CHARACTERS_MAX, _begin_line
+from holdfast_cluster.core.troubles.causes import CAUSES_MAX, can_select_step
 from holdfast_cluster.core.troubles.kinds import describe
-from holdfast_cluster.core.troubles.listing import CAUSES_MAX, listed
-from holdfast_cluster.core.troubles.remedies import can_select_step
+from holdfast_cluster.core.troubles.listing import listed
 from holdfast_cluster.node.metrics_readings import of_troubles
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.remedy import as_command
@@ -47,6 +47,12 @@ def test_a_name_that_a_shell_or_a_message_would_change_stays_out_of_commands(nam
     condition = f"name = '{name}'"
     remedy = pb.Remedy(action="RESUME", filter=pb.JobFilter(where=[condition]))
     assert shlex.split(as_command(remedy))[-1] == condition
+
+
+@pytest.mark.parametrize("kind", ["PAUSED", "FAILING", "MOSTLY_FAILING"])
+@pytest.mark.parametrize("step", [None, "<lambda>"])
+def test_the_webhook_has_nothing_to_escape_in_a_command(kind, step):
+    assert not set("<>&") & set(as_command(describe(pb.Trouble(kind=kind, failed_step=step)).repair))
 
 
 def test_a_long_announcement_has_the_whole_command_or_none_of_it():

@@ -66,7 +66,7 @@ def test_the_remedy_for_failures_selects_only_those_since_the_trouble_began() ->
         "reset",
         [each for each in reset[2:] if each not in ("--on", "auto")],
     )
-    assert "completed_at >= '2001-09-09T01:46:35Z'" in reset
+    assert "completed_at BETWEEN '2001-09-09T01:46:35Z' AND '9999-12-31'" in reset
 
 
 def test_the_remedy_for_a_stuck_queue_lists_other_services_too() -> None:

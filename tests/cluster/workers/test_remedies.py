@@ -31,8 +31,8 @@ class Bank:
 
     async def release(self, version, **options):
         def check(order: str) -> None:
-            if self.is_down and order == "other cause":
-                raise KeyError("no such customer")
+            if self.is_down and order.startswith("other cause"):
+                raise TerminalError("fraud", code=502) if "final" in order else KeyError("no such customer")
 
         def transfer(order: str) -> None:
             if self.is_down and order == "declined":
@@ -53,6 +53,15 @@ class Bank:
         for service in services:
             service.handler(retry=PAUSES)(pay)
         services[0].handler(name="retry", retry=AN_HOUR)(pay)
+
+        @services[0].handler
+        async def checkout(ctx: Context, order: str) -> None:
+            await ctx.call_by_name("shop", "retry", order)
+
+        @services[0].handler
+        async def quote(ctx: Context) -> None:
+            await ctx.run(asyncio.sleep, 3_600 * (version == 4))
+
         await self._stack.enter_async_context(worker(self.node, f"v{version}", *services, **options))
 
     async def send(self, order, status="paused", target="shop/pay"):
@@ -129,7 +138,7 @@ def commands_in(remedy):
 
 @pytest.fixture
 async def bank(tmp_path):
-    node = start_node(tmp_path)
+    node = start_node(tmp_path, "--set", "invoker.stuck_after=2s")
     try:
         async with Client(node.address) as client, AsyncExitStack() as stack:
             bank = Bank(node, client, stack)
@@ -171,15 +180,19 @@ async def failing(bank):
         orders.append(f"retried {len(orders)}")
         await bank.send(orders[-1], "backing_off", "shop/retry")
         await asyncio.sleep(0.5)
+    await bank.send("other cause, retried", "backing_off", "shop/retry")
+    await bank.trouble("backing_off", failed_step="check")
     await bank.follow(await bank.trouble("failing", handler="retry"), [(each, 2) for each in orders])
 
 
 async def mostly_failing(bank):
+    for number in range(3):
+        await bank.send(f"other cause, final {number}", "failed")
     expected = await bank.send_to_canary("refused", "failed")
     for number in range(10):
         await bank.send(f"refused {number}", "failed")
         expected.append((f"refused {number}", 2))
-    await bank.follow(await bank.trouble("mostly_failing", invocations_with_code=len(expected)), expected)
+    await bank.follow(await bank.trouble("mostly_failing", invocations_with_cause=len(expected)), expected)
 
 
 def paused_by(kind, *pause):
@@ -218,6 +231,24 @@ async def release_crashing(bank):
         await bank.send("after the rollback", "succeeded")
 
 
+async def hanging(bank):
+    for _ in range(10):
+        await bank.client.call_by_name("shop", "quote")
+    await command(bank.node, "workers", "ramp", "v3", "100")
+    await bank.client.call_by_name("shop", "quote")
+    await bank.decide("kill", next(each for each in reversed(bank.ids) if "canary" in each), "killed")
+    await bank.release(4)
+    hung = [await bank.client.send_by_name("shop", "quote") for _ in range(6)]
+    trouble = await bank.trouble("hanging", previous_version="v3")
+    await command(bank.node, "deployments", "remove", "--drained")
+    async with bank.paying_only([("after the rollback", 3)]):
+        await bank.paste(trouble["remedy"])
+        await bank.send("after the rollback", "succeeded")
+    for each in hung:
+        await bank.client.kill(each.id)
+    await soon(lambda: not bank.troubles("hanging"), "the trouble has ended")
+
+
 async def inspection(bank):
     await command(bank.node, "schedules", "create", "report", "shop/pay", '"report"', "--cron", "0 0 29 2 *")
     async with bank.paying_only([]):
@@ -232,10 +263,11 @@ ROWS = {
     "failing": failing,
     "service_paused": paused_by("service_paused", "services", "pause", "shop"),
     "cluster_paused": paused_by("cluster_paused", "cluster", "pause"),
+    "hanging": hanging,
     "saga_waiting": saga_waiting,
     "release_crashing": release_crashing,
     **dict.fromkeys(("disk_full", "disk_filling"), full_disk),
-    **dict.fromkeys(("deadlock", "limit_stuck", "queue_stuck", "object_stuck", "hanging"), inspection),
+    **dict.fromkeys(("deadlock", "limit_stuck", "queue_stuck", "object_stuck"), inspection),
     **dict.fromkeys(("schedule_blocked", "schedule_failed"), inspection),
     # These commands need values or a cluster from the operator, and select no invocations.
     "stranded": ["invocations check"],
@@ -275,6 +307,17 @@ def test_every_kind_has_a_row_and_no_other_remedy_acts_on_invocations():
 )
 async def test_a_remedy_touches_only_the_work_that_has_its_cause(bank, scenario):
     await scenario(bank)
+
+
+@pytest.mark.slow
+async def test_calls_that_have_failed_their_callers_are_repaired_through_those(bank):
+    await bank.client.call_by_name("shop", "checkout", "healthy")  # Otherwise the remedy would begin with a rollback.
+    orders = [f"refused {number}" for number in range(10)]
+    for each in orders:
+        await bank.send(each, "failed", "shop/checkout")
+    assert (await bank.trouble("mostly_failing", handler="retry"))["repair"] is None
+    await bank.follow(await bank.trouble("mostly_failing", failed_step="shop/retry"), [(each, 2) for each in orders])
+    assert not await asyncio.to_thread(bank.troubles, "mostly_failing")
 
 
 @pytest.mark.slow

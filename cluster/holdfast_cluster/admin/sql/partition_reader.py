@@ -42,7 +42,7 @@ NEWEST_INVOCATIONS = NodeMethod(
     "NewestInvocations", as_msgpack(tuple[int, int]), as_msgpack(tuple[int, list[Creation]])
 )
 OLDER_INVOCATIONS = NodeMethod("OlderInvocations", as_msgpack(tuple[int, TimeOrderRequest]), as_msgpack(TimeOrderPage))
-NEW_COLUMNS = frozenset({"detailed_status"})
+NEW_COLUMNS = frozenset({"detailed_status", "failed_step"})
 """The columns that a leader of the previous release lacks. They are NULL in its rows, and it can't filter by them."""
 QUERIES_MAX = 2
 """The maximum number of concurrent queries. They share the interpreter with the rest of the node."""
@@ -129,7 +129,9 @@ class PartitionReader:
             if not has_reason(Reason.UNKNOWN_COLUMNS, error.reason, error.message):
                 raise
         if lacked := [item.column for item in scan.filters if item.column in NEW_COLUMNS]:
-            raise Unavailable(f"its leader runs release {PREVIOUS_VERSION}, which can't select by {lacked[0]}")
+            raise Unavailable(
+                f"its leader runs {PREVIOUS_VERSION}, which can't select by {lacked[0]}; upgrade it, or pass ids"
+            )
         if REDACTED_WAITS in scan.columns:
             return await self._fetch_legacy_waits(number, scan)
         known = tuple(name for name in scan.columns if name not in NEW_COLUMNS)

@@ -41,7 +41,7 @@ _RESET_AT_MISMATCH = (
 _KILL_AT_MISMATCH = (
     ". If no code can fit, as when the handler was not deterministic, `holdfast invocations kill {id}` ends it without "
     "running its code; then undo its steps by hand, which `holdfast invocations describe {id}` lists. A reset would "
-    "drop the cancellation, and its work would go on"
+    "keep the cancellation and run the undos instead, unless an upgrade is unfinished; its --dry-run tells"
 )
 _ON_CANARY = (
     "if the canary is at fault, `holdfast workers ramp {version} 0` keeps new calls from it. Then repair its "

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
 from holdfast_cluster.core.metrics.history import History
+from holdfast_cluster.core.troubles.causes import most_common
 from holdfast_cluster.core.troubles.handler_health import RECENT_MS, HandlerHealth, combined, from_rows, with_stored
 from holdfast_cluster.core.troubles.hanging import Standstill, hanging_attempts
 from holdfast_cluster.core.troubles.kinds import OF_FAILING_HANDLER
@@ -30,7 +32,7 @@ from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.stalled import StalledInvocations
 from holdfast_partition_processor.model.command import Deployment
-from holdfast_partition_processor.model.counts import ONE_CRASH_MS, AttemptCounts
+from holdfast_partition_processor.model.counts import ONE_CRASH_MS, AttemptCounts, FailureCause
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.workers import version_at
@@ -169,7 +171,16 @@ class ActivityMeter:
         for name, stalls in (each for stalled in self._stalled.values() for each in stalled.handlers.items()):
             times_ms = [*stalls.failing.values(), *stalls.failing_persistently.values()]
             since_ms, awaits_app = min(times_ms, default=0), bool(stalls.unreachable)
-            parts[name].append(HandlerHealth(retrying=len(times_ms), retrying_since_ms=since_ms, awaits_app=awaits_app))
+            causes = [
+                (FailureCause(cause.code, cause.step), len(ids), stalls.messages[cause][:MESSAGE_CHARACTERS_MAX])
+                for cause, ids in stalls.by_cause.items()
+                if cause.code is not None and not cause.is_paused
+            ]
+            parts[name].append(
+                HandlerHealth(
+                    retrying=len(times_ms), retrying_since_ms=since_ms, retry_causes=causes, awaits_app=awaits_app
+                )
+            )
         for queue in (each for invoker in invokers for each in invoker.unreachable_queues()):
             parts[queue.service, queue.handler].append(HandlerHealth(awaits_app=True))
         for name in busy:
@@ -240,21 +251,39 @@ def _always_failing(name: Handler, health: HandlerHealth, reports: list[pb.Troub
             trouble.circumstance = pb.Trouble.ALWAYS_FAILS
         if paused or not (now_ms - health.failed_ms < RECENT_MS or health.gives_up(now_ms)):
             return reports
-    replaced = sorted((each for each in reports if each.kind == pb.Trouble.BACKING_OFF), key=lambda each: each.since_ms)
     failing = pb.Trouble(
         kind=pb.Trouble.FAILING,
         circumstance=pb.Trouble.ORDINARY,
         service=name[0],
         handler=name[1],
         invocations=health.retrying,
-        invocation_id=replaced[0].invocation_id if replaced else "",
         since_ms=health.failing_since_ms,
         reason=health.last_failure,
     )
-    causes = {(each.failure_code, each.failed_step) for each in replaced}
-    if len(causes) == 1 and all(each.HasField("failed_step") for each in replaced):
-        (failing.failure_code, failing.failed_step), failing.reason = causes.pop(), replaced[0].reason
-    return [failing, *(each for each in reports if each.kind != pb.Trouble.BACKING_OFF)]
+    if health.retry_causes:
+        _set_main_cause(failing, health.retry_causes)
+    replaced = sorted((each for each in reports if _is_part_of(each, failing)), key=lambda each: each.since_ms)
+    failing.invocation_id = replaced[0].invocation_id if replaced else ""
+    return [failing, *(each for each in reports if not _is_part_of(each, failing))]
+
+
+def _set_main_cause(failing: pb.Trouble, causes: Sequence[tuple[FailureCause, int, str]]) -> None:
+    counts = Counter[FailureCause]()
+    for cause, count, _ in causes:
+        counts[cause] += count
+    main, members = most_common(counts)
+    failing.MergeFrom(pb.Trouble(failure_code=main.code, failed_step=main.step))
+    failing.invocations_with_cause = sum(counts[each] for each in members)
+    failing.reason = next(message for cause, _, message in causes if cause in members)
+
+
+def _is_part_of(report: pb.Trouble, failing: pb.Trouble) -> bool:
+    """Retries with another cause than the main one remain a trouble of their own."""
+    fields: list[Any] = ["failure_code", "failed_step"]
+    known = (each for each in fields if report.HasField(each) and failing.HasField(each))
+    return report.kind == pb.Trouble.BACKING_OFF and all(
+        getattr(report, each) == getattr(failing, each) for each in known
+    )
 
 
 def _rollback_target(name: Handler, health: HandlerHealth, catalog: Catalog, now_ms: int) -> str:

@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from copy import copy
 
 from holdfast_cluster.core.routing.admission import Admission
+from holdfast_cluster.core.troubles.causes import selectable
 from holdfast_cluster.core.troubles.kinds import has_settled
 from holdfast_cluster.core.troubles.listing import TroubleLog, listed
-from holdfast_cluster.core.troubles.remedies import can_select_step
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.watch import EndpointWatch
 from holdfast_partition_processor.invoker.attempt_queue import QueueReading
@@ -209,7 +209,8 @@ class Attention:
         for partition, stalled in self._stalled.items():
             for name, of_handler in stalled.handlers.items():
                 for cause, ids in of_handler.by_cause.items():
-                    yield self._stall_trouble(partition, name, cause, ids)
+                    if not cause.is_brief:
+                        yield self._stall_trouble(partition, name, cause, ids)
 
     def _schedule_troubles(self) -> Iterator[pb.Trouble]:
         """Yield one trouble for each condition and handler, because a handler may have a schedule per customer."""
@@ -233,7 +234,7 @@ class Attention:
             service=name[0],
             handler=name[1],
             failure_code=cause.code,
-            failed_step=cause.step if cause.step is not None and can_select_step(cause.step) else None,
+            failed_step=selectable(cause.step),
             invocations=len(ids),
             invocation_id=encode_invocation_id(invocation_id),
             since_ms=since_ms,

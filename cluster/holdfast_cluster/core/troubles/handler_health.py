@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from holdfast_cluster.core.troubles.outcomes import MESSAGE_CHARACTERS_MAX, WINDOW_MS_MAX
 from holdfast_partition_processor.leader.past_attempts import PastAttempts
-from holdfast_partition_processor.model.counts import FAILURES_KEPT, Durations
+from holdfast_partition_processor.model.counts import FAILURES_KEPT, Durations, FailureCause
 
 FAILING_SPAN_MS_MIN = 3_000
 """Failures within a shorter time are one event, such as the loss of a worker with all its attempts."""
@@ -42,6 +42,8 @@ class HandlerHealth(msgspec.Struct):
     retrying: int = 0
     """The invocations that have failed, and have made no progress since."""
     retrying_since_ms: int = 0
+    retry_causes: list[tuple[FailureCause, int, str]] = []
+    """For each partition and cause, the number of those invocations and one of their failures."""
     awaits_app: bool = False
     """Whether invocations wait because their app is absent."""
     is_busy: bool = False
@@ -119,6 +121,7 @@ def combined(parts: list[HandlerHealth]) -> HandlerHealth:
         standstill_since_ms=_earliest(part.standstill_since_ms for part in parts),
         retrying=sum(part.retrying for part in parts),
         retrying_since_ms=_earliest(part.retrying_since_ms for part in parts),
+        retry_causes=[each for part in parts for each in part.retry_causes],
         awaits_app=any(part.awaits_app for part in parts),
         is_busy=any(part.is_busy for part in parts),
     )

@@ -7,6 +7,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 
+from holdfast_cluster.core.troubles.causes import varies
 from holdfast_cluster.core.troubles.kinds import Key, describe, has_settled, key_of, resolved_message
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_proto import admin_pb2 as pb
@@ -21,8 +22,6 @@ REPEAT_LOG_SECONDS = 60.0
 """
 _SUCCESSORS = (pb.Trouble.PAUSED, pb.Trouble.SOURCE_BLOCKED, pb.Trouble.SOURCE_SILENT)
 """A trouble that has turned into one of these kinds is not over."""
-CAUSES_MAX = 5
-"""A handler's failures with more different codes, or with one code in more steps, count as one cause."""
 _BY_CAUSE = (pb.Trouble.PAUSED, pb.Trouble.BACKING_OFF)
 
 Identity = tuple[Key, tuple[object, ...]]
@@ -57,14 +56,10 @@ def _join_causes(reports: list[pb.Trouble]) -> None:
         steps[handler, each.failure_code].add(each.failed_step if each.HasField("failed_step") else None)
     for each in reports:
         handler = each.kind, each.service, each.handler
-        if _varies(codes[handler]) or _varies(steps[handler, each.failure_code]):
+        if varies(codes[handler]) or varies(steps[handler, each.failure_code]):
             each.ClearField("failed_step")
-        if _varies(codes[handler]):
+        if varies(codes[handler]):
             each.ClearField("failure_code")
-
-
-def _varies(values: set[object]) -> bool:
-    return None in values or len(values) > CAUSES_MAX
 
 
 def _namespace(report: pb.Trouble, catalog: Catalog) -> str:

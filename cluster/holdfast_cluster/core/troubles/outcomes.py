@@ -2,7 +2,8 @@
 
 Each node counts the invocations that ended in the partitions that it led, in slots of time. The verdict is reached on
 the sum of all nodes, so that a handler with little traffic is judged as soon as on one node, and the counts of a former
-leader are displaced by newer ones. Invocations that were cancelled, killed or superseded are not counted.
+leader are displaced by newer ones. Invocations that were cancelled, killed or superseded are not counted,
+and a failure no longer counts once its invocation has been reset.
 """
 
 from __future__ import annotations
@@ -13,8 +14,10 @@ from itertools import accumulate
 
 import msgspec
 
+from holdfast_cluster.core.troubles.causes import CAUSES_MAX, most_common, selectable
 from holdfast_partition_processor.model.action import InvocationTimed
-from holdfast_partition_processor.model.counts import REJECTION_CODES
+from holdfast_partition_processor.model.counts import REJECTION_CODES, FailureCause
+from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto import admin_pb2 as pb
 
 Handler = tuple[str, str]
@@ -34,7 +37,7 @@ class Slot(msgspec.Struct, array_like=True):
     ended: int = 0
     failed: int = 0
     bad_requests: int = 0  # A part of the failed ones.
-    codes: dict[int, int] = {}  # The failed ones by their code. Release 0.6.0 sends none.
+    causes: dict[FailureCause, int] = {}  # The failed ones by their cause. Release 0.6.0 sends none.
 
 
 class HandlerOutcomes(msgspec.Struct):
@@ -45,8 +48,8 @@ class HandlerOutcomes(msgspec.Struct):
     slots: list[Slot] = []
     last_failure: str = ""
     last_failure_ms: int = 0
-    failures: dict[int, str] = {}
-    """The latest failure with each code in the slots."""
+    failures: dict[FailureCause, str] = {}
+    """The latest failure with each cause in the slots."""
 
 
 class Outcomes:
@@ -54,20 +57,40 @@ class Outcomes:
 
     def __init__(self) -> None:
         self._handlers: dict[Handler, HandlerOutcomes] = {}
+        self._sampled_ms = 0
         self._totals: Mapping[Handler, int] = {}  # As of the latest sample; the following count since then.
-        self._codes = defaultdict[Handler, Counter[int]](Counter)
+        self._causes = defaultdict[Handler, Counter[FailureCause]](Counter)
         self._withdrawn = Counter[Handler]()
-        self._messages = defaultdict[Handler, dict[int, str]](dict)  # By code, the latest last.
+        self._messages = defaultdict[Handler, dict[FailureCause, str]](dict)  # The latest last.
 
-    def count_failure(self, ended: InvocationTimed) -> None:
+    def count_failure(self, ended: InvocationTimed, cause: FailureCause | None = None) -> None:
         assert ended.failure is not None
         name = ended.target.service, ended.target.handler
         if ended.is_withdrawn:
             self._withdrawn[name] += 1
-        else:
-            self._codes[name][ended.failure.code] += 1
-            self._messages[name].pop(ended.failure.code, None)
-            self._messages[name][ended.failure.code] = ended.failure.message[:MESSAGE_CHARACTERS_MAX]
+            return
+        cause, counted = cause or FailureCause(ended.failure.code), self._causes[name]
+        has_room = cause in counted or len(counted) <= CAUSES_MAX**2  # The names of steps may hold ids.
+        cause = cause._replace(step=selectable(cause.step) if has_room else None)
+        counted[cause] += 1
+        self._messages[name].pop(cause, None)
+        self._messages[name][cause] = ended.failure.message[:MESSAGE_CHARACTERS_MAX]
+
+    def forget_failure(self, run: Invocation, cause: FailureCause) -> None:
+        """Take back the count of a run that was replaced, if this node has it. The new run counts when it ends."""
+        name, forms = (run.target.service, run.target.handler), (cause, cause._replace(step=None))
+        if run.completed_ms >= self._sampled_ms:
+            if counted := next((each for each in forms if self._causes[name][each]), None):
+                self._causes[name] -= Counter([counted])
+                self._withdrawn[name] += 1
+            return
+        slots = self._handlers[name].slots if name in self._handlers else []
+        for slot in (each for each in reversed(slots) if -SLOT_MS < each.start_ms - run.completed_ms < WINDOW_MS_MIN):
+            if counted := next((each for each in forms if slot.causes.get(each)), None):
+                slot.causes[counted] -= 1
+                slot.ended, slot.failed = slot.ended - 1, slot.failed - 1
+                slot.bad_requests -= cause.code in REJECTION_CODES
+                return
 
     def sample(self, totals: Mapping[Handler, int], now_ms: int) -> list[HandlerOutcomes]:
         """Account for what has ended since the last call, and return the windows. ``totals`` include the failures."""
@@ -75,18 +98,18 @@ class Outcomes:
         for name, total in totals.items():
             if ended := total - self._totals.get(name, 0) - self._withdrawn[name]:
                 known = self._handlers.setdefault(name, HandlerOutcomes(*name))
-                codes = self._codes[name]
-                bad_requests = sum(count for code, count in codes.items() if code in REJECTION_CODES)
-                known.slots.append(Slot(start_ms, ended, codes.total(), bad_requests, dict(codes)))
+                causes = self._causes[name]
+                bad_requests = sum(count for cause, count in causes.items() if cause.code in REJECTION_CODES)
+                known.slots.append(Slot(start_ms, ended, causes.total(), bad_requests, dict(causes)))
                 if messages := self._messages[name]:
                     known.last_failure, known.last_failure_ms = [*messages.values()][-1], now_ms
                     known.failures |= messages
-        self._totals = totals
-        for counts in (self._codes, self._messages, self._withdrawn):
+        self._totals, self._sampled_ms = totals, now_ms
+        for counts in (self._causes, self._messages, self._withdrawn):
             counts.clear()
         for each in self._handlers.values():
             each.slots = _window(each.slots, now_ms)
-            each.failures = {code: each.failures[code] for slot in each.slots for code in slot.codes}
+            each.failures = {cause: each.failures[cause] for slot in each.slots for cause in slot.causes}
         self._handlers = {name: each for name, each in self._handlers.items() if each.slots}
         return list(self._handlers.values())
 
@@ -102,10 +125,8 @@ def mostly_failing(reports: Iterable[HandlerOutcomes], now_ms: int) -> Iterator[
         if failed >= FAILED_MIN and 2 * failed > ended:
             faults = failed - sum(slot.bad_requests for slot in window)
             is_at_fault = 2 * faults >= failed or (faults >= FAILED_MIN and faults > ended - failed)
-            code, with_code = _main_code(window, is_at_fault=is_at_fault)
             parts.sort(key=lambda part: -part.last_failure_ms)
-            reasons = (text for part in parts for each, text in part.failures.items() if each == code)
-            yield pb.Trouble(
+            trouble = pb.Trouble(
                 kind=pb.Trouble.MOSTLY_FAILING,
                 circumstance=pb.Trouble.ORDINARY if is_at_fault else pb.Trouble.BAD_REQUESTS,
                 service=service,
@@ -113,16 +134,26 @@ def mostly_failing(reports: Iterable[HandlerOutcomes], now_ms: int) -> Iterator[
                 invocations=failed,
                 ended_invocations=ended,
                 since_ms=_start_ms(window),
-                failure_code=code,
-                invocations_with_code=with_code,
-                reason=next(reasons, parts[0].last_failure),
+                reason=parts[0].last_failure,
             )
+            _set_main_cause(trouble, window, parts, is_at_fault=is_at_fault)
+            yield trouble
 
 
-def _main_code(window: list[Slot], *, is_at_fault: bool) -> tuple[int | None, int]:
-    """Return the most common code of those that blame the handler, or else the callers, and its count."""
-    counts = sum((Counter(slot.codes) for slot in window), Counter[int]())
-    return next((each for each in counts.most_common() if (each[0] in REJECTION_CODES) != is_at_fault), (None, 0))
+def _set_main_cause(
+    trouble: pb.Trouble, window: list[Slot], parts: list[HandlerOutcomes], *, is_at_fault: bool
+) -> None:
+    """Take the most common cause of those that blame the handler, or else of those that blame the callers."""
+    counts = sum((Counter(slot.causes) for slot in window), Counter[FailureCause]())
+    counts = Counter({each: count for each, count in counts.items() if (each.code in REJECTION_CODES) != is_at_fault})
+    if not counts:
+        return
+    main, members = most_common(counts)
+    trouble.MergeFrom(pb.Trouble(failure_code=main.code, failed_step=main.step))
+    trouble.invocations_with_cause = sum(counts[each] for each in members)
+    trouble.reason = next(part.failures[each] for part in parts for each in members if each in part.failures)
+    if main.has_failed_caller and is_at_fault:
+        trouble.circumstance = pb.Trouble.CALLERS_GOT_FAILURES
 
 
 def _start_ms(window: list[Slot]) -> int:
@@ -143,7 +174,7 @@ def _window(slots: Iterable[Slot], now_ms: int) -> list[Slot]:
         window[-1].ended += slot.ended
         window[-1].failed += slot.failed
         window[-1].bad_requests += slot.bad_requests
-        for code, count in slot.codes.items():
-            window[-1].codes[code] = window[-1].codes.get(code, 0) + count
+        for cause, count in slot.causes.items():
+            window[-1].causes[cause] = window[-1].causes.get(cause, 0) + count
         ended += slot.ended
     return window

@@ -2,7 +2,8 @@
 
 Advice may be pasted hours after it was printed. So a remedy selects by cause, even for a single invocation of a
 trouble, and lets the node choose each deployment when it acts. Work that a person has held, cancelled or killed has
-no remedy. A selection holds no error's text, which webhooks and some tokens must not see.
+no remedy. A selection holds no error's text, which webhooks and some tokens must not see. Nor does it hold < or >,
+which the webhook escapes for Slack.
 """
 
 from __future__ import annotations
@@ -16,8 +17,11 @@ from holdfast_proto.invocation_filter import quoted
 from holdfast_proto.namespaces import local_name
 from holdfast_proto.remedy import AUTO
 
-_NO_FAULTS = ((pb.Trouble.PAUSED, pb.Trouble.BY_OPERATOR), (pb.Trouble.MOSTLY_FAILING, pb.Trouble.BAD_REQUESTS))
-_PLAIN_NAME = re.compile(r"[\w .,:/<>()\[\]#+=-]{0,80}")
+_WITHOUT_REMEDY = (
+    (pb.Trouble.PAUSED, pb.Trouble.BY_OPERATOR),
+    (pb.Trouble.MOSTLY_FAILING, pb.Trouble.BAD_REQUESTS),
+    (pb.Trouble.MOSTLY_FAILING, pb.Trouble.CALLERS_GOT_FAILURES),
+)
 
 
 def remedy_for(cause: pb.Trouble | pb.Cause, invocation_id: str = "") -> pb.Remedy | None:
@@ -25,7 +29,7 @@ def remedy_for(cause: pb.Trouble | pb.Cause, invocation_id: str = "") -> pb.Reme
     if isinstance(cause, pb.Cause):
         has_failed = cause.kind in (pb.Cause.PAUSED, pb.Cause.BACKING_OFF)
         return pb.Remedy(action=pb.Job.RESUME, invocation_id=invocation_id, deployment=AUTO) if has_failed else None
-    if (cause.kind, cause.circumstance) in _NO_FAULTS:
+    if (cause.kind, cause.circumstance) in _WITHOUT_REMEDY:
         return None
     match cause.kind:
         case pb.Trouble.PAUSED | pb.Trouble.BACKING_OFF | pb.Trouble.FAILING:
@@ -44,31 +48,34 @@ def selection_of(trouble: pb.Trouble) -> pb.JobFilter:
     if trouble.circumstance == pb.Trouble.BY_OPERATOR:
         statuses = ["held"]
     elif trouble.kind == pb.Trouble.MOSTLY_FAILING:
-        statuses, conditions = ["failed_by_error"], [f"completed_at >= {_start_of(trouble)}"]
+        statuses, conditions = ["failed_by_error"], [f"completed_at {_since_start(trouble)}"]
         if trouble.HasField("failure_code"):
             conditions.append(f"completion_failure LIKE '[{trouble.failure_code}]%'")
+        if trouble.HasField("failed_step"):
+            conditions.append(f"failed_step {_is_named(trouble.failed_step)}")
     elif trouble.kind == pb.Trouble.PAUSED:
         statuses, conditions = ["paused_by_error"], _last_failure(trouble)
     else:  # An incident is announced once, so its remedy must still hold when the attempts are used up.
         statuses = ["backing_off", "paused_by_error"]
-        conditions = _last_failure(trouble) or [f"modified_at >= {_start_of(trouble)}"]
+        conditions = _last_failure(trouble) or [f"modified_at {_since_start(trouble)}"]
     where = [" AND ".join(conditions)] if conditions else []
     return pb.JobFilter(service=local_name(trouble.service), handler=trouble.handler, status=statuses, where=where)
-
-
-def can_select_step(name: str) -> bool:
-    """Return whether a step's name survives a terminal, a chat message and a shell unchanged."""
-    return _PLAIN_NAME.fullmatch(name) is not None and "  " not in name
 
 
 def _last_failure(trouble: pb.Trouble) -> list[str]:
     conditions = [f"last_failure_error_code = '{trouble.failure_code}'"] if trouble.HasField("failure_code") else []
     if trouble.HasField("failed_step"):
-        comparison = f"= {quoted(trouble.failed_step)}" if trouble.failed_step else "IS NULL"
+        comparison = _is_named(trouble.failed_step) if trouble.failed_step else "IS NULL"
         conditions.append(f"last_failure_related_command_name {comparison}")
     return conditions
 
 
-def _start_of(trouble: pb.Trouble) -> str:
-    """Return an SQL literal, which stays right when it is read later. Failures are counted up to a slot late."""
-    return f"'{datetime.fromtimestamp(max(0, trouble.since_ms - SLOT_MS) // 1_000, UTC):%Y-%m-%dT%H:%M:%SZ}'"
+def _is_named(step: str) -> str:
+    pattern = re.sub("[<>]", "_", step)  # as in <lambda>
+    return f"= {quoted(step)}" if pattern == step else f"LIKE {quoted(pattern)}"
+
+
+def _since_start(trouble: pb.Trouble) -> str:
+    """Return an SQL comparison, which stays right when it is read later. Failures are counted up to a slot late."""
+    start = datetime.fromtimestamp(max(0, trouble.since_ms - SLOT_MS) // 1_000, UTC)
+    return f"BETWEEN '{start:%Y-%m-%dT%H:%M:%SZ}' AND '9999-12-31'"

@@ -111,11 +111,9 @@ def summary(trouble: pb.Trouble) -> str:
             return f"{_app(trouble)} keeps crashing, {_reason(trouble)}"
         case pb.Trouble.MOSTLY_FAILING:
             share = f"{count:,} of the latest {trouble.ended_invocations:,} invocations"
-            is_mixed = 0 < trouble.invocations_with_code < count
-            most = f", {trouble.invocations_with_code:,} of them with code {trouble.failure_code}" if is_mixed else ""
-            return f"{share} of {name} have failed for good{most}: {_reason(trouble)}"
+            return f"{share} of {name} have failed for good{_with_main_cause(trouble)}: {_reason(trouble)}"
         case pb.Trouble.FAILING:
-            return f"every attempt of {name} fails{_since(trouble)}: {_reason(trouble)}"
+            return f"every attempt of {name} fails{_since(trouble)}{_with_main_cause(trouble)}: {_reason(trouble)}"
         case pb.Trouble.OVERLOADED:
             return f"service {trouble.service} has been refusing new calls{_since(trouble)}: {_reason(trouble)}"
         case pb.Trouble.SOURCE_BLOCKED:
@@ -232,10 +230,15 @@ def _repair(trouble: pb.Trouble) -> str:
             return "read the app's log and check its memory; then deploy a fix, or the code that it ran before"
         case pb.Trouble.MOSTLY_FAILING if trouble.circumstance == pb.Trouble.BAD_REQUESTS:
             return f"their codes blame the callers; `{list_command(selection_of(trouble))}` shows them"
+        case pb.Trouble.MOSTLY_FAILING if trouble.circumstance == pb.Trouble.CALLERS_GOT_FAILURES:
+            return (
+                "fix the cause, and reset the handlers that called them and failed, which repeats these calls too; "
+                f"`{list_command(selection_of(trouble))}` shows the calls"
+            )
         case pb.Trouble.MOSTLY_FAILING:
             return (
                 f"fix the cause, check that all of `{list_command(trouble.repair.filter)}` should run again, "
-                f"and run `{as_command(trouble.repair)}`"
+                f"and run `{as_command(trouble.repair)}`, which refuses those that may not be safe, and says why"
             )
         case _:
             return (
@@ -293,6 +296,11 @@ def resolved(trouble: pb.Trouble) -> str:
 def _app(trouble: pb.Trouble) -> str:
     version = version_at(trouble.address)
     return f"endpoint {trouble.address}" if version is None else f"version {version}"
+
+
+def _with_main_cause(trouble: pb.Trouble) -> str:
+    is_mixed = 0 < trouble.invocations_with_cause < trouble.invocations
+    return f", {trouble.invocations_with_cause:,} of {trouble.invocations:,} with this cause" if is_mixed else ""
 
 
 def _schedule(trouble: pb.Trouble) -> str:

@@ -493,6 +493,8 @@ def is_unseen(context: ApplyContext, row: Invocation, *, attempt_was_unsent: boo
 
 def _was_cancelled(row: Invocation, failure: Failure, *, by_end: bool) -> bool:
     """Tell a cancellation or a kill from a handler's own error with the same code."""
+    if row.was_cancel_requested:  # The handler may have wrapped the cancellation in an error of its own.
+        return True
     return failure.code == CANCELLED.code and (not by_end or row.cancelled_ms > 0 or failure in (CANCELLED, KILLED))
 
 
@@ -552,7 +554,7 @@ def finish(
     context.actions.append(InvocationCompleted(row.id, value, failure))
     is_withdrawn = failure is not None and (not is_fault or _was_cancelled(row, failure, by_end=by_end))
     context.actions.append(
-        InvocationTimed(row.target, context.now_ms - row.created_ms, is_fault, failure, is_withdrawn)
+        InvocationTimed(row.target, context.now_ms - row.created_ms, is_fault, failure, is_withdrawn, row.id)
     )
     for sink in row.sinks:
         context.respond(

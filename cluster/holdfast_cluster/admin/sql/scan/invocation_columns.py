@@ -19,6 +19,7 @@ from holdfast_cluster.admin.sql.scan.table import PartitionView, Read
 from holdfast_cluster.admin.sql.scan.values import id_text, json_text, signed, time_text, utf8_text
 from holdfast_partition_processor.machine.invocation import standing_work, unconsumed
 from holdfast_partition_processor.machine.invocation.detailed_status import detailed_status
+from holdfast_partition_processor.machine.reset.failed_step import failed_step
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import InvokedBy, Target
 from holdfast_partition_processor.model.gathering import MemberPhase
@@ -212,6 +213,7 @@ INVOCATION_COLUMNS: dict[str, Read] = {
     "unread_signals": lambda _, row: row.unread_signals,
     "standing_work": lambda _, row: standing_work.describe(row) or None,
     "detailed_status": lambda _, row: detailed_status(row),
+    "failed_step": lambda part, row: failed_step(row, part.view),
     "batch_id": _batch_id,
     "resets": lambda _, row: len(row.resets),
     "earlier_run_id": lambda _, row: encode_invocation_id(runs[-1]) if (runs := row.earlier_runs) else None,

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from holdfast import Context, Limit, RetryPolicy, Service, needs, saga, serve
+from holdfast import Context, Limit, RetryPolicy, Service, TerminalError, needs, saga, serve
 from holdfast._handler.steps import retry_rules
 from holdfast._serving.process import lifetime
 
@@ -96,6 +96,11 @@ async def order(ctx: Context, way: str) -> None:
         steps.undo(note, "refund")
         if way == "timeout":
             await ctx.step(timeout=0.2, retry=ONCE)(wait_for, "charge")
+        elif way == "caught":
+            with suppress(TerminalError):
+                await ctx.step(timeout=0.2, retry=ONCE)(wait_for, "charge")
+            await ctx.signal("decline", str)
+            raise TerminalError("declined")
         elif way == "step":
             await ctx.run(wait_for, "charge")
         else:

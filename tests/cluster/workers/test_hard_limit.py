@@ -120,6 +120,21 @@ def test_a_retry_and_an_undo_wait_for_the_end_of_the_process_and_the_timeout_cou
 
 
 @pytest.mark.slow
+def test_a_saga_that_has_caught_a_timeout_stays_until_the_process_of_its_thread_ends(app):
+    first = app.start(HOLDFAST_REPLACE_HUNG_AFTER="2s")
+    app.send("work", "other")
+    app.wait("other")
+    order = app.send("order", "caught")
+    app.wait_replaced(first)
+    app.client.signal(order.id, "decline", "")
+    time.sleep(2)  # Nothing may happen.
+    assert app.pids("refund") == []
+    app.let_end("other")
+    app.wait("refund")
+    eventually(lambda: has_exited(first), "the first process has exited")
+
+
+@pytest.mark.slow
 @pytest.mark.long
 def test_a_process_that_retires_for_another_reason_exits_too(app):
     first = app.start(HOLDFAST_CALLS_MAX="3", HOLDFAST_REPLACE_HUNG_AFTER="2s")

@@ -428,6 +428,10 @@ class Attempt:
         return self._core is not None and self._core.epilogue is not None
 
     @property
+    def has_saga_threads(self) -> bool:
+        return self._steps is not None and self._steps.has_saga_threads
+
+    @property
     def running_steps(self) -> list[Step]:
         return [] if self._steps is None else [step for step in self._steps.executing if step.has_begun]
 
@@ -995,6 +999,8 @@ class Attempt:
             if may_await_retry and self._steps is not None and self._steps.retries_in_place:
                 return
             environment = self._environment
+            if environment.steps.is_draining and self.has_saga_threads:
+                return  # In another process, the undos could not wait for them.
             in_time = self._suspend_by_ms is None or environment.monotonic_ms() < self._suspend_by_ms
             may_wait = (in_time or environment.steps.is_draining) and not environment.suspends_eagerly
             if may_wait and self._awaits_proposal():

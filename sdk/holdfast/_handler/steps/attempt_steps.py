@@ -203,12 +203,12 @@ class AttemptSteps:
         return [number for number, step in self._backing_off.items() if not step.is_settled]
 
     @property
-    def _has_saga_threads(self) -> bool:
+    def has_saga_threads(self) -> bool:
         return self._saga_threads is not None and self._saga_threads.running > 0
 
     @property
     def _may_replay(self) -> bool:
-        return self.is_idle and not self._has_saga_threads
+        return self.is_idle and not self.has_saga_threads
 
     @property
     def needs_replay(self) -> bool:

@@ -1,7 +1,7 @@
 """The threads that the timed-out steps of a saga have left in one attempt.
 
-The undos can wait for such a thread only in its own process, and a replay may take the invocation to another. So for a
-retry, the thread counts as a running step, for as long as the undos would wait for it; see `retry_arguments`.
+The undos can wait for such a thread only in its own process, and a replay or a drain may take the invocation to
+another. So for those, the thread counts as a running step, for as long as the undos would wait for it.
 """
 
 from __future__ import annotations

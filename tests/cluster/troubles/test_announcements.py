@@ -68,6 +68,14 @@ async def test_a_trouble_is_announced_when_it_begins_and_when_it_ends(channel: C
     assert "in namespace staging" in channel.messages[1]
 
 
+async def test_held_work_delays_neither_the_alarm_nor_the_all_clear_of_a_failure(channel: Channel) -> None:
+    held = paused()
+    held.circumstance = pb.Trouble.BY_OPERATOR
+    assert await channel.show(held) == await channel.show(held, paused()) == ["WARNING paused"]
+    assert await channel.show(held) == await channel.show() == ["RESOLVED paused"]
+    assert channel.messages[-1].endswith("no invocation of orders/place is held any more")
+
+
 async def test_no_kind_passes_on_what_an_app_has_said(channel: Channel, tmp_path: Path) -> None:
     from_apps = ("PAUSED", "FAILING", "BACKING_OFF", "MOSTLY_FAILING", "STRANDED", "QUEUE_STUCK", "SOURCE_BLOCKED")
     for name in (*from_apps, "SCHEDULE_FAILED", "PARTITION_STOPPED"):

@@ -1,7 +1,6 @@
 """Troubles are grouped by cause, and their commands select no more than that."""
 
 import shlex
-from types import SimpleNamespace
 
 import pytest
 
@@ -10,10 +9,11 @@ from holdfast_cluster.core.troubles.causes import CAUSES_MAX, can_select_step
 from holdfast_cluster.core.troubles.kinds import describe
 from holdfast_cluster.core.troubles.listing import listed
 from holdfast_cluster.node.metrics_readings import of_troubles
+from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.remedy import as_command
 
-NO_DEPLOYMENTS = SimpleNamespace(deployments={})
+NO_DEPLOYMENTS = Catalog.of(())
 HELD = pb.Trouble.BY_OPERATOR
 
 

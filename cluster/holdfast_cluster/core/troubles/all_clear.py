@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from holdfast_cluster.core.troubles.handler_health import HandlerHealth
-from holdfast_cluster.core.troubles.kinds import KINDS, OF_FAILING_HANDLER, Key, Scope
+from holdfast_cluster.core.troubles.kinds import KINDS, OF_FAILING_HANDLER, Key, Scope, is_of_held_work
 from holdfast_cluster.core.troubles.outcomes import Handler
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.namespaces import qualify
@@ -79,7 +79,7 @@ def ending_of(key: Key, evidence: Evidence, *, announced_ms: int, now_ms: int) -
         return None
     if kind == pb.Trouble.HANGING and _may_still_hang(evidence.health_of(key), announced_ms, now_ms):
         return None
-    if kind in OF_FAILING_HANDLER:
+    if kind in OF_FAILING_HANDLER and not is_of_held_work(key):
         health = evidence.health_of(key)
         if 0 < health.retrying_since_ms <= announced_ms or health.awaits_app:
             return None

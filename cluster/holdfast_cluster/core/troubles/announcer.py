@@ -105,7 +105,7 @@ class Announcer:
     async def update(self, troubles: Iterable[pb.Trouble], evidence: Evidence, now_ms: int) -> None:
         """Announce the changes if a message is due. ``now_ms`` is the time at which the collection began."""
         present: dict[Key, pb.Trouble] = {}
-        for trouble in sorted(filter(_is_announced, troubles), key=_urgency):
+        for trouble in sorted(filter(_is_announced, troubles), key=lambda each: -each.severity):
             present.setdefault(incident_of(key_of(trouble)), trouble)
         known = {incident: record for incident, record in self._latest().items() if record.is_open}
         begun = self._news(present, known, evidence, now_ms)
@@ -215,16 +215,6 @@ class Announcer:
 
 def _is_announced(trouble: pb.Trouble) -> bool:
     return trouble.kind != pb.Trouble.WEBHOOK_FAILING and trouble.circumstance != pb.Trouble.BAD_REQUESTS
-
-
-def _urgency(trouble: pb.Trouble) -> tuple[int, bool]:
-    return -trouble.severity, trouble.circumstance == pb.Trouble.BY_OPERATOR
-
-
-def _end_after_ms(record: Record, evidence: Evidence) -> int:
-    """Attempts that a restart of their app has begun anew take a while to be seen hanging again."""
-    unseen_ms = evidence.stuck_after_ms if record.key[0] == pb.Trouble.HANGING else 0
-    return unseen_ms + (RECURRING_END_AFTER_MS if record.has_recurred else END_AFTER_MS)
 
 
 def _has_eased(trouble: pb.Trouble, record: Record, evidence: Evidence) -> bool:

@@ -37,6 +37,8 @@ _SEVERITIES = {
     pb.Trouble.HAS_STAND_IN: WARNING,
 }
 """The circumstances that override the severity of their kind."""
+_HELD = " (held)"
+"""Marks the subject in a key, which the previous release reads in the records of announcements."""
 
 Wording = str | Callable[[pb.Trouble], str]
 """A function of the trouble, or a template that may contain ``{subject}``, ``{reason}`` and ``{command}``."""
@@ -327,7 +329,13 @@ def has_settled(trouble: pb.Trouble, now_ms: int) -> bool:
 
 
 def key_of(trouble: pb.Trouble) -> Key:
-    return trouble.kind, trouble.namespace, trouble.subject
+    is_held = trouble.circumstance == pb.Trouble.BY_OPERATOR
+    return trouble.kind, trouble.namespace, trouble.subject + _HELD * is_held
+
+
+def is_of_held_work(key: Key) -> bool:
+    """Held work is an incident of its own, so that it delays neither the alarm nor the all-clear of a failure."""
+    return key[0] == pb.Trouble.PAUSED and key[2].endswith(_HELD)
 
 
 def incident_of(key: Key) -> Key:

@@ -43,7 +43,7 @@ def listed(reports: Iterable[pb.Trouble], catalog: Catalog) -> list[pb.Trouble]:
 
 
 def _identity(trouble: pb.Trouble) -> Identity:
-    cause = trouble.circumstance == pb.Trouble.BY_OPERATOR, trouble.failure_code, trouble.failed_step
+    cause = trouble.failure_code, trouble.failed_step
     return key_of(trouble), cause if trouble.kind in _BY_CAUSE else ()
 
 

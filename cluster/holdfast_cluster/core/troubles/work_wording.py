@@ -255,7 +255,8 @@ def resolved(trouble: pb.Trouble) -> str:
         case pb.Trouble.UNREACHABLE:
             return f"endpoint {trouble.address} answers again{_after(trouble)}, or is no longer in use"
         case pb.Trouble.PAUSED:
-            return f"no invocation of {trouble.service}/{trouble.handler} is paused any more"
+            how = "held" if trouble.circumstance == pb.Trouble.BY_OPERATOR else "paused"
+            return f"no invocation of {trouble.service}/{trouble.handler} is {how} any more"
         case pb.Trouble.STRANDED:
             where = f"on version {version_at(trouble.address)}"
             return f"no invocation of {trouble.service}/{trouble.handler} is stranded {where} any more"

@@ -217,6 +217,12 @@ def _is_announced(trouble: pb.Trouble) -> bool:
     return trouble.kind != pb.Trouble.WEBHOOK_FAILING and trouble.circumstance != pb.Trouble.BAD_REQUESTS
 
 
+def _end_after_ms(record: Record, evidence: Evidence) -> int:
+    """Attempts that a restart of their app has begun anew take a while to be seen hanging again."""
+    unseen_ms = evidence.stuck_after_ms if record.key[0] == pb.Trouble.HANGING else 0
+    return unseen_ms + (RECURRING_END_AFTER_MS if record.has_recurred else END_AFTER_MS)
+
+
 def _has_eased(trouble: pb.Trouble, record: Record, evidence: Evidence) -> bool:
     if trouble.severity >= record.severity or evidence.lacks_leader:
         return False

@@ -26,6 +26,7 @@ ENCODED_COLUMNS = ("raw", "raw_length", "value", "completion_success_value")
 """Hexadecimal columns, which hide random texts, and their size. Other columns hold the same values decoded."""
 NEW_COLUMNS = ("cancelled_at", "unread_signals", "resets", "earlier_run_id", "earlier_run_of", "standing_work")
 NEW_COLUMNS += ("unconsumed", "recipient_id", "unconsumed_name", "unconsumed_value", "batch_id")
+NEW_COLUMNS += ("detailed_status", "failed_step")
 """Columns that the previous release lacks."""
 VERSION_COLUMNS = ("created_using_restate_version", "last_attempt_server")
 """Columns that hold the number of the release."""

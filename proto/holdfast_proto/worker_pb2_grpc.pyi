@@ -48,6 +48,7 @@ class WorkersStub:
       holdfast-worker       a name that identifies the process
       holdfast-node         the node with which the worker wants the session
       holdfast-relay        "1" if another node that receives the call may relay it; otherwise that node answers ABORTED
+      holdfast-window       "1" if the worker wants SessionFlush.messages_read
 
     FAILED_PRECONDITION means that the receiving node can't reach the wanted one. The worker sends a message, which may
     be empty, at least every four seconds. To drain, it sends HALF_CLOSE on stream 0. The node then opens no more
@@ -55,6 +56,9 @@ class WorkersStub:
 
     A node that relays the call sets holdfast-relayed in the response's metadata. After the hello it sends a message,
     which may be empty, every second. A worker that opens another session with the same node drains the relayed one.
+
+    A node that knows holdfast-window reports its reads with its messages, and at once when two are unreported. From the
+    first report on, the worker may let its frames gather while two of its messages are unread.
     """
 
 @_typing.type_check_only
@@ -74,6 +78,7 @@ class WorkersAsyncStub(WorkersStub):
       holdfast-worker       a name that identifies the process
       holdfast-node         the node with which the worker wants the session
       holdfast-relay        "1" if another node that receives the call may relay it; otherwise that node answers ABORTED
+      holdfast-window       "1" if the worker wants SessionFlush.messages_read
 
     FAILED_PRECONDITION means that the receiving node can't reach the wanted one. The worker sends a message, which may
     be empty, at least every four seconds. To drain, it sends HALF_CLOSE on stream 0. The node then opens no more
@@ -81,6 +86,9 @@ class WorkersAsyncStub(WorkersStub):
 
     A node that relays the call sets holdfast-relayed in the response's metadata. After the hello it sends a message,
     which may be empty, every second. A worker that opens another session with the same node drains the relayed one.
+
+    A node that knows holdfast-window reports its reads with its messages, and at once when two are unreported. From the
+    first report on, the worker may let its frames gather while two of its messages are unread.
     """
 
 class WorkersServicer(metaclass=_abc_1.ABCMeta):
@@ -115,6 +123,7 @@ class WorkersServicer(metaclass=_abc_1.ABCMeta):
           holdfast-worker       a name that identifies the process
           holdfast-node         the node with which the worker wants the session
           holdfast-relay        "1" if another node that receives the call may relay it; otherwise that node answers ABORTED
+          holdfast-window       "1" if the worker wants SessionFlush.messages_read
 
         FAILED_PRECONDITION means that the receiving node can't reach the wanted one. The worker sends a message, which may
         be empty, at least every four seconds. To drain, it sends HALF_CLOSE on stream 0. The node then opens no more
@@ -122,6 +131,9 @@ class WorkersServicer(metaclass=_abc_1.ABCMeta):
 
         A node that relays the call sets holdfast-relayed in the response's metadata. After the hello it sends a message,
         which may be empty, every second. A worker that opens another session with the same node drains the relayed one.
+
+        A node that knows holdfast-window reports its reads with its messages, and at once when two are unreported. From the
+        first report on, the worker may let its frames gather while two of its messages are unread.
         """
 
 def add_WorkersServicer_to_server(servicer: WorkersServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -2044,23 +2044,33 @@ Global___HandBack: _TypeAlias = HandBack  # noqa: Y015
 
 @_typing.final
 class Waiting(_message.Message):
-    """0xFC51, node to endpoint, on stream 0: attempts of this handler wait until the endpoint invites them."""
+    """0xFC51, node to endpoint, on stream 0: attempts of this handler wait until the endpoint invites them.
+    The node repeats the frame when the counts have changed: before it answers an Invite, and otherwise within 0.1 s.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
     SERVICE_FIELD_NUMBER: _builtins.int
     HANDLER_FIELD_NUMBER: _builtins.int
+    COUNTS_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     handler: _builtins.str
+    @_builtins.property
+    def counts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """By priority, how many wait, up to 1,024. Priority 0 is that of invocations that have run before, and goes first.
+        If all have the default priority, the count is always 1,024, so that it needs no updates. Empty before 0.7.0.
+        """
+
     def __init__(
         self,
         *,
         service: _builtins.str = ...,
         handler: _builtins.str = ...,
+        counts: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["handler", b"handler", "service", b"service"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "handler", b"handler", "service", b"service"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2078,20 +2088,28 @@ class Invite(_message.Message):
     SERVICE_FIELD_NUMBER: _builtins.int
     HANDLERS_FIELD_NUMBER: _builtins.int
     COUNT_FIELD_NUMBER: _builtins.int
+    PRIORITIES_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     count: _builtins.int
     @_builtins.property
     def handlers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def priorities(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Only to a node that sends Waiting.counts: open only attempts of these priorities, strictly in this order. The
+        endpoint then has to keep the others from starving. If it is empty, the node chooses.
+        """
+
     def __init__(
         self,
         *,
         service: _builtins.str = ...,
         handlers: _abc.Iterable[_builtins.str] | None = ...,
         count: _builtins.int = ...,
+        priorities: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "handlers", b"handlers", "service", b"service"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "handlers", b"handlers", "priorities", b"priorities", "service", b"service"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2,7 +2,7 @@
 
 ::
 
-    a new attempt ─┬─ its fairness key has room in the head ─────────────────────────────▶ `attempt_queue`
+    a new attempt ─┬─ its fairness key has room in the head, and no stored call ─────────▶ `attempt_queue`
                    └─ spill ──▶ a stored queue ── recall, when half of that room is free ──▶
 
 Each priority has a queue of its own, and the fairness keys of a queue share its head equally. So whichever call
@@ -184,7 +184,9 @@ class StoredQueues:
     # ------------------------------------------------------------ spilling
 
     def spill(self, attempt: Attempt) -> bool:
-        """Spill a new attempt if its head has no room for it. If True is returned, the caller must forget it."""
+        """Spill a new attempt if its fairness key has stored calls, which it must not pass, or no room in the head.
+
+        If True is returned, the caller must forget the attempt."""
         row = attempt.invocation
         if attempt.follows_loss or not self._is_serving or spills.needs_invoker(row):
             return False
@@ -193,7 +195,7 @@ class StoredQueues:
             return False
         keys = max(len(head.queued) + (key not in head.queued), self._stored(head).keys)
         spilled = self._spilled_of(head, key)
-        if head.queued[key] + spilled < self._calls_max // keys:
+        if not spilled and head.queued[key] < self._calls_max // keys:
             return False
         if row.permits_held and head.queued[key] < max(1, self._calls_max // keys) and self._needs_permits(head):
             return False  # Its permits would lie idle behind calls that only go on to wait for them.

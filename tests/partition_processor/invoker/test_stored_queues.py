@@ -184,6 +184,22 @@ async def test_a_long_queue_keeps_its_order_with_only_its_head_in_memory(waiting
     assert len(waiting.log.commands()) <= 4 * len(ids) + 2
 
 
+@pytest.mark.parametrize("key", ["", "tenant"])
+async def test_a_newcomer_does_not_pass_the_stored_calls_of_a_steady_queue(site, key):
+    ids = await site.send(HEAD + 2, key=key)
+    ran = await site.run(2)
+    for _ in range(2 * HEAD):
+        ids += await site.send(1, key=key)
+        ran += await site.run(1)
+    assert ran + await site.run() == ids
+
+
+async def test_a_newcomer_does_not_wait_for_the_stored_calls_of_another_key(site):
+    await site.send(3 * HEAD, key="large")
+    [small] = await site.send(1, key="small")
+    assert small in await site.run(3)
+
+
 async def test_spilled_calls_are_counted_listed_and_explained(site):
     ids = await site.send(40)
     assert (site.invoker.backlogs(), site.invoker.namespace_backlog("")) == ({"greeter": 39}, 39)

@@ -39,7 +39,7 @@ async def test_a_partition_on_which_no_node_reports_neither_raises_nor_hides_a_t
         backup=backups.failures,
         stuck_after_ms=1,
     )
-    troubles._reports_with_counts = AsyncMock(return_value=Reports([], [], {}))
+    troubles._reports_with_counts = AsyncMock(return_value=Reports([], [], {}, []))
     troubles._listing = Listing
 
     listing, _ = await troubles.complete()

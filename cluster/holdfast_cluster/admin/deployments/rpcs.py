@@ -32,7 +32,7 @@ from holdfast_partition_processor.catalog.registration import Registration, Regi
 from holdfast_partition_processor.endpoints.http.uri import is_http
 from holdfast_partition_processor.model.command import HttpEndpoint
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.workers import FULL_SHARE, version_at
+from holdfast_proto.workers import FULL_SHARE
 
 _OUTCOMES = {
     RegistrationOutcome.CREATED: pb.RegisterDeploymentResponse.CREATED,
@@ -49,14 +49,11 @@ class DeploymentRpcs:
     troubles: TroubleList
 
     async def _fallbacks(self) -> set[str]:
-        """Return the ids of the versions that take calls for a newer one, or to which a trouble advises a rollback."""
-        catalog = self._node.catalog
-        if not catalog.previous:
+        """Return the ids of the versions that take calls for a newer one, or that a rollback needs."""
+        if not self._node.catalog.previous:
             return set()
-        taking_calls, listing = await asyncio.gather(find_fallbacks(self._node), self.troubles.reported())
-        advised = {each.previous_version for each in listing.troubles}
-        running = (each for each in catalog.deployments.values() if not each.has_lost_workers)
-        return taking_calls | {each.id for each in running if version_at(each.address) in advised}
+        taking_calls, needed = await asyncio.gather(find_fallbacks(self._node), self.troubles.rollback_targets())
+        return taking_calls | needed
 
     @operation(OPERATE, namespace_rule=namespace_rules.register_deployment, leader_of=catalog_partition)
     async def RegisterDeployment(self, request: pb.RegisterDeploymentRequest) -> pb.RegisterDeploymentResponse:

@@ -15,7 +15,7 @@ class Usage:
     pinned: int
     """Its unfinished invocations."""
     is_fallback: bool
-    """Whether it takes the calls that a newer version can't run, or a trouble advises rolling back to it."""
+    """Whether it takes the calls that a newer version can't run, or a rollback needs it."""
 
     @classmethod
     def of(cls, catalog: Catalog, deployment: Deployment, *, pinned: int, is_fallback: bool = False) -> Usage:

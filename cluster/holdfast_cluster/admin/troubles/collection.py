@@ -32,6 +32,7 @@ from holdfast_cluster.core.troubles.activity import (
     ActivityMeter,
     hanging_in,
     health_in,
+    needed_for_rollback,
     paused_in,
     troubles_in,
     with_failing_handlers,
@@ -44,6 +45,7 @@ from holdfast_cluster.core.troubles.listing import listed
 from holdfast_cluster.core.troubles.outcomes import Handler
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.workers import version_at
 
 TROUBLES_OF_NODE = NodeMethod("TroublesOfNode", BYTES, as_protobuf(pb.ListTroublesResponse))
 """The request has one byte for each kind that its sender knows. A node reports no others."""
@@ -63,6 +65,7 @@ class Reports(NamedTuple):
     troubles: list[pb.Trouble]
     silent: list[str]
     handlers: dict[Handler, HandlerHealth]
+    activities: list[Activity]
 
 
 class TroubleList:
@@ -102,7 +105,7 @@ class TroubleList:
     async def with_evidence(self) -> tuple[list[pb.Trouble], Evidence]:
         """Return the list, and what tells whether the troubles that it lacks are over."""
         now_ms = wall_clock_ms()
-        (reports, silent, handlers), status = await self._all_reports()
+        (reports, silent, handlers, _), status = await self._all_reports()
         is_paused = any(each.kind == pb.Trouble.CLUSTER_PAUSED for each in reports)
         leaders = [] if is_paused else [(each.leader, each.term) for each in status.partitions]
         if leaders != self._leaders:
@@ -119,7 +122,7 @@ class TroubleList:
         )
 
     async def _all_reports(self) -> tuple[Reports, pb.ClusterStatus]:
-        (reports, silent, handlers), (status, of_cluster), backup = await asyncio.gather(
+        (reports, silent, handlers, activities), (status, of_cluster), backup = await asyncio.gather(
             self._reports_with_counts(), self._survey(), self._backup()
         )
         alive = {node.name for node in status.nodes if node.alive}
@@ -133,16 +136,24 @@ class TroubleList:
             of_cluster.append(
                 pb.Trouble(kind=pb.Trouble.EMPTY_BESIDE_BACKUP, subject=CLUSTER, reason=backup.fresh_start)
             )
-        return Reports([*reports, *of_cluster], silent, handlers), status
+        return Reports([*reports, *of_cluster], silent, handlers, activities), status
 
     async def reported(self) -> Listing:
         """Return the part of the list that the nodes report, which waits for no leader and scans no table."""
         reports = await self._reports()
         return self._listing(reports.troubles, reports.silent)
 
+    async def rollback_targets(self) -> set[str]:
+        """Return the ids of the running versions to which a trouble advises a rollback, or may be about to."""
+        reports, catalog = await self._reports(), self._node.catalog
+        advised = {each.previous_version for each in reports.troubles}
+        running = (each for each in catalog.deployments.values() if not each.has_lost_workers)
+        needed = needed_for_rollback(reports.activities, reports.handlers, catalog, wall_clock_ms())
+        return needed | {each.id for each in running if version_at(each.address) in advised}
+
     async def _reports_with_counts(self) -> Reports:
-        (reports, silent, handlers), counted = await asyncio.gather(self._reports(), self._workerless.count())
-        return Reports(self._workerless.add_to(listed(reports, self._node.catalog), counted), silent, handlers)
+        reports, counted = await asyncio.gather(self._reports(), self._workerless.count())
+        return reports._replace(troubles=self._workerless.add_to(listed(reports.troubles, self._node.catalog), counted))
 
     async def _reports(self) -> Reports:
         node = self._node
@@ -160,13 +171,16 @@ class TroubleList:
         handlers = health_in([*activity.values()], node.router.partitions)
         troubles += hanging_in([*activity.values()], handlers, node.catalog, listed=self.latest, now_ms=now_ms)
         silent = [name for name, each in lists.items() if each is None or name not in activity]
-        return Reports(with_failing_handlers(troubles, handlers, node.catalog, now_ms), silent, handlers)
+        return Reports(
+            with_failing_handlers(troubles, handlers, node.catalog, now_ms), silent, handlers, [*activity.values()]
+        )
 
     def _activity(self, now_ms: int) -> Activity:
         return replace(
             self._meter.read(now_ms),
             paused_ms=dict(paused_services(self._node.catalog)),
             standstills=self._standstills.find(now_ms),
+            open_since_ms=self._standstills.recent_starts(now_ms) if self._node.catalog.previous else {},
         )
 
     def _listing(self, reports: list[pb.Trouble], silent: list[str]) -> Listing:

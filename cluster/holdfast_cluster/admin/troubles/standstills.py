@@ -63,6 +63,15 @@ class Standstills:
                     found[attempt.handler].append(Standstill(row.id, attempt.deployment_id, step, since_ms))
         return dict(found)
 
+    def recent_starts(self, now_ms: int) -> dict[tuple[Handler, str], int]:
+        """Return `Activity.open_since_ms`. Twice ``stuck_after`` allows for the steps before the one that hangs."""
+        now, found = time.perf_counter(), dict[tuple[Handler, str], int]()
+        for attempt in (each for invoker in self._invokers.values() for each in invoker.open_since(now)):
+            if (age_ms := int(1_000 * (now - attempt.started_at))) < 2 * self._stuck_after_ms:
+                key = attempt.handler, attempt.deployment_id
+                found[key] = min(found.get(key, now_ms), now_ms - age_ms)
+        return found
+
     def _quiet_attempts(
         self, processor: PartitionProcessor, invoker: Invoker, now_ms: int
     ) -> Iterator[tuple[Attempt, Invocation, int]]:

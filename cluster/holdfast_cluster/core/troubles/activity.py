@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from holdfast_cluster.core.metrics.history import History
 from holdfast_cluster.core.troubles.causes import most_common
 from holdfast_cluster.core.troubles.handler_health import RECENT_MS, HandlerHealth, combined, from_rows, with_stored
-from holdfast_cluster.core.troubles.hanging import Standstill, hanging_attempts
+from holdfast_cluster.core.troubles.hanging import Standstill, hanging_attempts, is_overdue
 from holdfast_cluster.core.troubles.kinds import OF_FAILING_HANDLER
 from holdfast_cluster.core.troubles.outcomes import (
     MESSAGE_CHARACTERS_MAX,
@@ -79,6 +79,8 @@ class Activity(msgspec.Struct):
     stored: dict[int, dict[Handler, HandlerHealth]] = {}
     """What the rows showed when the node began to lead, for each partition that it has scanned."""
     standstills: dict[Handler, list[Standstill]] = {}
+    open_since_ms: dict[tuple[Handler, str], int] = {}
+    """By handler and deployment id, the start of the oldest open attempt that `hanging_in` may not have judged yet."""
 
 
 class ActivityMeter:
@@ -327,6 +329,20 @@ def hanging_in(
         if not others and (release := catalog.deployments.get(deployment_id)) is not None:
             _blame_release(trouble, release, handlers[name], catalog)
         yield trouble
+
+
+def needed_for_rollback(
+    reports: Sequence[Activity], handlers: Mapping[Handler, HandlerHealth], catalog: Catalog, now_ms: int
+) -> set[str]:
+    """Return the ids of the previous versions whose successor may hang, although it is too early for a trouble."""
+    found = set[str]()
+    for (name, release), since_ms in (each for report in reports for each in report.open_since_ms.items()):
+        previous, health = catalog.previous.get(name), handlers.get(name)
+        if previous is None or health is None or release != catalog.resolve(*name).deployment.id:
+            continue
+        if release not in health.completed_ms and is_overdue(now_ms - since_ms, health):
+            found.add(previous.deployment.id)
+    return found
 
 
 def _standstills(reports: Sequence[Activity]) -> dict[Handler, list[Standstill]]:

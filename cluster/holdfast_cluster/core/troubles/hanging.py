@@ -14,6 +14,7 @@ from collections.abc import Iterable
 import msgspec
 
 from holdfast_cluster.core.troubles.handler_health import HandlerHealth
+from holdfast_partition_processor.model.counts import Durations
 
 HANGING_MIN = 3
 """Fewer attempts may just have large inputs."""
@@ -59,16 +60,21 @@ def hanging_attempts(
     return sorted(found, key=lambda each: each.since_ms)
 
 
+def is_overdue(age_ms: int, health: HandlerHealth) -> bool:
+    """Return whether an attempt has taken much longer than nearly all of the handler's earlier ones."""
+    past = _past(health)
+    return past.results >= RESULTS_MIN and past.at_least(age_ms // 2) <= SLOW_SHARE_MAX * past.at_least(0)
+
+
 def _are_unusual(ages_ms: list[int], health: HandlerHealth, *, running_slow: int, count_min: int) -> bool:
     """Return whether the handler's past fails to explain some number of the oldest attempts, which come first."""
-    past = health.durations if health.durations.results >= RESULTS_MIN else health.stored_durations
-    if past.results < RESULTS_MIN:
-        return False
-    slow_max = SLOW_SHARE_MAX * past.at_least(0)
     for count, age_ms in enumerate(ages_ms, 1):
-        slow = past.at_least(age_ms // 2)
-        if slow > slow_max:
+        if not is_overdue(age_ms, health):
             break
-        if count >= count_min + SLOW_MARGIN * (slow + running_slow):
+        if count >= count_min + SLOW_MARGIN * (_past(health).at_least(age_ms // 2) + running_slow):
             return True
     return False
+
+
+def _past(health: HandlerHealth) -> Durations:
+    return health.durations if health.durations.results >= RESULTS_MIN else health.stored_durations

@@ -35,7 +35,7 @@ from holdfast_partition_processor.invoker.fallback import Fallback
 from holdfast_partition_processor.invoker.host import InvokerHost
 from holdfast_partition_processor.invoker.lanes import Lane, LaneKey, LaneOrder, lane_key
 from holdfast_partition_processor.invoker.stored_queues import REQUEUED_AT_ONCE, StoredQueues, StoredReading
-from holdfast_partition_processor.machine.invocation.lifecycle import CANCELLED, EXPIRED
+from holdfast_partition_processor.machine.invocation.lifecycle import EXPIRED
 from holdfast_partition_processor.machine.invocation.stopping import deadline_failure
 from holdfast_partition_processor.model.command import (
     AttemptFailed,
@@ -45,6 +45,7 @@ from holdfast_partition_processor.model.command import (
     GiveUp,
     WithdrawAttempt,
 )
+from holdfast_partition_processor.model.failures import CANCELLED
 from holdfast_proto.namespaces import namespace_of
 from holdfast_proto.session import Session
 

@@ -19,6 +19,7 @@ from holdfast_partition_processor.leader.retry_on_reconnect import RetryOnReconn
 from holdfast_partition_processor.leader.schedule_watch import ScheduleWatch
 from holdfast_partition_processor.leader.waiting_calls import WaitingCalls
 from holdfast_partition_processor.machine.invocation.detailed_status import detailed_status
+from holdfast_partition_processor.machine.reset.failed_step import failed_step
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import STALLED, Invocation, Status
 from holdfast_partition_processor.model.tables import Storage
@@ -73,10 +74,10 @@ class HandlerStalls:
     def is_empty(self) -> bool:
         return not (self.paused or self.failing or self.failing_persistently or self.unreachable)
 
-    def put(self, row: Invocation) -> None:
+    def put(self, row: Invocation, storage: Storage) -> None:
         self._classify(row)
         since_ms = self.paused.get(row.id, self.failing_persistently.get(row.id, self.failing.get(row.id)))
-        before, cause = self._causes.pop(row.id, None), None if since_ms is None else self._cause_of(row)
+        before, cause = self._causes.pop(row.id, None), None if since_ms is None else self._cause_of(row, storage)
         if before is not None and before != cause:
             del self.by_cause[before][row.id]
             if not self.by_cause[before]:
@@ -86,12 +87,11 @@ class HandlerStalls:
             self.messages[cause] = "" if row.last_failure is None else row.last_failure.failure.message
             self.by_cause.setdefault(cause, {})[row.id] = since_ms
 
-    def _cause_of(self, row: Invocation) -> StallCause:
+    def _cause_of(self, row: Invocation, storage: Storage) -> StallCause:
         is_paused, last = row.status is Status.PAUSED, row.last_failure
         if last is None or detailed_status(row) == "held":
             return StallCause(is_paused, is_brief=row.id in self.failing)
-        step = last.related_name if last.related_index >= 0 else ""
-        cause = StallCause(is_paused, last.failure.code, step, is_brief=row.id in self.failing)
+        cause = StallCause(is_paused, last.failure.code, failed_step(row, storage), is_brief=row.id in self.failing)
         return cause if cause in self.by_cause or len(self.by_cause) < STEP_CAUSES_MAX else cause._replace(step=None)
 
     def _classify(self, row: Invocation) -> None:
@@ -153,7 +153,7 @@ class StalledInvocations:
         stalls = self.handlers.get(name)
         if stalls is None:
             stalls = self.handlers[name] = HandlerStalls()
-        stalls.put(row)
+        stalls.put(row, self._storage)
         if stalls.is_empty:
             del self.handlers[name]
         if self.reconnects is not None:

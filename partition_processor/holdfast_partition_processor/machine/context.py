@@ -116,15 +116,20 @@ class ApplyContext:
         return Stamp(self.partition, self.now_ms, self.next_number(_STAMP_COUNTER))
 
     def respond(
-        self, sink: ResponseSink, value: bytes | None, failure: Failure | None, standing_work: int | None = None
+        self,
+        sink: ResponseSink,
+        value: bytes | None,
+        failure: Failure | None,
+        standing_work: int | None = None,
+        failed_step: str = "",
     ) -> None:
         """Send a result to the caller that ``sink`` names."""
         if sink.notification == RUN_ENDED:
             value = None  # A schedule needs only the failure, if any.
         if is_well_formed(sink):
             body = completion(sink.completion_id, value, failure)
-            if standing_work is not None:
-                body += Notification(standing_work=standing_work).SerializeToString()
+            if standing_work is not None or failed_step:
+                body += Notification(standing_work=standing_work, failed_step=failed_step).SerializeToString()
             self.send(InvocationResponse(sink, body, standing_work or 0))
 
     def set_timer(self, due_ms: int, timer: bytes) -> None:

@@ -28,6 +28,7 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION, read_catalog_rows, schedules_of
 from holdfast_partition_processor.machine.events import repair as event_repair
 from holdfast_partition_processor.machine.gathering import repair as gathering_repair
+from holdfast_partition_processor.machine.invocation.detailed_status import detailed_status
 from holdfast_partition_processor.machine.limits.hold_repair import DisplacedHolder, repair_holds
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
@@ -69,6 +70,8 @@ class Repairs(msgspec.Struct, frozen=True):
     """The schedules that registered code declares, and that had to be created again."""
     displaced: list[DisplacedHolder] = []
     """The invocations that were paused because another has their permit."""
+    left_paused: dict[str, list[bytes]] = {}
+    """For each of ``unknown_deployments``, those of its invocations that a person holds or that are displaced."""
 
 
 def without_outbox_deletions(batch: c.Batch) -> c.Batch:
@@ -96,6 +99,7 @@ def repair(partitions: Sequence[t.Storage], index: int, now_ms: int) -> Repairs:
     holds = repair_holds(partitions, index, now_ms)
     displaced = {each.id: each for each in holds.displaced}
     paused: list[DisplacedHolder] = []
+    left_paused: dict[str, list[bytes]] = {}
     log_format = offline_format(partitions)
     for number, storage in enumerate(partitions):
         commands: list[c.Command] = []
@@ -111,7 +115,10 @@ def repair(partitions: Sequence[t.Storage], index: int, now_ms: int) -> Repairs:
             if row.deployment and row.deployment not in deployments and row.commands > 1:
                 unknown_deployments[row.deployment] += 1
                 lost_deployment = f"deployment {row.deployment} was lost when the cluster was recovered"
-                commands.append(_pause(row, c.Failure(404, lost_deployment)))
+                if row.status is not Status.PAUSED:
+                    commands.append(_pause(row, c.Failure(404, lost_deployment)))
+                if row.pause_requested or detailed_status(row) == "held" or row.id in displaced:
+                    left_paused.setdefault(row.deployment, []).append(row.id)
             elif (holder := displaced.get(row.id)) is not None:
                 lost_permit = f"its permit of the limit {holder.limit} went to another when the cluster was recovered"
                 commands.append(_pause(row, c.Failure(409, lost_permit)))
@@ -133,6 +140,7 @@ def repair(partitions: Sequence[t.Storage], index: int, now_ms: int) -> Repairs:
         unknown_services=dict(unknown_services),
         schedules=sorted(schedules),
         displaced=paused,
+        left_paused=left_paused,
     )
 
 

@@ -21,11 +21,11 @@ from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.invocation.lifecycle import CANCELLED
 from holdfast_partition_processor.machine.journal.notification import failure_of
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, ScheduleChanged
+from holdfast_partition_processor.model.failures import CANCELLED
 from holdfast_partition_processor.model.ids import invocation_id_of
 from holdfast_partition_processor.model.periods import includes, with_fewer_gaps, with_period, without_period
 from holdfast_partition_processor.model.release import (

@@ -186,12 +186,16 @@ HELD_PAUSES_FORMAT = 7
 KEPT_CANCELLATIONS_FORMAT = 7
 """Introduced `Stop.was_cancel_requested`. From this format on, a paused run that is reset stays cancelled."""
 
+CALLEE_REMEDIES_FORMAT = 7
+"""Introduced `Notification.failed_step`, and ``stays`` in `ResetInvocation` and `ResetCallee`."""
+
 SDK_RULES_BY_FORMAT = {6: 4, 7: 5}
 """The newest rules under which an app may begin a journal, for each format that leaders write; see `Open.rules`."""
 WAITING_CHANGES = (
     "Pausing an invocation that an error has paused holds it, so that remedies leave it alone.",
     "A step whose result can't be recorded returns a placeholder instead of failing.",
     "A paused invocation that was cancelled stays cancelled when it is reset.",
+    "A remedy tells apart the steps of a called handler, and keeps that call on its pinned version or canary.",
 )
 """What operators are told about the features and fixes that need the newest format, or its rules."""
 

@@ -1,15 +1,18 @@
 """Troubles are grouped by cause, and their commands select no more than that."""
 
+import re
 import shlex
+from collections import Counter
 
 import pytest
 
 from holdfast_cluster.core.troubles.announcer import LINE_CHARACTERS_MAX, _begin_line
-from holdfast_cluster.core.troubles.causes import CAUSES_MAX, can_select_step
+from holdfast_cluster.core.troubles.causes import CAUSES_MAX, most_common
 from holdfast_cluster.core.troubles.kinds import describe
 from holdfast_cluster.core.troubles.listing import listed
 from holdfast_cluster.node.metrics_readings import of_troubles
 from holdfast_partition_processor.catalog.catalog import Catalog
+from holdfast_partition_processor.model.counts import FailureCause
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.remedy import as_command
 
@@ -36,14 +39,17 @@ def test_each_count_has_a_selection_of_its_own(causes, expected):
     *by_error, held = troubles = listed(
         [*(paused(*each) for each in causes), paused(circumstance=HELD)], NO_DEPLOYMENTS
     )
-    assert [(each.invocations, as_command(each.repair).count("last_failure")) for each in by_error] == expected
+    assert [(each.invocations, as_command(each.repair).count(" = ")) for each in by_error] == expected
     assert (held.invocations, held.HasField("repair")) == (1, False)
     assert len(list(of_troubles(lambda: troubles))) == 1
 
 
-@pytest.mark.parametrize("name", ["it's", "$(reboot)", "`id`", 'a"b', "a\nb", "a  b", "a!", "x" * 81])
-def test_a_name_that_a_shell_or_a_message_would_change_stays_out_of_commands(name):
-    assert not can_select_step(name)
+@pytest.mark.parametrize("name", ["it's", "$(reboot)", "`id`", 'a"b', "a\nb", "a  b", "a!", "5%"])
+def test_a_character_that_a_shell_or_a_message_would_change_stays_out_of_commands(name):
+    command = as_command(describe(paused(500, name)).repair)
+    pattern = re.search("failed_step LIKE '(.*)'", command)[1]
+    assert name not in command
+    assert re.fullmatch(re.escape(pattern).replace("_", "."), name, re.DOTALL)
     condition = f"name = '{name}'"
     remedy = pb.Remedy(action="RESUME", filter=pb.JobFilter(where=[condition]))
     assert shlex.split(as_command(remedy))[-1] == condition
@@ -53,6 +59,11 @@ def test_a_name_that_a_shell_or_a_message_would_change_stays_out_of_commands(nam
 @pytest.mark.parametrize("step", [None, "<lambda>"])
 def test_the_webhook_has_nothing_to_escape_in_a_command(kind, step):
     assert not set("<>&") & set(as_command(describe(pb.Trouble(kind=kind, failed_step=step)).repair))
+
+
+def test_stray_failures_in_many_steps_do_not_join_the_main_cause():
+    main, strays = FailureCause(500, "charge"), [FailureCause(500, step) for step in (*"abcdef", None)]
+    assert most_common(Counter([main] * 10 + strays)) == (main, [main])
 
 
 def test_a_long_announcement_has_the_whole_command_or_none_of_it():

@@ -5,15 +5,20 @@ bystanders. tests/system/production/test_troubles.py causes and clears those.
 """
 
 import asyncio
+import calendar
 import re
 import shlex
+import time
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 
-from holdfast import Client, Context, RetryPolicy, Service, TerminalError
+from holdfast import Client, Context, Limit, RetryPolicy, Service, TerminalError
 from holdfast_cluster.core.troubles.kinds import KINDS, describe, kind_name
+from holdfast_cluster.core.troubles.remedies import remedy_for_lost_deployment
 from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.identifiers import decode_invocation_id
+from holdfast_proto.remedy import as_command
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import command, soon, worker
 from tests.cluster.workers.test_moves import AN_HOUR, QUICK
@@ -53,10 +58,24 @@ class Bank:
         for service in services:
             service.handler(retry=PAUSES)(pay)
         services[0].handler(name="retry", retry=AN_HOUR)(pay)
+        services[0].handler(name="limited", limit=Limit(5, name="bank"))(pay)
 
         @services[0].handler
         async def checkout(ctx: Context, order: str) -> None:
             await ctx.call_by_name("shop", "retry", order)
+
+        @services[0].handler
+        async def deposit(ctx: Context, order: str) -> None:
+            await ctx.call_by_name("vault", "pay", order)
+
+        @services[0].handler
+        async def settle(ctx: Context, order: str) -> None:
+            await ctx.call_by_name("shop", "deposit", order)
+
+        @services[0].handler(retry=PAUSES)
+        async def unnamed(ctx: Context, order: str) -> None:
+            await ctx.run(lambda: check(order))
+            await ctx.run(lambda: transfer(order))
 
         @services[0].handler
         async def quote(ctx: Context) -> None:
@@ -109,21 +128,25 @@ class Bank:
     async def trouble(self, kind, **fields):
         return (await soon(lambda: self.troubles(kind, **fields), f"the trouble {kind} with {fields}"))[0]
 
-    async def paste(self, remedy):
+    async def paste(self, remedy, **placeholders):
         for each in commands_in(remedy):
-            await command(self.node, *shlex.split(each), *["--yes"] * bool(CHANGES_INVOCATIONS.match(each)))
+            words = [placeholders.get(word, word) for word in shlex.split(each)]
+            await command(self.node, *words, *["--yes"] * bool(CHANGES_INVOCATIONS.match(each)))
+
+    async def statuses(self, orders):
+        return {each: repr(await self.client.status(self.ids[each])) for each in orders}
 
     @asynccontextmanager
     async def paying_only(self, expected, others=()):
         """Repair the bank, and require that the block gets these orders paid, and changes only ``others`` besides."""
         bystanders = self.ids.keys() - {order for order, _ in expected} - set(others)
-        before, count = {each: repr(await self.client.status(self.ids[each])) for each in bystanders}, len(self.paid)
+        before, count = await self.statuses(bystanders), len(self.paid)
         self.is_down = False
         yield
         for order, _ in expected:
             await self.reach(order, "succeeded")
         assert sorted(self.paid[count:]) == sorted(expected)
-        assert {each: repr(await self.client.status(self.ids[each])) for each in bystanders} == before
+        assert await self.statuses(bystanders) == before
 
     async def follow(self, trouble, expected):
         async with self.paying_only(expected):
@@ -249,6 +272,26 @@ async def hanging(bank):
     await soon(lambda: not bank.troubles("hanging"), "the trouble has ended")
 
 
+async def limit_stopped(bank):
+    await command(bank.node, "limits", "set", "bank", "--at-once", "0")
+    bank.ids["queued"] = (await bank.client.send_by_name("shop", "limited", "queued")).id
+    trouble = await bank.trouble("limit_stopped")
+    async with bank.paying_only([("queued", 2)]):
+        await bank.paste(trouble["remedy"], PATTERN="bank", N="1")
+    await soon(lambda: not bank.troubles("limit_stopped"), "the trouble has ended")
+
+
+async def backfill(bank):
+    bank.is_down, leap_year = False, max(filter(calendar.isleap, range(2000, time.gmtime().tm_year)))
+    for kind in ("schedule_missed", "schedule_skipped"):
+        await command(bank.node, "schedules", "create", kind, "shop/pay", f'"{kind}"', "--cron", "0 0 29 2 *")
+        before = await bank.statuses(bank.ids)
+        await bank.paste(described(kind, schedule=kind), TIME=f"{leap_year}-02-29T00:00:00Z")
+        await soon(lambda kind=kind: (kind, 2) in bank.paid, "the time has run")
+        assert await bank.statuses(bank.ids) == before
+    assert {order for order, _ in bank.paid} == {"healthy", "schedule_missed", "schedule_skipped"}
+
+
 async def inspection(bank):
     await command(bank.node, "schedules", "create", "report", "shop/pay", '"report"', "--cron", "0 0 29 2 *")
     async with bank.paying_only([]):
@@ -269,11 +312,10 @@ ROWS = {
     **dict.fromkeys(("disk_full", "disk_filling"), full_disk),
     **dict.fromkeys(("deadlock", "limit_stuck", "queue_stuck", "object_stuck"), inspection),
     **dict.fromkeys(("schedule_blocked", "schedule_failed"), inspection),
-    # These commands need values or a cluster from the operator, and select no invocations.
+    "limit_stopped": limit_stopped,
+    **dict.fromkeys(("schedule_skipped", "schedule_missed"), backfill),
+    # These commands need an app's file, a source, a backup or several nodes, and change no invocation.
     "stranded": ["invocations check"],
-    "limit_stopped": ["limits list", "limits set"],
-    "schedule_skipped": ["schedules backfill"],
-    "schedule_missed": ["schedules backfill"],
     "source_silent": ["sources forget"],
     "backup_failing": ["backup status"],
     "empty_beside_backup": ["restore ARCHIVE", "backup accept-fresh-start"],
@@ -313,11 +355,76 @@ async def test_a_remedy_touches_only_the_work_that_has_its_cause(bank, scenario)
 async def test_calls_that_have_failed_their_callers_are_repaired_through_those(bank):
     await bank.client.call_by_name("shop", "checkout", "healthy")  # Otherwise the remedy would begin with a rollback.
     orders = [f"refused {number}" for number in range(10)]
-    for each in orders:
+    for each in (*orders, "other cause, final"):
         await bank.send(each, "failed", "shop/checkout")
     assert (await bank.trouble("mostly_failing", handler="retry"))["repair"] is None
-    await bank.follow(await bank.trouble("mostly_failing", failed_step="shop/retry"), [(each, 2) for each in orders])
+    await bank.follow(
+        await bank.trouble("mostly_failing", failed_step="shop/retry: transfer"), [(each, 2) for each in orders]
+    )
     assert not await asyncio.to_thread(bank.troubles, "mostly_failing")
+
+
+@pytest.mark.slow
+async def test_a_pinned_callee_stays_on_its_version_unless_the_operator_asks_for_the_latest(bank):
+    for each in ("refused, auto", "refused, latest"):
+        await bank.send(each, "failed", "shop/settle")
+    await bank.release(5)
+    async with bank.paying_only([("refused, auto", 2), ("refused, latest", 5)]):
+        await bank.client.reset(bank.ids["refused, latest"])
+        where = "failed_step = 'shop/deposit: vault/pay: transfer'"
+        await bank.paste(f'`holdfast invocations reset --status failed_by_error --where "{where}" --on auto`')
+
+
+@pytest.mark.slow
+async def test_lambdas_are_told_apart_by_their_lines(bank):
+    await bank.client.call_by_name("shop", "unnamed", "healthy")
+    orders = [f"refused {number}" for number in range(10)]
+    for each in (*orders, "other cause, final"):
+        await bank.send(each, "failed", "shop/unnamed")
+    for each in ("first", "second", "other cause, unnamed"):
+        await bank.send(each, "paused", "shop/unnamed")
+    await bank.follow(await bank.trouble("mostly_failing"), [(each, 2) for each in orders])
+    await bank.follow(await bank.trouble("paused", handler="unnamed", invocations=2), [("first", 2), ("second", 2)])
+
+
+@pytest.mark.slow
+async def test_the_remedy_for_a_lost_deployment_spares_the_listed_invocations(bank):
+    deployment = (await bank.send("lost")).deployment
+    spared = [decode_invocation_id(id) for order, id in bank.ids.items() if order != "lost"]
+    spared.append(decode_invocation_id((await bank.send("spared")).id))
+    async with bank.paying_only([("lost", 2)]):
+        await bank.paste(f"`{as_command(remedy_for_lost_deployment(deployment, spared))}`")
+
+
+@pytest.mark.slow
+async def test_the_working_version_is_kept_before_a_hang_is_reported(tmp_path):
+    node, has_begun, may_end = start_node(tmp_path, "--set", "invoker.stuck_after=1h"), asyncio.Event(), asyncio.Event()
+    old, new = Service("rates"), Service("rates")
+
+    @old.handler(name="get")
+    async def answer(ctx: Context) -> None: ...
+
+    @new.handler(name="get")
+    async def hang(ctx: Context) -> None:
+        has_begun.set()
+        await ctx.run(may_end.wait)
+
+    def drained():
+        return node.json("deployments", "list", "--drained")["deployments"]
+
+    try:
+        async with Client(node.address) as client, worker(node, "v1", old):
+            for _ in range(20):
+                await client.call_by_name("rates", "get")
+            async with worker(node, "v2", new):
+                await soon(drained, "an idle release leaves its predecessor unused")
+                await client.send_by_name("rates", "get")
+                await has_begun.wait()
+                await soon(lambda: not drained(), "the call is overdue")
+                may_end.set()
+                await soon(drained, "the release works")
+    finally:
+        node.process.kill()
 
 
 @pytest.mark.slow

@@ -17,13 +17,13 @@ from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.invoker.stored_queues import REQUEUED_AT_ONCE
 from holdfast_partition_processor.leader.leadership import LeaderDuties
-from holdfast_partition_processor.machine.invocation.lifecycle import CANCELLED
 from holdfast_partition_processor.machine.namespaces import contents
 from holdfast_partition_processor.machine.repartition import rewrite_rows
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.division import Family
+from holdfast_partition_processor.model.failures import CANCELLED
 from holdfast_partition_processor.model.flow import Flow, Limit, LimitRules, Use
 from holdfast_partition_processor.model.ids import limit_id
 from holdfast_partition_processor.model.invocation import Status

@@ -165,14 +165,16 @@ def test_invocations_at_a_deployment_that_the_catalog_has_lost_are_paused():
     suspension = c.StoredFrame(
         MessageType.SUSPENSION, pb.SuspensionMessage(waiting_completions=[1]).SerializeToString()
     )
-    known, running, suspended = (world.new_call(1) for _ in range(3))
+    known, running, suspended, held = (world.new_call(1) for _ in range(4))
+    world.apply(1, held, c.Effects(held.id, 1, (*sleeping, suspension), "dp_new"), c.PauseInvocation(held.id))
     world.apply(1, known, running, suspended)
     world.apply(1, c.Effects(known.id, 1, sleeping, "dp_old"), c.Effects(running.id, 1, sleeping, "dp_new"))
     world.apply(1, c.Effects(suspended.id, 1, (*sleeping, suspension), "dp_new"))
     assert world.row(suspended.id).status is Status.SUSPENDED
 
     repairs = world.repair()
-    assert (repairs.unknown_deployments, repairs.unknown_services) == ({"dp_new": 2}, {})
+    assert (repairs.unknown_deployments, repairs.unknown_services) == ({"dp_new": 3}, {})
+    assert repairs.left_paused == {"dp_new": [held.id]}
     statuses = [world.row(each.id).status for each in (known, running, suspended)]
     assert statuses == [Status.INVOKED, Status.PAUSED, Status.PAUSED]
     world.apply(1, c.ResumeInvocation(running.id, "dp_old"))

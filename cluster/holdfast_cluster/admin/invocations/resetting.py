@@ -11,6 +11,7 @@ from holdfast_cluster.admin.invocations.steering import (
     TOO_EARLY,
     deployment_for,
     refusal_of,
+    staying_callees,
     steer,
 )
 from holdfast_cluster.admin.waits.mismatched_entry import entry_of_check, entry_of_failure
@@ -18,7 +19,7 @@ from holdfast_cluster.core.routing.admin_error import InvalidRequest
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.leader.mover import Stay
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.machine.invocation.lifecycle import KILLED
+from holdfast_partition_processor.machine.invocation.detailed_status import detailed_status
 from holdfast_partition_processor.machine.reset import earlier_runs
 from holdfast_partition_processor.machine.reset.cause import (
     first_survived_failure,
@@ -32,12 +33,13 @@ from holdfast_partition_processor.machine.reset.refusal import check_plan
 from holdfast_partition_processor.machine.reset.reset import repeated_reset
 from holdfast_partition_processor.model.action import Outcome, Reply
 from holdfast_partition_processor.model.command import HandlerType, ResetInvocation
+from holdfast_partition_processor.model.failures import KILLED
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.release import GONE_CALLEES_FORMAT
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.framing import MessageType
 from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.remedy import KEEP, LATEST, Notation
+from holdfast_proto.remedy import AUTO, KEEP, LATEST, Notation
 from holdfast_proto.version import FINISH_UPGRADE
 
 STEP_CHARACTERS_MAX = 1_000
@@ -120,6 +122,7 @@ def reset_command(catalog: Catalog, row: Invocation, request: pb.ResetInvocation
         deployment=deployment,
         force=request.force,
         key=key,
+        stays=staying_callees(catalog, row) if request.deployment == AUTO else (),
     )
 
 
@@ -189,7 +192,7 @@ def _advice_on_parallel_steps(plan: ResetPlan, notation: Notation) -> str:
 
 
 def _cancellation_notes(plan: ResetPlan) -> Iterator[str]:
-    """Say what becomes of a cancellation that the handler has not carried out."""
+    """Say what becomes of a cancellation."""
     run = plan.run
     if plan.cancellations:
         yield "it was cancelled, and stays cancelled: its handler gets the cancellation after the kept steps"
@@ -199,6 +202,8 @@ def _cancellation_notes(plan: ResetPlan) -> Iterator[str]:
         yield _CANCELLATION_DROPPED
         if run.row.status is Status.PAUSED and run.requested_cancellations:
             yield f"a reset keeps a cancellation only after {FINISH_UPGRADE}"
+    elif detailed_status(run.row) == "cancelled" and plan.cut <= run.reaction:
+        yield "it has ended because it was cancelled, and this reset runs it in spite of that"
 
 
 def _notes(planner: Planner, plan: ResetPlan) -> Iterator[str]:

@@ -41,6 +41,7 @@ from holdfast_partition_processor.model.command import (
     ResolvedCall,
     RestartInvocation,
     ResumeInvocation,
+    Stays,
 )
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES
 from holdfast_partition_processor.model.invocation import Invocation, Status
@@ -329,7 +330,9 @@ def deployment_for(catalog: Catalog, row: Invocation, requested: str, valid_stat
     """
     service, handler = row.target.service, row.target.handler
     if requested == AUTO:
-        requested = KEEP if _must_stay(catalog, row) else LATEST
+        requested = (
+            KEEP if _must_stay(catalog, row.deployment, service, handler, has_begun=row.commands > 1) else LATEST
+        )
     try:
         if requested == LATEST or (requested == KEEP and not row.deployment):
             return catalog.resolve(service, handler).deployment.id
@@ -342,11 +345,23 @@ def deployment_for(catalog: Catalog, row: Invocation, requested: str, valid_stat
         raise refused from error
 
 
-def _must_stay(catalog: Catalog, row: Invocation) -> bool:
-    """Return whether the latest deployment has older code than the invocation, or may not take it."""
-    service, handler = row.target.service, row.target.handler
+def staying_callees(catalog: Catalog, row: Invocation) -> Stays:
+    """Make the choice of `AUTO` for each handler that the run may have called, since `apply` has no catalog."""
+    stays = []
+    for deployment in catalog.deployments.values():
+        if deployment.has_lost_workers and deployment.use.vacant_since_ms < row.created_ms:
+            continue
+        for service in deployment.services:
+            names = (each.name for each in service.handlers)
+            if kept := tuple(each for each in names if _must_stay(catalog, deployment.id, service.name, each)):
+                stays.append((deployment.id, service.name, kept))
+    return tuple(stays)
+
+
+def _must_stay(catalog: Catalog, deployment_id: str, service: str, handler: str, *, has_begun: bool = True) -> bool:
+    """Return whether the latest deployment has older code than an invocation on this one, or may not take it."""
     try:
-        own = catalog.resolve_at(row.deployment, service, handler)
+        own = catalog.resolve_at(deployment_id, service, handler)
     except CatalogError:  # It has no deployment, or that was removed.
         return False
     try:
@@ -355,7 +370,6 @@ def _must_stay(catalog: Catalog, row: Invocation) -> bool:
         return True
     if own.deployment.has_lost_workers and own.deployment.newest_at_ms > latest.deployment.newest_at_ms:
         return True  # The leader moves it to the older version after a check of its journal.
-    has_begun = row.commands > 1
     return is_canary(own.deployment, latest.deployment) or (has_begun and (is_pinned(own) or is_pinned(latest)))
 
 

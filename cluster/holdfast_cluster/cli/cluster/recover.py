@@ -18,7 +18,9 @@ from holdfast_cluster.cli.common.confirmation import confirm
 from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import dry_run_option, is_dry_run, yes_option
 from holdfast_cluster.cli.common.output import Progress, print_json, print_table, printable
+from holdfast_cluster.core.troubles.remedies import remedy_for_lost_deployment
 from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.remedy import as_command
 from holdfast_proto.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
@@ -202,9 +204,10 @@ def _describe(repairs: Repairs) -> Iterator[str]:
         count = f"{each.at_least:,} or more messages"
         yield f"Partition {each.source} has forgotten {count} that it sent, and may send them again."
     for deployment, count_paused in sorted(repairs.unknown_deployments.items()):
+        remedy = remedy_for_lost_deployment(deployment, repairs.left_paused.get(deployment, ()))
         yield (
             f"Deployment {deployment} is lost; invocations paused because of it: {count_paused:,}. Register its app "
-            f"again, then run `holdfast invocations resume --deployment {deployment} --on latest`."
+            f"again, then run `{as_command(remedy)}`."
         )
     for service, unfinished in sorted(repairs.unknown_services.items()):
         yield f"Service {service} is not registered, but has unfinished invocations ({unfinished:,}); register its app."

@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from copy import copy
 
 from holdfast_cluster.core.routing.admission import Admission
-from holdfast_cluster.core.troubles.causes import selectable
 from holdfast_cluster.core.troubles.kinds import has_settled
 from holdfast_cluster.core.troubles.listing import TroubleLog, listed
 from holdfast_partition_processor.catalog.catalog import Catalog
@@ -234,7 +233,7 @@ class Attention:
             service=name[0],
             handler=name[1],
             failure_code=cause.code,
-            failed_step=selectable(cause.step),
+            failed_step=cause.step,
             invocations=len(ids),
             invocation_id=encode_invocation_id(invocation_id),
             since_ms=since_ms,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Collection
 
@@ -10,16 +9,6 @@ from holdfast_partition_processor.model.counts import FailureCause
 
 CAUSES_MAX = 5
 """A handler's failures with more different codes, or with one code in more steps, count as one cause."""
-_PLAIN_NAME = re.compile(r"[\w .,:/<>()\[\]#+=-]{0,80}")
-
-
-def can_select_step(name: str) -> bool:
-    """Return whether a step's name survives a terminal, a chat message and a shell unchanged."""
-    return _PLAIN_NAME.fullmatch(name) is not None and "  " not in name
-
-
-def selectable(step: str | None) -> str | None:
-    return step if step is not None and can_select_step(step) else None
 
 
 def varies(values: Collection[object]) -> bool:
@@ -29,9 +18,12 @@ def varies(values: Collection[object]) -> bool:
 
 def most_common(counts: Counter[FailureCause]) -> tuple[FailureCause, list[FailureCause]]:
     """Return the cause of the most failures, and those of ``counts`` that it stands for."""
+    [(first, count)] = counts.most_common(1)
+    if first.step is not None and 2 * count > counts.total():  # Stray failures in other steps must not widen it.
+        return first, [first]
     steps: dict[int, set[str | None]] = {}
     for each in counts:
-        steps.setdefault(each.code, set()).add(selectable(each.step))
+        steps.setdefault(each.code, set()).add(each.step)
     members: dict[FailureCause, list[FailureCause]] = {}
     for each in counts:
         members.setdefault(each._replace(step=None) if varies(steps[each.code]) else each, []).append(each)

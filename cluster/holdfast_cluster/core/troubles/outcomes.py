@@ -14,7 +14,7 @@ from itertools import accumulate
 
 import msgspec
 
-from holdfast_cluster.core.troubles.causes import CAUSES_MAX, most_common, selectable
+from holdfast_cluster.core.troubles.causes import CAUSES_MAX, most_common
 from holdfast_partition_processor.model.action import InvocationTimed
 from holdfast_partition_processor.model.counts import REJECTION_CODES, FailureCause
 from holdfast_partition_processor.model.invocation import Invocation
@@ -71,7 +71,7 @@ class Outcomes:
             return
         cause, counted = cause or FailureCause(ended.failure.code), self._causes[name]
         has_room = cause in counted or len(counted) <= CAUSES_MAX**2  # The names of steps may hold ids.
-        cause = cause._replace(step=selectable(cause.step) if has_room else None)
+        cause = cause if has_room else cause._replace(step=None)
         counted[cause] += 1
         self._messages[name].pop(cause, None)
         self._messages[name][cause] = ended.failure.message[:MESSAGE_CHARACTERS_MAX]

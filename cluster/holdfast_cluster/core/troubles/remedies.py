@@ -9,14 +9,18 @@ which the webhook escapes for Slack.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from datetime import UTC, datetime
 
 from holdfast_cluster.core.troubles.outcomes import SLOT_MS
 from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.invocation_filter import quoted
 from holdfast_proto.namespaces import local_name
-from holdfast_proto.remedy import AUTO
+from holdfast_proto.remedy import AUTO, LATEST
 
+_FRAGILE = re.compile(r"[^\w .,:/()\[\]#+=-]|(?<= ) ")
+"""The characters of a step's name that a terminal, a chat message, a shell or LIKE could change or interpret."""
 _WITHOUT_REMEDY = (
     (pb.Trouble.PAUSED, pb.Trouble.BY_OPERATOR),
     (pb.Trouble.MOSTLY_FAILING, pb.Trouble.BAD_REQUESTS),
@@ -42,6 +46,13 @@ def remedy_for(cause: pb.Trouble | pb.Cause, invocation_id: str = "") -> pb.Reme
             return None
 
 
+def remedy_for_lost_deployment(deployment_id: str, spared: Iterable[bytes]) -> pb.Remedy:
+    """A recovery pauses invocations as a person does, so those that were held before it are left out by their ids."""
+    ids = ", ".join(quoted(encode_invocation_id(each)) for each in spared)
+    selection = pb.JobFilter(deployment=deployment_id, where=[f"id NOT IN ({ids})"] if ids else [])
+    return pb.Remedy(action=pb.Job.RESUME, filter=selection, deployment=LATEST)
+
+
 def selection_of(trouble: pb.Trouble) -> pb.JobFilter:
     """Return the filter for the invocations that have the cause of a handler's trouble."""
     conditions: list[str] = []
@@ -65,13 +76,12 @@ def selection_of(trouble: pb.Trouble) -> pb.JobFilter:
 def _last_failure(trouble: pb.Trouble) -> list[str]:
     conditions = [f"last_failure_error_code = '{trouble.failure_code}'"] if trouble.HasField("failure_code") else []
     if trouble.HasField("failed_step"):
-        comparison = _is_named(trouble.failed_step) if trouble.failed_step else "IS NULL"
-        conditions.append(f"last_failure_related_command_name {comparison}")
+        conditions.append(f"failed_step {_is_named(trouble.failed_step)}")
     return conditions
 
 
 def _is_named(step: str) -> str:
-    pattern = re.sub("[<>]", "_", step)  # as in <lambda>
+    pattern = _FRAGILE.sub("_", step)
     return f"= {quoted(step)}" if pattern == step else f"LIKE {quoted(pattern)}"
 
 

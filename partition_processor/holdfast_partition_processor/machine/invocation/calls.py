@@ -33,10 +33,12 @@ from holdfast_partition_processor.machine.invocation.queries import result_of
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.objects import locks
 from holdfast_partition_processor.machine.reset import earlier_runs, rerun
+from holdfast_partition_processor.machine.reset.failed_step import step_for_caller
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome
 from holdfast_partition_processor.model.event import SUBSCRIBER_CALLED
 from holdfast_partition_processor.model.failed_work import MessageKind, Unconsumed
+from holdfast_partition_processor.model.failures import CANCELLED, KILLED
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.release import (
     CLEANUP_FORMAT,
@@ -227,7 +229,7 @@ def _adopt(context: ApplyContext, update: InvocationUpdate, caller: bytes) -> In
     """
     if update.row.status is not Status.COMPLETED:
         update.save(context, update.row.status, by_id=caller)
-    elif update.row.failure in (lifecycle.KILLED, lifecycle.CANCELLED):
+    elif update.row.failure in (KILLED, CANCELLED):
         retention.purge(context, update)
         return None
     return update
@@ -295,7 +297,8 @@ def _subscribe(context: ApplyContext, update: InvocationUpdate, sink: c.Response
     """Send the invocation's result to ``sink``, immediately or when the invocation completes."""
     if update.row.status is Status.COMPLETED:
         result = _result(context, update)
-        context.respond(sink, result.value, result.failure, standing_work.for_sink(context, update.row, sink))
+        standing = standing_work.for_sink(context, update.row, sink)
+        context.respond(sink, result.value, result.failure, standing, step_for_caller(context, update.row))
         _note_failed_caller(context, update, sink)
     else:
         sharing.add_sink(context, update, sink)

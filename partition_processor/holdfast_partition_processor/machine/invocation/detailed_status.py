@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from holdfast_partition_processor.machine.gathering.members import was_superseded
-from holdfast_partition_processor.machine.invocation.lifecycle import CANCELLED, KILLED
+from holdfast_partition_processor.model.failures import CANCELLED, KILLED
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_proto.invocation_filter import DECISIONS, DETAILED_STATUSES, DetailedStatus
 

@@ -38,6 +38,7 @@ from holdfast_partition_processor.machine.journal import large_reads, list_reads
 from holdfast_partition_processor.machine.limits import hold_release, permits, retained_permits
 from holdfast_partition_processor.machine.limits.rules import changed_flow
 from holdfast_partition_processor.machine.objects import locks
+from holdfast_partition_processor.machine.reset.failed_step import step_for_caller
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import (
     AbortAttempt,
@@ -61,6 +62,7 @@ from holdfast_partition_processor.model.command import (
     WithdrawAttempt,
 )
 from holdfast_partition_processor.model.event import Origin
+from holdfast_partition_processor.model.failures import CANCELLED, KILLED
 from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.gathering import MemberPhase
 from holdfast_partition_processor.model.invocation import Invocation, LastFailure, Status, Waiting
@@ -78,12 +80,9 @@ from holdfast_partition_processor.model.spill import RecallInvocation, SpillAtte
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_partition_processor.model.trace import context_of
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.endings import CANCELLED_MESSAGE, KILLED_MESSAGE
 from holdfast_proto.framing import DETACHED_STEP_MS, HEADER_BYTES, MessageType, pack_header
 from holdfast_proto.namespaces import local_name
 
-CANCELLED = Failure(409, CANCELLED_MESSAGE)
-KILLED = Failure(409, KILLED_MESSAGE)
 EXPIRED = Failure(408, "expired: the invocation did not start within its time limit")
 _BEFORE_LOCK = frozenset({Status.SCHEDULED, Status.INBOXED})
 _IDLE = frozenset({Status.SUSPENDED, Status.PAUSED})
@@ -556,10 +555,8 @@ def finish(
     context.actions.append(
         InvocationTimed(row.target, context.now_ms - row.created_ms, is_fault, failure, is_withdrawn, row.id)
     )
-    for sink in row.sinks:
-        context.respond(
-            sink, value, failure, None if row.extras is None else standing_work.for_sink(context, row, sink)
-        )
+    if row.sinks:
+        _respond(context, update, value, failure)
     if row.cancelled_ms or (not by_end and row.commands > 1):
         sharing.leave_attached(context, update)
     if row.extras is not None and row.extras.updates:
@@ -592,6 +589,16 @@ def finish(
         retention.remove(context, update)
     if is_exclusive and row.status not in _BEFORE_LOCK:
         release_object(context, update.object, update.id)
+
+
+def _respond(context: ApplyContext, update: InvocationUpdate, value: bytes | None, failure: Failure | None) -> None:
+    row, step = update.row, ""
+    if failure is not None:
+        journal = {"journal_length": update.length, "journal_bytes": update.journal_bytes}
+        step = step_for_caller(context, replace(row, failure=failure, output_index=update.output_index, **journal))
+    for sink in row.sinks:
+        standing = None if row.extras is None else standing_work.for_sink(context, row, sink)
+        context.respond(sink, value, failure, standing, step)
 
 
 def waiting_update(context: ApplyContext, update_id: bytes) -> InvocationUpdate | None:

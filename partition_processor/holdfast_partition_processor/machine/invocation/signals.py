@@ -31,6 +31,7 @@ from holdfast_partition_processor.machine.objects import locks
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, SuspendAttempt
+from holdfast_partition_processor.model.failures import CANCELLED
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_partition_processor.model.release import (
     KEPT_CANCELLATIONS_FORMAT,
@@ -129,12 +130,12 @@ def apply_cancel(context: ApplyContext, command: c.Cancel) -> None:
         return
     if command.caller and _spares_shared_work(context, update, command):
         return
-    if members.withdraw(context, update.row, lifecycle.CANCELLED):
+    if members.withdraw(context, update.row, CANCELLED):
         context.reply(command.request, Outcome.IN_PROGRESS)
         return
     if lifecycle.is_unseen(context, update.row):
-        lifecycle.report_to_trace(context, update, lifecycle.CANCELLED)
-        lifecycle.finish(context, update, value=None, failure=lifecycle.CANCELLED)
+        lifecycle.report_to_trace(context, update, CANCELLED)
+        lifecycle.finish(context, update, value=None, failure=CANCELLED)
         context.reply(command.request, Outcome.DONE)
         return
     context.reply(command.request, Outcome.IN_PROGRESS)
@@ -162,7 +163,7 @@ def _spares_shared_work(context: ApplyContext, update: InvocationUpdate, command
     if not sharing.is_wanted(row, besides=caller):
         return False
     if not row.cancelled_ms:  # Otherwise the work is being undone, and the caller's saga must wait for that.
-        sharing.leave(context, update, caller, lifecycle.CANCELLED)
+        sharing.leave(context, update, caller, CANCELLED)
     return True
 
 

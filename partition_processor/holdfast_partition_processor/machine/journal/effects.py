@@ -45,6 +45,7 @@ from holdfast_partition_processor.machine.objects import locks
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import AbortAttempt, EffectsStored
+from holdfast_partition_processor.model.failures import CANCELLED
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_partition_processor.model.invocation import OWN_PROTOCOL, LastFailure, Status, Waiting
 from holdfast_partition_processor.model.release import ENDINGS_FORMAT, FRAME_FORMATS
@@ -241,8 +242,8 @@ def apply_attempt_failed(context: ApplyContext, command: c.AttemptFailed) -> Non
         stopping.abandon(context, update, last)
         return
     if update.row.cancelled_ms and lifecycle.is_unseen(context, update.row, attempt_was_unsent=not command.reached):
-        update.record(context, Status.COMPLETED, lifecycle.CANCELLED)
-        lifecycle.finish(context, update, value=None, failure=lifecycle.CANCELLED, attempt_was_unsent=True)
+        update.record(context, Status.COMPLETED, CANCELLED)
+        lifecycle.finish(context, update, value=None, failure=CANCELLED, attempt_was_unsent=True)
         return
     update.record(context, then, command.failure)
     match command.then:

@@ -33,6 +33,7 @@ from holdfast_partition_processor.machine.limits.recorded_holds import open_bloc
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import LimitWaited
+from holdfast_partition_processor.model.failures import PERMIT_WITHDRAWN
 from holdfast_partition_processor.model.flow import NO_LIMIT, Flow, Use
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_partition_processor.model.hold import FIRST_TICKET, HOLDS_MAX, INDEXES_MAX, Hold, HoldRequest
@@ -46,7 +47,6 @@ from holdfast_proto.namespaces import local_name
 from holdfast_proto.quantity import format_duration
 
 DEADLOCK = 508
-WITHDRAWN = c.Failure(409, "the handler has stopped waiting for the permit")
 TICKETS = b"hold tickets"
 """The counter in META from which a partition takes its tickets."""
 _COMPLETION = MessageType.ACQUIRE_PERMIT_COMPLETION
@@ -163,7 +163,7 @@ def release(context: ApplyContext, update: InvocationUpdate, message: pb.Release
         return
     if hold.index is None:
         hold_release.withdraw(context, update, hold)
-        _fail(context, update, hold.number, WITHDRAWN)
+        _fail(context, update, hold.number, PERMIT_WITHDRAWN)
         return
     awaited = tuple([step for step in message.awaited if not update.is_completed(context, step)])
     found = (callee_of(context.storage, update.id, number) for number in message.calls)

@@ -13,10 +13,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from holdfast_partition_processor.machine.invocation import lifecycle
-from holdfast_partition_processor.machine.limits import holds
 from holdfast_partition_processor.machine.reset.recorded_run import Entry, RecordedRun
 from holdfast_partition_processor.model.command import Failure
+from holdfast_partition_processor.model.failures import CANCELLED, KILLED, PERMIT_WITHDRAWN
 from holdfast_partition_processor.model.release import FAILURE_CAUSES_FORMAT
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType as M
@@ -45,7 +44,7 @@ def find_cause(run: RecordedRun, log_format: int) -> Cause:
         return Cause()
     guess = _guess(run, ending, failures)
     output = _output_marks(run)
-    if log_format < FAILURE_CAUSES_FORMAT or not output.HasField("cause") or ending == lifecycle.KILLED:
+    if log_format < FAILURE_CAUSES_FORMAT or not output.HasField("cause") or ending == KILLED:
         return guess
     return _recorded(run, ending, failures, output.cause, guess)
 
@@ -117,7 +116,7 @@ def _recorded(
 def _guess(run: RecordedRun, ending: Failure, failures: dict[Entry, Entry]) -> Cause:
     """Look for the messages of failed results in that of the run, or else take the last failure."""
     own_error = Cause(undo=run.undos[-1] if run.undos and run.row.output_index else None)
-    if ending == lifecycle.KILLED:  # A saga that was interrupted first finishes undoing.
+    if ending == KILLED:  # A saga that was interrupted first finishes undoing.
         is_cancelled = run.cancellation is not None and not run.unfinished(run.undos)
         return Cause(run.cancellation, is_certain=True) if is_cancelled else own_error
     for result, command in failures.items():
@@ -144,7 +143,7 @@ def _failures(run: RecordedRun) -> dict[Entry, Entry]:
 
 
 def _is_refused_permit(command: Entry, result: Entry) -> bool:
-    return command.code == M.ACQUIRE_PERMIT and result.message.failure.code != holds.WITHDRAWN.code
+    return command.code == M.ACQUIRE_PERMIT and result.message.failure.code != PERMIT_WITHDRAWN.code
 
 
 def _before_cancellation(run: RecordedRun, failures: dict[Entry, Entry]) -> list[Entry]:
@@ -152,7 +151,7 @@ def _before_cancellation(run: RecordedRun, failures: dict[Entry, Entry]) -> list
 
 
 def _is_cancelled(run: RecordedRun, ending: Failure) -> bool:
-    return run.cancellation is not None and (ending.code == lifecycle.CANCELLED.code or run.row.stop is not None)
+    return run.cancellation is not None and (ending.code == CANCELLED.code or run.row.stop is not None)
 
 
 def _has_gone_on(run: RecordedRun, began: Entry, ended: Entry) -> bool:

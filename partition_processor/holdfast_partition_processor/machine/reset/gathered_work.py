@@ -6,7 +6,7 @@ and a restart sends the calls again. A superseded call is never repeated, since 
 
 from __future__ import annotations
 
-from holdfast_partition_processor.machine.invocation.lifecycle import KILLED
+from holdfast_partition_processor.model.failures import KILLED
 from holdfast_partition_processor.model.gathering import MemberPhase
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_proto.identifiers import encode_invocation_id

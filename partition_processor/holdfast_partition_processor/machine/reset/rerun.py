@@ -11,9 +11,9 @@ from google.protobuf.message import DecodeError
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation import standing_work
-from holdfast_partition_processor.machine.invocation.lifecycle import KILLED
 from holdfast_partition_processor.machine.reset.earlier_runs import ENTRIES_MAX
 from holdfast_partition_processor.machine.reset.recorded_run import RecordedRun
+from holdfast_partition_processor.model.failures import KILLED
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.release import STANDING_WORK_FORMAT
 from holdfast_partition_processor.model.tables import TableReader

@@ -54,8 +54,9 @@ from holdfast_partition_processor.machine.reset.refusal import check_plan
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import DetachedStepsKilled, Outcome, StallChanged
+from holdfast_partition_processor.model.failures import KILLED
 from holdfast_partition_processor.model.invocation import Invocation, Reset, Status
-from holdfast_partition_processor.model.release import GONE_CALLEES_FORMAT, KEPT_FAILURES_FORMAT
+from holdfast_partition_processor.model.release import CALLEE_REMEDIES_FORMAT, GONE_CALLEES_FORMAT, KEPT_FAILURES_FORMAT
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id, seed_of
 
@@ -78,7 +79,7 @@ def apply_reset(context: ApplyContext, command: c.ResetInvocation) -> None:
         except ResetRefused as refused:
             context.reply(command.request, refused.outcome, refused.detail)
             return
-        _reset(context, old, plan, command.deployment, command.key, is_forced=command.force)
+        _reset(context, old, plan, command.deployment, command.key, is_forced=command.force, stays=command.stays)
         context.reply(command.request, Outcome.DONE)
 
 
@@ -97,7 +98,7 @@ def apply_reset_callee(context: ApplyContext, command: c.ResetCallee) -> None:
             context.respond(sink, value=None, failure=c.Failure(404, problem))
         return
     failure = callee.row.failure
-    if failure is not None and callee.row.by_id == command.caller and (sink is not None or failure == lifecycle.KILLED):
+    if failure is not None and callee.row.by_id == command.caller and (sink is not None or failure == KILLED):
         try:
             planner = Planner(context.storage, callee.row, context.now_ms, with_caller=True)
             plan = planner.plan(from_step="")
@@ -109,13 +110,31 @@ def apply_reset_callee(context: ApplyContext, command: c.ResetCallee) -> None:
                 standing = standing_work.for_sink(context, callee.row, sink)
                 context.respond(sink, value=None, failure=replace(failure, message=problem), standing_work=standing)
             return
-        _reset(context, callee, plan, deployment="", key=b"", is_forced=False)
+        deployment = _kept_deployment(context, callee.row, command.stays)
+        _reset(context, callee, plan, deployment, key=b"", is_forced=False, stays=command.stays)
     if sink is not None:
         context.send(c.Attach(command.id, sink, wait=True))
 
 
+def _kept_deployment(context: ApplyContext, row: Invocation, stays: c.Stays) -> str:
+    """Return the callee's deployment if it stays there, or an empty id for the latest one."""
+    own = (
+        handlers
+        for deployment, service, handlers in stays
+        if (deployment, service) == (row.deployment, row.target.service)
+    )
+    return row.deployment if context.format >= CALLEE_REMEDIES_FORMAT and row.target.handler in next(own, ()) else ""
+
+
 def _reset(
-    context: ApplyContext, old: InvocationUpdate, plan: ResetPlan, deployment: str, key: bytes, *, is_forced: bool
+    context: ApplyContext,
+    old: InvocationUpdate,
+    plan: ResetPlan,
+    deployment: str,
+    key: bytes,
+    *,
+    is_forced: bool,
+    stays: c.Stays,
 ) -> None:
     storage, row = context.storage, old.row
     is_paused = row.status is Status.PAUSED
@@ -178,7 +197,7 @@ def _reset(
     if row.list_bytes:
         list_reads.pin_copied(context, new)
     streams.rewind_for_reset(context, new, {each.message.result_completion_id for each in _finished_steps(plan)})
-    _await_results(context, new, plan)
+    _await_results(context, new, plan, stays if context.format >= CALLEE_REMEDIES_FORMAT else ())
     if row.awaits_events:
         _give_back_events(context, plan)
         waits.register_copied(context, row, new)
@@ -346,15 +365,15 @@ def _give_back_events(context: ApplyContext, plan: ResetPlan) -> None:
                 waits.give_back(context, run.row, wait.message, result.message.value.content, received_ms)
 
 
-def _await_results(context: ApplyContext, new: InvocationUpdate, plan: ResetPlan) -> None:
+def _await_results(context: ApplyContext, new: InvocationUpdate, plan: ResetPlan, stays: c.Stays) -> None:
     """Arrange for the reopened commands to get their results. The handler itself runs a step again.
 
     A run that stays cancelled does not reset the callees that it had called before it saw the cancellation."""
     run = plan.run
     cancelled, may_pause = run.cancelled_callees(plan.cut), context.format >= GONE_CALLEES_FORMAT
     for command in run.commands[: run.commands_before(plan.cut)]:
-        if command.code == M.ONE_WAY_CALL and run.row.failure == lifecycle.KILLED:
-            context.send(c.ResetCallee(decode_invocation_id(run.callee_of(command)), new.id))
+        if command.code == M.ONE_WAY_CALL and run.row.failure == KILLED:
+            context.send(c.ResetCallee(decode_invocation_id(run.callee_of(command)), new.id, stays=stays))
         elif command not in plan.reopened or command.code == M.RUN:
             continue
         elif command.code == M.CALL:
@@ -365,7 +384,7 @@ def _await_results(context: ApplyContext, new: InvocationUpdate, plan: ResetPlan
             if callee in cancelled or (plan.cancellations and command.index < run.reaction):
                 context.send(c.Attach(decode_invocation_id(callee), sink, wait=True, follows_reset=may_pause))
             else:
-                context.send(c.ResetCallee(decode_invocation_id(callee), new.id, sink))
+                context.send(c.ResetCallee(decode_invocation_id(callee), new.id, sink, stays))
         elif command.code == M.ATTACH_INVOCATION:
             commands.attach(context, new, command.message, follows_reset=may_pause and not run.found_nothing(command))
         elif command.code == M.SIGNAL_WORKFLOW:

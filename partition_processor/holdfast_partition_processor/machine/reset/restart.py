@@ -46,6 +46,7 @@ from holdfast_partition_processor.machine.reset.journal_copy import append_entri
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, StallChanged
+from holdfast_partition_processor.model.failures import KILLED
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.release import STABLE_REFERENCES_FORMAT
@@ -72,7 +73,7 @@ def lost_calls(storage: Storage, row: Invocation, keep_through: int) -> Iterator
     """
     sub = t.sortable_id(row.id)
     cancelled = storage.get(t.COMPLETED_COMMANDS, sub, signal_key(SIGNAL_CANCEL)) is not None
-    if not cancelled and row.failure != lifecycle.KILLED:
+    if not cancelled and row.failure != KILLED:
         return
     for _, frame in storage.scan(t.JOURNAL, sub, _INDEX_1, min(keep_through, COPIED_ENTRIES_MAX)):
         if HEADER.unpack_from(frame.raw)[0] == MessageType.CALL:

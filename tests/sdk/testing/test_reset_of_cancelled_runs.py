@@ -170,3 +170,12 @@ async def test_format_6_decides_as_replicas_of_that_release_do(monkeypatch: pyte
         await engine.signal(handle.id, "go", "")
         await engine.settle()
         assert ledger[-1] == "charge"
+
+
+async def test_the_reset_of_a_run_that_has_ended_as_cancelled_says_so() -> None:
+    async with Engine([shop]) as engine:
+        handle = await paused_after(engine, "client")
+        bugs.clear()
+        await handle.resume()
+        await engine.settle()
+        assert "was cancelled" in str((await handle.reset(force=True, dry_run=True)).warnings)

@@ -23,6 +23,7 @@ from typing import NamedTuple, Protocol
 
 from holdfast_partition_processor.invoker.host import Sessions
 from holdfast_partition_processor.invoker.lanes import Lane, LaneOrder
+from holdfast_partition_processor.invoker.move_budget import MoveBudget
 from holdfast_partition_processor.invoker.outcomes import Outcomes
 from holdfast_partition_processor.invoker.version_health import VersionHealth
 from holdfast_proto import endpoint_pb2 as ep
@@ -88,6 +89,7 @@ class AppCapacity:
         """By service. No service without a gate is listed."""
         self.health = VersionHealth()
         self.outcomes = Outcomes()
+        self.moves = MoveBudget()
         self._sessions = sessions
         self._order = LaneOrder()
         self._timer: asyncio.TimerHandle | None = None

@@ -27,6 +27,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, ResolvedHandler
+from holdfast_partition_processor.invoker.absence import Absence
 from holdfast_partition_processor.invoker.app_capacity import AppCapacity, Gate, GateKey
 from holdfast_partition_processor.invoker.attempt import QUEUED, WAITING, Attempt
 from holdfast_partition_processor.invoker.attempt_opening import handler_of, is_in_ramp
@@ -34,6 +35,7 @@ from holdfast_partition_processor.invoker.fair_queue import Backlog
 from holdfast_partition_processor.invoker.fallback import Fallback
 from holdfast_partition_processor.invoker.host import InvokerHost
 from holdfast_partition_processor.invoker.lanes import Lane, LaneKey, LaneOrder, lane_key
+from holdfast_partition_processor.invoker.paced_lanes import PacedLanes
 from holdfast_partition_processor.invoker.stored_queues import REQUEUED_AT_ONCE, StoredQueues, StoredReading
 from holdfast_partition_processor.machine.invocation.lifecycle import EXPIRED
 from holdfast_partition_processor.machine.invocation.stopping import deadline_failure
@@ -51,6 +53,8 @@ from holdfast_proto.session import Session
 
 WITHDRAWN_AT_ONCE = 1_024
 """Most attempts withdrawn in one loop iteration because they have expired or come under a new limit."""
+UNCHECKED_STARTS = 8
+"""After this many starts in a row, `advance` checks that each further lane's app is up; see `paced_lanes`."""
 FIRST_CHOICE_MS = 50
 """How long only the version in use may invite an attempt. A gate alone does not show that it has no room."""
 
@@ -83,6 +87,7 @@ class AttemptQueue:
         catalog: Callable[[], Catalog],
         capacity: AppCapacity,
         fallback: Fallback,
+        absence: Absence,
         stored: StoredQueues,
         attempts: Mapping[bytes, Attempt],
         next_service: Callable[[Collection[str]], str],
@@ -97,8 +102,9 @@ class AttemptQueue:
         self.namespace_backlogs = Counter[str]()
         self.may_expire = False
         """Whether any attempt of this term has had an expiry or a deadline. Until then `expire_unsent` has no work."""
+        self.paced = PacedLanes(absence, capacity.moves, self._start_paced)
         self._lanes: dict[LaneKey, Lane] = {}
-        self._gates: dict[Lane, Gate] = {}  # For the lanes that are not in `waiting`.
+        self._gates: dict[Lane, Gate] = {}  # For the lanes that are neither in `waiting` nor paced.
         self._order = LaneOrder()
         self._next_service = next_service
         self._host = host
@@ -152,6 +158,9 @@ class AttemptQueue:
         if gate is not None:
             self._capacity.leave(gate, lane)
             return
+        if lane in self.paced.lanes:
+            del self.paced.lanes[lane]
+            return
         del self.waiting[service][lane]
         if not self.waiting[service]:
             del self.waiting[service]
@@ -163,7 +172,7 @@ class AttemptQueue:
         if self._is_advancing:
             return
         self._is_advancing = True
-        withdrawn = 0
+        withdrawn = taken = 0
         try:
             while (ready := self._ready_services()) and self._has_slot(service := self._next_service(ready)):
                 lanes = self.waiting[service] = self.waiting.pop(service)
@@ -172,11 +181,21 @@ class AttemptQueue:
                     self._stop_waiting(lane)
                     self._gates[lane] = gate
                     self._capacity.join(gate, lane, self)
+                elif (taken := taken + 1) > UNCHECKED_STARTS and not self.paced.is_app_up(lane):
+                    self._stop_waiting(lane)
+                    self.paced.add(lane)
                 elif not self._start_first(lane, None) and (withdrawn := withdrawn + 1) == WITHDRAWN_AT_ONCE:
                     asyncio.get_running_loop().call_soon(self.advance)
                     break
         finally:
             self._is_advancing = False
+
+    def _start_paced(self, lane: Lane) -> None:
+        service = lane.key.service
+        if self._has_slot(service) and not self._awaits_log(service) and not self._capacity.find(self.gate_of(lane)):
+            self._start_first(lane, None)
+        else:
+            self.release(lane)
 
     def _ready_services(self) -> Collection[str]:
         return [each for each in self.waiting if not self._awaits_log(each)] if self._requeuing else self.waiting

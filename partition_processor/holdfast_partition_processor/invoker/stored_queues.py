@@ -15,12 +15,14 @@ recalled once: their attempts fail, which releases their permits and lets them m
 Calls that come under a new limit, as when their service is paused, pass through the head to that limit's queue, which
 is in the tables too. They do so in small batches.
 
+Recalls count against the node's `move_budget`, except for those that replace attempts which an app has served. So the
+budget slows down no app, however fast it is.
+
 Nothing is counted until a queue grows long, so short queues cost nothing here.
 """
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
@@ -33,9 +35,11 @@ from holdfast_partition_processor.invoker.absence import Absence, Destination
 from holdfast_partition_processor.invoker.attempt import QUEUED, Attempt
 from holdfast_partition_processor.invoker.attempt_opening import is_in_ramp
 from holdfast_partition_processor.invoker.host import InvokerHost
+from holdfast_partition_processor.invoker.move_budget import Done, MoveBudget
 from holdfast_partition_processor.machine.invocation import spills
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import CallSpilled
+from holdfast_partition_processor.model.flow import LOW_PRIORITY_INTERVAL
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.spill import (
     QueueName,
@@ -99,6 +103,7 @@ class StoredQueues:
         absence: Absence,
         attempts: Mapping[bytes, Attempt],
         head_calls_max: int,
+        budget: MoveBudget,
     ) -> None:
         self.heads: dict[QueueName, _Head] = {}
         """Empty while no queue is long. Otherwise `count` and `discard` must be called for each queued attempt."""
@@ -107,7 +112,8 @@ class StoredQueues:
         self._absence = absence
         self._attempts = attempts
         self._calls_max = head_calls_max
-        self._loop = asyncio.get_running_loop()
+        self._budget = budget
+        self._served = Counter[str]()  # By service, the attempts that apps have served since the last refill.
         self._is_serving = False
         self._counted: dict[Attempt, tuple[_Head, bytes]] = {}
         self._due: dict[_Head, None] = {}  # The heads that the next refill looks at.
@@ -156,6 +162,10 @@ class StoredQueues:
             head, key = counted
             if _decrement(head.queued, key) <= head.refill_at:
                 self._request_refill(head)
+
+    def served(self, service: str) -> None:
+        """Count an attempt that has ended at its app."""
+        self._served[service] += 1
 
     def _head(self, name: QueueName) -> _Head:
         head = self.heads.get(name)
@@ -232,30 +242,49 @@ class StoredQueues:
         self._due[head] = None
         if not self._is_refilling:
             self._is_refilling = True
-            self._loop.call_soon(self._refill)  # Later, so that the tables are not ahead of the actions.
+            self._budget.request(self._refill)  # It runs later, when the tables are not ahead of the actions.
 
-    def _refill(self) -> None:
+    def _refill(self, allowance: int, done: Done) -> None:
         """Submit one batch of recalls. The next follows when it is applied, so no call is recalled twice."""
         self._recalling = {}
         recalls: list[_Recall] = []
-        while self._is_serving and self._due and len(recalls) < RECALLED_AT_ONCE:
-            head = next(iter(self._due))
+        for head, calls_max in self._divide(allowance) if self._is_serving else ():
+            if len(recalls) >= RECALLED_AT_ONCE:
+                break
             del self._due[head]
-            recalls += self._recalls_for(head)
+            recalls += self._recalls_for(head, calls_max)
         for _, head, command in sorted(recalls, key=lambda each: each.rank):  # Free slots are taken in this order.
-            if not self._submit(command, self._recall_applied):
+            if not self._submit(command, partial(self._recall_applied, done)):
                 break  # `review` tries again.
             self._recalling[command.id] = head
             self._due[head] = None  # The call may start at once, or wait for a permit, and leave its place free.
         self._unapplied = len(self._recalling)
         self._is_refilling = self._unapplied > 0
+        if not self._is_refilling:
+            done()
 
-    def _recall_applied(self) -> None:
+    def _divide(self, allowance: int) -> list[tuple[_Head, int]]:
+        """Return the heads that are due, each with its most recalls. Lower priorities get their share of the starts."""
+        by_service: dict[str, list[_Head]] = {}
+        for head in self._due:
+            if self._stored(head).length:
+                by_service.setdefault(head.name.service, []).append(head)
+        parts = dict.fromkeys(self._due, 0)
+        for service, heads in by_service.items():
+            calls = allowance // len(by_service) + self._served.pop(service, 0)
+            first = min(head.name.priority for head in heads)
+            weights = {head: LOW_PRIORITY_INTERVAL - 1 if head.name.priority == first else 1 for head in heads}
+            total = sum(weights.values())
+            parts |= {head: max(1, calls * weight // total) for head, weight in weights.items()}
+        return list(parts.items())
+
+    def _recall_applied(self, done: Done) -> None:
         self._unapplied -= 1
         if not self._unapplied:
-            self._loop.call_soon(self._refill)
+            self._budget.request(self._refill)
+            done()
 
-    def _recalls_for(self, head: _Head) -> Iterator[_Recall]:
+    def _recalls_for(self, head: _Head, calls_max: int) -> Iterator[_Recall]:
         stored, tables = self._stored(head), self._host.tables
         if not stored.length:
             head.is_absent = False
@@ -268,12 +297,12 @@ class StoredQueues:
             return
         share = max(1, self._calls_max // max(len(head.queued), stored.keys))
         head.refill_at = share // 2
-        keys_max, per_key_max = None, share
         if self._needs_permits(head):
-            keys_max, per_key_max = REQUEUED_AT_ONCE, max(1, REQUEUED_AT_ONCE // stored.keys)
-        for key, room in islice(self._keys_with_room(head, share), keys_max):
+            calls_max = min(calls_max, REQUEUED_AT_ONCE)
+        keys = list(islice(self._keys_with_room(head, share), calls_max))
+        for key, room in keys:
             for position, (ready_ms, call) in enumerate(
-                spills.read_calls(tables, head.id, key, min(room, per_key_max))
+                spills.read_calls(tables, head.id, key, min(room, calls_max // len(keys)))
             ):
                 command = RecallInvocation(call, destination.successor, head.name.deployment)
                 yield _Recall((head.name.priority, position, ready_ms), head, command)

@@ -13,6 +13,7 @@ from holdfast_cluster.admin.waits.causes import causes_of
 from holdfast_cluster.admin.waits.questions import Replicas
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.health import EndpointHealth
+from holdfast_partition_processor.invoker.app_capacity import AppCapacity
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.invoker.stored_queues import REQUEUED_AT_ONCE
@@ -52,8 +53,8 @@ class Site(Fixture):
 
     is_stopping = False
 
-    def __init__(self, head=HEAD) -> None:
-        self.head = head
+    def __init__(self, head=HEAD, slots=1, capacity=None) -> None:
+        self.head, self.slots, self.capacity = head, slots, capacity or AppCapacity(self)
         self.app, self.is_up, self.sent = Process(), True, 0
         self.catalog = Catalog.of([deployment(ADDRESS)])
         self._on_return = []
@@ -62,8 +63,8 @@ class Site(Fixture):
 
     def duties(self, processor):
         def invoker(host):
-            options = InvokerOptions(concurrent_attempts_max=1, head_calls_max=self.head, tick_seconds=3_600)
-            self.invoker = Invoker(host, self, lambda: self.catalog, options, endpoints=self)
+            options = InvokerOptions(concurrent_attempts_max=self.slots, head_calls_max=self.head, tick_seconds=3_600)
+            self.invoker = Invoker(host, self, lambda: self.catalog, options, capacity=self.capacity, endpoints=self)
             return self.invoker
 
         return LeaderDuties(processor, invoker=invoker, courier=lambda *_: None)

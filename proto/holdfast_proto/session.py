@@ -356,8 +356,8 @@ class Session(Flow):
         """`Drain.is_last`, as the node has last sent it."""
         self.on_drain: Callable[[], None] | None = None
         """Called when `peer_is_draining` becomes true. Without it, a drain is an unexpected frame."""
-        self.announced: set[tuple[str, str]] = set()
-        """At a node: the services and handlers for which it has sent Waiting, and expects an Invite."""
+        self.announced: dict[tuple[str, str], Sequence[int]] = {}
+        """At a node: the counts of its last Waiting, for each service and handler for which it expects an Invite."""
         self.on_invite: Callable[[ep.Invite], None] | None = None
         """Called with each Invite. Without it, that is an unexpected frame."""
         self.on_waiting: Callable[[ep.Waiting], None] | None = None

@@ -4,8 +4,8 @@ Attempts are sent without asking until an app hands one back, reports that it is
 handler has a *gate* at that address, where its lanes wait until they are empty::
 
     node                                    each process of the app
-    Waiting(handler) ─────────────────────▶ remembers the node, and serves the waiting ones in turn
-                     ◀───────────────────── Invite(handlers, count), when it has capacity
+    Waiting(handler, counts) ─────────────▶ remembers the node, and serves the nodes by priority and in turn
+                     ◀───────────────────── Invite(handlers, count, priorities), when it has capacity
     up to count attempts, Invite(answer) ─▶ forgets the node if nothing waits there any more
 
 An invitation is used at once or not at all, so an idle node never holds capacity that another one needs. During a
@@ -18,6 +18,7 @@ whose number doubles until it hands one back.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Collection, Container, Iterable, Sequence
 from functools import partial
 from typing import NamedTuple, Protocol
 
@@ -26,6 +27,7 @@ from holdfast_partition_processor.invoker.lanes import Lane, LaneOrder
 from holdfast_partition_processor.invoker.move_budget import MoveBudget
 from holdfast_partition_processor.invoker.outcomes import Outcomes
 from holdfast_partition_processor.invoker.version_health import VersionHealth
+from holdfast_partition_processor.model.flow import PRIORITY_DEFAULT, PRIORITY_LAST
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import HAND_BACK_SECONDS, MessageType, encode_frame
 from holdfast_proto.namespaces import local_name, namespace_of, qualify
@@ -37,6 +39,9 @@ PROBE_SECONDS = 2 * HAND_BACK_SECONDS
 """The pause after a probe of an HTTP endpoint, in which a full one hands the attempt back."""
 STARTED_AT_ONCE = 1_024
 """Most attempts that one invitation or probe starts, because that delays everything else on the event loop."""
+PRIORITIES = range(PRIORITY_LAST + 1)
+_DEFAULT_COUNTS = tuple(STARTED_AT_ONCE if each == PRIORITY_DEFAULT else 0 for each in PRIORITIES)
+"""Stands for any number of attempts of the default priority, so that a queue without priorities needs no updates."""
 
 
 class GateKey(NamedTuple):
@@ -54,9 +59,9 @@ class LaneOwner(Protocol):
     def overflow_of(self, lane: Lane) -> str | None:
         """Return the address of another version whose processes may invite the lane's attempts now, if there is one."""
 
-    def start_next(self, lane: Lane, session: Session | None) -> bool:
-        """Start the lane's next attempt, on ``session`` if one is given. Return False if none was started; the lane
-        then has left its gate, or has become shorter."""
+    def start_next(self, lane: Lane, session: Session | None, priority: int | None) -> bool:
+        """Start the lane's next attempt, on ``session`` and of ``priority`` if those are given. Return False if none
+        was started; the lane then has left its gate, or has become shorter."""
 
     def release(self, lane: Lane) -> None:
         """Let the lane wait for slots alone, because it has left its gate."""
@@ -91,7 +96,7 @@ class AppCapacity:
         self.outcomes = Outcomes()
         self.moves = MoveBudget()
         self._sessions = sessions
-        self._order = LaneOrder()
+        self._orders = {priority: LaneOrder(priority) for priority in (None, *PRIORITIES)}
         self._timer: asyncio.TimerHandle | None = None
 
     def find(self, key: GateKey | None) -> Gate | None:
@@ -133,40 +138,62 @@ class AppCapacity:
             if not self.gates[gate.key.service]:
                 del self.gates[gate.key.service]
 
-    def _announce(self, gate: Gate) -> None:
-        """Tell the processes that don't know it yet that attempts wait for them."""
+    def _announce(self, gate: Gate, *, updates: bool = False) -> None:
+        """Tell the processes that don't know it yet that attempts wait for them. With ``updates``, also correct the
+        counts that the others have. Doing so for each attempt would cost a message to each process."""
         overflows = {owner.overflow_of(lane) for lane, owner in gate.lanes.items()}
+        name = (gate.key.service, gate.key.handler)
         for address in (gate.key.address, *filter(None, overflows)):
-            self._announce_at(address, gate.key.service, gate.key.handler)
+            able = (each for each in self._accepting(address) if each.peer.invitations and each.has_capacity)
+            if sessions := [each for each in able if updates or name not in each.announced]:
+                self._send_counts(sessions, address, *name)
 
-    def _announce_at(self, address: str, service: str, handler: str) -> None:
-        for session in self._accepting(address):
-            if session.peer.invitations and session.has_capacity and (service, handler) not in session.announced:
-                session.announced.add((service, handler))
+    def _send_counts(self, sessions: Iterable[Session], address: str, service: str, handler: str) -> None:
+        counts = _counts_of(_lanes_at(self._gates_of(service, (handler,)), address))
+        for session in sessions:
+            if session.announced.get((service, handler)) != counts:
+                session.announced[service, handler] = counts
                 session.on_invite = partial(self._on_invite, address, namespace_of(service), session)
-                waiting = ep.Waiting(service=local_name(service), handler=handler)
+                waiting = ep.Waiting(service=local_name(service), handler=handler, counts=counts)
                 session.put(0, encode_frame(MessageType.WAITING, waiting.SerializeToString()))
+
+    def _gates_of(self, service: str, handlers: Container[str]) -> list[Gate]:
+        return [gate for key, gate in sorted(self.gates.get(service, {}).items()) if key.handler in handlers]
 
     def _on_invite(self, address: str, namespace: str, session: Session, invite: ep.Invite) -> None:
         service = qualify(namespace, invite.service)
         wanted = 0 if session.peer_is_draining else min(invite.count, STARTED_AT_ONCE)
-        handlers = set(invite.handlers)
-        gates = [gate for key, gate in sorted(self.gates.get(service, {}).items()) if key.handler in handlers]
-        count = self._start(gates, address, wanted, session)
-        waiting = sorted({gate.key.handler for gate in gates if gate.lanes_for(address)}) if count else []
-        session.announced.difference_update((service, each) for each in invite.handlers if each not in waiting)
+        gates = self._gates_of(service, set(invite.handlers))
+        priorities = [each for each in invite.priorities[: len(PRIORITIES)] if each in PRIORITIES]
+        count = self._start(gates, address, wanted, session, priorities)
+        # A process that got nothing would ask again at once. That helps only if it has asked for the wrong priorities.
+        may_ask_again = count or (priorities and _first_waiting(priorities, _lanes_at(gates, address)) is None)
+        waiting = sorted({gate.key.handler for gate in gates if gate.lanes_for(address)}) if may_ask_again else []
+        for handler in set(invite.handlers).difference(waiting):
+            session.announced.pop((service, handler), None)
+        for handler in waiting:
+            self._send_counts((session,), address, service, handler)
         answer = ep.Invite(service=invite.service, handlers=waiting, count=count)
         session.put(0, encode_frame(MessageType.INVITE, answer.SerializeToString()))
 
-    def _start(self, gates: list[Gate], address: str, wanted: int, session: Session | None) -> int:
-        """Start up to ``wanted`` of the attempts that wait at ``gates`` for ``address``, and return their number."""
-        count = 0
+    def _start(
+        self, gates: list[Gate], address: str, wanted: int, session: Session | None, priorities: Sequence[int] = ()
+    ) -> int:
+        """Start up to ``wanted`` of the attempts that wait at ``gates`` for ``address``, and return their number.
+
+        ``priorities`` are those of an `Invite`."""
+        count, priority = 0, None
         for _ in range(STARTED_AT_ONCE):
-            lanes = {lane: owner for gate in gates for lane, owner in gate.lanes_for(address).items()}
-            if count == wanted or not lanes or (session is not None and not session.has_capacity):
+            if count == wanted or (session is not None and not session.has_capacity):
                 break
-            lane = self._order.choose(lanes)
-            count += lanes[lane].start_next(lane, session)
+            lanes = _lanes_at(gates, address)
+            if priorities:
+                priority = _first_waiting(priorities, lanes)
+                lanes = {lane: owner for lane, owner in lanes.items() if priority is not None and lane.counts[priority]}
+            if not lanes:
+                break
+            lane = self._orders[priority].choose(lanes)
+            count += lanes[lane].start_next(lane, session, priority)
         return count
 
     def _poll(self) -> None:
@@ -187,10 +214,10 @@ class AppCapacity:
             self._timer = None
 
     def _check_sessions(self, gate: Gate) -> None:
-        """Announce the gate to new processes. Remove it if invitations won't come, or not from all processes."""
+        """Keep all processes informed of the gate. Remove it if invitations won't come, or not from all processes."""
         sessions = self._accepting(gate.key.address)
         if sessions and all(each.peer.invitations and not each.exhausted for each in sessions):
-            self._announce(gate)
+            self._announce(gate, updates=True)
         else:
             self._remove(gate)
             self._release(gate, list(gate.lanes))
@@ -199,3 +226,20 @@ class AppCapacity:
         for lane in lanes:
             if lane in gate.lanes:  # Starting the attempts of one lane may empty another.
                 gate.lanes[lane].release(lane)
+
+
+def _lanes_at(gates: list[Gate], address: str) -> dict[Lane, LaneOwner]:
+    if len(gates) == 1:
+        return gates[0].lanes_for(address)
+    return {lane: owner for gate in gates for lane, owner in gate.lanes_for(address).items()}
+
+
+def _first_waiting(priorities: Sequence[int], lanes: Collection[Lane]) -> int | None:
+    return next((each for each in priorities if any(lane.counts[each] for lane in lanes)), None)
+
+
+def _counts_of(lanes: Collection[Lane]) -> tuple[int, ...]:
+    """Return `Waiting.counts`."""
+    if all(lane.counts[PRIORITY_DEFAULT] == lane.length for lane in lanes):
+        return _DEFAULT_COUNTS
+    return tuple(min(STARTED_AT_ONCE, sum(lane.counts[each] for lane in lanes)) for each in PRIORITIES)

@@ -141,10 +141,10 @@ class AttemptQueue:
     def discard(self, attempt: Attempt) -> None:
         """Stop counting a queued attempt, because it starts or is abandoned."""
         lane, place = self._lanes[lane_key(attempt)], attempt.place
-        lane.discard()
+        assert place is not None
+        lane.discard(place.priority)
         if self._stored.heads:
             self._stored.discard(attempt)
-        assert place is not None
         if place.is_new_work:
             self.backlogs[lane.key.service].remove(place.priority, place.key)
             self.namespace_backlogs[namespace_of(lane.key.service)] -= 1
@@ -209,9 +209,9 @@ class AttemptQueue:
         self._stored.review()
         self.advance()
 
-    def _start_first(self, lane: Lane, session: Session | None) -> bool:
+    def _start_first(self, lane: Lane, session: Session | None, priority: int | None = None) -> bool:
         """Start or withdraw the lane's next attempt. Return whether it was started."""
-        attempt = lane.take()
+        attempt = lane.take(priority)
         if self.expire(attempt) or self._requeue(attempt):
             return False
         self.discard(attempt)
@@ -232,10 +232,10 @@ class AttemptQueue:
         assert place is not None
         return previous.deployment.address if self._host.now_ms() >= place.ready_ms + FIRST_CHOICE_MS else None
 
-    def start_next(self, lane: Lane, session: Session | None) -> bool:
+    def start_next(self, lane: Lane, session: Session | None, priority: int | None) -> bool:
         service = lane.key.service
         if self._has_slot(service) and not self._awaits_log(service) and self.gate_of(lane) == self._gates[lane].key:
-            return self._start_first(lane, session)
+            return self._start_first(lane, session, priority)
         self.release(lane)
         return False
 

@@ -53,15 +53,14 @@ class FairQueue(Generic[T]):
         if has_turn:
             by_key.move_to_end(key, last=False)
 
-    def peek(self) -> T:
-        """Return the item that is next unless a lower one gets its turn. The queue must not be empty."""
-        group = next(iter(self._groups[min(self._groups)].values()))
+    def peek(self, priority: int | None = None) -> T:
+        """Return the next item of a priority, by default the highest. There must be one."""
+        group = next(iter(self._groups[min(self._groups) if priority is None else priority].values()))
         return (group.preferred or group.others)[0][-1]
 
-    @property
-    def has_keys(self) -> bool:
-        """Whether items of the highest priority have fairness keys. The queue must not be empty."""
-        return any(self._groups[min(self._groups)])
+    def has_keys(self, priority: int | None = None) -> bool:
+        """Return whether the items of a priority, by default the highest, have fairness keys. There must be some."""
+        return any(self._groups[min(self._groups) if priority is None else priority])
 
     def earliest(self, counts: Callable[[T], bool]) -> T:
         """Return the item that is first in ``order`` among those that ``counts``. There must be one."""
@@ -74,12 +73,13 @@ class FairQueue(Generic[T]):
 
         return min(candidates())[-1]
 
-    def take(self) -> T:
-        """Remove and return the next item. The queue must not be empty."""
-        self._taken += 1
-        priority, *lower = sorted(self._groups)
-        if lower and self._taken % LOW_PRIORITY_INTERVAL == 0:
-            priority = lower[self._taken // LOW_PRIORITY_INTERVAL % len(lower)]
+    def take(self, priority: int | None = None) -> T:
+        """Remove and return the next item, or the next of one priority. There must be one."""
+        if priority is None:
+            self._taken += 1
+            priority, *lower = sorted(self._groups)
+            if lower and self._taken % LOW_PRIORITY_INTERVAL == 0:
+                priority = lower[self._taken // LOW_PRIORITY_INTERVAL % len(lower)]
         by_key = self._groups[priority]
         key, group = by_key.popitem(last=False)
         item = group.take()

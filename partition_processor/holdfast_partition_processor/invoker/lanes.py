@@ -5,12 +5,14 @@ Attempts wait by handler, so that a handler for which the app has no capacity ho
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection
+from operator import methodcaller
 from typing import NamedTuple
 
 from holdfast_partition_processor.invoker.attempt import QUEUED, Attempt
 from holdfast_partition_processor.invoker.fair_queue import FairQueue
-from holdfast_partition_processor.model.flow import LOW_PRIORITY_INTERVAL
+from holdfast_partition_processor.model.flow import LOW_PRIORITY_INTERVAL, PRIORITY_LAST
 
 
 class LaneKey(NamedTuple):
@@ -42,13 +44,15 @@ def _is_queued(attempt: Attempt) -> bool:
 class Lane:
     """Attempts in the order in which they start. One that is abandoned stays in memory until it is next."""
 
-    __slots__ = ("_queue", "key", "length", "passed_over")
+    __slots__ = ("_queue", "counts", "key", "length", "passed_over")
 
     def __init__(self, key: LaneKey) -> None:
         self.key = key
         self.length = 0
-        self.passed_over = 0
-        """How often in a row `LaneOrder` has chosen another lane."""
+        self.counts = [0] * (PRIORITY_LAST + 1)
+        """The length by priority."""
+        self.passed_over = defaultdict[int | None, int](int)
+        """By the priority of a `LaneOrder`, how often in a row that has chosen another lane."""
         self._queue = FairQueue[Attempt]()
 
     def add(self, attempt: Attempt, *, returns: bool) -> None:
@@ -60,14 +64,16 @@ class Lane:
             attempt, place.priority, place.key, preferred=not place.is_new_work, order=order, has_turn=returns
         )
         self.length += 1
+        self.counts[place.priority] += 1
 
-    def discard(self) -> None:
+    def discard(self, priority: int) -> None:
         """Stop counting an attempt that was taken or abandoned."""
         self.length -= 1
+        self.counts[priority] -= 1
 
-    def take(self) -> Attempt:
-        """Return the next attempt, for which `discard` must follow. The lane must not be empty."""
-        while not _is_queued(attempt := self._queue.take()):
+    def take(self, priority: int | None = None) -> Attempt:
+        """Return the next attempt, or the next of one priority. There must be one, and `discard` must follow."""
+        while not _is_queued(attempt := self._queue.take(priority)):
             continue
         return attempt
 
@@ -76,9 +82,14 @@ class Lane:
         """The attempt that is next by priority. It may have been abandoned."""
         return self._queue.peek()
 
-    @property
-    def has_fairness_keys(self) -> bool:
-        return self._queue.has_keys
+    def rank(self, priority: int | None) -> tuple[int, bool, int, int]:
+        """Return what orders the next attempt, or the next of one priority, among those of other lanes."""
+        attempt = self._queue.peek(priority)
+        assert attempt.place is not None
+        return attempt.place.priority, attempt.place.is_new_work, attempt.place.ready_ms, attempt.sequence
+
+    def has_fairness_keys(self, priority: int | None) -> bool:
+        return self._queue.has_keys(priority)
 
     @property
     def oldest_ms(self) -> int:
@@ -95,33 +106,29 @@ class LaneOrder:
     starves, one choice in `LOW_PRIORITY_INTERVAL` goes to a lane that has been passed over in all the others.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, priority: int | None = None) -> None:
+        """With ``priority``, only attempts of that priority count, and each lane must have some."""
+        self._priority = priority
         self._choices_by_rank = 0  # Since a lane was last chosen for its wait.
 
     def choose(self, lanes: Collection[Lane]) -> Lane:
-        chosen = next(iter(lanes)) if len(lanes) == 1 else self._starving(lanes) or _first(lanes)
+        chosen = next(iter(lanes)) if len(lanes) == 1 else self._starving(lanes) or self._first(lanes)
         for lane in lanes:
-            lane.passed_over += 1
-        chosen.passed_over = 0
+            lane.passed_over[self._priority] += 1
+        chosen.passed_over[self._priority] = 0
         return chosen
 
     def _starving(self, lanes: Collection[Lane]) -> Lane | None:
         if self._choices_by_rank >= LOW_PRIORITY_INTERVAL - 1:
-            lane = max(lanes, key=lambda lane: lane.passed_over)
-            if lane.passed_over >= LOW_PRIORITY_INTERVAL - 1:
+            lane = max(lanes, key=lambda lane: lane.passed_over[self._priority])
+            if lane.passed_over[self._priority] >= LOW_PRIORITY_INTERVAL - 1:
                 self._choices_by_rank = 0
                 return lane
         self._choices_by_rank += 1
         return None
 
-
-def _first(lanes: Collection[Lane]) -> Lane:
-    if any(lane.has_fairness_keys for lane in lanes):
-        return min(lanes, key=lambda lane: (_rank(lane)[0], -lane.passed_over))
-    return min(lanes, key=_rank)
-
-
-def _rank(lane: Lane) -> tuple[int, bool, int, int]:
-    attempt = lane.first
-    assert attempt.place is not None
-    return attempt.place.priority, attempt.place.is_new_work, attempt.place.ready_ms, attempt.sequence
+    def _first(self, lanes: Collection[Lane]) -> Lane:
+        priority = self._priority
+        if any(lane.has_fairness_keys(priority) for lane in lanes):
+            return min(lanes, key=lambda lane: (lane.rank(priority)[0], -lane.passed_over[priority]))
+        return min(lanes, key=methodcaller("rank", priority))

@@ -12,12 +12,12 @@ import msgspec
 
 from holdfast_partition_processor.model.gathering import GatherRule
 from holdfast_partition_processor.model.hold import HoldRequest
+from holdfast_proto import framing
 
 PRIORITY_FIRST, PRIORITY_DEFAULT, PRIORITY_LAST = 1, 3, 5
 PRIORITY_RESUMED = 0
 """The priority of an invocation that has already run. It precedes all other priorities."""
-LOW_PRIORITY_INTERVAL = 10
-"""One in this many permits goes to a lower priority, so that no call starves."""
+LOW_PRIORITY_INTERVAL = framing.LOW_PRIORITY_INTERVAL
 AT_ONCE_MAX = RATE_MAX = 1_000_000_000
 PERIOD_MS_MAX = 31 * 86_400_000
 UNLIMITED_AT_ONCE, UNLIMITED_RATE = AT_ONCE_MAX, (RATE_MAX, 1)

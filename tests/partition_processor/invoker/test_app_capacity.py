@@ -16,6 +16,7 @@ from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.model.action import StartAttempt, SuspendAttempt
 from holdfast_partition_processor.model.command import Effects, HttpEndpoint, Pause, WithdrawAttempt
+from holdfast_partition_processor.model.flow import Flow
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType as M
@@ -64,9 +65,11 @@ class Process(Session):
         await asyncio.sleep(0)
         self.exchange()
 
-    def invite(self, count: int) -> list[bytes]:
+    def invite(self, count: int, priorities=()) -> list[bytes]:
         known = len(self.opened)
-        self.put(0, frame(M.INVITE, ep.Invite(service="greeter", handlers=["greet"], count=count)))
+        self.put(
+            0, frame(M.INVITE, ep.Invite(service="greeter", handlers=["greet"], count=count, priorities=priorities))
+        )
         self.exchange()
         return [start.id for start, _ in self.opened[known:]]
 
@@ -98,8 +101,8 @@ class Site(Bench):
             if process.node is not skip:
                 call(process.node)
 
-    def start_many(self, count: int) -> list[bytes]:
-        return [self.start(self.row(), INPUT) for _ in range(count)]
+    def start_many(self, count: int, flow: Flow | None = None) -> list[bytes]:
+        return [self.start(replace(self.row(), flow=flow), INPUT) for _ in range(count)]
 
 
 @pytest.fixture
@@ -123,6 +126,27 @@ async def test_attempts_return_to_their_places_without_a_command(site):
     site.start_many(1)
     app.exchange()
     assert len(app.opened) == 6, "once the queue is empty, attempts need no invitation"
+
+
+async def test_an_invitation_with_priorities_gets_strictly_those(site):
+    (app,), low = site.processes, site.start_many(3, Flow((), priority=5))
+    await app.hand_back()
+    normal, high = site.start_many(2), site.start_many(12, Flow((), priority=1))
+    await until(lambda: (app.exchange(), app.waiting[-1].counts)[1] == [0, 12, 0, 2, 0, 3])
+    assert app.invite(1, priorities=[5]) == low[:1]
+    assert app.invite(20, priorities=[0, 1, 2, 3]) == high + normal
+    assert app.waiting[-1].counts == [0, 0, 0, 0, 0, 2]
+    assert (app.invite(1, priorities=[1, 99]), app.answers[-1].handlers) == ([], ["greet"])
+    assert app.invite(5) == low[1:], "an older process names no priorities"
+
+
+async def test_a_queue_without_priorities_is_announced_once(site):
+    (app,), _ = site.processes, site.start_many(3)
+    await app.hand_back()
+    for _ in range(5):
+        site.start_many(2)
+        app.invite(1)
+    assert len(app.waiting) == 1
 
 
 async def test_an_attempt_is_sent_again_only_with_all_that_it_has_stored(site):

@@ -1,6 +1,8 @@
 """Invites the attempts that wait at the nodes, as far as the process has capacity.
 
-Services take turns, and within a service the nodes do. Each has at most one round of invitations unanswered.
+Services take turns, and within a service the nodes do. Each has at most one round of invitations unanswered. While a
+service's attempts differ in priority, `priority_order` divides its share instead. Nodes before 0.7.0 announce no
+priorities, and keep their turns.
 
 The *window* bounds one invitation. It doubles while the event loop gets through the invited attempts quickly, and
 halves otherwise. So a process learns what a handler needs from a few attempts, and takes little while its loop is busy.
@@ -9,16 +11,21 @@ halves otherwise. So a process learns what a handler needs from a few attempts, 
 from __future__ import annotations
 
 import asyncio
+import itertools
+import math
+import random
 import time
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from holdfast._handler.capacity.capacity import Capacity
 from holdfast._handler.capacity.pool import Pool
+from holdfast._serving.sessions.priority_order import Claim, Grant, PriorityOrder
 from holdfast.handler import HandlerDefinition
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import HAND_BACK_SECONDS, MessageType, encode_frame
+from holdfast_proto.framing import HAND_BACK_SECONDS, LOW_PRIORITY_INTERVAL, MessageType, encode_frame
 from holdfast_proto.session import Session
 
 WINDOW_INITIAL, WINDOW_MAX = 2, 256
@@ -31,6 +38,7 @@ class _Invitation(NamedTuple):
     handlers: tuple[str, ...]
     attempts: int
     sent_at: float
+    grant: Grant | None = None
 
 
 @dataclass(slots=True, eq=False)
@@ -39,6 +47,10 @@ class _Queue:
 
     handlers: dict[str, HandlerDefinition | None] = field(default_factory=dict[str, "HandlerDefinition | None"])
     """By name. A handler that the process does not serve is invited too, so that its attempts fail."""
+    counts: dict[str, dict[int, int]] = field(default_factory=dict[str, dict[int, int]])
+    """By handler and priority, how many attempts the node has announced. No count is 0."""
+    turns: Counter[tuple[str, int]] = field(default_factory=Counter[tuple[str, int]])
+    """`Claim.turn`, by handler and priority."""
     unanswered: deque[_Invitation] = field(default_factory=deque[_Invitation])
     starting: list[_Invitation] = field(default_factory=list[_Invitation])
     """Answered invitations whose attempts have not yet claimed their places in the pools."""
@@ -48,6 +60,9 @@ class Invitations:
     """The queues that nodes have announced to one process."""
 
     def __init__(self, capacity: Capacity) -> None:
+        self._orders = defaultdict[str, PriorityOrder](PriorityOrder)  # By service.
+        self._priorities: dict[str, set[int]] = {}  # By service, all that were announced since nothing last waited.
+        self._turns = itertools.count(1)
         self._capacity = capacity
         self._loop = asyncio.get_running_loop()
         self._queues: dict[str, dict[Session, _Queue]] = {}  # By service and session, both in round-robin order.
@@ -55,10 +70,20 @@ class Invitations:
         self._is_closed = False
         capacity.on_check = self._invite
 
+    def expect_retirement(self) -> None:
+        """Begin to count toward the lower priorities' turn at random, since the process may never get to ten calls."""
+        self._orders.clear()
+        self._orders.default_factory = lambda: PriorityOrder(random.SystemRandom().randrange(LOW_PRIORITY_INTERVAL))
+
     def announced(self, session: Session, waiting: ep.Waiting, definition: HandlerDefinition | None) -> None:
         if not self._is_closed:
             queue = self._queues.setdefault(waiting.service, {}).setdefault(session, _Queue())
             queue.handlers[waiting.handler] = definition
+            if counts := {priority: count for priority, count in enumerate(waiting.counts) if count}:
+                queue.counts[waiting.handler] = counts
+                for priority in counts:
+                    queue.turns.setdefault((waiting.handler, priority), next(self._turns))
+                self._priorities.setdefault(waiting.service, set()).update(counts)
             self._capacity.set_wanted(True)
 
     def answered(self, session: Session, answer: ep.Invite) -> None:
@@ -67,7 +92,10 @@ class Invitations:
             return
         invitation = queue.unanswered.popleft()
         for name in set(invitation.handlers).difference(answer.handlers):
-            del queue.handlers[name]
+            queue.handlers.pop(name, None)
+            queue.counts.pop(name, None)
+        if invitation.grant is not None and invitation.grant.passes_others:
+            self._orders[answer.service].count_passes(answer.count)
         queue.starting.append(invitation._replace(attempts=answer.count))
         # The attempts advance after this message is read, and their steps' tasks start in the following iteration.
         self._loop.call_soon(self._loop.call_soon, self._started, session, answer.service, queue, time.monotonic())
@@ -96,6 +124,7 @@ class Invitations:
         queues = self._queues.get(service, {})
         if queues.pop(session, None) is not None and not queues:
             del self._queues[service]
+            self._priorities.pop(service, None)
         if not self._queues:
             self._window = WINDOW_INITIAL
             self._capacity.set_wanted(False)
@@ -111,13 +140,65 @@ class Invitations:
                 for each in pending:
                     if now - each.sent_at < ANSWER_SECONDS_MAX:
                         promised.update(dict.fromkeys(each.pools, each.attempts))
+        if (slots := self._capacity.slots) is not None and self._capacity.room(slots) <= promised[slots]:
+            return
+        is_divided: dict[str, bool] = {}
         for service, session, queue in ready:
+            if queue.counts and len(self._priorities[service]) > 1:
+                if service not in is_divided:
+                    share = sum(name == service and bool(each.counts) for name, _, each in ready) / len(ready)
+                    is_divided[service] = self._invite_by_priority(service, share, promised, now)
+                if is_divided[service]:
+                    continue
             for pools, names in self._by_need(queue).items():
                 room = min((self._capacity.room(pool) - promised[pool] for pool in pools), default=self._window)
                 if room > 0:
                     count = min(self._window, -(-room // len(ready)))
                     promised.update(dict.fromkeys(pools, count))
                     self._send(session, service, queue, _Invitation(pools, tuple(names), count, now))
+
+    def _invite_by_priority(self, service: str, share: float, promised: Counter[Pool], now: float) -> bool:
+        """Divide this share of the room. Return False, and do nothing, if all attempts have the same priority."""
+        queues = self._queues[service]
+        claims = [claim for session, queue in queues.items() for claim in self._claims(session, queue, now)]
+        if len({claim.priority for claim in claims}) < 2:
+            return False
+        rooms: dict[Pool | None, int] = {None: self._window}
+        for pool in {pool for claim in claims for pool in claim.pools}:
+            rooms[pool] = math.ceil(share * (self._capacity.room(pool) - promised[pool]))
+        grants = self._orders[service].divide(claims, rooms, self._window)
+        for grant in grants:
+            claim, queue = grant.claim, queues[grant.claim.node]
+            for name in claim.handlers:
+                queue.turns[name, claim.priority] = next(self._turns)
+            promised.update(dict.fromkeys(claim.pools, grant.attempts))
+            self._send(claim.node, service, queue, _Invitation(claim.pools, claim.handlers, grant.attempts, now, grant))
+        if grants:  # These nodes have had a turn together. One that got nothing would stay ahead of older nodes.
+            for session in [session for session, queue in queues.items() if queue.counts]:
+                queues[session] = queues.pop(session)
+        return True
+
+    def _claims(self, session: Session, queue: _Queue, now: float) -> Iterator[Claim]:
+        """Yield what waits at a node, unless that is silent."""
+        if queue.unanswered and now - queue.unanswered[0].sent_at >= ANSWER_SECONDS_MAX:
+            return
+        for pools, names in self._by_need(queue).items():
+            counts = Counter[int]()
+            for name in names:
+                counts.update(queue.counts.get(name))
+            for each in queue.unanswered:
+                if each.grant is not None and each.pools == pools and each.grant.claim.priority in counts:
+                    counts[each.grant.claim.priority] -= each.attempts
+            for priority, count in counts.items():
+                yield Claim(
+                    priority=priority,
+                    turn=max(queue.turns[name, priority] for name in names),
+                    node=session,
+                    handlers=tuple(names),
+                    pools=pools,
+                    attempts=max(0, count),
+                    is_ready=not (queue.unanswered or queue.starting),
+                )
 
     def _by_need(self, queue: _Queue) -> dict[tuple[Pool, ...], list[str]]:
         """Group the handlers by the pools that they need. The node chooses within a group, by priority."""
@@ -136,4 +217,6 @@ class Invitations:
         for name in invitation.handlers:
             queue.handlers[name] = queue.handlers.pop(name)
         message = ep.Invite(service=service, handlers=invitation.handlers, count=invitation.attempts)
+        if invitation.grant is not None:
+            message.priorities.extend(invitation.grant.priorities)
         session.put(0, encode_frame(MessageType.INVITE, message.SerializeToString()))

@@ -67,6 +67,10 @@ class SessionHost(ABC):
         """Return why a worker must not replace others, or None. A session that is being replaced does not count."""
         return find_failure([report for session, report in self._reports.items() if not session.peer_is_draining])
 
+    def expect_retirement(self) -> None:
+        """Record that another process will replace this one after a number of calls."""
+        self._invitations.expect_retirement()
+
     def _keep_report(self, session: Session, report: ep.OutcomeReport) -> None:
         if session in self._sessions:
             self._reports[session] = ReceivedReport(report, asyncio.get_running_loop().time())

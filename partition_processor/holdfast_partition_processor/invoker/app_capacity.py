@@ -22,6 +22,7 @@ from collections.abc import Collection, Container, Iterable, Sequence
 from functools import partial
 from typing import NamedTuple, Protocol
 
+from holdfast_partition_processor.invoker.grant_holders import GrantHolders, Invitation
 from holdfast_partition_processor.invoker.host import Sessions
 from holdfast_partition_processor.invoker.lanes import Lane, LaneOrder
 from holdfast_partition_processor.invoker.move_budget import MoveBudget
@@ -95,6 +96,7 @@ class AppCapacity:
         self.health = VersionHealth()
         self.outcomes = Outcomes()
         self.moves = MoveBudget()
+        self.grant_holders = GrantHolders(self.moves)
         self._sessions = sessions
         self._orders = {priority: LaneOrder(priority) for priority in (None, *PRIORITIES)}
         self._timer: asyncio.TimerHandle | None = None
@@ -168,6 +170,13 @@ class AppCapacity:
         count = self._start(gates, address, wanted, session, priorities)
         # A process that got nothing would ask again at once. That helps only if it has asked for the wrong priorities.
         may_ask_again = count or (priorities and _first_waiting(priorities, _lanes_at(gates, address)) is None)
+        answer = partial(self._answer, address, service, session, invite, count, may_ask_again=bool(may_ask_again))
+        self.grant_holders.answer(Invitation(session, service), answer)
+
+    def _answer(
+        self, address: str, service: str, session: Session, invite: ep.Invite, count: int, *, may_ask_again: bool
+    ) -> None:
+        gates = self._gates_of(service, set(invite.handlers))
         waiting = sorted({gate.key.handler for gate in gates if gate.lanes_for(address)}) if may_ask_again else []
         for handler in set(invite.handlers).difference(waiting):
             session.announced.pop((service, handler), None)

@@ -134,6 +134,8 @@ class AttemptQueue:
         lane.add(attempt, returns=returns)
         if self._stored.heads:
             self._stored.count(attempt)
+        if row.extras is not None:
+            self._capacity.grant_holders.add(attempt, self.return_to_limits)
         if place.is_new_work:
             self.backlogs[key.service].add(place.priority, place.key)
             self.namespace_backlogs[namespace_of(key.service)] += 1
@@ -145,6 +147,8 @@ class AttemptQueue:
         lane.discard(place.priority)
         if self._stored.heads:
             self._stored.discard(attempt)
+        if attempt.invocation.extras is not None:
+            self._capacity.grant_holders.discard(attempt)
         if place.is_new_work:
             self.backlogs[lane.key.service].remove(place.priority, place.key)
             self.namespace_backlogs[namespace_of(lane.key.service)] -= 1
@@ -294,7 +298,7 @@ class AttemptQueue:
         """End a cancelled invocation at once if no app has begun it. Otherwise its handler has to see the signal."""
         row = attempt.invocation
         if not (row.has_reached_app or attempt.follows_loss):
-            failed = AttemptFailed(row.id, row.attempt, CANCELLED, GiveUp(), incarnation=row.incarnation, reached=False)
+            failed = _giving_up(attempt, CANCELLED)
             self._withdraw(attempt, "the invocation was cancelled", failed, None)
 
     def _overdue_failure(self, attempt: Attempt) -> Failure | None:
@@ -314,10 +318,10 @@ class AttemptQueue:
         """End the invocation of an attempt that was not sent yet if it is too late to start, and return whether it is.
 
         The expiry timer can't do that, since only the invoker knows whether a running attempt was sent."""
-        row, failure = attempt.invocation, self._overdue_failure(attempt)
+        failure = self._overdue_failure(attempt)
         if failure is None or attempt.is_in_doubt or attempt.was_begun:
             return False
-        failed = AttemptFailed(row.id, row.attempt, failure, GiveUp(), incarnation=row.incarnation, reached=False)
+        failed = _giving_up(attempt, failure)
         self._withdraw(attempt, "the invocation has expired", failed, None)
         return True
 
@@ -340,6 +344,12 @@ class AttemptQueue:
             self._start(attempt, None)
         return True
 
+    def return_to_limits(self, attempt: Attempt, applied: Callable[[], None] | None = None) -> None:
+        """Withdraw an attempt that has to wait for a rate again."""
+        row = attempt.invocation
+        command = WithdrawAttempt(row.id, row.attempt, row.incarnation, attempt.is_inherited and attempt.follows_loss)
+        self._withdraw(attempt, "its rate is used up", command, applied)
+
     def _requeue(self, attempt: Attempt) -> bool:
         """Withdraw a queued attempt if it has come under other limits while it waited, and return whether it has."""
         row = attempt.invocation
@@ -356,3 +366,16 @@ class AttemptQueue:
         self._requeuing[service] -= 1
         if not self._requeuing[service]:
             del self._requeuing[service]
+
+
+def _giving_up(attempt: Attempt, failure: Failure) -> AttemptFailed:
+    row = attempt.invocation
+    return AttemptFailed(
+        row.id,
+        row.attempt,
+        failure,
+        GiveUp(),
+        incarnation=row.incarnation,
+        reached=False,
+        refunds_start=attempt.refunds_start,
+    )

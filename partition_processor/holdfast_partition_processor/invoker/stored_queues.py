@@ -209,6 +209,8 @@ class StoredQueues:
             return False
         if row.permits_held and head.queued[key] < max(1, self._calls_max // keys) and self._needs_permits(head):
             return False  # Its permits would lie idle behind calls that only go on to wait for them.
+        if head.queued[key] < self._calls_max // keys and row.reservation is not None and row.reservation.ready_ms:
+            return False  # It was in the head before, so it is no newcomer.
         if not spilled and self._absence.is_absent(row, follows_loss=False):
             return False  # The attempt is about to fail, which spills it too.
         command = SpillAttempt(row.id, row.attempt, row.incarnation, head.name.is_in_ramp)
@@ -229,6 +231,9 @@ class StoredQueues:
         return True
 
     # ------------------------------------------------------------ recalling
+
+    def is_recalled(self, row: Invocation) -> bool:
+        return row.id in self._recalling
 
     def is_recalled_under_other_limits(self, row: Invocation) -> bool:
         """Return whether a new attempt must not start, because its limits have changed while it was spilled."""

@@ -76,11 +76,13 @@ from holdfast_partition_processor.machine.limits.permits import (
     apply_leave_limit,
     apply_release_hold,
     apply_retain_permit,
+    apply_return_grant,
     apply_settle_limit,
     apply_take_limit,
     serve_freed_limits,
 )
 from holdfast_partition_processor.machine.limits.queued_calls import apply_find_queued_call, apply_queued_call_found
+from holdfast_partition_processor.machine.limits.reservations import apply_grant_renewed, apply_renew_grants
 from holdfast_partition_processor.machine.limits.rules import read_rules
 from holdfast_partition_processor.machine.limits.step_permits import apply_step_limit_taken
 from holdfast_partition_processor.machine.namespaces import deletion
@@ -208,6 +210,9 @@ _APPLY: dict[type, Callable[[ApplyContext, Any], None]] = {
     c.LeaveGathering: apply_leave,
     c.GatheringVerdict: apply_verdict,
     c.RetainPermit: apply_retain_permit,
+    c.RenewGrants: apply_renew_grants,
+    c.ReturnGrant: apply_return_grant,
+    c.GrantRenewed: apply_grant_renewed,
     c.SettleLimit: apply_settle_limit,
     c.HoldAnswered: apply_hold_answered,
     c.ReleaseHold: apply_release_hold,

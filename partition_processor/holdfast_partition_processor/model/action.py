@@ -161,6 +161,14 @@ class LimitServed(msgspec.Struct, frozen=True, gc=False):
     count: int
 
 
+class RenewalDecided(msgspec.Struct, frozen=True, gc=False):
+    """The rates have answered `RenewGrants`."""
+
+    id: bytes
+    attempt: int
+    refused_by: bytes = b""  # The id of a limit that allows no start now.
+
+
 class YieldPermits(msgspec.Struct, frozen=True, gc=False):
     """The attempt waits for a call that is queued under a limit: ask it to suspend, which releases its permits."""
 
@@ -269,6 +277,7 @@ Action: TypeAlias = (
     | LimitServed
     | LimitWaited
     | YieldPermits
+    | RenewalDecided
     | PermitsRetained
     | DetachedStepsKilled
     | ScheduleChanged

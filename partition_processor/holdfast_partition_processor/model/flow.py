@@ -34,6 +34,8 @@ PAUSE_MS_MAX = 600_000
 """Longest time for which one failure of a step holds back its limit, so that a wrong header can't stop all work."""
 TIGHT_AT_ONCE, TIGHT_PER_SECOND = 32, 100
 """A limit below either of these is tight. They decide the ids of callees, so changing them needs a new format."""
+GRANT_VALID_MS = 500
+"""A start that follows its grant later than this asks the rate again. Changing it needs a new format."""
 ALL_STEPS = 0
 """In place of a step's completion id: every step of the invocation."""
 
@@ -157,6 +159,50 @@ class Flow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     gather: GatherRule | None = None  # Set if the call joins a gathering; see `model.gathering`.
     is_batch: bool = False  # Whether it is the run of a batch.
     is_cleanup: bool = False  # Whether it is exempt from declared time limits; see `machine.invocation.cleanup`.
+
+
+class Grant(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A start that a rate has counted for an invocation, and the place in the limit's queue at which it was served."""
+
+    limit: bytes  # The limit's id.
+    at_ms: int = 0  # 0 once it is refunded for good.
+    slot_ms: int = 0  # The slot of `LimitState.starts` that has it; 0 if none has.
+    priority: int = 0
+    round: int = 0
+    was_late: bool = False  # It has taken long to reach the invocation's partition.
+
+    @property
+    def refunded(self) -> Grant:
+        return msgspec.structs.replace(self, at_ms=0, slot_ms=0)
+
+    @property
+    def awaits_renewal(self) -> bool:
+        return bool(self.at_ms) and not self.slot_ms
+
+
+class Reservation(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A start that counts toward rates and has not happened yet; see `machine.limits.reservations`."""
+
+    grants: tuple[Grant, ...] = ()
+    ready_ms: int = 0  # Set when its attempt is withdrawn, so that the call keeps its age.
+
+    @property
+    def granted_ms(self) -> int:
+        """The time of the oldest grant that it still has, or 0."""
+        return min((each.at_ms for each in self.grants if each.at_ms), default=0)
+
+    def grant_of(self, limit: bytes) -> Grant | None:
+        return next((each for each in self.grants if each.limit == limit), None)
+
+    def with_grant(self, grant: Grant) -> Reservation:
+        return Reservation((*(each for each in self.grants if each.limit != grant.limit), grant), self.ready_ms)
+
+    def round_at(self, limit: bytes, priority: int) -> int | None:
+        """Return `TakeLimit.earlier_round`."""
+        if not self.ready_ms:
+            return None
+        grant = self.grant_of(limit)
+        return grant.round if grant is not None and grant.priority == priority else 0
 
 
 class StepPermit(msgspec.Struct, frozen=True, array_like=True, gc=False):

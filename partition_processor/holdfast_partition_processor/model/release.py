@@ -21,6 +21,7 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.audit import RecordAudit
 from holdfast_partition_processor.model.erasure import EraseKey, MarkErasure
 from holdfast_partition_processor.model.failed_work import DropFailures, SetFailureRules
+from holdfast_partition_processor.model.flow import Grant
 from holdfast_partition_processor.model.job import AddJobItems, AdvanceJobPart, DeleteJob, PutJob
 from holdfast_partition_processor.model.namespace import CloseNamespace, DeleteContent, PutNamespace, ReopenNamespace
 from holdfast_partition_processor.model.spill import RecallInvocation, SpillAttempt
@@ -59,6 +60,7 @@ _COMMANDS_BY_FORMAT: dict[int, tuple[type, ...]] = {
     ),
     5: (SetFailureRules, DropFailures),
     6: (SpillAttempt, RecallInvocation),
+    7: (c.RenewGrants, c.ReturnGrant, c.GrantRenewed),
 }  # fmt: skip
 COMMAND_FORMATS: dict[type, int] = {kind: number for number, kinds in _COMMANDS_BY_FORMAT.items() for kind in kinds}
 """The format that introduced each command."""
@@ -188,6 +190,8 @@ KEPT_CANCELLATIONS_FORMAT = 7
 
 CALLEE_REMEDIES_FORMAT = 7
 """Introduced `Notification.failed_step`, and ``stays`` in `ResetInvocation` and `ResetCallee`."""
+RESERVED_STARTS_FORMAT = 7
+"""From this format on, a rate's grants are renewed and refunded; see `machine.limits.reservations`."""
 
 SDK_RULES_BY_FORMAT = {6: 4, 7: 5}
 """The newest rules under which an app may begin a journal, for each format that leaders write; see `Open.rules`."""
@@ -195,6 +199,7 @@ WAITING_CHANGES = (
     "Pausing an invocation that an error has paused holds it, so that remedies leave it alone.",
     "A step whose result can't be recorded returns a placeholder instead of failing.",
     "A paused invocation that was cancelled stays cancelled when it is reset.",
+    "A rate counts starts as apps see them: a busy app saves up none, and an absent app uses up none.",
     "A remedy tells apart the steps of a called handler, and keeps that call on its pinned version or canary.",
 )
 """What operators are told about the features and fixes that need the newest format, or its rules."""
@@ -209,6 +214,8 @@ def required_format(command: c.Command) -> int:
             return required_format(message)
         case c.RunJobItem(action=action) if action is not None:
             return required_format(action)
+        case c.TakeLimit(earlier_round=int()) | c.LimitTaken(grant=Grant()):
+            return RESERVED_STARTS_FORMAT
     return max(COMMAND_FORMATS[type(command)], c.PEER_FORMAT_MIN)
 
 

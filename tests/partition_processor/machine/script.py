@@ -273,6 +273,7 @@ class World:
         self._name(who, b"\xff" * 8 + hashlib.sha256(who.encode()).digest()[:16])
         if options:
             use = Use(use.name, Limit(use.declared.at_once, int(options["rate"]), 60_000))
+        if "weight" in options:
             weight = int(options["weight"])
             return c.TakeLimit(limit_id(use.name), self._ids[who], use, PRIORITY_DEFAULT, step=1, weight=weight)
         return c.TakeLimit(limit_id(use.name), self._ids[who], use, PRIORITY_DEFAULT)
@@ -566,6 +567,9 @@ _VERBS: dict[str, Callable[[World, list[str]], c.Command]] = {
     "change-limit": lambda _, words: c.ChangeLimit(limit_id(words[0]), int(words[2]), Limit(int(words[1]))),
     "limit-rules": World.limit_rules,
     "withdraw": lambda world, words: c.WithdrawAttempt(*world.attempt(words[0])),
+    "renew-grants": lambda world, words: c.RenewGrants(*world.attempt(words[0])),
+    "return-grant": lambda world, words: c.ReturnGrant(limit_id(words[0]), int(words[1]), *map(world.id_of, words[2:])),
+    "grant-renewed": lambda world, words: c.GrantRenewed(world.id_of(words[0]), limit_id(words[1]), int(words[2])),
     "spill": lambda world, words: c.SpillAttempt(*world.attempt(words[0])),
     "recall": lambda world, words: c.RecallInvocation(world.id_of(words[0])),
     "absent": lambda world, words: c.AttemptFailed(

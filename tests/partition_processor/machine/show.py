@@ -115,6 +115,8 @@ class Formatter:
                 return f"timer {self._timer(timer)} at {due}"
             case a.Ship(target=target, sequence=sequence, message=message):
                 return f"ship {sequence} to partition {target}: {self._value(message)}"
+            case a.RenewalDecided(id=who, attempt=attempt, refused_by=refused_by):
+                return f"{'withdraw' if refused_by else 'send'} {self._name(who)}#{attempt}"
             case a.YieldPermits(id=who, attempt=attempt):
                 return f"ask {self._name(who)}#{attempt} to yield its permits"
             case a.DetachedStepsKilled(invocation=row):

@@ -35,7 +35,7 @@ from holdfast_partition_processor.machine.invocation.queries import callees
 from holdfast_partition_processor.machine.invocation.references import FIRST_RUN
 from holdfast_partition_processor.machine.invocation.update import EVENT_CHARACTERS_MAX, InvocationUpdate, load
 from holdfast_partition_processor.machine.journal import large_reads, list_reads
-from holdfast_partition_processor.machine.limits import hold_release, permits, retained_permits
+from holdfast_partition_processor.machine.limits import hold_release, permits, reservations, retained_permits
 from holdfast_partition_processor.machine.limits.rules import changed_flow
 from holdfast_partition_processor.machine.objects import locks
 from holdfast_partition_processor.machine.reset.failed_step import step_for_caller
@@ -63,12 +63,14 @@ from holdfast_partition_processor.model.command import (
 )
 from holdfast_partition_processor.model.event import Origin
 from holdfast_partition_processor.model.failures import CANCELLED, KILLED
-from holdfast_partition_processor.model.flow import Flow
+from holdfast_partition_processor.model.flow import Flow, Reservation
 from holdfast_partition_processor.model.gathering import MemberPhase
+from holdfast_partition_processor.model.ids import limit_id
 from holdfast_partition_processor.model.invocation import Invocation, LastFailure, Status, Waiting
 from holdfast_partition_processor.model.release import (
     NAMESPACES_FORMAT,
     OWNERS_FORMAT,
+    RESERVED_STARTS_FORMAT,
     RESET_FORMAT,
     RESUMED_RETRIES_FORMAT,
     SPILL_FORMAT,
@@ -197,8 +199,9 @@ def lift_time_limits(context: ApplyContext, update: InvocationUpdate) -> None:
 def _with_permits(context: ApplyContext, row: Invocation) -> Invocation:
     """Acquire a new invocation's permits. Return its row as INVOKED, or still LIMITED if it must wait for one."""
     assert row.flow is not None
-    held = permits.acquire_all(context, row, 0)
-    if held < len(row.flow.uses):
+    needed = len(row.flow.uses)
+    row, held = permits.acquire_all(context, row, 0)
+    if held < needed:
         return replace(row, permits_held=held)
     return replace(row, permits_held=held, status=Status.INVOKED, attempt=1, replayed=1)
 
@@ -242,6 +245,12 @@ def _is_resumed_retry(context: ApplyContext, row: Invocation) -> bool:
     return context.format >= RESUMED_RETRIES_FORMAT and row.has_failed_since_progress
 
 
+def _only_resumes(context: ApplyContext, row: Invocation) -> bool:
+    """Return whether an invocation that has made progress has failed since only because its app was away."""
+    is_blameless = 0 < row.unreached == row.retry_count and row.commands > 1 and not row.failed_steps
+    return is_blameless and context.format >= RESERVED_STARTS_FORMAT
+
+
 def _acquire_permits(context: ApplyContext, update: InvocationUpdate, counts: bool, **changes: Any) -> None:
     """Start an attempt of an invocation that holds no permits, under the limits that the current rules name.
 
@@ -255,7 +264,7 @@ def _acquire_permits(context: ApplyContext, update: InvocationUpdate, counts: bo
     else:
         if row.status is Status.INBOXED:  # A speculative attempt has run without permits.
             locks.interrupt(context, update.object, including_holder=True)
-        _start_if_permitted(context, update, row.flow, permits.acquire_all(context, row, 0, counts=counts), **changes)
+        _start_if_permitted(context, update, row.flow, 0, counts, **changes)
 
 
 def apply_withdraw_attempt(context: ApplyContext, command: WithdrawAttempt) -> None:
@@ -267,13 +276,19 @@ def apply_withdraw_attempt(context: ApplyContext, command: WithdrawAttempt) -> N
     if (row.attempt, row.incarnation) != (command.attempt, command.incarnation):
         return
     if row.pause_requested:
+        update.row = reservations.refund(context, row)
         update.save(context, Status.PAUSED)
         return
     if row.may_expire:
         context.set_timer(_expiry_ms(row), t.expiry_timer(row))
     # An invocation with stored commands has started, even if this is still its first attempt under a new leader.
-    update.save(context, Status.SUSPENDED, attempt=row.attempt - (row.commands == 1))
+    has_started = row.commands != 1 or command.may_have_begun
+    update.save(context, Status.SUSPENDED, attempt=row.attempt - (not has_started))
+    if row.reservation is not None:
+        places = tuple(grant.refunded for grant in row.reservation.grants)
+        update.row = update.row.with_extras(reservation=Reservation(places, row.ready_ms))
     _acquire_permits(context, update, counts=row.commands == 1 or row.retry_count > 0)
+    reservations.refund(context, row)  # After the new request, so that no later call gets the start.
 
 
 def apply_spill(context: ApplyContext, command: SpillAttempt) -> None:
@@ -306,8 +321,12 @@ def apply_recall(context: ApplyContext, command: RecallInvocation) -> None:
     start_attempt(context, update)
 
 
-def _start_if_permitted(context: ApplyContext, update: InvocationUpdate, flow: Flow, held: int, **changes: Any) -> None:
-    """Start an attempt if the invocation holds all permits of ``flow``; otherwise save it as LIMITED."""
+def _start_if_permitted(
+    context: ApplyContext, update: InvocationUpdate, flow: Flow, held: int, counts: bool, **changes: Any
+) -> None:
+    """Acquire the permits of ``flow`` after the first ``held``. Start an attempt, or save the invocation as LIMITED."""
+    counts = counts and not _only_resumes(context, update.row)
+    update.row, held = permits.acquire_all(context, update.row, held, counts=counts)
     if held < len(flow.uses):
         update.save(
             context, Status.LIMITED, waiting=None, next_retry_ms=0, pause_requested=False, permits_held=held, **changes
@@ -334,8 +353,11 @@ def apply_limit_taken(context: ApplyContext, command: LimitTaken) -> None:
     """Accept a granted permit and acquire the remaining ones. Release it if the invocation no longer waits for it."""
     update = load(context, command.id)
     if update is None or not permits.waits_for(update.row, command.limit):
+        reservations.return_grant(context, command.grant)
         context.send(LeaveLimit(command.limit))
         return
+    if command.grant is not None:
+        update.row = reservations.with_grant(context, update.row, command.grant)
     held = update.row.permits_held + 1
     if (flow := changed_flow(context.limit_rules, context.storage, update.row)) is not None:
         held = permits.retain_common_permits(context, update.row, held, flow)
@@ -345,7 +367,9 @@ def apply_limit_taken(context: ApplyContext, command: LimitTaken) -> None:
     held = permits.retain_permits_before_stopped_limit(context, row, held)
     # An invocation that was suspended or paused without a failure does not count toward rates.
     counts = not row.has_started or row.retry_count > 0 or _is_resumed_retry(context, row)
-    _start_if_permitted(context, update, row.flow, permits.acquire_all(context, row, held, counts=counts))
+    if row.reservation is not None:
+        update.row = reservations.refund(context, row, kept=[limit_id(use.name) for use in row.flow.uses[:held]])
+    _start_if_permitted(context, update, row.flow, held, counts)
 
 
 def suspend(context: ApplyContext, update: InvocationUpdate, waiting: Waiting) -> None:
@@ -513,8 +537,11 @@ def finish(
     `StandingWork` that come with the result.
     """
     was_unseen = not by_end and is_unseen(context, update.row, attempt_was_unsent=attempt_was_unsent)
-    if update.row.extras is not None and update.row.extras.queue_entry:
-        update.row = spills.remove(context, update.row)
+    if update.row.extras is not None:
+        if update.row.status is _LIMITED or update.row.is_spilled:
+            update.row = reservations.refund(context, update.row)
+        if update.row.is_spilled:
+            update.row = spills.remove(context, update.row)
     if failure is not None or standing:
         standing_work.record_end(context, update, failure, standing, by_end)
     row = update.row

@@ -22,7 +22,7 @@ from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation import spills
 from holdfast_partition_processor.machine.journal.notification import COMPLETION_KEY_BYTES, completion_key
 from holdfast_partition_processor.machine.journal.plain_commands import Output
-from holdfast_partition_processor.machine.limits import permits
+from holdfast_partition_processor.machine.limits import permits, reservations
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import ForwardNotifications, StallChanged
 from holdfast_partition_processor.model.command import Failure
@@ -197,8 +197,11 @@ class InvocationUpdate(msgspec.Struct, eq=False, gc=False):
         )
         if changes:  # Most commands have none, and a call with ** takes twice as long.
             row = replace(row, **changes)
-        if before.extras is not None and before.extras.queue_entry:
-            row = spills.after_change(context, before, row)
+        if before.extras is not None:
+            if before.extras.queue_entry:
+                row = spills.after_change(context, before, row)
+            if before.extras.reservation is not None:
+                row = reservations.after_change(context, before, row)
         self.row = row
         context.storage.put_invocation(self.sub, row)
         wait_changed = not row.attempt and (status in QUEUED) != (before.status in QUEUED)

@@ -40,7 +40,7 @@ from holdfast_partition_processor.machine.journal.validation import (
     parse_recurring,
     validate,
 )
-from holdfast_partition_processor.machine.limits import holds, step_permits
+from holdfast_partition_processor.machine.limits import holds, reservations, step_permits
 from holdfast_partition_processor.machine.objects import locks
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
@@ -223,6 +223,8 @@ def apply_attempt_failed(context: ApplyContext, command: c.AttemptFailed) -> Non
     if update is None:
         return
     lifecycle.note_detached_steps(update, command.steps_may_run)
+    if command.refunds_start:
+        update.row = reservations.refund(context, update.row)
     if command.suspension and isinstance(command.then, c.Retry):  # The steps' failures are recorded already.
         try:
             lifecycle.suspend_until_retry(context, update, suspension.parse(command.suspension), command.then.at_ms)

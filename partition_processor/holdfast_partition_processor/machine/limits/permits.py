@@ -28,7 +28,7 @@ from hashlib import blake2b
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.limits import holders, rate
+from holdfast_partition_processor.machine.limits import holders, rate, reservations
 from holdfast_partition_processor.machine.limits.rules import record_step_declaration, with_current_rule
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
@@ -40,6 +40,7 @@ from holdfast_partition_processor.model.flow import (
     PRIORITY_RESUMED,
     FairShare,
     Flow,
+    Grant,
     Limit,
     LimitState,
     StepPermit,
@@ -49,7 +50,11 @@ from holdfast_partition_processor.model.flow import (
 from holdfast_partition_processor.model.hold import Holder, HoldRequest
 from holdfast_partition_processor.model.ids import limit_id, partition_of_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.release import BOUNDED_SERVING_FORMAT, UNREACHED_APP_FORMAT
+from holdfast_partition_processor.model.release import (
+    BOUNDED_SERVING_FORMAT,
+    RESERVED_STARTS_FORMAT,
+    UNREACHED_APP_FORMAT,
+)
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_proto.identifiers import INVOCATION_ID_BYTES
 
@@ -57,16 +62,20 @@ SERVED_PER_PASS_MAX = 32
 """Maximum number of waiters served in one pass, so that a long queue does not block the partition."""
 SERVED_PER_ENTRY_MAX = 2 * SERVED_PER_PASS_MAX
 """The waiters of a removed limit, as of a resumed service, return their permits at once, which causes another pass."""
+_ROUND_MAX = 2**62
+"""A log may hold any round, and later ones must still fit a position."""
 _NO_ROUNDS = (0,) * (PRIORITY_LAST + 1)
 
 
 # ------------------------------------------------------------ in the invocation's partition
 
 
-def acquire_all(context: ApplyContext, row: Invocation, held: int, *, counts: bool = True) -> int:
-    """Acquire, in order, the permits that follow the first ``held``. Return how many the invocation then holds.
+def acquire_all(context: ApplyContext, row: Invocation, held: int, *, counts: bool = True) -> tuple[Invocation, int]:
+    """Acquire, in order, the permits that follow the first ``held``. Return the row with its new grants, and how many
+    permits it then holds.
 
-    If that is not all, it waits for the next one. ``counts`` is whether the start counts toward rates.
+    If that is not all, it waits for the next one. ``counts`` is whether the start counts toward rates. One that has
+    been reserved before always does.
     """
     flow = row.flow
     assert flow is not None
@@ -74,10 +83,15 @@ def acquire_all(context: ApplyContext, row: Invocation, held: int, *, counts: bo
     has_started = row.has_reached_app if context.format >= UNREACHED_APP_FORMAT else row.has_started
     priority = PRIORITY_RESUMED if has_started else flow.priority
     for use in flow.uses[held:]:
-        if not acquire(context, c.TakeLimit(limit_id(use.name), row.id, use, priority, flow.key, counts)):
-            return held
+        request = c.TakeLimit(limit_id(use.name), row.id, use, priority, flow.key, counts)
+        if (reservation := row.reservation) is not None:
+            request = replace(request, counts=True, earlier_round=reservation.round_at(request.id, priority))
+        if not acquire(context, request):
+            break
+        if (grant := _grant_for(context, request)) is not None:
+            row = reservations.with_grant(context, row, grant)
         held += 1
-    return held
+    return row, held
 
 
 def acquire(context: ApplyContext, request: c.TakeLimit) -> bool:
@@ -177,7 +191,24 @@ def apply_take_limit(context: ApplyContext, command: c.TakeLimit) -> None:
         _take_hold(context, command, command.hold)
     elif _grant_or_enqueue(context, command):
         slot_ms = granted_slot(context, command)
-        context.send(c.LimitTaken(command.requester, command.id, command.step, command.weight, slot_ms))
+        context.send(
+            c.LimitTaken(
+                command.requester, command.id, command.step, command.weight, slot_ms, _grant_for(context, command)
+            )
+        )
+
+
+def _grant_for(context: ApplyContext, request: c.TakeLimit) -> Grant | None:
+    """Return the start that this partition has just reserved for a request that did not have to wait, if it has."""
+    state = context.storage.get(t.LIMITS, b"", request.id)
+    if state is None or not _reserves(context, state, request):
+        return None
+    priority = _priority_of(request)
+    return Grant(request.id, context.now_ms, rate.slot_of(state, 1), priority, state.rounds[priority])
+
+
+def _reserves(context: ApplyContext, state: LimitState, request: c.TakeLimit | Waiter) -> bool:
+    return state.limit.has_rate and request.counts and not request.step and context.format >= RESERVED_STARTS_FORMAT
 
 
 def granted_slot(context: ApplyContext, request: c.TakeLimit) -> int:
@@ -278,6 +309,31 @@ def apply_settle_limit(context: ApplyContext, command: c.SettleLimit) -> None:
     _store(context, command.id, state)
 
 
+def apply_return_grant(context: ApplyContext, command: c.ReturnGrant) -> None:
+    """Refund a start. For a renewal, count it again if the rate allows that, ahead of later waiters."""
+    state, slot_ms, is_refused = context.storage.get(t.LIMITS, b"", command.id), 0, False
+    if state is not None:
+        state = rate.refunded(_current(context, command.id, state), context.now_ms, command.slot_ms)
+        if command.renews_for:
+            due_ms = t.clamp_time(rate.due_ms(state, state.limit, context.now_ms)) or context.now_ms
+            is_refused = due_ms - context.now_ms > command.early_ms or _must_yield(context, state, command)
+            if not is_refused:
+                state = rate.booked(state, context.now_ms, due_ms)
+                slot_ms = rate.slot_of(state, 1)
+        _store(context, command.id, state)
+    if len(command.renews_for) == INVOCATION_ID_BYTES:
+        context.send(c.GrantRenewed(command.renews_for, command.id, slot_ms, is_refused))
+
+
+def _must_yield(context: ApplyContext, state: LimitState, renewal: c.ReturnGrant) -> bool:
+    """Return whether the limit is stopped, or an older call has returned to its queue and waits for the rate."""
+    if not _has_free_permit(state, state.limit):
+        return state.limit.at_once == 0
+    priority, round_ = renewal.place
+    first = context.storage.scan(t.LIMIT_QUEUE, renewal.id, limit=1) if state.waiting else ()
+    return any(position[0] == priority and int.from_bytes(position[1:9], "big") < round_ for position, _ in first)
+
+
 def apply_change_limit(context: ApplyContext, command: c.ChangeLimit) -> None:
     """Update the numbers of a limit that is in use: from the partition's rules, or from the command if it has none."""
     state = context.storage.get(t.LIMITS, b"", command.id)
@@ -351,6 +407,9 @@ def _serve(context: ApplyContext, limit: bytes, state: LimitState) -> None:
         _dequeue(context, limit, position, waiter)
         if index is not None:
             state = holders.grant(context, limit, state, Holder(waiter.id, waiter.step, context.now_ms), index)
+        elif _reserves(context, state, waiter):
+            grant = Grant(limit, context.now_ms, rate.slot_of(state, 1), position[0], rounds[position[0]])
+            context.send(c.LimitTaken(waiter.id, limit, grant=grant))
         else:
             context.send(c.LimitTaken(waiter.id, limit, waiter.step, waiter.weight, rate.slot_of(state, waiter.weight)))
     if served:
@@ -399,23 +458,37 @@ def _with_permit_granted(context: ApplyContext, state: LimitState, request: c.Ta
     limit = state.limit
     if request.counts and limit.rate and limit.has_rate:
         starts, paced_us = rate.started(state, limit, context.now_ms, request.weight)
+        if _reserves(context, state, request):  # It gets a round of its own, to which it can return.
+            priority = _priority_of(request)
+            state = _with_round(state, priority, (state.rounds or _NO_ROUNDS)[priority] + 1)
         return replace(state, used=state.used + 1, starts=starts, paced_us=paced_us)
     return replace(state, used=state.used + 1)
 
 
+def _priority_of(request: c.TakeLimit) -> int:
+    if request.priority == PRIORITY_RESUMED:
+        return PRIORITY_RESUMED
+    return min(max(request.priority, PRIORITY_FIRST), PRIORITY_LAST)
+
+
+def _with_round(state: LimitState, priority: int, served: int) -> LimitState:
+    rounds = state.rounds or _NO_ROUNDS
+    return replace(state, rounds=(*rounds[:priority], served, *rounds[priority + 1 :]))
+
+
 def _enqueue(context: ApplyContext, state: LimitState, request: c.TakeLimit) -> LimitState:
-    """Add a request to the queue, in the next round of its fairness key. Return the limit's new row."""
+    """Add a request to the queue, in the next round of its fairness key or in its earlier one. Return the new row."""
     limit = request.id
-    priority = (
-        request.priority
-        if request.priority == PRIORITY_RESUMED
-        else min(max(request.priority, PRIORITY_FIRST), PRIORITY_LAST)
-    )
+    priority = _priority_of(request)
     key = bytes((priority,)) + blake2b(request.key.encode(), digest_size=16).digest()
-    share = context.storage.get(t.LIMIT_FAIR_SHARES, limit, key)
+    share = context.storage.get(t.LIMIT_FAIR_SHARES, limit, key) or FairShare(waiting=0, last=0)
     served = (state.rounds or _NO_ROUNDS)[priority]
-    round_ = max(served, share.last if share is not None else 0) + 1
-    context.storage.put(t.LIMIT_FAIR_SHARES, limit, key, FairShare(1 if share is None else share.waiting + 1, round_))
+    round_ = max(served, share.last) + 1
+    if request.earlier_round is not None:
+        earlier = min(max(request.earlier_round, 0), _ROUND_MAX) or served
+        round_ = min(earlier, round_) if request.key else earlier  # Keys that came one after another now take turns.
+        state = _with_round(state, priority, min(served, round_))
+    context.storage.put(t.LIMIT_FAIR_SHARES, limit, key, FairShare(share.waiting + 1, max(share.last, round_)))
     number = state.last + 1
     position = bytes((priority,)) + round_.to_bytes(8, "big") + number.to_bytes(8, "big")
     waiter = Waiter(request.requester, context.now_ms, key, request.counts, request.step, request.weight, request.hold)

@@ -83,6 +83,26 @@ def settled(state: LimitState, now_ms: int, change: int, slot_ms: int) -> LimitS
     return replace(state, starts=tuple(slot for slot in slots if slot[1]), paced_us=paced_us)
 
 
+def booked(state: LimitState, now_ms: int, at_ms: int, weight: int | None = None) -> LimitState:
+    """Return the limit's row with a start at ``at_ms``, which may be later than now."""
+    starts, paced_us = started(state, state.limit, at_ms, weight)
+    expiring = (slot for slot in state.starts if now_ms < slot[0] <= at_ms and state.limit.has_rate)
+    return replace(state, starts=(*expiring, *starts), paced_us=paced_us)
+
+
+def refunded(state: LimitState, now_ms: int, slot_ms: int, count: int = 1) -> LimitState:
+    """Return the limit's row without starts of the slot ``slot_ms`` that have not happened.
+
+    The spacing is derived from the remaining starts. Taking a span off it would let old grants add up to a burst."""
+    limit = state.limit
+    slots = ((expires, each - count if expires == slot_ms else each) for expires, each in state.starts)
+    starts = tuple((expires, each) for expires, each in slots if each > 0 and expires > now_ms)
+    paced_us = 0
+    for expires, each in starts if limit.has_rate and limit.burst > 0 else ():
+        paced_us = max(paced_us, min(expires - limit.period_ms, now_ms) * 1_000) + _span_us(limit, each)
+    return replace(state, starts=starts, paced_us=min(state.paced_us, paced_us))
+
+
 def used(state: LimitState, now_ms: int) -> int:
     """Return how much of the rate the starts within the last period have used."""
     return sum(count for expires, count in state.starts if expires > now_ms)

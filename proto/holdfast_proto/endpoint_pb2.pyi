@@ -1481,6 +1481,10 @@ class StepLimit(_message.Message):
     THREAD_RUNS_FIELD_NUMBER: _builtins.int
     WEIGHT_FIELD_NUMBER: _builtins.int
     ADOPTED_FIELD_NUMBER: _builtins.int
+    VALID_MS_FIELD_NUMBER: _builtins.int
+    RENEWS_FIELD_NUMBER: _builtins.int
+    DELAY_MS_FIELD_NUMBER: _builtins.int
+    UNUSED_FIELD_NUMBER: _builtins.int
     step: _builtins.int
     """its completion id"""
     limit: _builtins.str
@@ -1493,6 +1497,16 @@ class StepLimit(_message.Message):
     """what the execution counts against the limit's rate instead of 1; see StepSettlement"""
     adopted: _builtins.bool
     """the step has been running since an earlier attempt, under a permit that it requested then"""
+    valid_ms: _builtins.int
+    """In a grant under a rate: a step that can't begin within this time sends `renews` when it can.
+    0 for no such limit, and negative if the time is over already.
+    """
+    renews: _builtins.bool
+    """the step keeps its permit, and asks the rate for a new time; a grant follows"""
+    delay_ms: _builtins.int
+    """in that grant: how long the step must still wait"""
+    unused: _builtins.bool
+    """with an empty limit: the step has not begun, so the rate refunds its start"""
     def __init__(
         self,
         *,
@@ -1501,10 +1515,14 @@ class StepLimit(_message.Message):
         thread_runs: _builtins.bool = ...,
         weight: _builtins.int | None = ...,
         adopted: _builtins.bool = ...,
+        valid_ms: _builtins.int = ...,
+        renews: _builtins.bool = ...,
+        delay_ms: _builtins.int = ...,
+        unused: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_weight", b"_weight", "weight", b"weight"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_weight", b"_weight", "adopted", b"adopted", "limit", b"limit", "step", b"step", "thread_runs", b"thread_runs", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_weight", b"_weight", "adopted", b"adopted", "delay_ms", b"delay_ms", "limit", b"limit", "renews", b"renews", "step", b"step", "thread_runs", b"thread_runs", "unused", b"unused", "valid_ms", b"valid_ms", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__weight: _TypeAlias = _typing.Literal["weight"]  # noqa: Y015
     _WhichOneofArgType__weight: _TypeAlias = _typing.Literal["_weight", b"_weight"]  # noqa: Y015

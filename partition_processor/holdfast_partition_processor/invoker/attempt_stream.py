@@ -99,8 +99,9 @@ class AttemptStream:
     def notifications(self, frames: bytes) -> bytes:
         return frames if self.member_filter is None else self.member_filter.apply(frames)
 
-    def grant_permit(self, step: int) -> bytes:
-        return encode_frame(MessageType.STEP_LIMIT, ep.StepLimit(step=step).SerializeToString())
+    def grant_permit(self, step: int, valid_ms: int = 0, delay_ms: int = 0) -> bytes:
+        grant = ep.StepLimit(step=step, valid_ms=valid_ms, delay_ms=delay_ms)
+        return encode_frame(MessageType.STEP_LIMIT, grant.SerializeToString())
 
     def answer_start(self, action: StepStartDecided) -> bytes:
         answer = ep.StepStart(step=action.step, token=action.token, refused=action.is_refused, revocable=True)
@@ -221,7 +222,7 @@ class RequestResponse(OverHttp):
         self.has_unsent = True
         return b""
 
-    def grant_permit(self, step: int) -> bytes:
+    def grant_permit(self, step: int, valid_ms: int = 0, delay_ms: int = 0) -> bytes:
         if step in self._permits:
             self._permits[step] = self.has_unsent = True
         return b""

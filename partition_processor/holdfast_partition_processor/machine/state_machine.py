@@ -84,7 +84,7 @@ from holdfast_partition_processor.machine.limits.permits import (
 from holdfast_partition_processor.machine.limits.queued_calls import apply_find_queued_call, apply_queued_call_found
 from holdfast_partition_processor.machine.limits.reservations import apply_grant_renewed, apply_renew_grants
 from holdfast_partition_processor.machine.limits.rules import read_rules
-from holdfast_partition_processor.machine.limits.step_permits import apply_step_limit_taken
+from holdfast_partition_processor.machine.limits.step_permits import apply_step_grant_renewed, apply_step_limit_taken
 from holdfast_partition_processor.machine.namespaces import deletion
 from holdfast_partition_processor.machine.partition_pause import apply_set_paused
 from holdfast_partition_processor.machine.reset.reset import apply_reset, apply_reset_callee
@@ -212,7 +212,7 @@ _APPLY: dict[type, Callable[[ApplyContext, Any], None]] = {
     c.RetainPermit: apply_retain_permit,
     c.RenewGrants: apply_renew_grants,
     c.ReturnGrant: apply_return_grant,
-    c.GrantRenewed: apply_grant_renewed,
+    c.GrantRenewed: lambda context, new: (apply_step_grant_renewed if new.step else apply_grant_renewed)(context, new),
     c.SettleLimit: apply_settle_limit,
     c.HoldAnswered: apply_hold_answered,
     c.ReleaseHold: apply_release_hold,

@@ -86,6 +86,8 @@ class StepAdmitted(msgspec.Struct, frozen=True, gc=False):
     id: bytes
     attempt: int
     step: int
+    valid_ms: int = 0  # As in the frame StepLimit, like the next field.
+    delay_ms: int = 0
 
 
 class StepStartDecided(msgspec.Struct, frozen=True, gc=False):

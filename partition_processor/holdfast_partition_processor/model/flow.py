@@ -162,7 +162,7 @@ class Flow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Grant(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A start that a rate has counted for an invocation, and the place in the limit's queue at which it was served."""
+    """A start that a rate has counted, and the place in the limit's queue at which it was served."""
 
     limit: bytes  # The limit's id.
     at_ms: int = 0  # 0 once it is refunded for good.
@@ -212,7 +212,7 @@ class StepPermit(msgspec.Struct, frozen=True, array_like=True, gc=False):
     name: str  # The limit's name.
     waits_since_ms: int = 0  # 0 if the permit has been granted.
     weight: int | None = None  # What the step counts against the rate, if it has a weight.
-    slot_ms: int = 0  # The slot of `LimitState.starts` that has its weight; 0 if none has.
+    slot_ms: int = 0  # The slot of `LimitState.starts` that has its start; 0 if none has.
 
 
 class LimitState(msgspec.Struct, frozen=True, array_like=True, gc=False):

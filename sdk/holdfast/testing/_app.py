@@ -242,6 +242,8 @@ class EngineThreads(WorkerThreads):
 class EngineSteps(StepExecutor):
     """A step executor that tracks the running steps, and times their retries on the engine's clock."""
 
+    renews_grants = False  # The clock stands still while a step is here, so it would never reach the new time.
+
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,

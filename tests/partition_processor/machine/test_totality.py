@@ -246,6 +246,8 @@ message_commands = st.one_of(
     st.builds(c.ReturnGrant, limit_ids, numbers, st.just(b"") | ids),
     st.builds(c.GrantRenewed, ids, limit_ids, numbers, st.booleans()),
     st.builds(c.LimitTaken, ids, limit_ids, grant=st.builds(c.Grant, limit_ids, numbers, numbers, small, numbers)),
+    st.builds(c.ReturnGrant, limit_ids, numbers, ids, step=small, weight=numbers),
+    st.builds(c.GrantRenewed, ids, limit_ids, numbers, step=small, weight=numbers, delay_ms=numbers),
     st.builds(c.RetainPermit, limit_ids),
     st.builds(c.SettleLimit, limit_ids, numbers, numbers, numbers),
     st.builds(c.LimitTaken, ids, limit_ids, st.just(1), numbers, numbers),

@@ -88,7 +88,7 @@ def acquire_all(context: ApplyContext, row: Invocation, held: int, *, counts: bo
             request = replace(request, counts=True, earlier_round=reservation.round_at(request.id, priority))
         if not acquire(context, request):
             break
-        if (grant := _grant_for(context, request)) is not None:
+        if (grant := grant_for(context, request)) is not None:
             row = reservations.with_grant(context, row, grant)
         held += 1
     return row, held
@@ -193,12 +193,12 @@ def apply_take_limit(context: ApplyContext, command: c.TakeLimit) -> None:
         slot_ms = granted_slot(context, command)
         context.send(
             c.LimitTaken(
-                command.requester, command.id, command.step, command.weight, slot_ms, _grant_for(context, command)
+                command.requester, command.id, command.step, command.weight, slot_ms, grant_for(context, command)
             )
         )
 
 
-def _grant_for(context: ApplyContext, request: c.TakeLimit) -> Grant | None:
+def grant_for(context: ApplyContext, request: c.TakeLimit) -> Grant | None:
     """Return the start that this partition has just reserved for a request that did not have to wait, if it has."""
     state = context.storage.get(t.LIMITS, b"", request.id)
     if state is None or not _reserves(context, state, request):
@@ -208,7 +208,8 @@ def _grant_for(context: ApplyContext, request: c.TakeLimit) -> Grant | None:
 
 
 def _reserves(context: ApplyContext, state: LimitState, request: c.TakeLimit | Waiter) -> bool:
-    return state.limit.has_rate and request.counts and not request.step and context.format >= RESERVED_STARTS_FORMAT
+    counts = request.counts and request.hold is None and request.weight != 0
+    return state.limit.has_rate and counts and context.format >= RESERVED_STARTS_FORMAT
 
 
 def granted_slot(context: ApplyContext, request: c.TakeLimit) -> int:
@@ -311,18 +312,20 @@ def apply_settle_limit(context: ApplyContext, command: c.SettleLimit) -> None:
 
 def apply_return_grant(context: ApplyContext, command: c.ReturnGrant) -> None:
     """Refund a start. For a renewal, count it again if the rate allows that, ahead of later waiters."""
-    state, slot_ms, is_refused = context.storage.get(t.LIMITS, b"", command.id), 0, False
+    state, now_ms = context.storage.get(t.LIMITS, b"", command.id), context.now_ms
+    answer = c.GrantRenewed(command.renews_for, command.id, step=command.step, weight=command.weight)
     if state is not None:
-        state = rate.refunded(_current(context, command.id, state), context.now_ms, command.slot_ms)
+        state = rate.refunded(_current(context, command.id, state), now_ms, command.slot_ms, command.weight)
         if command.renews_for:
-            due_ms = t.clamp_time(rate.due_ms(state, state.limit, context.now_ms)) or context.now_ms
-            is_refused = due_ms - context.now_ms > command.early_ms or _must_yield(context, state, command)
-            if not is_refused:
-                state = rate.booked(state, context.now_ms, due_ms)
-                slot_ms = rate.slot_of(state, 1)
+            due_ms = t.clamp_time(rate.due_ms(state, state.limit, now_ms, command.weight)) or now_ms
+            if not command.step and (due_ms - now_ms > command.early_ms or _must_yield(context, state, command)):
+                answer = replace(answer, is_refused=True)
+            else:
+                state = rate.booked(state, now_ms, due_ms, command.weight)
+                answer = replace(answer, slot_ms=rate.slot_of(state, 1), delay_ms=due_ms - now_ms)
         _store(context, command.id, state)
     if len(command.renews_for) == INVOCATION_ID_BYTES:
-        context.send(c.GrantRenewed(command.renews_for, command.id, slot_ms, is_refused))
+        context.send(answer)
 
 
 def _must_yield(context: ApplyContext, state: LimitState, renewal: c.ReturnGrant) -> bool:
@@ -409,7 +412,7 @@ def _serve(context: ApplyContext, limit: bytes, state: LimitState) -> None:
             state = holders.grant(context, limit, state, Holder(waiter.id, waiter.step, context.now_ms), index)
         elif _reserves(context, state, waiter):
             grant = Grant(limit, context.now_ms, rate.slot_of(state, 1), position[0], rounds[position[0]])
-            context.send(c.LimitTaken(waiter.id, limit, grant=grant))
+            context.send(c.LimitTaken(waiter.id, limit, waiter.step, waiter.weight, grant=grant))
         else:
             context.send(c.LimitTaken(waiter.id, limit, waiter.step, waiter.weight, rate.slot_of(state, waiter.weight)))
     if served:
@@ -486,7 +489,8 @@ def _enqueue(context: ApplyContext, state: LimitState, request: c.TakeLimit) -> 
     round_ = max(served, share.last) + 1
     if request.earlier_round is not None:
         earlier = min(max(request.earlier_round, 0), _ROUND_MAX) or served
-        round_ = min(earlier, round_) if request.key else earlier  # Keys that came one after another now take turns.
+        # Keys that were served one after another take turns now. A single key keeps its order across partitions.
+        round_ = min(earlier, round_) if state.waiting > share.waiting else earlier
         state = _with_round(state, priority, min(served, round_))
     context.storage.put(t.LIMIT_FAIR_SHARES, limit, key, FairShare(share.waiting + 1, max(share.last, round_)))
     number = state.last + 1

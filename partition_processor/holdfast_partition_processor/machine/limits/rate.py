@@ -85,16 +85,18 @@ def settled(state: LimitState, now_ms: int, change: int, slot_ms: int) -> LimitS
 
 def booked(state: LimitState, now_ms: int, at_ms: int, weight: int | None = None) -> LimitState:
     """Return the limit's row with a start at ``at_ms``, which may be later than now."""
+    if weight is not None and weight <= 0:
+        return state
     starts, paced_us = started(state, state.limit, at_ms, weight)
     expiring = (slot for slot in state.starts if now_ms < slot[0] <= at_ms and state.limit.has_rate)
     return replace(state, starts=(*expiring, *starts), paced_us=paced_us)
 
 
-def refunded(state: LimitState, now_ms: int, slot_ms: int, count: int = 1) -> LimitState:
+def refunded(state: LimitState, now_ms: int, slot_ms: int, weight: int | None = None) -> LimitState:
     """Return the limit's row without starts of the slot ``slot_ms`` that have not happened.
 
     The spacing is derived from the remaining starts. Taking a span off it would let old grants add up to a burst."""
-    limit = state.limit
+    limit, count = state.limit, 1 if weight is None else max(weight, 0)
     slots = ((expires, each - count if expires == slot_ms else each) for expires, each in state.starts)
     starts = tuple((expires, each) for expires, each in slots if each > 0 and expires > now_ms)
     paced_us = 0

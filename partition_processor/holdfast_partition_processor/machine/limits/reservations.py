@@ -56,9 +56,9 @@ def refund(context: ApplyContext, row: Invocation, kept: Container[bytes] = ()) 
     return row.with_extras(reservation=reservation)
 
 
-def return_grant(context: ApplyContext, grant: Grant | None) -> None:
+def return_grant(context: ApplyContext, grant: Grant | None, weight: int | None = None) -> None:
     if grant is not None and grant.slot_ms:
-        context.send(c.ReturnGrant(grant.limit, grant.slot_ms))
+        context.send(c.ReturnGrant(grant.limit, grant.slot_ms, weight=weight))
 
 
 def after_change(context: ApplyContext, before: Invocation, row: Invocation) -> Invocation:

@@ -12,6 +12,10 @@ attempt requests them again.
 
 A step with a weight counts as that much against the limit's rate, and sends a StepSettlement before its permit is
 released. Without one, as after a crash, the weight stays counted.
+
+A step may still wait in its app, for a slot or a thread. If it then has an old grant of a rate, it asks for a new time,
+and keeps its permit and its thread until then. Releasing only the permit could deadlock, and releasing both could
+starve it. See `reservations` for the same rule for invocations.
 """
 
 from __future__ import annotations
@@ -20,21 +24,27 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
-from holdfast_partition_processor.machine.limits import permits, retained_permits
+from holdfast_partition_processor.machine.limits import permits, reservations, retained_permits
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.action import LimitWaited, StepAdmitted
 from holdfast_partition_processor.model.flow import (
+    GRANT_VALID_MS,
     NAME_CHARACTERS_MAX,
     PAUSE_MS_MAX,
     PRIORITY_RESUMED,
     RATE_MAX,
     Flow,
+    Grant,
     StepPermit,
     Use,
 )
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_partition_processor.model.ids import limit_id
-from holdfast_partition_processor.model.release import RETAINED_PERMITS_FORMAT, STEP_QUEUEING_FORMAT
+from holdfast_partition_processor.model.release import (
+    RESERVED_STARTS_FORMAT,
+    RETAINED_PERMITS_FORMAT,
+    STEP_QUEUEING_FORMAT,
+)
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.namespaces import qualify
 
@@ -52,6 +62,10 @@ def apply_step_limit(context: ApplyContext, update: InvocationUpdate, message: e
     number = message.step
     if message.thread_runs and context.format >= RETAINED_PERMITS_FORMAT:
         retained_permits.retain(context, update, number)
+    if (message.renews or message.unused) and context.format >= RESERVED_STARTS_FORMAT:
+        _return_start(context, update, number, renews=message.renews)
+        if message.renews:
+            return
     if not message.limit:
         release(context, update, number)
         return
@@ -66,6 +80,7 @@ def apply_step_limit(context: ApplyContext, update: InvocationUpdate, message: e
     if use is not None and context.format >= STEP_QUEUEING_FORMAT:
         _give_up_permit_without_numbers(context, update, use)
     own = update.row.flow
+    granted_ms = context.now_ms if existing is None else 0  # A permit of a lost attempt may have any age.
     if (
         existing is None
         and use is not None
@@ -76,14 +91,45 @@ def apply_step_limit(context: ApplyContext, update: InvocationUpdate, message: e
         position = queue_position(context, own or Flow())
         request = c.TakeLimit(limit_id(use.name), update.id, use, *position, step=number, weight=weight)
         if permits.acquire(context, request):
-            existing = StepPermit(
-                number, use.name, waits_since_ms=0, weight=weight, slot_ms=permits.granted_slot(context, request)
-            )
+            grant = permits.grant_for(context, request)
+            slot_ms = permits.granted_slot(context, request) if grant is None else grant.slot_ms
+            existing = StepPermit(number, use.name, waits_since_ms=0, weight=weight, slot_ms=slot_ms)
         else:
             existing = StepPermit(number, use.name, max(context.now_ms, 1), weight)
         update.steps = (*update.steps, existing)
     if existing is None or not existing.waits_since_ms:
+        context.actions.append(
+            StepAdmitted(update.id, update.row.attempt, number, _valid_ms(context, existing, granted_ms))
+        )
+
+
+def _valid_ms(context: ApplyContext, permit: StepPermit | None, granted_ms: int) -> int:
+    if permit is None or not permit.slot_ms or context.format < RESERVED_STARTS_FORMAT:
+        return 0
+    return min(max(granted_ms + GRANT_VALID_MS - context.now_ms, -1), GRANT_VALID_MS) or -1
+
+
+def _return_start(context: ApplyContext, update: InvocationUpdate, number: int, *, renews: bool) -> None:
+    """Refund the start of a step that has not begun. With ``renews``, ask for another."""
+    permit = _permit_of(update, number)
+    if permit is not None and permit.slot_ms:
+        requester = update.id if renews else b""
+        context.send(c.ReturnGrant(limit_id(permit.name), permit.slot_ms, requester, step=number, weight=permit.weight))
+        update.steps = tuple([replace(each, slot_ms=0) if each is permit else each for each in update.steps])
+    elif renews:
         context.actions.append(StepAdmitted(update.id, update.row.attempt, number))
+
+
+def apply_step_grant_renewed(context: ApplyContext, command: c.GrantRenewed) -> None:
+    """Tell a step its new time. Refund that start if the step no longer waits for it."""
+    update = load(context, command.id)
+    permit = None if update is None else _permit_of(update, command.step)
+    if update is None or permit is None or permit.waits_since_ms or permit.slot_ms:
+        reservations.return_grant(context, Grant(command.limit, slot_ms=command.slot_ms), command.weight)
+        return
+    update.steps = tuple([replace(each, slot_ms=command.slot_ms) if each is permit else each for each in update.steps])
+    update.save(context, update.row.status)
+    context.actions.append(StepAdmitted(update.id, update.row.attempt, command.step, delay_ms=max(command.delay_ms, 0)))
 
 
 def _give_up_permit_without_numbers(context: ApplyContext, update: InvocationUpdate, use: Use) -> None:
@@ -140,15 +186,20 @@ def apply_step_limit_taken(context: ApplyContext, command: c.LimitTaken) -> None
     update = load(context, command.id)
     permit = None if update is None else _permit_of(update, command.step)
     if update is None or permit is None or not permit.waits_since_ms or limit_id(permit.name) != command.limit:
-        if command.weight:
+        if command.grant is not None:
+            reservations.return_grant(context, command.grant, command.weight)
+        elif command.weight:
             context.send(c.SettleLimit(command.limit, -min(max(command.weight, 0), RATE_MAX), command.slot_ms))
         context.send(c.LeaveLimit(command.limit))
         return
-    granted = replace(permit, waits_since_ms=0, slot_ms=command.slot_ms)
+    grant = command.grant or Grant(command.limit, context.now_ms, command.slot_ms)
+    granted = replace(permit, waits_since_ms=0, slot_ms=grant.slot_ms)
     update.steps = tuple([granted if each is permit else each for each in update.steps])
     update.save(context, update.row.status)
     context.actions.append(LimitWaited(update.row.target.service, context.now_ms - permit.waits_since_ms))
-    context.actions.append(StepAdmitted(update.id, update.row.attempt, command.step))
+    context.actions.append(
+        StepAdmitted(update.id, update.row.attempt, command.step, _valid_ms(context, granted, grant.at_ms))
+    )
 
 
 def _permit_of(update: InvocationUpdate, number: int) -> StepPermit | None:

@@ -268,7 +268,9 @@ class Attempt:
         elif code == _CONFIRM:
             self._is_speculative = False
         elif code == MessageType.STEP_LIMIT:
-            self._release_step(code, ep.StepLimit.FromString(body).step)
+            grant = ep.StepLimit.FromString(body)
+            if self._steps is None or self._steps.granted(grant):
+                self._release_step(code, grant.step)
         elif code == MessageType.STEP_REPORT:
             self._release_step(code, ep.StepReport.FromString(body).step)
         elif code == MessageType.LIST_ITEMS:

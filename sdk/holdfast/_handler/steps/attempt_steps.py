@@ -455,6 +455,22 @@ class AttemptSteps:
             self._permits = PermitRequests(self._owner)
         return self._permits
 
+    def granted(self, grant: ep.StepLimit) -> bool:
+        """Note the arrival of a grant. Return whether `admitted` must follow, which it need not after a renewal."""
+        if self._permits is None or not self._executor.renews_grants:
+            return True
+        step = self._permits.receive(grant, self._executor.now_ms())
+        if step is not None:
+            self._executor.call_later(grant.delay_ms, partial(self._begin_renewed, step))
+        return step is None
+
+    def _begin_renewed(self, step: Step) -> None:
+        if step.phase is AWAITING_START and self._permits is not None and step in self._permits:
+            assert step.execution is not None, "it is in AWAITING_START"
+            self._permits.mark_used(step)
+            if self.may_begin(step):
+                step.execution.permit_start()
+
     def admitted(self, number: int) -> None:
         """Execute the step to which the node has granted a permit."""
         step = None if self._permits is None else self._permits.grant(number)
@@ -464,6 +480,8 @@ class AttemptSteps:
     def may_begin(self, step: Step) -> bool:
         """Return whether a step that has its thread and permits may begin. Some must ask the node first."""
         if self.postpones and self._postpone(step):
+            return False
+        if self._permits is not None and not self._permits.use(step, self._executor.now_ms()):
             return False
         is_limited = step.retry is not None and step.retry.max_attempts is not None
         if (is_limited or self._owner.turns is not None) and not self._has_turn(step):

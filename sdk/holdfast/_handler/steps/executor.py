@@ -35,6 +35,9 @@ class StepWatch(Protocol):
 class StepExecutor:
     """Runs the steps of all invocations of this process."""
 
+    renews_grants = True
+    """Whether a step that has waited here with its permit asks its rate again."""
+
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,

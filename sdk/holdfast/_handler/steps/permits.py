@@ -6,6 +6,8 @@ from collections import deque
 
 from holdfast._handler.steps.owner import StepOwner
 from holdfast._handler.steps.step import CANCELLED, Step
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto.framing import MessageType, encode_frame
 
 PERMIT_REQUESTS_MAX = 100
 """Most steps of one attempt that hold or have requested a permit under a cluster-wide limit."""
@@ -14,12 +16,14 @@ PERMIT_REQUESTS_MAX = 100
 class PermitRequests:
     """Created when a step of the attempt first needs a permit."""
 
-    __slots__ = ("_owner", "_sent", "_unsent")
+    __slots__ = ("_owner", "_renewing", "_sent", "_unsent", "_valid_until_ms")
 
     def __init__(self, owner: StepOwner) -> None:
         self._owner = owner
         self._sent: dict[int, Step | None] = {}  # by completion id; None once the permit is granted
         self._unsent: deque[Step] = deque()  # steps in excess of PERMIT_REQUESTS_MAX
+        self._valid_until_ms: dict[int, int] = {}  # for the grants of rates that no step has used yet
+        self._renewing: dict[int, Step] = {}  # steps that have asked their rate for a new time
 
     def __contains__(self, step: Step) -> bool:
         """Return whether the step holds a permit, or has asked the node for one."""
@@ -53,16 +57,43 @@ class PermitRequests:
             self._sent[number] = None
         return step
 
+    def receive(self, grant: ep.StepLimit, now_ms: int) -> Step | None:
+        """Record how long a grant is valid. If it answers a renewal, return that step."""
+        if grant.valid_ms and self._sent.get(grant.step) is not None:
+            self._valid_until_ms[grant.step] = now_ms + grant.valid_ms
+        return self._renewing.pop(grant.step, None)
+
+    def use(self, step: Step, now_ms: int) -> bool:
+        """Return whether a step that could begin has a valid grant. If not, ask its rate for a new time."""
+        number = step.completion_id
+        if now_ms <= self._valid_until_ms.get(number, now_ms):
+            self.mark_used(step)
+            return True
+        self._renewing[number] = step
+        step.await_start()
+        self._send(ep.StepLimit(step=number, renews=True))
+        return False
+
+    def mark_used(self, step: Step) -> None:
+        self._valid_until_ms.pop(step.completion_id, None)
+
+    def _send(self, message: ep.StepLimit) -> None:
+        self._owner.send_frames([encode_frame(MessageType.STEP_LIMIT, message.SerializeToString())])
+
     def release(self, step: Step) -> None:
         """Give up the permit of a step that has stopped running, or its request."""
-        if step in self:
+        if step.completion_id in self._valid_until_ms:
+            self._send(ep.StepLimit(step=step.completion_id, unused=True))
+        elif step in self:
             self._owner.send_limit_request(step, acquire=False)
-            self.forget(step)
+        self.forget(step)
 
     def forget(self, step: Step) -> None:
         """Forget the step's request, and send the next one in its place."""
         if step in self:
             del self._sent[step.completion_id]
+            self._valid_until_ms.pop(step.completion_id, None)
+            self._renewing.pop(step.completion_id, None)
             while self._unsent:
                 other = self._unsent.popleft()
                 if other.phase is not CANCELLED:
@@ -74,4 +105,6 @@ class PermitRequests:
 
     def close(self) -> None:
         self._sent.clear()
+        self._valid_until_ms.clear()
+        self._renewing.clear()
         self._unsent.clear()

@@ -383,7 +383,8 @@ class Step(msgspec.Struct, eq=False):
         self.holder, self.execution = holder, execution
 
     def await_start(self) -> None:
-        self._enter(AWAITING_START)
+        if self.phase is not AWAITING_START:  # It may have waited for its rate first.
+            self._enter(AWAITING_START)
 
     def begin(self, now_ms: int) -> None:
         assert RUNNING in TRANSITIONS[self.phase], self.phase

@@ -25,6 +25,18 @@ from holdfast_proto.tls import client_context
 
 logger = SdkLogger()
 
+PING_INTERVAL_MS = 5_200
+"""The nodes of all releases close a connection that keeps pinging more often than every five seconds."""
+PING_TIMEOUT_MS = 3_500
+"""With the interval, this leaves a client a second to reach another node within ten seconds of a freeze. A busy node
+answers in time, because grpcio's threads do that without its event loop.
+"""
+PING_OPTIONS: tuple[tuple[str, int], ...] = (
+    ("grpc.keepalive_time_ms", PING_INTERVAL_MS),
+    ("grpc.keepalive_timeout_ms", PING_TIMEOUT_MS),
+    ("grpc.http2.ping_timeout_ms", PING_TIMEOUT_MS),  # By default gRPC waits a minute for the response to a ping.
+    ("grpc.http2.max_pings_without_data", 0),
+)
 IDLE_MS = 60_000
 """A channel that `LastingChannel` has replaced stops reconnecting after this long without a call."""
 CLOSE_SECONDS_MAX = 0.2

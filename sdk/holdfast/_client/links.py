@@ -74,6 +74,7 @@ class Link:
         self.stub: IngressAsyncStub = IngressStub(authorized(channel, channels.credentials))
         self.streams = CallStreams(self.stub, suggested, channels.credentials.current_token)
         self.requests = 0  # Those in flight, as counted by `Links`.
+        self.has_cut_wait = False  # Whether a wait has failed while its channel seemed connected; see `Links.moved`.
         self._channel = channel
         self._channels = channels
         self._wait_channels: list[_WaitChannel] = []
@@ -211,7 +212,13 @@ class Links:
             self._move()
 
     async def moved(self) -> None:
-        """Give a move that is under way time to finish."""
+        """Give a move that is under way time to finish, before a retry.
+
+        grpcio may fail a wait before its channel shows that the connection is lost, so that is checked again here."""
+        if self._links and self.current.has_cut_wait:
+            self.current.has_cut_wait = False
+            if not self.current.are_waits_connected:
+                self.leave(self.current)
         if self._moving is not None and not self._moving.done():
             await asyncio.wait([self._moving], timeout=MOVE_SECONDS_MAX)
 
@@ -221,6 +228,7 @@ class Links:
             self._moving.cancel()
             await asyncio.wait([self._moving])
         for link in list(self._links):
+            link.has_cut_wait = False
             await link.close()
         await asyncio.gather(*self._closing)
 

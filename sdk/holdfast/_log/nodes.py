@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, TypeVar
 import grpc
 import grpc.aio
 
-from holdfast._client.channels import LastingChannel, authorized
+from holdfast._client.channels import PING_OPTIONS, LastingChannel, authorized
 from holdfast._client.credentials import Credentials
 from holdfast._client.forks import Origin
 from holdfast.log_errors import (
@@ -60,10 +60,7 @@ CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.enable_http_proxy", 0),
     ("grpc.dns_min_time_between_resolutions_ms", 1_000),
     ("grpc.use_local_subchannel_pool", 1),
-    ("grpc.keepalive_time_ms", 10_000),
-    ("grpc.keepalive_timeout_ms", 5_000),
-    ("grpc.http2.ping_timeout_ms", 5_000),  # By default gRPC waits a minute for the response to a ping.
-    ("grpc.http2.max_pings_without_data", 0),
+    *PING_OPTIONS,
 )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -9,11 +10,12 @@ import grpc
 import grpc.aio
 import pytest
 
-from holdfast import Client
+from holdfast import Client, IngressError
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.ingress_pb2_grpc import IngressServicer, add_IngressServicer_to_server
 from tests.app import greet
+from tests.waiting import until
 
 ID = encode_invocation_id(bytes(24))
 SUGGESTED = b"suggests"
@@ -115,3 +117,24 @@ async def test_only_new_calls_follow_the_nodes_suggestion(client: Client, fake_n
         await client.call(greet, "Ada")
     first, repeated, second = fake_node.partition_keys
     assert first == repeated != second == SUGGESTED
+
+
+async def test_a_stream_whose_token_is_refused_leaves_no_task_behind() -> None:
+    """asyncio would log "Task was destroyed but it is pending" for it."""
+
+    class Refusing(IngressServicer):
+        async def InvokeStream(self, batches: AsyncIterator[pb.InvokeBatch], context: Context) -> Any:
+            await context.read()
+            await context.abort(grpc.StatusCode.UNAUTHENTICATED, "the token has expired")
+
+    server = grpc.aio.server()
+    add_IngressServicer_to_server(Refusing(), server)  # type: ignore[abstract]
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    try:
+        async with Client(f"127.0.0.1:{port}") as client:
+            with pytest.raises(IngressError, match="expired"):
+                await client.call(greet, "Ada")
+            await until(lambda: not any("request_iterator" in repr(task) for task in asyncio.all_tasks()))
+    finally:
+        await server.stop(0)

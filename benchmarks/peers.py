@@ -14,6 +14,9 @@ All systems are up at once and get each workload in turn, for several rounds, so
 them alike. Figures are medians of the rounds, and ratios are medians of the ratios within each round. Before the
 rounds, all systems must give the same answer to the same request.
 
+With `--medians 10`, a round lasts for at least ten times the median latency of its slowest system. `--in-flight best`
+first finds for each system the number in flight with which it completes most runs.
+
 The CPU of a run includes its purge: the systems retain runs for as long as a workload's rounds take, and then delete
 them. That wait takes over a minute for each workload, and three on three nodes; `--no-purge` leaves it out.
 
@@ -25,14 +28,13 @@ under Celery have their default settings, but for those of Restate's purge. So R
 two have each answer on the disk. Temporal's is its development server on SQLite, which says little about a cluster.
 DBOS, Celery and Temporal have the checkout and the job, and are called through their Python clients, as is Holdfast.
 
-    python benchmarks/peers.py --systems holdfast dbos celery temporal --in-flight 64 --no-purge
+    python benchmarks/peers.py --systems holdfast dbos celery temporal --in-flight best --medians 10 --no-purge
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import itertools
 import json
 import math
 import os
@@ -55,6 +57,7 @@ from benchmarks.harness.loads import (
     LoadFailed,
 )
 from benchmarks.harness.measuring import Row, call_through, measure, python_client
+from benchmarks.harness.rounds import IN_FLIGHT_TRIED, Method, slowest_ms
 from benchmarks.harness.running import Running
 from benchmarks.harness.work_directory import work_directory
 from benchmarks.harness.workloads import ALL, LIMITED, PROGRAMS, Workload, http_requests
@@ -175,8 +178,10 @@ def retention_seconds(systems: int, options: argparse.Namespace) -> int:
     return max(planned, purge.CLUSTER_RETENTION_SECONDS_MIN if options.nodes > 1 else 0)
 
 
-async def compare(up: dict[str, System], name: str, in_flight: int, options: argparse.Namespace) -> dict[str, Rounds]:
-    """Return the rounds of each system."""
+async def compare(
+    up: dict[str, System], name: str, in_flight: int | None, options: argparse.Namespace
+) -> dict[str, Rounds]:
+    """Return the rounds of each system. Without ``in_flight``, each gets the number that is best for it."""
     retention = retention_seconds(len(up), options)
     if name in PROGRAMS:
         up = {system: running for system, running in up.items() if not system.endswith("python")}
@@ -190,14 +195,22 @@ async def compare(up: dict[str, System], name: str, in_flight: int, options: arg
     if name in PROGRAMS:
         await check_answers(up, name)
 
-    async def load(system: str, seconds: float) -> Row:
-        return await up[system].measure(name, in_flight, seconds=seconds, rest=REST_SECONDS)
+    async def load(system: str, number: int, seconds: float) -> Row:
+        return await up[system].measure(name, number, seconds=seconds, rest=REST_SECONDS)
 
-    results = {system: Rounds() for system in up}
-    for number, system in itertools.product(range(options.rounds), up):
-        if options.warm_up and not number:
-            results[system].warm_up_runs = (await load(system, options.warm_up)).calls
-        results[system].rows.append(await load(system, options.seconds))
+    method, results = Method(load, options.seconds, options.medians), {system: Rounds() for system in up}
+    latest: dict[str, Row] = {}
+    for system in up:
+        if options.warm_up:
+            latest[system] = await load(system, in_flight or IN_FLIGHT_TRIED[0], options.warm_up)
+            results[system].warm_up_runs = latest[system].calls
+        if in_flight is None:
+            latest[system] = await method.find_best(system)
+    numbers = {system: in_flight or latest[system].in_flight for system in up}
+    for _ in range(options.rounds):
+        latest = await method.run_round(numbers, slowest_ms(latest))
+        for system, row in latest.items():
+            results[system].rows.append(row)
     if options.purge:
         purges = [
             purge.measure(each, running, retention, started_at, kept[each]) for each, running in ingresses(up).items()
@@ -259,6 +272,14 @@ async def run(up: dict[str, System], directories: dict[str, Path], desk: Desk, o
                     print(*profile.lines(sampled, results["holdfast"].runs), sep="\n", file=sys.stderr)
 
 
+def number_or_best(text: str) -> int | None:
+    if text == "best":
+        return None
+    if int(text) < 1:
+        raise ValueError(text)
+    return int(text)
+
+
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="one JSON object per row on standard output")
@@ -278,7 +299,10 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, default=3, help="for each row (3)")
     parser.add_argument("--seconds", type=float, default=4.0, help="for how long a round starts new runs (4)")
     parser.add_argument("--warm-up", type=float, default=2.0, help="the same for a first round that is ignored (2)")
-    parser.add_argument("--in-flight", type=int, nargs="+", metavar="N", help="instead of each workload's own number")
+    parser.add_argument(
+        "--in-flight", type=number_or_best, nargs="+", metavar="N|best", help="instead of each workload's own number"
+    )
+    parser.add_argument("--medians", type=float, default=0.0, help="a round's least length, in median latencies (0)")
     parser.add_argument("--rate", type=float, help="runs that start each second, for a light load (as many as finish)")
     parser.add_argument("--no-purge", dest="purge", action="store_false", help="keep the default retention of a day")
     parser.add_argument("--profile", action="store_true", help="print where Holdfast's nodes spend their CPU")
@@ -302,6 +326,8 @@ def arguments() -> argparse.Namespace:
         parser.error("DBOS, Celery and Temporal run on one node, and need --no-purge")
     if options.rate is not None and (has_python_peers or options.rate <= 0):
         parser.error("--rate must be above 0, and applies only to Holdfast and Restate")
+    if (options.medians or None in (options.in_flight or ())) and (options.purge or options.profile or options.rate):
+        parser.error("--medians and --in-flight best need --no-purge, and don't work with --profile or --rate")
     if options.round_trip_ms and (options.nodes == 1 or options.processes != [1]):
         parser.error("--round-trip-ms needs three nodes with one process each")
     if options.profile and ("holdfast" not in options.systems or options.processes != [1]):

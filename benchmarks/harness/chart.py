@@ -15,7 +15,7 @@ SYSTEMS = {
     "dbos": "DBOS on PostgreSQL",
 }
 WORKLOADS = {"checkout": "a checkout", "job": "a job with one step"}
-TITLE = "CPU of server and app for one run, with 64 in flight; less is better"
+TITLE = "CPU of server and app for one run, each system at its best load; less is better"
 NAMES_WIDTH, PANEL_WIDTH, BAR_WIDTH_MAX = 192, 236, 168
 TOP, ROW_HEIGHT, BAR_HEIGHT, MARGIN = 58, 24, 16, 12
 OURS, OTHERS, INK = "#1f6feb", "#9aa4b1", "#1f2328"

@@ -24,6 +24,7 @@ class Running:
     client: Credentials | None = None
     """For calls, if the nodes have TLS and tokens."""
     administrator: Credentials | None = None
+    worker_pids: Sequence[int] = ()
 
     @property
     def admin_port(self) -> int:

@@ -36,13 +36,13 @@ class Workload:
     in_flight: int = 256
     """The number of concurrent runs that `peers.py` uses by default."""
 
-    def new_run(self) -> Workload:
+    def new_run(self, skus: int = SKUS) -> Workload:
         """Return the workload with a new id in the place of RUN_ID, and a random SKU."""
         if self.key != RUN_ID:
             return self
         run_id = f"{random.getrandbits(64):016x}"
         body = self.body.replace(RUN_ID.encode(), run_id.encode())
-        return replace(self, key=run_id, body=body.replace(SKU.encode(), b"%05d" % random.randrange(SKUS)))
+        return replace(self, key=run_id, body=body.replace(SKU.encode(), b"%05d" % random.randrange(skus)))
 
 
 def _json(**fields: object) -> bytes:

@@ -10,9 +10,9 @@ from __future__ import annotations
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import trustme
@@ -38,6 +38,8 @@ class Shape:
     is_production: bool = False
     has_worker: bool = False
     """Whether the plain shape's app connects to the nodes."""
+    has_production_app: bool = False
+    """Whether that worker runs the production shape's app."""
     workers: int = 1
     """If the app is a worker, the number of its processes. `Running.app_pid` is that of the last."""
     sync_ms: int = 0
@@ -47,6 +49,10 @@ class Shape:
     settings: Sequence[str] = ()
     is_profiled: bool = False
     """See `harness/profile.py`."""
+    is_balanced: bool = False
+    """Whether even a small cluster counts as started only when each node leads its share of the partitions."""
+    environment: Mapping[str, str] = field(default_factory=dict)
+    """Further variables for the nodes and the workers."""
 
 
 @contextmanager
@@ -60,8 +66,9 @@ def holdfast(
         cluster = _cluster(directory, shape, python, secrets, stack)
         stack.callback(cluster.close)
         cluster.start()
+        workers: list[Process] = []
         if shape.is_production or shape.has_worker:
-            workers = [_worker(directory, python, cluster, secrets) for _ in range(shape.workers)]
+            workers = [_worker(directory, shape, python, cluster, secrets) for _ in range(shape.workers)]
             for app in workers:
                 stack.callback(app.kill)
                 app.start()
@@ -74,11 +81,18 @@ def holdfast(
             app.start()
             register(cluster.grpc[0], address)
         pids = [node.pid for node in cluster.nodes]
-        if shape.processes > 1 or shape.nodes > REPLICAS:
+        if shape.processes > 1 or shape.nodes > (1 if shape.is_balanced else REPLICAS):
             _wait_until(lambda: _is_spread(cluster), "the partitions were not spread over the processes")
             pids += [child for node in cluster.nodes for child in children(node.pid)]
         client = secrets and secrets.credentials("ingress")
-        yield Running(cluster.ports, pids, app.pid, client=client, administrator=cluster.administrator)
+        yield Running(
+            cluster.ports,
+            pids,
+            app.pid,
+            client=client,
+            administrator=cluster.administrator,
+            worker_pids=[each.pid for each in workers],
+        )
 
 
 class _Secrets:
@@ -141,11 +155,11 @@ def _cluster(directory: Path, shape: Shape, python: Path, secrets: _Secrets | No
         settings.append("cluster.nodes=" + ",".join(map("{}=127.0.0.1:{}".format, names, dialled)))
     if shape.is_production:
         settings += ["security.insecure=false", f"backup.url={(directory / 'backup').absolute().as_uri()}"]
-    environment = {}
+    environment = dict(shape.environment)
     if shape.sync_ms:
         disk = BadDisk(directory, "nodes")
         stack.enter_context(disk.slow(shape.sync_ms / 1000))
-        environment = disk.environment()
+        environment |= disk.environment()
     machines = []
     for number, name in enumerate(names):
         program = [str(python.with_name("holdfast"))]
@@ -159,12 +173,12 @@ def _cluster(directory: Path, shape: Shape, python: Path, secrets: _Secrets | No
     return cluster
 
 
-def _worker(directory: Path, python: Path, cluster: Cluster, secrets: _Secrets | None) -> Process:
-    environment = {"HOLDFAST_CONNECT": cluster.grpc[0]}
+def _worker(directory: Path, shape: Shape, python: Path, cluster: Cluster, secrets: _Secrets | None) -> Process:
+    environment = {"HOLDFAST_CONNECT": cluster.grpc[0], **shape.environment}
     if secrets is not None:
         credentials = secrets.credentials("worker")
         environment |= {"HOLDFAST_CA": str(credentials.ca), "HOLDFAST_TOKEN": str(credentials.token)}
-    module = "benchmarks.apps.standard" if secrets is None else "benchmarks.apps.production"
+    module = f"benchmarks.apps.{'production' if shape.is_production or shape.has_production_app else 'standard'}"
     return Process("worker", [str(python), "-m", module], directory / "worker.log", environment)
 
 

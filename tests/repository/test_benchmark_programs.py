@@ -3,10 +3,12 @@
 import importlib
 import json
 import re
+from types import SimpleNamespace
 
 import pytest
 
 from benchmarks import comparison, soak
+from benchmarks.harness.rounds import Method
 from tests.repository.sources import ROOT
 
 
@@ -37,6 +39,22 @@ def test_a_failed_call_fails_a_level_soak():
     lines = [soak.Line(minute, per_second=100, errors=minute == 0, figures={"p99 ms": 9}) for minute in range(4)]
     assert len(soak.conclude(lines, as_json=True)) == 1
     assert soak.conclude(lines[1:], as_json=True) == []
+
+
+async def modelled_load(system, in_flight, seconds):
+    """A run takes 0.1 s unless it queues. Each system has its own capacity."""
+    rate = min(in_flight / 0.1, {"fast": 2_000, "slow": 100}[system])
+    return SimpleNamespace(in_flight=in_flight, calls_per_s=rate, p50_ms=in_flight / rate * 1e3, seconds=seconds)
+
+
+async def test_each_system_gets_the_least_number_in_flight_that_fills_it():
+    method = Method(modelled_load, seconds_min=2, medians_min=10)
+    assert [(await method.find_best(system)).in_flight for system in ("fast", "slow")] == [256, 16]
+
+
+async def test_a_round_lasts_for_ten_medians_of_its_slowest_system():
+    rows = await Method(modelled_load, seconds_min=2, medians_min=10).run_round({"fast": 200, "slow": 200})
+    assert rows["fast"].seconds == rows["slow"].seconds >= 20
 
 
 def test_the_tables_and_the_chart_show_the_recorded_figures():

@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+import time
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from benchmarks.systems.slow_motion import SlowMotion
 from examples.demo.processes import ROOT
 
 pytestmark = [pytest.mark.long, pytest.mark.slow(15)]
@@ -285,12 +287,47 @@ def test_peers_starts_runs_at_a_rate() -> None:
     assert 0 < row["calls"] <= 11
 
 
-def test_scaling_compares_the_busiest_nodes_and_counts_messages() -> None:
-    (one, three), _ = run_benchmark("scaling --nodes 1 3 --workloads checkout --rounds 1 --runs 8 --in-flight 4")
+def test_peers_finds_the_best_number_in_flight() -> None:
+    options = "--systems holdfast --workloads checkout --rounds 1 --seconds 0.3 --warm-up 0 --no-purge"
+    (best, single), _ = run_benchmark(f"peers {options} --in-flight best 1 --medians 2")
+    assert best["in_flight"] > single["in_flight"] == 1
+
+
+@pytest.mark.needs("cc")
+def test_scaling_compares_sizes_and_counts_messages() -> None:
+    (one, three), _ = run_benchmark("scaling --nodes 1 3 --workloads checkout --rounds 1 --in-flight 4")
     assert (one["growth"], one["log"], one["links"]) == (1, 0, 0)
-    assert three["growth"] == pytest.approx(one["busiest_us"] / three["busiest_us"])
-    assert three["all_nodes_us"] / 3 <= three["busiest_us"] < three["all_nodes_us"]
+    assert three["growth"] == pytest.approx(three["calls_per_s"] / one["calls_per_s"])
     assert all(three[count] > 0 for count in ("log", "links", "app", "flushes"))
+
+
+def test_scaling_compares_installations_on_pinned_cores() -> None:
+    options = f"--pinned --also {sys.prefix} --nodes 1 --workloads job --rounds 1 --seconds 3 --in-flight 4"
+    (ours, other), _ = run_benchmark(f"scaling {options}")
+    assert other["times_by_rate"] == pytest.approx(ours["calls_per_s"] / other["calls_per_s"])
+
+
+SPINNING = """
+import asyncio, time, uvloop
+
+async def spin():
+    await asyncio.sleep(0.01)
+    began, cpu_before = time.monotonic(), time.process_time()
+    while time.process_time() < cpu_before + 0.2:
+        await asyncio.sleep(0)
+    print(time.monotonic() - began)
+
+uvloop.run(spin())
+"""
+
+
+@pytest.mark.needs("cc")
+def test_a_process_in_slow_motion_has_one_core_by_its_own_clock(tmp_path: Path) -> None:
+    motion = SlowMotion(tmp_path)
+    motion.begin(20)
+    began = time.monotonic()
+    printed = subprocess.check_output([sys.executable, "-c", SPINNING], env=motion.environment, timeout=SECONDS_MAX)
+    assert 0.19 < float(printed) < (time.monotonic() - began) / 20
 
 
 def test_backup_prints_its_rows() -> None:

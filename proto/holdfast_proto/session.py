@@ -368,6 +368,10 @@ class Session(Flow):
         """At a worker: returns the `SessionFlush.call_times` of the next message."""
         self.on_call_times: Callable[[Iterable[ep.CallTime]], None] | None = None
         """At a node: called with them."""
+        self.on_messages_read: Callable[[int], None] | None = None
+        """At a worker: called with each `SessionFlush.messages_read`."""
+        self.is_gathering = False
+        """Whether the transport has left pending pieces for later. It sets this, and is then woken by each new one."""
         self.peer_capacity: ep.Capacity | None = None
         """At a node: what the app has last reported."""
         self.peer_is_full = False
@@ -384,6 +388,8 @@ class Session(Flow):
         self._ids: list[int] = []  # The stream id of each pending piece in `_frames`.
         self._frames: list[bytes] = []
         self._early_pieces = EARLY_PIECES_MIN  # The number of pending pieces at which they are flushed early.
+        self._is_urgent = False  # Whether `expedite` was called for the pending pieces.
+        self._has_sent_drain = False
         self._hello: ep.Hello | None = ep.Hello(
             session_version=SESSION_VERSION,
             stream_credit_bytes=own.stream_credit_bytes,
@@ -484,6 +490,8 @@ class Session(Flow):
         if not ids:
             self._early_pieces = min(max(len(self.streams) // 2, EARLY_PIECES_MIN), EARLY_PIECES_MAX)
             self.wake()
+        elif self.is_gathering:
+            self.wake()
         ids.append(id)
         self._frames.append(frames)
         self.credit -= len(frames)
@@ -495,8 +503,23 @@ class Session(Flow):
         """Whether pieces wait for `take`."""
         return bool(self._ids)
 
+    @property
+    def can_gather(self) -> bool:
+        """Whether the pending pieces may wait for more. A full message would gain nothing, and a draining process
+        may exit soon."""
+        if self._is_urgent or self._has_sent_drain:
+            return False
+        return 0 < sum(map(len, self._frames)) < FLUSH_BYTES_MAX
+
+    def expedite(self) -> None:
+        """Let the pending pieces leave with this loop iteration's flush, even if the peer is behind with reading."""
+        if self._ids:
+            self._is_urgent = True
+            self.wake()
+
     def send_drain(self, stays: bool = False) -> None:
         """As a worker, ask the node to open no more attempts. As a node, confirm that none follows."""
+        self._has_sent_drain = True
         drain = ep.Drain(stays=stays, is_last=self.is_last_worker)
         self.put(0, encode_frame(MessageType.HALF_CLOSE, drain.SerializeToString()))
 
@@ -533,6 +556,8 @@ class Session(Flow):
             ids, frames = ids[:count], frames[:count]
         else:
             self._ids, self._frames = [], []
+        if not self._ids:
+            self._is_urgent = False
         # A large message carries no times, so that it is not copied.
         times = None if self.take_call_times is None or size > UNCOPIED_BYTES else self.take_call_times()
         if hello is None and silence_ms is None and times is None and size > JOINED_PIECE_BYTES * len(ids):
@@ -560,6 +585,8 @@ class Session(Flow):
                 self._peer_silence_ms = flush.silence_ms
             if self.on_call_times is not None and flush.call_times:
                 self.on_call_times(flush.call_times)
+            if self.on_messages_read is not None and flush.messages_read:
+                self.on_messages_read(flush.messages_read)
             ids, frames = flush.stream_ids[:], flush.frames[:]  # Each pass over a repeated field would copy it.
         if len(ids) != len(frames):
             raise SessionViolation(f"a flush has {len(ids)} stream ids for {len(frames)} pieces of frames")

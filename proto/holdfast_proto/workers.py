@@ -28,6 +28,7 @@ WORKER_METADATA = "holdfast-worker"
 NODE_METADATA = "holdfast-node"
 RELAY_METADATA = "holdfast-relay"
 RELAYED_METADATA = "holdfast-relayed"
+WINDOW_METADATA = "holdfast-window"
 
 JOURNAL_SHAPE_METADATA = "holdfast.journal_shape"
 """Metadata of a service. Deployments that declare the same value can replay each other's journals of that service, so

@@ -7,6 +7,7 @@ import json
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
+from unittest.mock import patch
 
 from holdfast import Context, Endpoint, Service, WorkerRefused
 from tests.cluster.real_node import RealNode
@@ -81,3 +82,15 @@ async def refusal(node: RealNode, version: str, *services: Service, **options: A
             return str(await endpoint.wait_refused())  # A slow node answers after the start.
     except WorkerRefused as refused:
         return str(refused)
+
+
+async def check_reads_are_reported(endpoint: Any) -> None:
+    """Send pairs of messages that need no answer. Reports that waited for heartbeats would take minutes."""
+    for session in [each for each in endpoint._servicer._sessions if each.ready]:  # Others only try a route.
+        reports = asyncio.Queue[int]()
+        with patch.object(session, "on_messages_read", reports.put_nowait):
+            async with asyncio.timeout(30):
+                for _ in range(60):
+                    session.announce_silence(0)
+                    session.announce_silence(0)
+                    await reports.get()

@@ -15,7 +15,7 @@ from holdfast import Client, Context, Endpoint
 from holdfast._serving.worker import membership
 from holdfast._serving.worker.dialer import Dialer
 from tests.cluster.real_node import RealNode, start_node
-from tests.cluster.workers.helpers import labelled, listed, soon, worker
+from tests.cluster.workers.helpers import check_reads_are_reported, labelled, listed, soon, worker
 from tests.shared_nodes import shared
 from tests.waiting import until
 
@@ -73,8 +73,9 @@ async def test_sessions_are_relayed_behind_a_tcp_balancer_that_always_chooses_th
     monkeypatch.setattr(Dialer, "connect", connect_through_firewall)
     async with await asyncio.start_server(forward, "127.0.0.1", 0) as proxy:
         balancer = f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
-        async with worker(node, "relayed", service, connect=balancer), Client(node.address) as client:
+        async with worker(node, "relayed", service, connect=balancer) as endpoint, Client(node.address) as client:
             assert (await has_sessions(node, "relayed", cluster.names))["relayed_nodes"] == cluster.names[1:]
+            await check_reads_are_reported(endpoint)
             texts = [f"{number:x}" * 2_500_000 for number in range(12)]  # Each exceeds a tunnel's window.
             calls = (client.call(echo, text, idempotency_key=text[0]) for text in texts)
             is_intact = await asyncio.gather(*calls) == texts

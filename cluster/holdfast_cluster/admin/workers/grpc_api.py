@@ -56,6 +56,7 @@ from holdfast_proto.namespaces import (
     namespace_of,
     qualify,
 )
+from holdfast_proto.read_window import ReadCounter
 from holdfast_proto.text import one_line
 
 logger = logging.getLogger(__name__)
@@ -361,8 +362,9 @@ class WorkersServicer:
         self._sessions.add(session)
         services = [service.name for service in deployment.services]
         loop = asyncio.get_running_loop()
-        writing = loop.create_task(_write(session, changed, context))
-        reading = loop.create_task(_read(session, context))
+        reads = ReadCounter() if metadata.get(workers.WINDOW_METADATA) == "1" else None
+        writing = loop.create_task(_write(session, reads, changed, context))
+        reading = loop.create_task(_read(session, reads, changed, context))
         try:
             while session.ended is None:
                 await asyncio.wait((writing, reading), timeout=TOKEN_CHECK_SECONDS, return_when=asyncio.FIRST_COMPLETED)
@@ -424,23 +426,30 @@ def _offer(request: pb.RegisterRequest, manifest: Manifest, share: int) -> Worke
     )
 
 
-async def _read(session: _SessionEnd, context: Context) -> None:
+async def _read(session: _SessionEnd, reads: ReadCounter | None, changed: asyncio.Event, context: Context) -> None:
     async def read_all() -> None:
         while isinstance(message := await context.read(), bytes):
             session.receive(message)
+            if reads is not None:
+                reads.on_read(message)
+                if reads.is_report_due:
+                    changed.set()
             if isinstance(session, _RelayedSession):
                 await session.wait_until_writable()
 
     await _end_after(session, read_all)
 
 
-async def _write(session: _SessionEnd, changed: asyncio.Event, context: Context) -> None:
+async def _write(session: _SessionEnd, reads: ReadCounter | None, changed: asyncio.Event, context: Context) -> None:
+    def take() -> bytes | None:
+        return session.take() if reads is None else reads.with_report(session.take())
+
     async def write_all() -> None:
         if isinstance(session, _RelayedSession):
             await context.send_initial_metadata(((workers.RELAYED_METADATA, "1"),))
         while True:
             changed.clear()
-            while (message := session.take()) is not None:
+            while (message := take()) is not None:
                 await context.write(message)
             if session.ended is not None:
                 return

@@ -823,6 +823,8 @@ class AttemptSteps:
             self._late_proposals.add(step.completion_id)
         self._ended(step)
         self._owner.propose(frame)
+        if step.policy.at_most_once:
+            self._executor.isolation.expedite()  # A crash would leave the outcome unknown.
         if self._backing_off:
             self._report_if_idle()
 

@@ -132,6 +132,8 @@ class Isolation:
         """The turn of a step that is no suspect, until something starts beside it; see `AttemptTurns.may_begin`."""
         self.flush: Callable[[], None] = lambda: None
         """Writes the pending frames of all sessions to their connections."""
+        self.expedite: Callable[[], None] = lambda: None
+        """Keeps those frames from waiting for a busy node. They leave when this loop iteration ends."""
         self.reported_by_ms = 0
         """An HTTP response can't be flushed, so no request starts its handler before this time; see `accompany`."""
         self.is_outcome_at_risk: Callable[[], bool] = lambda: False
@@ -383,6 +385,7 @@ class AttemptTurns:
     def send(self, message: ep.Running) -> None:
         if self._owner is not None:
             self._owner.send_frames([encode_frame(MessageType.RUNNING, message.SerializeToString())])
+            self._isolation.expedite()  # A crash is blamed by the reports that have left the process.
 
     def ended(self, turn: Turn, has_reported: bool, is_survived: bool) -> None:
         self._turns.pop(turn.number, None)

@@ -52,6 +52,7 @@ class SessionHost(ABC):
         _HOSTS.add(self)
         environment.steps.stalls.watch(self._announce_silence)
         environment.steps.isolation.flush = self._flush
+        environment.steps.isolation.expedite = self._expedite
 
     @property
     def attempts(self) -> int:
@@ -127,6 +128,10 @@ class SessionHost(ABC):
     def _flush(self) -> None:
         for session in list(self._sessions):
             session.flush_now()
+
+    def _expedite(self) -> None:
+        for session in self._sessions:
+            session.expedite()
 
     def _announce_silence(self, milliseconds: int) -> None:
         for session in list(self._sessions):

@@ -388,6 +388,7 @@ class Connector(SessionHost):
             workers.WORKER_METADATA: self._name,
             workers.NODE_METADATA: node,
             workers.RELAY_METADATA: str(int(route.may_relay)),
+            workers.WINDOW_METADATA: "1",
         }
         metadata = [*self._dialer.metadata(), *((name.encode(), value.encode()) for name, value in named.items())]
         async with self._connect(route.target, route.connect_seconds_max) as connection:
@@ -410,7 +411,7 @@ class Connector(SessionHost):
             if not self._started.done():
                 await asyncio.wait((self._started, ended), return_when=asyncio.FIRST_COMPLETED)
             if not ended.done():
-                attach_session(session, call)
+                attach_session(session, call, has_window=True)
             await _exchange_heartbeats(session, call, ended)
             return ended.result()
 

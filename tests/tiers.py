@@ -51,6 +51,7 @@ PARTS: dict[str, dict[str, tuple[str, ...]]] = {
         "crashes": ("tests/programs/crashes",),
         "sagas": ("tests/programs/test_sagas.py",),
         "simulation": ("tests/simulation",),
+        "starts": ("tests/simulation/starts",),
         "system": ("tests/system",),
         "faults": ("tests/system/cluster", "tests/system/log"),
         "effects": ("tests/system/backup", "tests/system/effects", "tests/system/shop", "tests/system/workers"),

@@ -1,0 +1,20 @@
+"""The simulated cluster starts random arrivals as the reference queue does."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.simulation.starts.comparison import violations
+from tests.simulation.starts.scenario import draw
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [0, 1, 16])
+def test_a_fixed_seed(number):
+    assert not violations(draw(number))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("repetition", range(80))
+def test_a_fresh_seed(seed, repetition):
+    assert not violations(draw(seed)), f"python -m tests.simulation.starts --seed {seed}"

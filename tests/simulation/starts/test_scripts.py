@@ -1,0 +1,40 @@
+"""Scenarios in which a cluster most easily departs from the reference queue. They find their mutants without luck."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.simulation.starts.comparison import violations
+from tests.simulation.starts.scenario import HIGH, LOW, NORMAL, Call, Disturbance, Rules, Scenario
+
+pytestmark = pytest.mark.slow
+
+
+def calls(count, at, *, every=0.002, partitions=(0, 1, 2), priority=NORMAL, tenant="", seconds=0.2):
+    return tuple(Call(at + n * every, partitions[n % len(partitions)], priority, tenant, seconds) for n in range(count))
+
+
+def test_busy_workers_save_up_no_starts(seed):
+    fill = Disturbance("fill", at=0, until=6)
+    assert not violations(Scenario(seed, calls(25, at=0.5, seconds=0.01), Rules(rate=5, burst=1), (fill,)))
+
+
+def test_absent_workers_use_up_no_starts(seed):
+    stop = Disturbance("stop", at=0, until=3, which=(0, 1))
+    assert not violations(Scenario(seed, calls(12, at=0.5), Rules(rate=12, period=60), (stop,)))
+
+
+def test_newcomers_pass_no_stored_calls(seed):
+    """The newcomers arrive as fast as calls finish, while the head is more than half full."""
+    arrivals = calls(30, at=0, partitions=(0,)) + calls(40, at=0.75, every=0.1, partitions=(0,))
+    assert not violations(Scenario(seed, arrivals, Rules(), workers=(2,), head_calls_max=26))
+
+
+def test_priority_holds_across_nodes(seed):
+    arrivals = calls(40, at=0, partitions=(0, 1), priority=LOW) + calls(25, at=0.1, partitions=(2,), priority=HIGH)
+    assert not violations(Scenario(seed, arrivals, Rules()))
+
+
+def test_a_tenant_gets_its_turns_behind_a_stored_flood(seed):
+    arrivals = calls(30, at=0, partitions=(0,), tenant="big") + calls(15, at=0.1, partitions=(0,), tenant="small")
+    assert not violations(Scenario(seed, arrivals, Rules(), workers=(2,), head_calls_max=10))

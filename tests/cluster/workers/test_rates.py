@@ -1,4 +1,4 @@
-"""Calls that have waited for a full app start at their rate, on each transport."""
+"""A rate counts the starts that a full or absent app sees, on each transport."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ import time
 
 import pytest
 
-from holdfast import Context, Limit
+from examples.demo.processes import free_ports
+from holdfast import Context, Endpoint, Limit
 from tests.cluster.workers import test_capacity
+from tests.cluster.workers.helpers import command, soon
 from tests.cluster.workers.test_capacity import TRANSPORTS, Jobs, numbered, results, send, served
 from tests.waiting import until
 
@@ -43,3 +45,21 @@ async def test_a_full_app_saves_up_no_starts(node, transport, handler):
         await results(node, ids)
     assert len(times) == CALLS
     assert times[-1] - freed_at >= (CALLS - 1) / PER_SECOND - 1  # A stall can only make it longer.
+
+
+async def test_an_endpoint_that_is_down_uses_up_no_starts(node):
+    jobs, address = Jobs(), f"127.0.0.1:{free_ports(1)}"
+
+    @jobs.service.handler(rate=f"{CALLS}/h")
+    async def export(ctx: Context, label: str) -> None:
+        jobs.begun.append(label)
+
+    def backing_off() -> int:
+        return len(node.json("invocations", "list", "--service", jobs.name, "--status", "backing_off")["invocations"])
+
+    async with Endpoint([jobs.service]).running(address):
+        await command(node, "deployments", "register", address)
+    await send(node, jobs, "export", *numbered(CALLS))
+    await soon(lambda: backing_off() == CALLS, "all calls have found the endpoint down")
+    async with Endpoint([jobs.service]).running(address):
+        await until(lambda: len(jobs.begun) == CALLS)

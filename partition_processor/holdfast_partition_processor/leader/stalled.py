@@ -22,6 +22,7 @@ from holdfast_partition_processor.machine.invocation.detailed_status import deta
 from holdfast_partition_processor.machine.reset.failed_step import failed_step
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import STALLED, Invocation, Status
+from holdfast_partition_processor.model.step_families import within_limit
 from holdfast_partition_processor.model.tables import Storage
 
 PERSISTENT_FAILURES_MIN = 5
@@ -92,7 +93,9 @@ class HandlerStalls:
         if last is None or detailed_status(row) == "held":
             return StallCause(is_paused, is_brief=row.id in self.failing)
         cause = StallCause(is_paused, last.failure.code, failed_step(row, storage), is_brief=row.id in self.failing)
-        return cause if cause in self.by_cause or len(self.by_cause) < STEP_CAUSES_MAX else cause._replace(step=None)
+        if cause in self.by_cause:
+            return cause
+        return cause._replace(step=within_limit(cause.step, known=len(self.by_cause), limit=STEP_CAUSES_MAX))
 
     def _classify(self, row: Invocation) -> None:
         """Classify a changed invocation. One whose retry is running still counts as failing."""

@@ -137,6 +137,8 @@ def _carry_out(context: ApplyContext, command: c.RunJobItem) -> tuple[Outcome, s
         return (Outcome.CONFLICT, command.refusal) if command.refusal else (Outcome.NOT_FOUND, "")
     if context.format >= HELD_PAUSES_FORMAT and (refusal := unselected_decision(row, command.statuses)):
         return Outcome.CONFLICT, refusal  # The decision was still on its way when the leader looked.
+    if isinstance(action, c.ResetInvocation):
+        action = replace(action, callees=replace(action.callees, statuses=command.statuses))
     first = len(context.actions)
     _ACTIONS[type(action)](context, replace(action, request=_INTERNAL_REQUEST))
     [reply] = [each for each in context.actions[first:] if isinstance(each, Reply)]

@@ -189,7 +189,7 @@ KEPT_CANCELLATIONS_FORMAT = 7
 """Introduced `Stop.was_cancel_requested`. From this format on, a paused run that is reset stays cancelled."""
 
 CALLEE_REMEDIES_FORMAT = 7
-"""Introduced `Notification.failed_step`, and ``stays`` in `ResetInvocation` and `ResetCallee`."""
+"""Introduced `Notification.failed_step`, and `CalleeRules`."""
 RESERVED_STARTS_FORMAT = 7
 """From this format on, a rate's grants are renewed and refunded; see `machine.limits.reservations`."""
 
@@ -200,7 +200,7 @@ WAITING_CHANGES = (
     "A step whose result can't be recorded returns a placeholder instead of failing.",
     "A paused invocation that was cancelled stays cancelled when it is reset.",
     "A rate counts starts as apps see them: a busy app saves up none, and an absent app uses up none.",
-    "A remedy tells apart the steps of a called handler, and keeps that call on its pinned version or canary.",
+    "A remedy tells apart the steps of a called handler, and respects that call's version and cancellation.",
 )
 """What operators are told about the features and fixes that need the newest format, or its rules."""
 

@@ -13,6 +13,7 @@ from holdfast_cluster.core.troubles.listing import listed
 from holdfast_cluster.node.metrics_readings import of_troubles
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.model.counts import FailureCause
+from holdfast_partition_processor.model.step_families import within_limit
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.remedy import as_command
 
@@ -30,7 +31,7 @@ def paused(code=None, step=None, handler="pay", **fields):
     [
         ([(500, "a"), (500, "a"), (500, ""), (570, "a")], [(2, 2), (1, 2), (1, 2)]),
         ([(500, "a"), (500, None), (570, "a")], [(2, 1), (1, 2)]),
-        ([(500, f"pack {number}") for number in range(CAUSES_MAX + 1)], [(CAUSES_MAX + 1, 1)]),
+        ([(500, f"{number} packs") for number in range(CAUSES_MAX + 1)], [(CAUSES_MAX + 1, 1)]),
         ([(500, "a"), (None, None)], [(2, 0)]),
     ],
     ids=["apart", "a step that can't be named", "many steps", "a report of the previous release"],
@@ -59,6 +60,18 @@ def test_a_character_that_a_shell_or_a_message_would_change_stays_out_of_command
 @pytest.mark.parametrize("step", [None, "<lambda>"])
 def test_the_webhook_has_nothing_to_escape_in_a_command(kind, step):
     assert not set("<>&") & set(as_command(describe(pb.Trouble(kind=kind, failed_step=step)).repair))
+
+
+@pytest.mark.parametrize("name", ["charge {}", "charge-{}", "charge_{}", "pay/take: charge o{}", "[502] charge: {}"])
+def test_names_with_ids_are_one_cause_apart_from_other_steps(name):
+    steps = [within_limit(name.format(number), known=number, limit=10) for number in range(15)]
+    other = name.replace("charge", "fraud").format(1)
+    main, members = most_common(Counter(FailureCause(500, step) for step in (*steps, other)))
+    assert {each.step for each in members} == set(steps)
+    troubles = listed([paused(500, step) for step in (*steps, other)], NO_DEPLOYMENTS)
+    assert [(each.failed_step, each.invocations) for each in troubles] == [(main.step, 15), (other, 1)]
+    pattern = re.search("LIKE '(.*)%'", as_command(troubles[0].repair))[1]
+    assert (name.format(99).startswith(pattern), other.startswith(pattern)) == (True, False)
 
 
 def test_stray_failures_in_many_steps_do_not_join_the_main_cause():

@@ -72,6 +72,22 @@ class Bank:
         async def settle(ctx: Context, order: str) -> None:
             await ctx.call_by_name("shop", "deposit", order)
 
+        @services[0].handler
+        async def both(ctx: Context, order: str) -> None:
+            calls = [ctx.call_by_name("shop", "checkout", each) for each in (f"refused {order}", order)]
+            await asyncio.gather(*calls)
+
+        @services[0].handler(deadline="15s")
+        async def hurried(ctx: Context, order: str) -> None:
+            await ctx.call_by_name("shop", "checkout", order)
+
+        @services[0].handler
+        async def wrapped(ctx: Context, order: str) -> None:
+            try:
+                await ctx.step(name=f"transfer {order}")(transfer, order)
+            except TerminalError as error:
+                raise TerminalError("the payment has failed") from error
+
         @services[0].handler(retry=PAUSES)
         async def unnamed(ctx: Context, order: str) -> None:
             await ctx.run(lambda: check(order))
@@ -376,6 +392,31 @@ async def test_a_pinned_callee_stays_on_its_version_unless_the_operator_asks_for
 
 
 @pytest.mark.slow
+async def test_a_cancelled_callee_is_reset_only_if_its_caller_has_cancelled_it(bank):
+    await bank.send("withdrawn", "failed_by_error", "shop/both")
+    selection = ["--service", "shop", "--handler", "retry", "--status", "backing_off"]
+    [callee] = await soon(lambda: bank.node.json("invocations", "list", *selection)["invocations"], "it has failed")
+    bank.ids["callee"] = callee["id"]
+    await bank.decide("cancel", "callee", "cancelled")
+    await bank.send("late", "failed_by_error", "shop/hurried")
+    async with bank.paying_only([("late", 2)]):
+        await bank.paste("`holdfast invocations reset --service shop --handler hurried --status failed_by_error`")
+    await bank.paste("`holdfast invocations reset --service shop --handler both --status failed_by_error`")
+    assert (await bank.reach("withdrawn", "cancelled")).status == "failed"
+    await soon(lambda: ("refused withdrawn", 2) in bank.paid, "the other call is repaired")
+    assert ("withdrawn", 2) not in bank.paid
+
+
+@pytest.mark.slow
+async def test_wrapped_errors_of_steps_with_ids_keep_their_codes(bank):
+    await bank.client.call_by_name("shop", "wrapped", "healthy")
+    orders = [f"refused {number}" for number in range(10)]
+    for each in (*orders, "declined"):
+        await bank.send(each, "failed", "shop/wrapped")
+    await bank.follow(await bank.trouble("mostly_failing"), [(each, 2) for each in orders])
+
+
+@pytest.mark.slow
 async def test_lambdas_are_told_apart_by_their_lines(bank):
     await bank.client.call_by_name("shop", "unnamed", "healthy")
     orders = [f"refused {number}" for number in range(10)]
@@ -397,7 +438,8 @@ async def test_the_remedy_for_a_lost_deployment_spares_the_listed_invocations(ba
 
 
 @pytest.mark.slow
-async def test_the_working_version_is_kept_before_a_hang_is_reported(tmp_path):
+@pytest.mark.parametrize("fault", ["hang", "terminal error"])
+async def test_the_working_version_is_kept_before_a_trouble_is_reported(tmp_path, fault):
     node, has_begun, may_end = start_node(tmp_path, "--set", "invoker.stuck_after=1h"), asyncio.Event(), asyncio.Event()
     old, new = Service("rates"), Service("rates")
 
@@ -407,6 +449,8 @@ async def test_the_working_version_is_kept_before_a_hang_is_reported(tmp_path):
     @new.handler(name="get")
     async def hang(ctx: Context) -> None:
         has_begun.set()
+        if fault != "hang" and not may_end.is_set():
+            raise TerminalError("the key is wrong")
         await ctx.run(may_end.wait)
 
     def drained():
@@ -418,10 +462,12 @@ async def test_the_working_version_is_kept_before_a_hang_is_reported(tmp_path):
                 await client.call_by_name("rates", "get")
             async with worker(node, "v2", new):
                 await soon(drained, "an idle release leaves its predecessor unused")
-                await client.send_by_name("rates", "get")
+                for _ in range(3):
+                    await client.send_by_name("rates", "get")
                 await has_begun.wait()
-                await soon(lambda: not drained(), "the call is overdue")
+                await soon(lambda: not drained(), "the release is suspect")
                 may_end.set()
+                await client.call_by_name("rates", "get")
                 await soon(drained, "the release works")
     finally:
         node.process.kill()

@@ -56,5 +56,5 @@ def test_a_long_name_keeps_both_ends():
 )
 def test_only_a_listed_callee_keeps_its_deployment(format, stay, expected):
     partition = failed_callee(format)
-    partition.apply(c.ResetCallee(ID, CALLER, SINK, (stay,)))
+    partition.apply(c.ResetCallee(ID, CALLER, SINK, c.CalleeRules(stays=(stay,))))
     assert (len(partition.row().resets), partition.row().deployment) == (1, expected)

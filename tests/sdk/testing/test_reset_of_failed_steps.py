@@ -89,6 +89,15 @@ async def in_batches(ctx: Context, batches: list[str]) -> None:
 
 
 @payroll.handler
+async def in_named_batches(ctx: Context, batches: list[str]) -> None:
+    results: list[Any] = []
+    for batch in batches:
+        payments = [ctx.step(name=f"pay {name}")(pay, name) for name in batch]
+        results += await asyncio.gather(*payments, return_exceptions=True)
+    await conclude(ctx, results)
+
+
+@payroll.handler
 async def in_saga(ctx: Context) -> None:
     async with saga(ctx) as steps:
         steps.undo(report, -1)
@@ -130,6 +139,7 @@ async def test_everybody_is_paid_once_even_if_it_takes_two_resets(call: list[Any
     [
         ([in_tasks, ["abd", "ce"]], "done twice"),
         ([in_batches, ["abd", "ce"]], "done twice"),
+        ([in_named_batches, ["abd", "ce"]], "done twice"),
         ([in_batches, list("abcde")], "beside others"),
         ([in_saga], "a saga was undone"),
     ],

@@ -32,7 +32,7 @@ from holdfast_partition_processor.machine.reset.recorded_run import RecordedRun,
 from holdfast_partition_processor.machine.reset.refusal import check_plan
 from holdfast_partition_processor.machine.reset.reset import repeated_reset
 from holdfast_partition_processor.model.action import Outcome, Reply
-from holdfast_partition_processor.model.command import HandlerType, ResetInvocation
+from holdfast_partition_processor.model.command import CalleeRules, HandlerType, ResetInvocation
 from holdfast_partition_processor.model.failures import KILLED
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.release import GONE_CALLEES_FORMAT
@@ -122,7 +122,7 @@ def reset_command(catalog: Catalog, row: Invocation, request: pb.ResetInvocation
         deployment=deployment,
         force=request.force,
         key=key,
-        stays=staying_callees(catalog, row) if request.deployment == AUTO else (),
+        callees=staying_callees(catalog, row) if request.deployment == AUTO else CalleeRules(),
     )
 
 

@@ -32,6 +32,7 @@ from holdfast_partition_processor.machine.reset.plan import ResetRefused, check_
 from holdfast_partition_processor.machine.reset.restart import WORKFLOW_TYPES, lost_calls
 from holdfast_partition_processor.model.action import Outcome, Reply
 from holdfast_partition_processor.model.command import (
+    CalleeRules,
     Cancel,
     Command,
     JobAction,
@@ -41,7 +42,6 @@ from holdfast_partition_processor.model.command import (
     ResolvedCall,
     RestartInvocation,
     ResumeInvocation,
-    Stays,
 )
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES
 from holdfast_partition_processor.model.invocation import Invocation, Status
@@ -345,7 +345,7 @@ def deployment_for(catalog: Catalog, row: Invocation, requested: str, valid_stat
         raise refused from error
 
 
-def staying_callees(catalog: Catalog, row: Invocation) -> Stays:
+def staying_callees(catalog: Catalog, row: Invocation) -> CalleeRules:
     """Make the choice of `AUTO` for each handler that the run may have called, since `apply` has no catalog."""
     stays = []
     for deployment in catalog.deployments.values():
@@ -355,7 +355,7 @@ def staying_callees(catalog: Catalog, row: Invocation) -> Stays:
             names = (each.name for each in service.handlers)
             if kept := tuple(each for each in names if _must_stay(catalog, deployment.id, service.name, each)):
                 stays.append((deployment.id, service.name, kept))
-    return tuple(stays)
+    return CalleeRules(stays=tuple(stays))
 
 
 def _must_stay(catalog: Catalog, deployment_id: str, service: str, handler: str, *, has_begun: bool = True) -> bool:

@@ -149,7 +149,7 @@ class TroubleList:
         advised = {each.previous_version for each in reports.troubles}
         running = (each for each in catalog.deployments.values() if not each.has_lost_workers)
         needed = needed_for_rollback(reports.activities, reports.handlers, catalog, wall_clock_ms())
-        return needed | {each.id for each in running if version_at(each.address) in advised}
+        return {each.id for each in running if version_at(each.address) in advised | needed}
 
     async def _reports_with_counts(self) -> Reports:
         reports, counted = await asyncio.gather(self._reports(), self._workerless.count())

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -29,13 +28,15 @@ from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.in_use import is_replaced, uses_of
 from holdfast_partition_processor.endpoints.grpc.workers import WorkerPool
 from holdfast_partition_processor.invoker.invoker import Invoker
+from holdfast_partition_processor.invoker.version_health import FAILING_SECONDS
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.stalled import StalledInvocations
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_partition_processor.model.counts import ONE_CRASH_MS, AttemptCounts, FailureCause
+from holdfast_partition_processor.model.step_families import family_of
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.workers import version_at
+from holdfast_proto.workers import FAILED_MIN, version_at
 
 NO_SLOT = "its partition runs the maximum number of attempts (invoker.concurrent_attempts_max)"
 CRASHES_MIN, CRASH_GAP_MS = 3, 7 * 60_000
@@ -281,10 +282,12 @@ def _set_main_cause(failing: pb.Trouble, causes: Sequence[tuple[FailureCause, in
 
 def _is_part_of(report: pb.Trouble, failing: pb.Trouble) -> bool:
     """Retries with another cause than the main one remain a trouble of their own."""
-    fields: list[Any] = ["failure_code", "failed_step"]
-    known = (each for each in fields if report.HasField(each) and failing.HasField(each))
-    return report.kind == pb.Trouble.BACKING_OFF and all(
-        getattr(report, each) == getattr(failing, each) for each in known
+    has_codes = report.HasField("failure_code") and failing.HasField("failure_code")
+    has_steps = report.HasField("failed_step") and failing.HasField("failed_step")
+    return (
+        report.kind == pb.Trouble.BACKING_OFF
+        and (not has_codes or failing.failure_code == report.failure_code)
+        and (not has_steps or failing.failed_step in (report.failed_step, family_of(report.failed_step)))
     )
 
 
@@ -334,15 +337,20 @@ def hanging_in(
 def needed_for_rollback(
     reports: Sequence[Activity], handlers: Mapping[Handler, HandlerHealth], catalog: Catalog, now_ms: int
 ) -> set[str]:
-    """Return the ids of the previous versions whose successor may hang, although it is too early for a trouble."""
-    found = set[str]()
+    """Return the previous versions whose successor may fail or hang, although it is too early for a trouble."""
+    found = {
+        _rollback_target(name, health, catalog, now_ms)
+        for name, health in handlers.items()
+        if len(health.failures_on.get(health.failed_on, ())) >= FAILED_MIN
+        and now_ms - health.failed_ms < 1_000 * FAILING_SECONDS
+    }
     for (name, release), since_ms in (each for report in reports for each in report.open_since_ms.items()):
         previous, health = catalog.previous.get(name), handlers.get(name)
         if previous is None or health is None or release != catalog.resolve(*name).deployment.id:
             continue
         if release not in health.completed_ms and is_overdue(now_ms - since_ms, health):
-            found.add(previous.deployment.id)
-    return found
+            found.add(version_at(previous.deployment.address) or "")
+    return found - {""}
 
 
 def _standstills(reports: Sequence[Activity]) -> dict[Handler, list[Standstill]]:

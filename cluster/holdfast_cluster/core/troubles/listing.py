@@ -7,7 +7,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 
-from holdfast_cluster.core.troubles.causes import varies
+from holdfast_cluster.core.troubles.causes import by_family, varies
 from holdfast_cluster.core.troubles.kinds import Key, describe, has_settled, key_of, resolved_message
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_proto import admin_pb2 as pb
@@ -49,15 +49,19 @@ def _identity(trouble: pb.Trouble) -> Identity:
 
 def _join_causes(reports: list[pb.Trouble]) -> None:
     """Drop the codes or steps that are too many, or that one report lacks, so that no two selections overlap."""
-    codes, steps = defaultdict[object, set[object]](set), defaultdict[object, set[object]](set)
+    codes, steps = defaultdict[object, set[object]](set), defaultdict[object, set[str | None]](set)
     for each in reports:
         handler = each.kind, each.service, each.handler
         codes[handler].add(each.failure_code if each.HasField("failure_code") else None)
         steps[handler, each.failure_code].add(each.failed_step if each.HasField("failed_step") else None)
+    names = {key: by_family(own) for key, own in steps.items()}
     for each in reports:
         handler = each.kind, each.service, each.handler
-        if varies(codes[handler]) or varies(steps[handler, each.failure_code]):
+        own = names[handler, each.failure_code]
+        if varies(codes[handler]) or varies(set(own.values())):
             each.ClearField("failed_step")
+        else:
+            each.failed_step = own[each.failed_step] or ""
         if varies(codes[handler]):
             each.ClearField("failure_code")
 

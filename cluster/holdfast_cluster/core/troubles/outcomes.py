@@ -18,6 +18,7 @@ from holdfast_cluster.core.troubles.causes import CAUSES_MAX, most_common
 from holdfast_partition_processor.model.action import InvocationTimed
 from holdfast_partition_processor.model.counts import REJECTION_CODES, FailureCause
 from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.step_families import family_of, within_limit
 from holdfast_proto import admin_pb2 as pb
 
 Handler = tuple[str, str]
@@ -70,15 +71,16 @@ class Outcomes:
             self._withdrawn[name] += 1
             return
         cause, counted = cause or FailureCause(ended.failure.code), self._causes[name]
-        has_room = cause in counted or len(counted) <= CAUSES_MAX**2  # The names of steps may hold ids.
-        cause = cause if has_room else cause._replace(step=None)
+        if cause not in counted:
+            cause = cause._replace(step=within_limit(cause.step, known=len(counted), limit=CAUSES_MAX**2))
         counted[cause] += 1
         self._messages[name].pop(cause, None)
         self._messages[name][cause] = ended.failure.message[:MESSAGE_CHARACTERS_MAX]
 
     def forget_failure(self, run: Invocation, cause: FailureCause) -> None:
         """Take back the count of a run that was replaced, if this node has it. The new run counts when it ends."""
-        name, forms = (run.target.service, run.target.handler), (cause, cause._replace(step=None))
+        name = run.target.service, run.target.handler
+        forms = [cause._replace(step=step) for step in (cause.step, family_of(cause.step), None)]
         if run.completed_ms >= self._sampled_ms:
             if counted := next((each for each in forms if self._causes[name][each]), None):
                 self._causes[name] -= Counter([counted])

@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 
 from holdfast_cluster.core.troubles.outcomes import SLOT_MS
+from holdfast_partition_processor.model.step_families import ANY_ENDING
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.invocation_filter import quoted
@@ -81,7 +82,7 @@ def _last_failure(trouble: pb.Trouble) -> list[str]:
 
 
 def _is_named(step: str) -> str:
-    pattern = _FRAGILE.sub("_", step)
+    pattern = _FRAGILE.sub("_", step.removesuffix(ANY_ENDING)) + ("%" if step.endswith(ANY_ENDING) else "")
     return f"= {quoted(step)}" if pattern == step else f"LIKE {quoted(pattern)}"
 
 

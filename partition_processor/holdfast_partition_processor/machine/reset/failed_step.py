@@ -1,8 +1,10 @@
 """Names the step in which an invocation has failed, so that a remedy can select by it.
 
 A lambda is named by its line, as in ``<lambda> at shop.py:12``. A call is followed by the step that has failed in its
-callee, as in ``payments/take: charge``. `apply` sends that name with a callee's failure, so a change to the names of
-ended invocations needs a new format.
+callee, as in ``payments/take: charge``. If the handler has raised another code than its step, the name begins with
+that of the step, as in ``[402] charge``.
+
+`apply` sends the name with a callee's failure, so a change to the names of ended invocations needs a new format.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ def failed_step(row: Invocation, storage: t.TableReader) -> str | None:
     The name is empty for the handler's own error or its deadline, and None if the step is not known.
     """
     if row.failure is not None:
-        name = _ending_step(row, storage)
+        name = _ending_step(row, row.failure.code, storage)
     elif row.last_failure is not None and row.status is not Status.COMPLETED:
         name = _retried_step(row, row.last_failure, storage)
     else:
@@ -57,7 +59,7 @@ def step_for_caller(context: ApplyContext, row: Invocation) -> str:
     return failed_step(row, context.storage) or ""
 
 
-def _ending_step(row: Invocation, storage: t.TableReader) -> str | None:
+def _ending_step(row: Invocation, code: int, storage: t.TableReader) -> str | None:
     if row.unconsumed is not None:
         return None
     if row.stop is not None:
@@ -75,7 +77,8 @@ def _ending_step(row: Invocation, storage: t.TableReader) -> str | None:
     if result is None or result.is_cancellation:
         return ""
     command = run.command_of[result.message.completion_id]
-    return ": ".join(filter(None, (_located(command.name, command.issued_at), result.message.failed_step)))
+    name = ": ".join(filter(None, (_located(command.name, command.issued_at), result.message.failed_step)))
+    return name if result.message.failure.code == code else f"[{result.message.failure.code}] {name}"
 
 
 def _retried_step(row: Invocation, last: LastFailure, storage: t.TableReader) -> str:

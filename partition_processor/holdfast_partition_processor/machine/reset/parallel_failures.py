@@ -50,11 +50,12 @@ def _peers(run: RecordedRun, group: list[Entry], failed: list[Entry], cut: int) 
     A step in an ``except`` block handles a failure, so it counts as following the group even if it ran beside it.
     """
     members, names = set(group), {each.name for each in failed}
+    places = {each.issued_at.place for each in failed} - {""}  # Names may hold ids.
     is_in_tasks = len({each.issued_at.step_task for each in group}) > 1
     yield from (each for each in group if each.index < cut)
     for step in (each for each in run.steps if each.index > cut):
         is_parallel = step in members or (is_in_tasks and step.issued_at.step_task != 0)
-        if step.name in names or (is_parallel and not step.issued_at.in_except):
+        if step.name in names or step.issued_at.place in places or (is_parallel and not step.issued_at.in_except):
             yield step
 
 

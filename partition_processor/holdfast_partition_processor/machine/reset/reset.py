@@ -15,7 +15,8 @@ A run that has not ended keeps the cancellations that somebody has asked for, si
 a run that has ended is to decide anew, so that drops them.
 
 A kept call without a result gets that of its callee. If the callee has failed, as when it was killed or cancelled with
-its caller, it is reset too. If it is no longer retained, the new run pauses; see `gone_callees`.
+its caller, it is reset too, unless `CalleeRules` spare it. If it is no longer retained, the new run pauses; see
+`gone_callees`.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ from holdfast_partition_processor.machine.invocation import (
     unread,
 )
 from holdfast_partition_processor.machine.invocation.attributes import add_to_index, remove_from_index
+from holdfast_partition_processor.machine.invocation.detailed_status import unselected_decision
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.journal import commands, list_reads, readings, step_records, streams
 from holdfast_partition_processor.machine.journal.notification import is_completion
@@ -79,7 +81,8 @@ def apply_reset(context: ApplyContext, command: c.ResetInvocation) -> None:
         except ResetRefused as refused:
             context.reply(command.request, refused.outcome, refused.detail)
             return
-        _reset(context, old, plan, command.deployment, command.key, is_forced=command.force, stays=command.stays)
+        rules = _rules_of(context, command)
+        _reset(context, old, plan, command.deployment, command.key, is_forced=command.force, rules=rules)
         context.reply(command.request, Outcome.DONE)
 
 
@@ -97,8 +100,8 @@ def apply_reset_callee(context: ApplyContext, command: c.ResetCallee) -> None:
             problem = f"the result of {encode_invocation_id(command.id)} is no longer retained; reset from its call"
             context.respond(sink, value=None, failure=c.Failure(404, problem))
         return
-    failure = callee.row.failure
-    if failure is not None and callee.row.by_id == command.caller and (sink is not None or failure == KILLED):
+    failure, rules = callee.row.failure, _rules_of(context, command)
+    if failure is not None and _is_reset_with_caller(callee.row, command, rules):
         try:
             planner = Planner(context.storage, callee.row, context.now_ms, with_caller=True)
             plan = planner.plan(from_step="")
@@ -110,20 +113,27 @@ def apply_reset_callee(context: ApplyContext, command: c.ResetCallee) -> None:
                 standing = standing_work.for_sink(context, callee.row, sink)
                 context.respond(sink, value=None, failure=replace(failure, message=problem), standing_work=standing)
             return
-        deployment = _kept_deployment(context, callee.row, command.stays)
-        _reset(context, callee, plan, deployment, key=b"", is_forced=False, stays=command.stays)
+        deployment = _kept_deployment(callee.row, rules)
+        _reset(context, callee, plan, deployment, key=b"", is_forced=False, rules=rules)
     if sink is not None:
         context.send(c.Attach(command.id, sink, wait=True))
 
 
-def _kept_deployment(context: ApplyContext, row: Invocation, stays: c.Stays) -> str:
+def _is_reset_with_caller(row: Invocation, command: c.ResetCallee, rules: c.CalleeRules) -> bool:
+    is_spared = not command.was_cancelled_by_caller and unselected_decision(row, rules.statuses)
+    return row.by_id == command.caller and (command.sink is not None or row.failure == KILLED) and not is_spared
+
+
+def _rules_of(context: ApplyContext, command: c.ResetInvocation | c.ResetCallee) -> c.CalleeRules:
+    return command.callees if context.format >= CALLEE_REMEDIES_FORMAT else c.CalleeRules()
+
+
+def _kept_deployment(row: Invocation, rules: c.CalleeRules) -> str:
     """Return the callee's deployment if it stays there, or an empty id for the latest one."""
-    own = (
-        handlers
-        for deployment, service, handlers in stays
-        if (deployment, service) == (row.deployment, row.target.service)
-    )
-    return row.deployment if context.format >= CALLEE_REMEDIES_FORMAT and row.target.handler in next(own, ()) else ""
+    for deployment, service, handlers in rules.stays:
+        if (deployment, service) == (row.deployment, row.target.service) and row.target.handler in handlers:
+            return deployment
+    return ""
 
 
 def _reset(
@@ -134,7 +144,7 @@ def _reset(
     key: bytes,
     *,
     is_forced: bool,
-    stays: c.Stays,
+    rules: c.CalleeRules,
 ) -> None:
     storage, row = context.storage, old.row
     is_paused = row.status is Status.PAUSED
@@ -197,7 +207,7 @@ def _reset(
     if row.list_bytes:
         list_reads.pin_copied(context, new)
     streams.rewind_for_reset(context, new, {each.message.result_completion_id for each in _finished_steps(plan)})
-    _await_results(context, new, plan, stays if context.format >= CALLEE_REMEDIES_FORMAT else ())
+    _await_results(context, new, plan, rules)
     if row.awaits_events:
         _give_back_events(context, plan)
         waits.register_copied(context, row, new)
@@ -365,15 +375,16 @@ def _give_back_events(context: ApplyContext, plan: ResetPlan) -> None:
                 waits.give_back(context, run.row, wait.message, result.message.value.content, received_ms)
 
 
-def _await_results(context: ApplyContext, new: InvocationUpdate, plan: ResetPlan, stays: c.Stays) -> None:
+def _await_results(context: ApplyContext, new: InvocationUpdate, plan: ResetPlan, rules: c.CalleeRules) -> None:
     """Arrange for the reopened commands to get their results. The handler itself runs a step again.
 
     A run that stays cancelled does not reset the callees that it had called before it saw the cancellation."""
     run = plan.run
     cancelled, may_pause = run.cancelled_callees(plan.cut), context.format >= GONE_CALLEES_FORMAT
+    cancelled_later = run.cancelled_callees(run.end) if rules.statuses else ()
     for command in run.commands[: run.commands_before(plan.cut)]:
         if command.code == M.ONE_WAY_CALL and run.row.failure == KILLED:
-            context.send(c.ResetCallee(decode_invocation_id(run.callee_of(command)), new.id, stays=stays))
+            context.send(c.ResetCallee(decode_invocation_id(run.callee_of(command)), new.id, callees=rules))
         elif command not in plan.reopened or command.code == M.RUN:
             continue
         elif command.code == M.CALL:
@@ -384,7 +395,9 @@ def _await_results(context: ApplyContext, new: InvocationUpdate, plan: ResetPlan
             if callee in cancelled or (plan.cancellations and command.index < run.reaction):
                 context.send(c.Attach(decode_invocation_id(callee), sink, wait=True, follows_reset=may_pause))
             else:
-                context.send(c.ResetCallee(decode_invocation_id(callee), new.id, sink, stays))
+                context.send(
+                    c.ResetCallee(decode_invocation_id(callee), new.id, sink, rules, callee in cancelled_later)
+                )
         elif command.code == M.ATTACH_INVOCATION:
             commands.attach(context, new, command.message, follows_reset=may_pause and not run.found_nothing(command))
         elif command.code == M.SIGNAL_WORKFLOW:

@@ -41,6 +41,14 @@ START_MUTANTS = (
         REFERENCE,
     ),
     mutant(
+        "promotion-lost-with-its-grant",
+        "a call that returns to a rate's queue loses its promotion, so low priorities starve",
+        f"{PROCESSOR}.model.flow",
+        "own if grant is None else min(own, grant.priority)",
+        "own",
+        REFERENCE,
+    ),
+    mutant(
         "fairness-key-keeps-its-turn",
         "a fairness key stays first until it has no calls",
         f"{PROCESSOR}.invoker.fair_queue",

@@ -197,6 +197,11 @@ class Reservation(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def with_grant(self, grant: Grant) -> Reservation:
         return Reservation((*(each for each in self.grants if each.limit != grant.limit), grant), self.ready_ms)
 
+    def priority_at(self, limit: bytes, own: int) -> int:
+        """Return the priority at which the call asks again. One that was promoted stays so, or it would starve."""
+        grant = self.grant_of(limit)
+        return own if grant is None else min(own, grant.priority)
+
     def round_at(self, limit: bytes, priority: int) -> int | None:
         """Return `TakeLimit.earlier_round`."""
         if not self.ready_ms:

@@ -131,15 +131,18 @@ def _settled_periods(scenario: Scenario) -> Iterator[tuple[float, float]]:
 def _shares(
     rule: str, scenario: Scenario, choices: list[_Choice], group_of: Callable[[Call], Hashable]
 ) -> Iterator[Deviation]:
-    """Yield by how many starts each group is behind the reference."""
-    behind, even_at = Counter[Hashable](), Counter[Hashable]()
+    """Yield by how many starts each group is behind the reference.
+
+    A tenth of all starts is the whole share of a low priority, so that tolerance alone would let it starve."""
+    behind, even_at, due = Counter[Hashable](), Counter[Hashable](), Counter[Hashable]()
     for position, choice in enumerate(choices):
         group = group_of(choice.expected)
         if behind[group] <= 0:
-            even_at[group] = position
+            even_at[group], due[group] = position, 0
+        due[group] += 1
         behind[group] += 1
         behind[group_of(choice.seen)] -= 1
-        allowed = _slack(scenario) + ORDER_SHARE * (position - even_at[group])
+        allowed = _slack(scenario) + min(ORDER_SHARE * (position - even_at[group]), due[group] / 2)
         yield Deviation(rule, behind[group], allowed, f"{group!r} at {choice.at:.2f} s")
 
 

@@ -21,7 +21,7 @@ from holdfast_partition_processor.catalog.flow_templates import CallFlowOptions
 from holdfast_partition_processor.model.command import HandlerType, Invoke, Target
 from holdfast_proto import protocol_pb2 as pb
 from tests.simulation.starts.processes import NAMES, Cluster
-from tests.simulation.starts.scenario import NODES, NORMAL, Call, Disturbance, Scenario
+from tests.simulation.starts.scenario import LIMIT_NAME, NODES, NORMAL, Call, Disturbance, Scenario
 
 BOOT_SECONDS = 10.0
 """The scenario's time 0, by which each node leads its partitions and no longer expects earlier workers."""
@@ -92,7 +92,7 @@ class _Run:
     def _services(self) -> list[Service]:
         jobs, reports, rules = Service("jobs"), Service("reports"), self._scenario.rules
         rate = f"{rules.rate}/{rules.period}s" if rules.rate else None
-        limit = Limit(rules.limit or None, "api", rate=rate, burst=rules.burst) if rules.limit or rate else []
+        limit = Limit(rules.limit or None, LIMIT_NAME, rate=rate, burst=rules.burst) if rules.limit or rate else []
 
         async def work(number: int) -> None:
             self._starts.append(start := Start(self._scenario.calls[number], self._now()))

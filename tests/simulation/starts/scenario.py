@@ -6,6 +6,9 @@ from dataclasses import dataclass
 from random import Random
 from typing import Literal, NamedTuple
 
+from holdfast_partition_processor.model.ids import limit_id, partition_of_id
+
+LIMIT_NAME = "api"
 NODES = 3
 HIGH, NORMAL, LOW = 1, 3, 5
 CALL_SECONDS = 0.3
@@ -58,12 +61,14 @@ class Scenario:
         return sum(self.workers)
 
 
-def draw(seed: int) -> Scenario:
+def draw(seed: int, bursts: int = 3) -> Scenario:
     rng = Random(seed)
     workers, partitions = rng.choice(((2,), (4,), (2, 2), (1, 2, 3))), rng.choice((3, 3, 6))
     rules = _draw_rules(rng)
     per_second = min(sum(workers), rules.limit or sum(workers)) / CALL_SECONDS
-    calls = _draw_calls(rng, partitions, min(per_second, rules.rate / rules.period or per_second))
+    calls = _draw_calls(rng, bursts, partitions, min(per_second, rules.rate / rules.period or per_second))
+    if (rules.limit or rules.rate) and rng.random() < 0.5:  # As the ingress does with calls under a small limit.
+        calls = tuple(call._replace(partition=partition_of_id(limit_id(LIMIT_NAME), partitions)) for call in calls)
     return Scenario(
         seed=seed,
         calls=calls,
@@ -82,7 +87,7 @@ def _draw_rules(rng: Random) -> Rules:
     return Rules(limit, rate=period * rng.choice((3, 5, 8)), period=period, burst=rng.choice((0, 1, 3)))
 
 
-def _draw_calls(rng: Random, partitions: int, per_second: float) -> tuple[Call, ...]:
+def _draw_calls(rng: Random, bursts: int, partitions: int, per_second: float) -> tuple[Call, ...]:
     """Bursts come from one client each, which may reach one partition. Between them, the queue shrinks slowly."""
     priorities = rng.choice(((NORMAL,), (HIGH, LOW), (HIGH, NORMAL, LOW)))
     tenants = rng.choice((("",), ("a", "a", "a", "b", "c")))
@@ -91,7 +96,7 @@ def _draw_calls(rng: Random, partitions: int, per_second: float) -> tuple[Call, 
     def add(partition: int, priority: int, tenant: str) -> None:
         calls.append(Call(now, partition, priority, tenant, CALL_SECONDS * rng.uniform(0.7, 1.3)))
 
-    for _ in range(3):
+    for _ in range(bursts):
         reached = rng.choice((range(partitions), (rng.randrange(partitions),)))
         priority, tenant = rng.choice(priorities), rng.choice(tenants)
         for _ in range(rng.randint(20, 60)):

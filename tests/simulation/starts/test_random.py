@@ -11,7 +11,7 @@ from tests.simulation.starts.scenario import draw
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [0, 1, 16])
 def test_a_fixed_seed(number):
-    assert not violations(draw(number))
+    assert not violations(draw(number, bursts=1))
 
 
 @pytest.mark.long

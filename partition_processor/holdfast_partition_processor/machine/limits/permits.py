@@ -85,7 +85,10 @@ def acquire_all(context: ApplyContext, row: Invocation, held: int, *, counts: bo
     for use in flow.uses[held:]:
         request = c.TakeLimit(limit_id(use.name), row.id, use, priority, flow.key, counts)
         if (reservation := row.reservation) is not None:
-            request = replace(request, counts=True, earlier_round=reservation.round_at(request.id, priority))
+            earlier = reservation.priority_at(request.id, priority)
+            request = replace(
+                request, counts=True, priority=earlier, earlier_round=reservation.round_at(request.id, earlier)
+            )
         if not acquire(context, request):
             break
         if (grant := grant_for(context, request)) is not None:

@@ -9,7 +9,7 @@ from tests.simulation.starts.scenario import draw
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", [0, 1, 16])
+@pytest.mark.parametrize("number", [1, 2, 11])
 def test_a_fixed_seed(number):
     assert not violations(draw(number, bursts=1))
 

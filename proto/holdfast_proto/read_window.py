@@ -25,6 +25,8 @@ TRAVEL_ROUND_TRIPS = 2
 """A message is unread, and not merely on its way, if its report is missing after this many of the session's shortest
 round trips. The second one allows for jitter, and leaves the node enough to read until the next message arrives.
 """
+FAR_BEHIND_ROUND_TRIPS = 4
+"""After a report that has taken this many, the distance hardly matters, and messages count as unread at once."""
 TRACKED_MAX = 4_096
 """The most messages whose times a worker keeps. A node of 0.6.0 never reports any."""
 EXTENDED_BYTES_MAX = 64 * 1024
@@ -38,6 +40,7 @@ class ReadWindow:
         self._unreported = 0
         self._sent_at: deque[float] = deque(maxlen=TRACKED_MAX)  # The times of the newest unreported messages.
         self._round_trip_seconds = inf  # The shortest time from a message to its report.
+        self._is_far_behind = False  # Whether the node was at its latest report.
 
     def on_sent(self, now: float) -> None:
         """Record a message that is not empty."""
@@ -45,14 +48,19 @@ class ReadWindow:
         self._sent_at.append(now)
 
     def on_report(self, count: int, now: float) -> None:
+        self._is_far_behind = self._has_waited(FAR_BEHIND_ROUND_TRIPS, now)
         self._unreported = max(0, self._unreported - count)
         while len(self._sent_at) > self._unreported:
             self._round_trip_seconds = min(self._round_trip_seconds, now - self._sent_at.popleft())
 
     def is_full(self, now: float) -> bool:
+        return self._has_waited(0 if self._is_far_behind else TRAVEL_ROUND_TRIPS, now)
+
+    def _has_waited(self, round_trips: int, now: float) -> bool:
+        """Return whether `UNREAD_MAX` messages have been unreported for that long."""
         if len(self._sent_at) < UNREAD_MAX:
             return False
-        return now >= self._sent_at[UNREAD_MAX - 1] + TRAVEL_ROUND_TRIPS * self._round_trip_seconds
+        return now >= self._sent_at[UNREAD_MAX - 1] + round_trips * self._round_trip_seconds
 
 
 class ReadCounter:

@@ -202,6 +202,29 @@ def test_a_report_gets_a_message_of_its_own_for_two_reads_and_copies_no_large_on
     assert counter.with_report(None) is None
 
 
+@pytest.mark.parametrize(
+    ("messages", "round_trips", "is_full"),
+    [
+        pytest.param(2, 9, True, id="far behind"),
+        pytest.param(2, 3, False, id="late"),
+        pytest.param(1, 9, False, id="idle"),
+    ],
+)
+def test_messages_on_their_way_count_only_while_the_node_is_far_behind(messages, round_trips, is_full):
+    window = ReadWindow()
+
+    def exchange(count, sent_at, seconds):
+        for _ in range(count):
+            window.on_sent(sent_at)
+        was_full = window.is_full(sent_at)
+        window.on_report(count, sent_at + seconds)
+        return was_full
+
+    exchange(2, sent_at=0, seconds=1)
+    exchange(messages, sent_at=10, seconds=round_trips)
+    assert [exchange(2, sent_at=20, seconds=1), exchange(2, sent_at=30, seconds=1)] == [is_full, False]
+
+
 def test_the_count_stays_right_after_a_long_backlog_and_an_excessive_report():
     window = ReadWindow()
     window.on_report(7, now=0)

@@ -118,6 +118,7 @@ class WriteBackScheduler:
         self.exact_index = 0
         """The caller must call `reached` right after applying this entry; 0 if there is none."""
         self._exact: asyncio.Future[Awaitable[t.TablesDigest]] | None = None
+        self._digest_turn = asyncio.Lock()
         store.on_durable = self._durable
         store.on_error = self._failed
 
@@ -172,19 +173,23 @@ class WriteBackScheduler:
 
         Return None if the entry has passed or does not arrive in time. Raises StoreError.
         """
-        if index < self._applied_index or self._exact is not None:
+        async with self._digest_turn:  # After a change of leader, both leaders may ask.
+            hashing = await self._begin_digest(index)
+        return None if hashing is None else await hashing
+
+    async def _begin_digest(self, index: int) -> Awaitable[t.TablesDigest] | None:
+        if index < self._applied_index or self._stopped:
             return None
         self._exact, self.exact_index = self._loop.create_future(), index
         if index == self._applied_index:
             self.reached()
         try:
             async with asyncio.timeout(EXACT_SECONDS_MAX):
-                hashing = await self._exact
+                return await self._exact
         except TimeoutError:
             return None
         finally:
             self._exact, self.exact_index = None, 0
-        return await hashing
 
     def reached(self) -> None:
         """Write back the state after `exact_index`, unless an earlier write-back is still in progress."""

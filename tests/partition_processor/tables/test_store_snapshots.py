@@ -278,3 +278,13 @@ async def test_a_snapshot_that_can_not_be_read_is_reported_and_changes_nothing()
     error = await installed(target, "snapshot", index + 1)
     assert isinstance(error, StoreError)
     assert target.processor.applied_index == 0
+
+
+async def test_a_digest_waits_for_an_earlier_one(pair: Pair) -> None:
+    scheduler = WriteBackScheduler(pair.source, FakeLog(), WriteBackOptions(), lambda failure: None)
+    scheduler.applied(1)
+    abandoned, repeated = (asyncio.create_task(scheduler.digest(index)) for index in (40, 1))
+    await asyncio.sleep(0)
+    abandoned.cancel()
+    assert (await repeated).index == 1
+    scheduler.stop()

@@ -23,12 +23,15 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1_200)]
 
 NOT_FOLLOWED = {
     "Invocations are stranded",
+    "Invocations hang",
     "Invocations are paused or fail",
     "A source makes no progress",
     "A schedule fails",
     "A schedule skips runs",
 }
-"""These sections repair an app's work, and involve neither a node's files nor its settings."""
+"""These sections repair an app's work, and involve neither a node's files nor its settings.
+
+tests/system/production/test_troubles.py causes and repairs their troubles."""
 
 
 @pytest.fixture

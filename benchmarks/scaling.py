@@ -58,6 +58,8 @@ IN_FLIGHT = {"job": 256, "checkout": 128}
 """For each node: enough to keep it busy."""
 CORES_PER_NODE = 2.4
 """What the default slowdown allows for a node with its worker and client, so that none waits for a real core."""
+FIRST_RUNS_SECONDS = 2.0
+"""Each workload first runs at full speed, since connecting and importing would outlast a warm-up in slow motion."""
 EVENTS = {"log": profile.FROM_LOG, "links": profile.FROM_LINK, "app": profile.FROM_APP, "flushes": profile.FLUSH}
 COLUMNS = {
     "calls_per_s": "runs/s", "growth": "growth", "times_by_rate": "ours", "p50_ms": "p50 ms", "node_cpu_us": "node us",
@@ -195,7 +197,10 @@ def start_subjects(
                 for port in running.ports
             ]
             subject = Subject(system, nodes, running, clients, folder)
-            subject.set_load(options.workloads[0], 0)  # It returns when the clients have started.
+            for workload in options.workloads:
+                subject.set_load(workload, 1)
+                time.sleep(FIRST_RUNS_SECONDS)
+                subject.set_load(workload, 0)
             yield subject
 
 

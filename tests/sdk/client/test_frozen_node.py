@@ -45,7 +45,12 @@ class Front:
 @pytest.fixture(params=["grpcio", "forked"])
 def channel(request, monkeypatch):
     monkeypatch.setattr(channels, "can_use_grpcio", lambda: request.param == "grpcio")
+
+
+@pytest.fixture(autouse=True)
+def connecting_through_the_front(monkeypatch):
     use_listed_order(monkeypatch)
+    monkeypatch.setattr(ingress, "CONNECT_SECONDS_MAX", 60)  # Many clients connect at once, and the machine may stall.
 
 
 async def seconds_to_leave(site, kind, idle_seconds):
@@ -78,7 +83,6 @@ async def test_each_kind_of_request_leaves_a_frozen_node_within_ten_seconds(site
 
 @pytest.mark.slow(10)
 async def test_a_wait_leaves_even_if_its_channel_shows_the_loss_late(site, monkeypatch):
-    use_listed_order(monkeypatch)
     stale, actual = [True], Link.are_waits_connected.fget
     monkeypatch.setattr(Link, "are_waits_connected", property(lambda link: stale.pop() if stale else actual(link)))
     assert await seconds_to_leave(site, "result", idle_seconds=0) < 10

@@ -185,14 +185,14 @@ class Wal:
         ``body_bytes`` is their encoded size, if the caller already knows it.
         """
         if not body_bytes:
-            body_bytes = sum([len(record.payload) for record in records]) + RECORD_HEADER_BYTES * len(records)
+            body_bytes = _body_bytes(records)
         span = flush_span(body_bytes)
         retires = self.is_retiring and self._can_retire(records)
         if retires or self._current.position + span > self._current.size:
             if self._in_flight:
                 return None  # the state repeated at the head of a new segment must be durable first
             state = self._state_records()
-            body_bytes += sum(RECORD_HEADER_BYTES + len(record.payload) for record in state)
+            body_bytes += _body_bytes(state)
             span = flush_span(body_bytes)
             if not self._roll(span):
                 return None
@@ -332,15 +332,23 @@ class Wal:
         self._disk.sync_directory(self._directory)
 
     def mostly_dead(self, segments_behind: int, live_share_max: float) -> Segment | None:
-        """Return a segment worth rewriting: at least ``segments_behind`` old, and at most ``live_share_max`` live."""
+        """Return a segment worth rewriting: at least ``segments_behind`` old, and at most ``live_share_max`` live.
+
+        A rewrite must gain space, so the live entries must fit twice beside the state that each segment repeats.
+        Otherwise every rewrite could begin a new segment, and thereby make the previous one due for a rewrite.
+        """
         scan = (self._liveness_version, segments_behind, live_share_max)
         if self._none_mostly_dead == scan:
             return None
+        head_bytes = 0
         for sequence, segment in self._segments.items():
             if sequence > self._current.sequence - segments_behind:
                 break
-            if self._live_bytes.get(sequence, 0) <= segment.size * live_share_max:
-                return segment
+            live_bytes = self.live_bytes_in(segment)
+            if live_bytes <= segment.size * live_share_max:
+                head_bytes = head_bytes or SECTOR_BYTES + flush_span(_body_bytes(self._state_records()))
+                if head_bytes + 2 * flush_span(live_bytes) <= segment.size:
+                    return segment
         self._none_mostly_dead = scan
         return None
 
@@ -467,6 +475,10 @@ class Wal:
                 write_all(self._disk, handle, [bytes(torn.end - torn.start)], torn.start)
                 self._disk.fdatasync(handle)
             self.torn_bytes = torn.end - torn.start
+
+
+def _body_bytes(records: Sequence[Record]) -> int:
+    return sum([len(record.payload) for record in records]) + RECORD_HEADER_BYTES * len(records)
 
 
 def _whole_sectors(size: int) -> int:

@@ -1,8 +1,8 @@
 """Runs one simulation from start to end, on virtual time.
 
 First comes the *storm*, in which the plan's work and faults are carried out. Then all faults are healed, and all work
-must finish. A plan may then have a lasting fault, during which `progress` is checked. Finally every node loses power,
-and every acknowledged result must survive that.
+must finish. A plan may then have a lasting fault, during which `progress` is checked. Each node must then stop
+writing (`rest`). Finally every node loses power, and every acknowledged result must survive that.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from holdfast_partition_processor.simulation.lost_disks import LostDisks
 from holdfast_partition_processor.simulation.node import SimulatedNode
 from holdfast_partition_processor.simulation.plan import Crash, Fault, LastingFault, Plan, Restore
 from holdfast_partition_processor.simulation.progress import ProgressCheck
+from holdfast_partition_processor.simulation.rest import RestCheck
 from holdfast_partition_processor.simulation.workload import Workload
 
 QUIET_SECONDS_MAX = 120.0
@@ -105,6 +106,7 @@ class World:
                 self._wait_until_idle()
                 if self.plan.lasting_fault is not None:
                     self._check_progress(self.plan.lasting_fault)
+                self._until(RestCheck(self.cluster).poll, "at rest, a node still writes")
                 self._lose_all_power()
         except Violation as violation:
             # The disk may have been damaged at the very end of the storm.

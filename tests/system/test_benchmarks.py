@@ -91,6 +91,12 @@ def test_log_failover_prints_its_row() -> None:
     assert 0 < row["median_gap_ms"] <= row["max_gap_ms"]
 
 
+def test_light_load_prints_a_row_for_each_load() -> None:
+    rows, _ = run_benchmark("light_load --seconds 1 --warm-up 1")
+    assert [(row["load"], "p50_ms" in row) for row in rows] == [("idle", False), ("checkout", True), ("job", True)]
+    assert all(row["node_cpu_ms"] > 0 and row["node_mib"] > 0 and row["elections"] >= 0 for row in rows)
+
+
 def test_log_idle_prints_a_row_for_each_node() -> None:
     rows, _ = run_benchmark("log_idle --groups 20 --seconds 0.5")
     assert [row["node"] for row in rows] == ["node-1", "node-2", "node-3"]

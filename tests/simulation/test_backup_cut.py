@@ -44,6 +44,7 @@ STALL_SECONDS_MAX = 4 * outbox.REPORT_SECONDS
 def frequent_reports(monkeypatch):
     """Each report of an outbox is a dependency between two logs, so more of them test more cuts."""
     monkeypatch.setattr(outbox, "REPORT_PAUSE_SECONDS", 0)
+    monkeypatch.setattr(outbox, "REPORT_WAIT_SECONDS_MAX", 0)
 
 
 def transfer(rng, number):

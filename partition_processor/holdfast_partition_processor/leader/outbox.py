@@ -1,7 +1,8 @@
 """Sends the messages in a partition's OUTBOX table to the other partitions that they are addressed to.
 
 When a target's log has a message, the leader proposes `OutboxShipped`, which deletes its row. `machine.delivery`
-describes how the target applies each message once.
+describes how the target applies each message once. No call waits for such a *report*, so it joins an entry that is
+proposed anyway. Until then, a new leader would send the message again.
 """
 
 from __future__ import annotations
@@ -27,8 +28,10 @@ REPORT_SECONDS = 0.05
 REPORT_PAUSE_SECONDS = 0.25
 """The time between two reports under load. Each costs every replica as much as a whole call, however few rows it
 deletes. After a longer pause, more of the rows would be written to the tables' file before they are deleted."""
+REPORT_WAIT_SECONDS_MAX = 5.0
+"""How long a report waits for another entry. An entry of its own costs every replica a sync."""
 UNREPORTED_BYTES_MAX = 256 * 1024
-"""Acknowledged rows of this size end the pause, because they cost more to write than to delete."""
+"""Acknowledged rows of this size end the pause and the wait, because they cost more to write than to delete."""
 DELIVERY_SECONDS_MAX = 3.0
 """How long `Outbox.when_delivered` waits for a partition, which may have no leader."""
 
@@ -43,7 +46,9 @@ class Outbox:
         courier: Courier,
         submit: Callable[[OutboxShipped], None],
         clock_ms: Callable[[], int],
+        before_next_entry: Callable[[Callable[[], None]], None],
     ) -> None:
+        self._before_next_entry = before_next_entry
         self._partition = partition
         self._storage = storage
         self._courier = courier
@@ -55,6 +60,7 @@ class Outbox:
         self._reported_bytes = 0  # The senders' `durable_bytes` at the last report.
         self._pause_ends_at = 0.0  # In the event loop's time.
         self._report_timer: asyncio.TimerHandle | None = None
+        self._wait_timer: asyncio.TimerHandle | None = None  # Set while a report waits for another entry.
         self._watchers: dict[Callable[[], None], tuple[set[int], int]] = {}  # Their targets, and the last sequence.
         self._closed = False
 
@@ -108,8 +114,7 @@ class Outbox:
 
     def close(self) -> None:
         self._closed = True
-        if self._report_timer is not None:
-            self._report_timer.cancel()
+        self._cancel_timers()
         for sender in self._senders.values():
             sender.close()
 
@@ -137,17 +142,36 @@ class Outbox:
             message = replace(message, delay_ms=left_ms) if left_ms > 0 else replace(message, execute_at_ms=0)
         return Ingest(self._partition, sequence, message)
 
+    def _durable_bytes(self) -> int:
+        return sum([sender.durable_bytes for sender in self._senders.values()])
+
     def _schedule_report(self) -> None:
         if self._report_timer is None and not self._closed:
-            self._report_timer = self._loop.call_later(REPORT_SECONDS, self._report)
+            self._report_timer = self._loop.call_later(REPORT_SECONDS, self._consider_report)
 
-    def _report(self) -> None:
-        """Propose `OutboxShipped` for each target that has acknowledged further messages, unless it is too soon."""
-        now, durable_bytes = self._loop.time(), sum(sender.durable_bytes for sender in self._senders.values())
-        if now < self._pause_ends_at and durable_bytes - self._reported_bytes < UNREPORTED_BYTES_MAX:
-            self._report_timer = self._loop.call_later(REPORT_SECONDS, self._report)
+    def _consider_report(self) -> None:
+        """Report large rows at once. After the pause, let the others wait for the next entry."""
+        self._report_timer = None
+        if self._durable_bytes() - self._reported_bytes >= UNREPORTED_BYTES_MAX:
+            self.report()
+        elif self._loop.time() < self._pause_ends_at:
+            self._schedule_report()
+        elif self._wait_timer is None:
+            self._wait_timer = self._loop.call_later(REPORT_WAIT_SECONDS_MAX, self.report)
+            self._before_next_entry(self.report)
+
+    def _cancel_timers(self) -> None:
+        for timer in (self._report_timer, self._wait_timer):
+            if timer is not None:
+                timer.cancel()
+        self._report_timer = self._wait_timer = None
+
+    def report(self) -> None:
+        """Propose `OutboxShipped` for each target that has acknowledged further messages."""
+        if self._closed:
             return
-        self._report_timer, self._reported_bytes, self._pause_ends_at = None, durable_bytes, now + REPORT_PAUSE_SECONDS
+        self._cancel_timers()
+        self._reported_bytes, self._pause_ends_at = self._durable_bytes(), self._loop.time() + REPORT_PAUSE_SECONDS
         try:
             for target, sender in sorted(self._senders.items()):
                 if sender.acknowledged > self._reported.get(target, 0):

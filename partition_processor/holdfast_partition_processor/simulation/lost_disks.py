@@ -11,7 +11,7 @@ have had time to store their records, and no other fault is injected until they 
 
 from __future__ import annotations
 
-from holdfast_log.node.replica import SAVE_TICKS
+from holdfast_log.node.log_node import SAVE_TICKS
 from holdfast_log.raft.membership import Configuration
 from holdfast_partition_processor.simulation.cluster import SimulatedCluster
 from holdfast_partition_processor.simulation.node import Backup, SimulatedNode

@@ -34,6 +34,7 @@ from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.leader.clock import SteadyClock
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.command import FORMAT_VERSION, PEER_FORMAT_MIN
+from holdfast_partition_processor.model.tables import OUTBOX
 from holdfast_partition_processor.simulation.components import (
     CLUSTER,
     DIRECTORY,
@@ -232,6 +233,12 @@ class SimulatedNode:
             failed=self._failed,
             format=self.format,
         )
+
+    def report_deliveries(self) -> None:
+        """Let the leaders on this node delete the delivered rows of their outboxes now."""
+        for processor in self.processors:
+            if self.process is not None and processor.is_leading and any(processor.storage.scan_groups(OUTBOX, b"")):
+                self.process.run(processor.report_deliveries)
 
     def _transport(self, process: Process) -> Transport | None:
         settings = self._env.settings

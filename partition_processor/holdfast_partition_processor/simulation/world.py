@@ -166,6 +166,9 @@ class World:
     def _at_rest(self) -> bool:
         """Return whether all work has finished, and all replicas have caught up."""
         services = self.env.services
+        if self.workload.finished:
+            for node in self.nodes:
+                node.report_deliveries()
         done = (
             self.workload.finished
             and services.are_schedules_over()

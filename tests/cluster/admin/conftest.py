@@ -109,6 +109,9 @@ class Partition:
     def confirm(self, done: Callable[[LogError | None], None]) -> None:
         done(None)
 
+    def report_deliveries(self) -> None:
+        """Do nothing, since no outbox is shipped here."""
+
     async def save(self) -> int:
         self.durable_index = self.applied_index
         return self.durable_index

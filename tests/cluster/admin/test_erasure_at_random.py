@@ -374,7 +374,15 @@ def rows_with(live, *texts):
     return {place: row for place, row in all_rows(live).items() if any(text.encode() in row for text in texts)}
 
 
+@pytest.fixture(autouse=True)
+def reports_only_on_request(monkeypatch):
+    """Whoever waits for an empty outbox must ask for the deletion of its rows."""
+    monkeypatch.setattr("holdfast_partition_processor.leader.outbox.REPORT_WAIT_SECONDS_MAX", 3_600)
+
+
 def is_idle(live):
+    for processor in live.node.processors.values():
+        processor.report_deliveries()
     tables = [each.storage for each in live.node.processors.values()]
     is_busy = any(any(each.scan_groups(t.OUTBOX, b"")) or any(each.scan(t.LIMITS, b"")) for each in tables)
     return not is_busy and set(live.statuses()) == {"COMPLETED"}

@@ -134,6 +134,18 @@ async def serving(directory, *namespaces, settings=None):
         yield live, *clients
 
 
+@pytest.fixture(autouse=True)
+def reports_only_on_request(monkeypatch):
+    """Whoever waits for an empty outbox must ask for the deletion of its rows."""
+    monkeypatch.setattr("holdfast_partition_processor.leader.outbox.REPORT_WAIT_SECONDS_MAX", 3_600)
+
+
+def is_idle(live):
+    for processor in live.node.processors.values():
+        processor.report_deliveries()
+    return not rows(live, t.RUNNING, t.OUTBOX)
+
+
 def rows(live, *tables):
     """Return the rows of these tables; by default of all but those that record what has happened."""
     records = (t.AUDIT, t.AUDIT_INDEX, t.META, t.RUN_COUNTS, t.LIMIT_RULE_BOOK)
@@ -170,7 +182,7 @@ async def use_everything(live, client, namespace):
     await live.ok("POST", "/jobs", {"action": "kill", "filter": {"service": "none"}}, headers=headers)
     await until(lambda: all(schedule.next_ms for schedule in rows(live, t.SCHEDULES).values()))
     await until(lambda: all(job.state.has_ended for job in rows(live, t.JOBS).values()))
-    await until(lambda: live.statuses()["SUSPENDED"] == suspended + 5 and not rows(live, t.RUNNING, t.OUTBOX))
+    await until(lambda: live.statuses()["SUSPENDED"] == suspended + 5 and is_idle(live))
 
 
 def stop_at(monkeypatch, content):

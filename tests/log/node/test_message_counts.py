@@ -72,3 +72,26 @@ def test_a_healthy_disk_whose_speed_varies_is_reported_once_a_second() -> None:
     reported_ms = [message.report.sync_ms for _, message in sent if isinstance(message, DiskMessage)]
     assert len(reported_ms) <= 12
     assert max(reported_ms) >= 2 * min(reported_ms)
+
+
+def test_notes_on_peers_join_the_flushes_of_entries() -> None:
+    cluster = started()
+    log = cluster.nodes["a"].log
+    flushes = log.flushes
+    for _ in range(8):
+        cluster.propose(b"x")
+        cluster.run(0.37)
+    assert log.flushes - flushes == 8
+    assert log.wal.index(0).peers["b"].acked_index >= log.group(0).last_index - 2
+
+
+def test_the_last_notes_of_all_groups_share_one_flush_within_a_second() -> None:
+    cluster = started(partitions=4)
+    log = cluster.nodes["a"].log
+    for partition in (0, 3):
+        cluster.propose(b"x", partition=partition)
+        cluster.run(0.15)
+    flushes = log.flushes
+    cluster.run(0.71)
+    assert log.flushes - flushes == 1
+    assert all(log.wal.index(each).peers["b"].acked_index == log.group(each).last_index for each in (0, 3))

@@ -98,7 +98,13 @@ class Node:
     async def check(self) -> None:
         await self.start()
         storages = [processor.storage for processor in self.processors]
-        await until(lambda: not any(True for s in storages for _ in s.scan_groups(OUTBOX, b"")), seconds=30)
+
+        def are_outboxes_empty() -> bool:
+            for processor in self.processors:
+                processor.report_deliveries()
+            return not any(True for s in storages for _ in s.scan_groups(OUTBOX, b""))
+
+        await until(are_outboxes_empty, seconds=30)
         await until(self._all_completed, seconds=30)
         for processor, storage in zip(self.processors, storages, strict=True):
             for sub, _ in storage.scan(INVOCATIONS, b""):

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
+import pytest
+
 from holdfast_log.types import NotLeader
 from holdfast_partition_processor.leader import outbox
 from holdfast_partition_processor.leader.outbox import IN_FLIGHT_MAX, Outbox
@@ -13,9 +15,15 @@ from holdfast_partition_processor.model.history import OUTBOX_COUNTER
 from holdfast_partition_processor.model.tables import META, OUTBOX
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from tests.partition_processor.leader.test_ordered_sender import FakeTarget
+from tests.programs.pairs.virtual_loop import VirtualLoop
 from tests.waiting import until
 
 SOURCE, TARGET = 3, 1
+
+
+def at_once(report) -> None:
+    """Stand in for a busy partition, whose next entry is always about to be proposed."""
+    report()
 
 
 class Fixture:
@@ -24,7 +32,7 @@ class Fixture:
         self.target = FakeTarget()
         self.shipped: list[OutboxShipped] = []
         self.sequence = 0
-        self.outbox = Outbox(SOURCE, self.storage, self.target, self.submit, lambda: 1_000)
+        self.outbox = Outbox(SOURCE, self.storage, self.target, self.submit, lambda: 1_000, at_once)
 
     def submit(self, command: OutboxShipped) -> None:
         self.shipped.append(command)
@@ -127,7 +135,7 @@ async def test_a_new_leader_repeats_undeleted_rows_and_the_target_applies_each_o
     f.target.commit(2)
     f.outbox.close()
     f.target.lose_leadership()
-    Outbox(SOURCE, f.storage, f.target, f.submit, lambda: 1_000).start()
+    Outbox(SOURCE, f.storage, f.target, f.submit, lambda: 1_000, at_once).start()
     await until(lambda: f.target.commit() or not f.left())
     assert (f.target.received, f.target.applied) == ([1, 2, 3, 4, 1, 2, 3, 4], [1, 2, 3, 4])
 
@@ -139,7 +147,7 @@ async def test_a_deposed_leader_ships_nothing_more() -> None:
         refused.append(command)
         raise NotLeader(SOURCE, None)
 
-    f.outbox = Outbox(SOURCE, f.storage, f.target, refuse, lambda: 1_000)
+    f.outbox = Outbox(SOURCE, f.storage, f.target, refuse, lambda: 1_000, at_once)
     f.ship()
     f.target.commit()
     await until(lambda: bool(refused))
@@ -162,3 +170,29 @@ async def test_a_watcher_is_told_when_the_messages_before_it_are_applied_or_over
     await until(lambda: "overdue" in told)
     f.target.commit(1)
     assert told == ["local", "first", "overdue", "second"]
+
+
+@pytest.mark.parametrize(("event", "seconds"), [("none", 5.05), ("entry", 1), ("waiter", 1), ("large row", 1.05)])
+def test_a_report_waits_for_another_entry(event: str, seconds: float) -> None:
+    async def time_of_deletion() -> float:
+        f, waiting, loop = Fixture(), [], asyncio.get_running_loop()
+        f.outbox = Outbox(SOURCE, f.storage, f.target, f.submit, lambda: 1_000, waiting.append)
+        start = loop.time()
+        f.ship()
+        f.target.commit()
+        await asyncio.sleep(1)
+        assert not f.shipped
+        if event == "entry":
+            waiting.pop()()
+        elif event == "waiter":
+            f.outbox.report()
+        elif event == "large row":
+            f.put()
+            f.outbox.ship(TARGET, 2, NotifySignal(b"x" * 24, bytes(outbox.UNREPORTED_BYTES_MAX)))
+            f.target.commit()
+        while f.left() and loop.time() < start + 10:  # noqa: ASYNC110 - on virtual time
+            await asyncio.sleep(0.01)
+        return loop.time() - start
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        assert runner.run(time_of_deletion()) == pytest.approx(seconds, abs=0.02)

@@ -364,3 +364,16 @@ async def test_receipts_come_after_the_command_is_applied() -> None:
     assert not seen
     await f.commit()
     assert seen == [2]
+
+
+async def test_a_command_that_waits_for_an_entry_joins_only_the_next_one() -> None:
+    f = leading()
+    await f.commit()
+    entries, commands = f.log.last_index, f.processor.counts.applied
+    f.processor.before_next_entry(lambda: f.processor.submit(OutboxShipped(1, 1)))
+    f.processor.on_writable()
+    assert f.log.last_index == entries
+    for _ in range(2):
+        f.processor.submit(OutboxShipped(2, 1))
+        await f.commit()
+    assert (f.log.last_index - entries, f.processor.counts.applied - commands) == (2, 3)

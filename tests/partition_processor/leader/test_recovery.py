@@ -17,13 +17,18 @@ from tests.partition_processor.leader.world import PARTITIONS, World
 from tests.waiting import until
 
 
+@pytest.fixture(autouse=True)
+def prompt_reports(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("holdfast_partition_processor.leader.outbox.REPORT_WAIT_SECONDS_MAX", 0.05)
+
+
 async def test_a_new_leader_empties_the_outbox_without_new_work(tmp_path: Path, monkeypatch) -> None:
     def has_rows() -> bool:
         return any(list(store.scan_groups(OUTBOX, b"")) for store in world.stores)
 
     world = World(tmp_path, seed=0)
     with monkeypatch.context() as first_term:
-        first_term.setattr(Outbox, "_report", lambda self: None)  # The rows stay, as if they had not been shipped.
+        first_term.setattr(Outbox, "report", lambda self: None)  # The rows stay, as if they had not been shipped.
         world.start()
         await world.load(100)
         await until(lambda: not world.unfinished())

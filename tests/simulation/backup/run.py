@@ -57,9 +57,9 @@ def run(seed: int) -> Outcome:
     """Run the simulation of a seed. Raises Violation."""
     logging.disable()  # The product would only report the injected faults.
     # Each report of an outbox is a dependency between two logs, so half of the seeds make many.
-    pause_seconds = 0.0 if seed % 2 else outbox.REPORT_PAUSE_SECONDS
+    waits = {"REPORT_PAUSE_SECONDS": 0.0, "REPORT_WAIT_SECONDS_MAX": 0.0} if seed % 2 else {}
     try:
-        with TemporaryDirectory() as directory, patch.object(outbox, "REPORT_PAUSE_SECONDS", pause_seconds):
+        with TemporaryDirectory() as directory, patch.dict(vars(outbox), waits):
             return BackupWorld(seed, Path(directory)).check()
     finally:
         logging.disable(logging.NOTSET)

@@ -185,6 +185,7 @@ async def _await_outbox(processor: PartitionProcessor) -> None:
                 raise Unavailable(
                     f"partition {processor.partition} has messages that partition {int.from_bytes(target)} lacks"
                 )
+            processor.report_deliveries()
             await asyncio.sleep(0.02)
 
 

@@ -138,6 +138,7 @@ class NamespaceSteps:
                 await submit_command(processor, lambda number: replace(command, request=number))
                 return StepResult(deleted=_part(processor, command.job).progress.done)
             case ReadOutbox():
+                processor.report_deliveries()
                 return _read_outbox(processor.storage)
 
 

@@ -163,13 +163,15 @@ class ScheduleAdmin:
         """Wait until a run has reached its partition, so that the id that the caller gets can be looked up at once.
 
         The run is durable either way, so the wait ends without an error when that partition is unavailable."""
-        storage = self._partition(name).storage
+        processor = self._partition(name)
+        storage = processor.storage
         target = partition_of_id(invocation_id, self._count).to_bytes(2, "big")
         last_sent = storage.get(t.META, b"", OUTBOX_COUNTER) or 0  # The run's message has this number or a lower one.
         deadline = asyncio.get_running_loop().time() + DELIVERY_SECONDS_MAX
-        while asyncio.get_running_loop().time() < deadline and any(  # noqa: ASYNC110 - the outbox has no event for this
+        while asyncio.get_running_loop().time() < deadline and any(
             int.from_bytes(oldest, "big") <= last_sent for oldest, _ in storage.scan(t.OUTBOX, target, limit=1)
         ):
+            processor.report_deliveries()
             await asyncio.sleep(REPORT_SECONDS)
 
     def _parse_spec(self, request: pb.PutScheduleRequest) -> ScheduleSpec:

@@ -48,6 +48,7 @@ WRITE_BACK_SECONDS = 3.0
 @contextmanager
 def node(directory: Path, python: Path, retention_seconds: int) -> Iterator[Cluster]:
     settings = [f"services.{name}_retention={retention_seconds}s" for name in ("journal", "workflow_completion")]
+    settings.append("tables.checkpoint_interval=2s")  # The sizes are read from the files.
     directory.mkdir(parents=True)
     cluster = Cluster(directory, [Machine(program=(str(python.with_name("holdfast")),))], settings=settings)
     address = f"127.0.0.1:{free_ports(1)}"

@@ -40,7 +40,7 @@ from holdfast_partition_processor.model.release import CLUSTER_ID_FORMAT
 from holdfast_partition_processor.model.tables import META
 from holdfast_partition_processor.tables.errors import StoreCorrupted
 from holdfast_partition_processor.tables.store import LmdbStore, StoreOptions
-from holdfast_partition_processor.tables.write_back import WriteBackOptions
+from holdfast_partition_processor.tables.write_back import SMALL_SECONDS, WriteBackOptions
 from holdfast_proto.namespaces import namespace_of
 
 if TYPE_CHECKING:
@@ -140,7 +140,10 @@ class PartitionHost:
         )
         store.check_space_later()
         self._table_space.stores[partition] = store
-        write_back = WriteBackOptions(seconds=config.tables.checkpoint_interval_ms / 1000)
+        if (interval_ms := config.tables.checkpoint_interval_ms) is None:
+            write_back = WriteBackOptions(small_seconds=SMALL_SECONDS)
+        else:
+            write_back = WriteBackOptions(seconds=interval_ms / 1000)
         self._core.processors[partition] = processor = PartitionProcessor(
             self._core.log.group(partition),
             store,

@@ -194,6 +194,7 @@ class NodeComponents:
         store = LmdbStore(cast(StoreFile, file), StoreOptions(retry_seconds_min=0.05), self._executors[number])
         write_back = WriteBackOptions(
             seconds=settings.checkpoint_seconds,
+            small_seconds=settings.small_checkpoint_seconds,
             pending_bytes=settings.checkpoint_bytes,
             log_tail_entries=settings.log_tail_entries,
         )

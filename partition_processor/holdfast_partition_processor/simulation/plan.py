@@ -25,6 +25,7 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=True):
     rewrite_segments_behind: int = 4
     replay_batch_bytes: int = 4_096
     checkpoint_seconds: float = 0.5
+    small_checkpoint_seconds: float = 0.0
     checkpoint_bytes: int = 16 * 1024
     log_tail_entries: int = 8
     disk_ms: float = 1.0

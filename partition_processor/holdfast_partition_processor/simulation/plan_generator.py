@@ -228,6 +228,7 @@ def draw_settings(rng: random.Random, focus: Focus) -> p.Settings:
         suspends=rng.choice((0.0, 0.5, 1.0)),
         inactivity_timeout_ms=rng.choice(inactivity_timeouts),
         short_writes=rng.random() < 0.2,
+        small_checkpoint_seconds=rng.choice((0.0, 0.0, 0.0, 20.0)),
     )
 
 

@@ -206,6 +206,7 @@ class MemoryStore(MemoryStorage):
     pending_bytes = 0
     pending_bytes_max = 1
     is_dirty = False
+    is_migrating = False
     file_bytes = 0
 
     def __init__(self, files: SnapshotFiles | None = None) -> None:

@@ -32,8 +32,16 @@ class WriteBackOptions(msgspec.Struct, frozen=True):
     """The number of applied entries that justifies a write-back without changes, so that the log can be trimmed."""
     log_tail_entries: int = 0
     """Entries left in the log before the durable index. The log itself retains a tail for lagging followers."""
+    small_seconds: float = 0.0
+    """How long a small write-back waits, if that is longer. It would cost two syncs, and save little of a replay."""
 
 
+SMALL_SECONDS = 20.0
+"""The `WriteBackOptions.small_seconds` of a node whose operator has set no interval."""
+SMALL_ENTRIES_MAX = 1_024
+SMALL_BYTES_MAX = 1024 * 1024
+SMALL_ENTRY_BYTES_MAX = 64 * 1024
+"""A write-back is small below all three limits: on its entries, on its changes, and on the size of each entry."""
 TICKS = 4
 TICK_SECONDS_MIN = 0.5
 """Within `WriteBackOptions.seconds`, an early write-back is considered TICKS times, at least this far apart."""
@@ -64,6 +72,10 @@ class Store(t.Storage, Protocol):
     @property
     def is_dirty(self) -> bool:
         """Whether a write-back would have something to write."""
+
+    @property
+    def is_migrating(self) -> bool:
+        """Whether each write-back also converts some rows of an earlier format."""
 
     @property
     def file_bytes(self) -> int:
@@ -108,6 +120,8 @@ class WriteBackScheduler:
         self._timer: asyncio.TimerHandle | None = None
         self._tick_seconds = max(TICK_SECONDS_MIN, options.seconds / TICKS)
         self._due_at = self._applied_at = 0.0  # In the event loop's time.
+        self._small_due_at = 0.0
+        self._urgent_index = 0
         self._stopped = False
         self._refusal_reason: str | None = None
         self.is_behind = False
@@ -145,8 +159,12 @@ class WriteBackScheduler:
         if pending >= self._options.pending_bytes:
             self._start()
         elif self._timer is None:
-            self._due_at = now + self._options.seconds
+            self._due_at, self._small_due_at = now + self._options.seconds, now + self._options.small_seconds
             self._tick_later(self._options.seconds)
+
+    def hurry(self, index: int) -> None:
+        """Keep the write-back of entry ``index`` from counting as small."""
+        self._urgent_index = index
 
     def replaced(self, index: int) -> None:
         """Note that the tables were replaced by a snapshot of entry ``index``."""
@@ -214,7 +232,7 @@ class WriteBackScheduler:
         await self._store.close()
 
     def _tick_later(self, seconds_left: float) -> None:
-        then = self._tick if seconds_left > self._tick_seconds else self._start
+        then = self._tick if seconds_left > self._tick_seconds else self._start_unless_small
         self._timer = self._loop.call_later(min(self._tick_seconds, seconds_left), then)
 
     def _tick(self) -> None:
@@ -228,7 +246,23 @@ class WriteBackScheduler:
         if is_busy and is_small and now < self._due_at:
             self._tick_later(self._due_at - now)
         else:
+            self._start_unless_small()
+
+    def _start_unless_small(self) -> None:
+        if self._loop.time() < self._small_due_at and self._may_wait():
+            self._timer = self._loop.call_later(self._tick_seconds, self._start_unless_small)
+        else:
             self._start()
+
+    def _may_wait(self) -> bool:
+        """Return whether the write-back is small, and needed neither to free space nor to migrate rows."""
+        store = self._store
+        return (
+            0 < self._applied_index - store.durable_index < SMALL_ENTRIES_MAX
+            and store.pending_bytes < min(SMALL_BYTES_MAX, store.pending_bytes_max // TICKS)
+            and self._urgent_index <= store.durable_index
+            and not (store.is_migrating or self._log.is_space_short)
+        )
 
     def _start(self) -> None:
         """Start a write-back if there is enough to write and `digest` is not waiting for its entry."""

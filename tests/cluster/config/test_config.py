@@ -17,7 +17,6 @@ from holdfast_log.node.options import LogOptions
 from holdfast_log.public.options import PublicLogOptions
 from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.tables.store import StoreOptions
-from holdfast_partition_processor.tables.write_back import WriteBackOptions
 
 FILE = """
 [node]
@@ -58,7 +57,6 @@ def test_component_defaults_equal_the_defaults_of_the_settings() -> None:
     assert invoker.eager_state_bytes_max == config.invoker.eager_state_max_bytes
     assert invoker.journal_bytes_max == config.invoker.journal_max_bytes
     assert StoreOptions().overlay_bytes_max == config.tables.pending_max_bytes
-    assert WriteBackOptions().seconds * 1000 == config.tables.checkpoint_interval_ms
     assert LogOptions().segment_bytes == config.log.segment_size_bytes
     assert PublicLogOptions().record_bytes_max == config.log.record_max_bytes
     assert ReconcilerOptions().replace_after_ms == config.cluster.replace_after_ms

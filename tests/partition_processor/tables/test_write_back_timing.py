@@ -41,3 +41,32 @@ def test_time_of_the_first_write_back(interval, busy_seconds, pending, limit, ex
 
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         assert runner.run(first_write_back()) == pytest.approx(expected, abs=0.01)
+
+
+@pytest.mark.parametrize(
+    ("case", "expected"),
+    [
+        ("small", 20.0),
+        *((case, 3.5) for case in ("entries", "bytes", "low limit", "short of space", "migration", "hurried")),
+    ],
+)
+def test_a_write_back_waits_for_as_long_as_it_is_small(case: str, expected: float) -> None:
+    async def first_write_back() -> float:
+        loop = asyncio.get_running_loop()
+        start, times, log = loop.time(), [], Mock(is_space_short=False)
+        store = Mock(durable_index=0, pending_bytes=1_000, pending_bytes_max=64 * MIB, is_migrating=False)
+        store.write_back = lambda index: times.append(loop.time() - start)
+        scheduler = WriteBackScheduler(store, log, WriteBackOptions(small_seconds=20), on_failed=pytest.fail)
+        scheduler.applied(1)
+        await asyncio.sleep(3.2)
+        store.pending_bytes = MIB if case == "bytes" else MIB // 2
+        store.pending_bytes_max = MIB if case == "low limit" else 64 * MIB
+        store.is_migrating, log.is_space_short = case == "migration", case == "short of space"
+        if case == "hurried":
+            scheduler.hurry(2)
+        scheduler.applied(1_024 if case == "entries" else 1_023)
+        await asyncio.sleep(30)
+        return times[0]
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        assert runner.run(first_write_back()) == pytest.approx(expected, abs=0.1)

@@ -286,11 +286,12 @@ class LogConfig(Section, frozen=True):
 
 class TablesConfig(Section, frozen=True):
     checkpoint_interval_ms: Annotated[
-        int,
+        Annotated[int, Meta(ge=10, le=MINUTE)] | None,
         Meta(
-            ge=10, le=MINUTE, description="Interval between writes of the tables to disk; a restart replays the rest."
+            description="Interval between writes of the tables to disk; a restart replays the rest. "
+            "If unset: 2s, or 20s while little changes."
         ),
-    ] = 2_000
+    ] = None
     pending_max_bytes: Annotated[
         int,
         Meta(

@@ -225,6 +225,9 @@ class PartitionLog(Protocol):
         anything.
         """
 
+    def batch_deliveries(self) -> None:
+        """From now on, let followers receive entries a few times a second. `confirm_read` does not wait for that."""
+
     def announce(self, size: int) -> None:
         """Warn the other nodes that this one is about to process ``size`` bytes without a pause."""
 

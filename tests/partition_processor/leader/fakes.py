@@ -79,6 +79,11 @@ class FakeLog:
             raise NotLeader(self.partition, None)
         return self._append(EntryKind.NORMAL, payload)
 
+    is_batching = False
+
+    def batch_deliveries(self) -> None:
+        self.is_batching = True
+
     def announce(self, size: int) -> None:
         self.announced = size
 

@@ -27,8 +27,9 @@ class Fixture:
         options: ProcessorOptions | None = None,
         entries: list[Entry] | None = None,
         clock_check: ClockCheck | None = None,
+        partition: int = 0,
     ) -> None:
-        self.log = FakeLog(entries=entries)
+        self.log = FakeLog(partition, entries=entries)
         self.store = store or MemoryStore()
         self.now_ms = 1_000
         self.invokers: list[FakeInvoker] = []
@@ -37,7 +38,7 @@ class Fixture:
         self.processor = PartitionProcessor(
             self.log,
             self.store,
-            partitions=1,
+            partitions=partition + 1,
             clock_ms=lambda: self.now_ms,
             clock_check=clock_check,
             duties=self.duties,

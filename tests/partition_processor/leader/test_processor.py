@@ -13,6 +13,7 @@ from holdfast_partition_processor.leader.processor import ProcessorOptions
 from holdfast_partition_processor.leader.proposals import BATCH_COMMANDS_MAX, ProposalLimits
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome, Reply
 from holdfast_partition_processor.model.command import (
+    PEER_FORMAT_MIN,
     Command,
     Deployment,
     Effects,
@@ -377,3 +378,13 @@ async def test_a_command_that_waits_for_an_entry_joins_only_the_next_one() -> No
         f.processor.submit(OutboxShipped(2, 1))
         await f.commit()
     assert (f.log.last_index - entries, f.processor.counts.applied - commands) == (2, 3)
+
+
+@pytest.mark.parametrize("partition", [0, 1])
+async def test_a_follower_batches_once_it_knows_the_leaders_clock_unless_it_has_the_catalog(partition: int) -> None:
+    f, batching = Fixture(partition=partition), []
+    for index in range(1, 7):
+        f.now_ms += 1_000
+        f.processor.on_committed([Entry(1, index, EntryKind.NORMAL, join_batch(f.now_ms, [], PEER_FORMAT_MIN))])
+        batching.append(f.log.is_batching)
+    assert batching == [False] * 5 + [partition == 1]

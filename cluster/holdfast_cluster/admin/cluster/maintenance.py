@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from typing import TypeVar
 
 from holdfast_cluster.admin.node_methods import MethodTable, NodeMethod, RequestT, as_protobuf
@@ -33,6 +34,8 @@ from holdfast_partition_processor.model.command import FORMAT_VERSION
 from holdfast_partition_processor.tables.errors import StoreError, StoreFull
 from holdfast_proto import admin_pb2 as pb
 
+CATCH_UP_SECONDS_MAX = 1.0
+"""How long a follower's snapshot waits for the entries that it has not applied yet."""
 TRIM_SECONDS_MAX = 20.0
 """Longest wait for the WAL flush that makes a trim durable, on a disk that is slow or full."""
 
@@ -170,6 +173,8 @@ class ReplicaMaintenance:
 
     async def _snapshot_local(self, partition: int) -> pb.ReplicaSnapshot:
         processor = self._processor(partition)
+        if not processor.is_leading:
+            await _catch_up(processor)
         try:
             index = await processor.save()
         except StoreFull as error:
@@ -243,3 +248,11 @@ def explain_retained_entries(trimmed: pb.ReplicaTrim, up_to_index: int, slowest:
         if slowest
         else f"the request was limited to entries up to {up_to_index}"
     )
+
+
+async def _catch_up(follower: PartitionProcessor) -> None:
+    """Let a follower apply what is committed. One that can't saves what it has, and its result names that index."""
+    answered = asyncio.Event()
+    with suppress(LogError, TimeoutError):
+        follower.confirm(lambda _: answered.set())
+        await asyncio.wait_for(answered.wait(), CATCH_UP_SECONDS_MAX)

@@ -43,6 +43,7 @@ class Hello(_message.Message):
     SPACE_REPORTS_FIELD_NUMBER: _builtins.int
     DISK_REPORTS_FIELD_NUMBER: _builtins.int
     STANDING_FIRST_FIELD_NUMBER: _builtins.int
+    NODE_HEARTBEATS_FIELD_NUMBER: _builtins.int
     protocol: _builtins.int
     """1; the connection is refused unless both versions are equal"""
     cluster: _builtins.str
@@ -73,6 +74,8 @@ class Hello(_message.Message):
     """the sender can receive DiskReports"""
     standing_first: _builtins.bool
     """the sender's Standing precedes its votes and acknowledgements"""
+    node_heartbeats: _builtins.bool
+    """the sender can receive NodeHeartbeats"""
     @_builtins.property
     def replaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """the clusters that the sender's was recovered from; their members must stop"""
@@ -97,10 +100,11 @@ class Hello(_message.Message):
         space_reports: _builtins.bool = ...,
         disk_reports: _builtins.bool = ...,
         standing_first: _builtins.bool = ...,
+        node_heartbeats: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "boot", b"boot", "checksums", b"checksums", "cluster", b"cluster", "dialled", b"dialled", "disk_reports", b"disk_reports", "format", b"format", "fragments", b"fragments", "generation", b"generation", "incarnation", b"incarnation", "links", b"links", "node", b"node", "partitions", b"partitions", "protocol", b"protocol", "replaces", b"replaces", "space_reports", b"space_reports", "standing_first", b"standing_first"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "boot", b"boot", "checksums", b"checksums", "cluster", b"cluster", "dialled", b"dialled", "disk_reports", b"disk_reports", "format", b"format", "fragments", b"fragments", "generation", b"generation", "incarnation", b"incarnation", "links", b"links", "node", b"node", "node_heartbeats", b"node_heartbeats", "partitions", b"partitions", "protocol", b"protocol", "replaces", b"replaces", "space_reports", b"space_reports", "standing_first", b"standing_first"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -215,6 +219,7 @@ class GroupMessage(_message.Message):
     LINK_FIELD_NUMBER: _builtins.int
     SPACE_REPORT_FIELD_NUMBER: _builtins.int
     DISK_REPORT_FIELD_NUMBER: _builtins.int
+    NODE_HEARTBEAT_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     term: _builtins.int
     """the sender's term; in a PreVote and a granted PreVoteReply, the proposed term"""
@@ -262,6 +267,8 @@ class GroupMessage(_message.Message):
     def space_report(self) -> Global___SpaceReport: ...
     @_builtins.property
     def disk_report(self) -> Global___DiskReport: ...
+    @_builtins.property
+    def node_heartbeat(self) -> Global___NodeHeartbeat: ...
     def __init__(
         self,
         *,
@@ -289,12 +296,13 @@ class GroupMessage(_message.Message):
         link: Global___LinkMessage | None = ...,
         space_report: Global___SpaceReport | None = ...,
         disk_report: Global___DiskReport | None = ...,
+        node_heartbeat: Global___NodeHeartbeat | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "append_reply", b"append_reply", "ask_dismissal", b"ask_dismissal", "content", b"content", "disk_report", b"disk_report", "dismissal", b"dismissal", "fetch_snapshot", b"fetch_snapshot", "heartbeat", b"heartbeat", "heartbeat_reply", b"heartbeat_reply", "install_snapshot", b"install_snapshot", "link", b"link", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "request_vote", b"request_vote", "snapshot_chunk", b"snapshot_chunk", "snapshot_reply", b"snapshot_reply", "space_report", b"space_report", "standing", b"standing", "timeout_now", b"timeout_now", "verdict", b"verdict", "vote_reply", b"vote_reply"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "append_reply", b"append_reply", "ask_dismissal", b"ask_dismissal", "content", b"content", "disk_report", b"disk_report", "dismissal", b"dismissal", "fetch_snapshot", b"fetch_snapshot", "heartbeat", b"heartbeat", "heartbeat_reply", b"heartbeat_reply", "install_snapshot", b"install_snapshot", "link", b"link", "node_heartbeat", b"node_heartbeat", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "request_vote", b"request_vote", "snapshot_chunk", b"snapshot_chunk", "snapshot_reply", b"snapshot_reply", "space_report", b"space_report", "standing", b"standing", "timeout_now", b"timeout_now", "verdict", b"verdict", "vote_reply", b"vote_reply"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "append_reply", b"append_reply", "ask_dismissal", b"ask_dismissal", "content", b"content", "disk_report", b"disk_report", "dismissal", b"dismissal", "fetch_snapshot", b"fetch_snapshot", "group", b"group", "heartbeat", b"heartbeat", "heartbeat_reply", b"heartbeat_reply", "install_snapshot", b"install_snapshot", "link", b"link", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "request_vote", b"request_vote", "snapshot_chunk", b"snapshot_chunk", "snapshot_reply", b"snapshot_reply", "space_report", b"space_report", "standing", b"standing", "term", b"term", "timeout_now", b"timeout_now", "verdict", b"verdict", "vote_reply", b"vote_reply"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "append_reply", b"append_reply", "ask_dismissal", b"ask_dismissal", "content", b"content", "disk_report", b"disk_report", "dismissal", b"dismissal", "fetch_snapshot", b"fetch_snapshot", "group", b"group", "heartbeat", b"heartbeat", "heartbeat_reply", b"heartbeat_reply", "install_snapshot", b"install_snapshot", "link", b"link", "node_heartbeat", b"node_heartbeat", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "request_vote", b"request_vote", "snapshot_chunk", b"snapshot_chunk", "snapshot_reply", b"snapshot_reply", "space_report", b"space_report", "standing", b"standing", "term", b"term", "timeout_now", b"timeout_now", "verdict", b"verdict", "vote_reply", b"vote_reply"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_content: _TypeAlias = _typing.Literal["pre_vote", "pre_vote_reply", "request_vote", "vote_reply", "append", "append_reply", "heartbeat", "heartbeat_reply", "install_snapshot", "snapshot_reply", "timeout_now", "read_index", "read_index_reply", "fetch_snapshot", "snapshot_chunk", "standing", "verdict", "ask_dismissal", "dismissal", "link", "space_report", "disk_report"]  # noqa: Y015
+    _WhichOneofReturnType_content: _TypeAlias = _typing.Literal["pre_vote", "pre_vote_reply", "request_vote", "vote_reply", "append", "append_reply", "heartbeat", "heartbeat_reply", "install_snapshot", "snapshot_reply", "timeout_now", "read_index", "read_index_reply", "fetch_snapshot", "snapshot_chunk", "standing", "verdict", "ask_dismissal", "dismissal", "link", "space_report", "disk_report", "node_heartbeat"]  # noqa: Y015
     _WhichOneofArgType_content: _TypeAlias = _typing.Literal["content", b"content"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_content) -> _WhichOneofReturnType_content | None: ...
 
@@ -561,6 +569,38 @@ class HeartbeatReply(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___HeartbeatReply: _TypeAlias = HeartbeatReply  # noqa: Y015
+
+@_typing.final
+class NodeHeartbeat(_message.Message):
+    """The heartbeats and replies of all resting groups. It belongs to no group, and is sent only to a peer whose Hello asks
+    for it.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LED_FIELD_NUMBER: _builtins.int
+    HEARD_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def led(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """three numbers for each group that the sender leads: group, term and commit index"""
+
+    @_builtins.property
+    def heard(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """two numbers for each such heartbeat that the sender answers: group and term"""
+
+    def __init__(
+        self,
+        *,
+        led: _abc.Iterable[_builtins.int] | None = ...,
+        heard: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["heard", b"heard", "led", b"led"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NodeHeartbeat: _TypeAlias = NodeHeartbeat  # noqa: Y015
 
 @_typing.final
 class ReadIndex(_message.Message):

@@ -197,6 +197,8 @@ class Cluster:
         assert name not in self.nodes
         disk = self.disks.setdefault(name, SimulatedDisk())
         transport = self.network.transport("cluster", name)
+        if name in self.not_upgraded:
+            transport.hello = replace(transport.hello, node_heartbeats=False)
         for other in self.disks:
             if other != name:
                 transport.connect(other, other)

@@ -54,6 +54,8 @@ class Hello(msgspec.Struct, frozen=True):
     """Whether the sender can receive a `DiskMessage`; earlier releases can't."""
     standing_first: bool = False
     """Whether the sender's `Standing` precedes its votes and acknowledgements. All peers' do, but 0.6.0 still asks."""
+    node_heartbeats: bool = False
+    """Whether the sender can receive a `NodeHeartbeat`; earlier releases can't."""
 
 
 def split_starts(boot: bytes) -> list[bytes]:

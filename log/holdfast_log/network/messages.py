@@ -103,6 +103,17 @@ class DiskMessage(Envelope, frozen=True, gc=False):
     report: DiskReport
 
 
+class NodeHeartbeat(Envelope, frozen=True, gc=False):
+    """The heartbeats and replies of all resting groups; see `node.heartbeats`. Its `Parcel` has NO_PARTITION.
+
+    ``led`` holds (group, term, commit index) for the groups that the sender leads, and ``heard`` holds (group, term)
+    for those whose heartbeats it answers.
+    """
+
+    led: tuple[tuple[int, int, int], ...]
+    heard: tuple[tuple[int, int], ...]
+
+
 Content = (
     Message
     | FetchSnapshot
@@ -114,6 +125,7 @@ Content = (
     | LinkMessage
     | SpaceReport
     | DiskMessage
+    | NodeHeartbeat
 )
 
 

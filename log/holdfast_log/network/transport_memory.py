@@ -175,7 +175,9 @@ class MemoryTransport:
 
     def __init__(self, network: MemoryNetwork, cluster: str, node: str) -> None:
         self.node = node
-        self.hello = Hello(cluster, node, b"", space_reports=True, disk_reports=True, standing_first=True)
+        self.hello = Hello(
+            cluster, node, b"", space_reports=True, disk_reports=True, standing_first=True, node_heartbeats=True
+        )
         self.peers: dict[str, str] = {}
         self.events: TransportEvents | None = None
         self.refusal = ""

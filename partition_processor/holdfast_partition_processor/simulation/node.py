@@ -11,7 +11,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from holdfast_log.network.messages import DiskMessage, Parcel
+from holdfast_log.network.messages import DiskMessage, NodeHeartbeat, Parcel
 from holdfast_log.network.transport import Transport
 from holdfast_log.network.transport_memory import MemoryNetwork
 from holdfast_log.node.space import THRESHOLD_BYTES_MAX
@@ -245,7 +245,7 @@ class SimulatedNode:
         if settings.nodes == 1:
             return None
         inner = self._network.transport(CLUSTER, self.name)
-        inner.hello = replace(inner.hello, format=self.format)
+        inner.hello = replace(inner.hello, format=self.format, node_heartbeats=self.format == FORMAT_VERSION)
         transport = ProcessTransport(inner, process, self._on_sent)
         for number in range(settings.nodes):
             if number != self.number:
@@ -408,7 +408,7 @@ class SimulatedNode:
             self._env.report(violation)
 
     def _on_sent(self, parcel: Parcel) -> None:
-        if isinstance(parcel.message, DiskMessage):
+        if isinstance(parcel.message, DiskMessage | NodeHeartbeat):
             return
         group = self._env.groups[parcel.group]
         if isinstance(parcel.message, ReadIndexReply) and self.components is not None:

@@ -27,6 +27,7 @@ from holdfast_log.network.messages import (
     Dismissal,
     FetchSnapshot,
     LinkMessage,
+    NodeHeartbeat,
     Parcel,
     SnapshotChunk,
     SpaceLevel,
@@ -92,6 +93,7 @@ MESSAGES: list[Content] = [
     AskDismissal(*ENVELOPE, HUGE),
     Dismissal(*ENVELOPE, HUGE),
     SpaceReport(*ENVELOPE, SpaceLevel.FULL),
+    NodeHeartbeat(*ENVELOPE, ((0, 2, HUGE), (7, 3, 1)), ((1, HUGE),)),
     DiskMessage(*ENVELOPE, DiskReport(DiskPhase.RECOVERING, 80, (1, 2, 3, HUGE))),
 ]
 

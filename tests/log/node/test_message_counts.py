@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast_log.network.messages import Content, DiskMessage, Parcel
+from holdfast_log.network.messages import Content, DiskMessage, NodeHeartbeat, Parcel
 from holdfast_log.raft.message import Append, Heartbeat
 from tests.log.cluster import OPTIONS, Cluster
 from tests.log.node.test_bad_disks import slow_down, started, write_for
@@ -41,6 +41,7 @@ def test_groups_that_woke_up_in_different_ticks_send_their_heartbeats_together()
     sent = record_messages(cluster, "a", "b")
     write_for(cluster, 1.0)
     times = [at for at, message in sent if isinstance(message, Heartbeat)]
+    times += [at for at, message in sent if isinstance(message, NodeHeartbeat) for _ in message.led]
     assert (len(times), len(set(times))) == (20, 10)
 
 

@@ -265,6 +265,8 @@ class Trust:
             self._remember(PeerNote(peer, hello.incarnation, split_starts(hello.boot)[0]))
 
     def _remember(self, note: PeerNote) -> None:
+        if note == self._known.get(note.node):
+            return  # a learner repeats its standing twice a second
         self._known[note.node] = self._unsaved[note.node] = note
         self.urgent = True
 

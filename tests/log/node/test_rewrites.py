@@ -1,4 +1,4 @@
-"""The log rewrites a segment only if that gains space."""
+"""An idle log stops writing: it rewrites a segment only if that gains space, and a note only if it has changed."""
 
 from __future__ import annotations
 
@@ -26,3 +26,13 @@ def test_rewriting_ends_however_much_of_a_segment_the_repeated_state_takes(group
 
 def test_sparse_segments_are_merged() -> None:
     assert written(groups=1).nodes["a"].log.wal.segment_count <= 3
+
+
+def test_an_idle_learner_causes_no_writes() -> None:
+    cluster = Cluster()
+    leader = cluster.nodes[cluster.elect()]
+    leader.group().change_members("ab", "c")
+    cluster.run(3.0)
+    flushes = leader.log.flushes
+    cluster.run(3.0)
+    assert leader.log.flushes == flushes

@@ -1,8 +1,8 @@
 """Runs one simulation from start to end, on virtual time.
 
 First comes the *storm*, in which the plan's work and faults are carried out. Then all faults are healed, and all work
-must finish. A plan may then have a lasting fault, during which `progress` is checked. Each node must then stop
-writing (`rest`). Finally every node loses power, and every acknowledged result must survive that.
+must finish. A plan may then have a lasting fault, during which `progress` is checked. Then every node loses power,
+and every acknowledged result must survive that. Finally each node must stop writing (`rest`).
 """
 
 from __future__ import annotations
@@ -106,8 +106,8 @@ class World:
                 self._wait_until_idle()
                 if self.plan.lasting_fault is not None:
                     self._check_progress(self.plan.lasting_fault)
-                self._until(RestCheck(self.cluster).poll, "at rest, a node still writes")
                 self._lose_all_power()
+                self._until(RestCheck(self.cluster).poll, "at rest, a node still writes")
         except Violation as violation:
             # The disk may have been damaged at the very end of the storm.
             if violation.rule != "stuck" or not self._refused():

@@ -175,6 +175,14 @@ class Grant(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def refunded(self) -> Grant:
         return msgspec.structs.replace(self, at_ms=0, slot_ms=0)
 
+    def withdrawn(self, own_priority: int) -> Grant:
+        """Return the place to which the call returns. It stays promoted only if its turn at the app had come.
+
+        Otherwise the promotions would pile up while the app is busy."""
+        if PRIORITY_RESUMED < self.priority < own_priority and not self.awaits_renewal:
+            return msgspec.structs.replace(self.refunded, priority=own_priority, round=1)  # It was first there.
+        return self.refunded
+
     @property
     def awaits_renewal(self) -> bool:
         return bool(self.at_ms) and not self.slot_ms
@@ -198,7 +206,7 @@ class Reservation(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return Reservation((*(each for each in self.grants if each.limit != grant.limit), grant), self.ready_ms)
 
     def priority_at(self, limit: bytes, own: int) -> int:
-        """Return the priority at which the call asks again. One that was promoted stays so, or it would starve."""
+        """Return the priority at which the call asks again. Without its promotion, it could starve."""
         grant = self.grant_of(limit)
         return own if grant is None else min(own, grant.priority)
 

@@ -18,3 +18,9 @@ def test_a_fixed_seed(number):
 @pytest.mark.parametrize("repetition", range(80))
 def test_a_fresh_seed(seed, repetition):
     assert not violations(draw(seed)), f"python -m tests.simulation.starts --seed {seed}"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("number", [161, 303])
+def test_promoted_calls_neither_pile_up_nor_lose_their_age_while_workers_are_full(number):
+    assert not violations(draw(number))

@@ -285,7 +285,8 @@ def apply_withdraw_attempt(context: ApplyContext, command: WithdrawAttempt) -> N
     has_started = row.commands != 1 or command.may_have_begun
     update.save(context, Status.SUSPENDED, attempt=row.attempt - (not has_started))
     if row.reservation is not None:
-        places = tuple(grant.refunded for grant in row.reservation.grants)
+        assert row.flow is not None
+        places = tuple(grant.withdrawn(row.flow.priority) for grant in row.reservation.grants)
         update.row = update.row.with_extras(reservation=Reservation(places, row.ready_ms))
     _acquire_permits(context, update, counts=row.commands == 1 or row.retry_count > 0)
     reservations.refund(context, row)  # After the new request, so that no later call gets the start.

@@ -77,6 +77,8 @@ def test_a_release_without_its_secret_is_alive_and_not_ready_until_it_succeeds(r
     assert f"s{key}/read_secret keeps failing" in new.log.read_text()
     (tmp_path / "secret").touch()
     eventually(lambda: main(["health", "--ready"]) == 0, "a retry has succeeded", 120)
+    succeeded = ["invocations", "list", "--service", f"s{key}", "--handler", "read_secret", "--status", "succeeded"]
+    eventually(lambda: len(real.json(*succeeded)["invocations"]) == 3, "the other retries have succeeded", 120)
 
 
 @pytest.mark.slow

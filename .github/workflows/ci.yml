@@ -29,11 +29,11 @@ jobs:
             3.11
           cache: pip
           cache-dependency-path: constraints.txt
-      - uses: mamba-org/setup-micromamba@v2  # `make tools` installs its S3 server with it.
+      - uses: mamba-org/setup-micromamba@v2  # `make tools` installs conda-forge's programs with it.
         with:
           init-shell: none
-      - name: Install the programs that tests start  # They include npm, with which `make tools` installs Azurite.
-        run: sudo env "PATH=$PATH" tests/install-tools.sh
+      - name: Install the distribution's programs, which `make tools` can't do without root
+        run: sudo env "PATH=$PATH" python -B -m tests.toolbox install --debian
       - name: Allow user namespaces, in which the tests of deploy/ run their pods
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run

@@ -30,12 +30,12 @@ jobs:
           python-version: "3.11"  # The oldest dependencies have no wheels for later versions.
           cache: pip
           cache-dependency-path: constraints.txt
-      - uses: mamba-org/setup-micromamba@v2  # `make tools` installs its S3 server with it.
-        if: matrix.target == 'test-long'
+      - uses: mamba-org/setup-micromamba@v2  # `make tools` installs conda-forge's programs with it.
         with:
           init-shell: none
-      - name: Install the programs that tests start
-        run: sudo env "PATH=$PATH" tests/install-tools.sh && make tools </dev/null
+      - name: Install the distribution's programs, which `make tools` can't do without root
+        run: sudo env "PATH=$PATH" python -B -m tests.toolbox install --debian --long
+      - run: make ${{ matrix.target == 'test-long' && 'tools-long' || 'tools' }} </dev/null
       - name: Allow user namespaces, in which the tests of deploy/ run their pods
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       # With CI=true, which the runner sets, a test that is skipped for a missing tool fails.

@@ -22,7 +22,8 @@ from holdfast_cluster.core.metrics.catalog import METRICS, Kind
 from holdfast_proto.version import VERSION
 from tests.repository.sources import ROOT
 from tests.repository.test_metrics import process_metrics
-from tests.system.production.image import EXTRAS, copy_context
+from tests.system.production.image import copy_context
+from tests.toolbox.dockerfile import EXTRAS
 from tests.tools import tool
 
 DEPLOY = ROOT / "deploy"

@@ -25,6 +25,9 @@ def test_unmarked():
 @pytest.mark.slow
 def test_slow(): ...
 
+@pytest.mark.needs("keycloak")
+def test_not_in_ci(): ...
+
 @pytest.mark.needs("openssl")
 def test_present(): ...
 
@@ -66,6 +69,7 @@ def test_the_tiers_partition_the_tests(tmp_path: Path) -> None:
         assert whole not in parts
     assert outcomes(tmp_path, "--tier", "slow", "--part", "mistyped") == {}
     assert (slow["ui_like present"], slow["ui_like missing"]) == ("PASSED", "SKIPPED")
+    assert slow["ui_like not_in_ci"] == "ERROR"
 
 
 def test_the_slow_folders_exist() -> None:
@@ -99,7 +103,8 @@ def test_ci_and_test_all_run_each_check_once_before_the_whole_slow_tier() -> Non
             assert (before.count(check), after.count(check), commands_of("lint").count(check)) == (1, 0, 1), check
 
 
-@pytest.mark.parametrize("installer", ["install-tools.sh", "micromamba create", "npm install"])
-def test_only_make_tools_installs_programs(installer: str) -> None:
-    assert installer in commands_of("tools")
+def test_only_make_tools_installs_programs() -> None:
+    installer = "tests.toolbox install"
+    assert f"{installer} \n" in commands_of("tools")
+    assert f"{installer} --long" in commands_of("tools-long")
     assert installer not in commands_of("test-all", "test-long", "test-newest", "newest-frameworks", "screenshots")

@@ -1,41 +1,29 @@
 """Builds what deploy/docker/Dockerfile puts into the image, without a container engine.
 
-``python -m tests.system.production.image PYTHON``, which `make tools` runs, installs the image's dependencies for the
-image's Python. `build` adds Holdfast's wheel, made from the files that .dockerignore admits.
+`make tools` installs the image's dependencies for the image's Python. `build` adds Holdfast's wheel, made from the
+files that .dockerignore admits.
 """
 
 from __future__ import annotations
 
-import hashlib
 import io
 import json
-import re
 import shutil
 import subprocess
 import sys
 import tarfile
-import tomllib
 from dataclasses import dataclass
 from pathlib import Path
 
 import certifi
 
+from tests.toolbox.dockerfile import PYTHON_VERSION, instruction
+from tests.toolbox.rows import PIP
 from tests.tools import ROOT, tool
 
-DOCKERFILE = (ROOT / "deploy/docker/Dockerfile").read_text()
-PACKAGES = ROOT / ".venv/image"
-"""A virtual environment with the dependencies, and without Holdfast."""
 BUILD_SECONDS_MAX = 600
-
-
-def _instruction(pattern: str) -> str:
-    return re.findall(pattern, DOCKERFILE.replace("\\\n", " "), re.MULTILINE)[-1]
-
-
-PYTHON_VERSION = _instruction(r"^FROM python:([\d.]+)")
-EXTRAS = _instruction(r"\.whl\)\[([\w,-]+)\]").split(",")
-ENVIRONMENT = dict(each.split("=") for each in _instruction(r"^ENV (.*)").split())
-ENTRYPOINT, ARGUMENTS = json.loads(_instruction(r"^ENTRYPOINT (.*)")), json.loads(_instruction(r"^CMD (.*)"))
+ENVIRONMENT = dict(each.split("=") for each in instruction(r"^ENV (.*)").split())
+ENTRYPOINT, ARGUMENTS = json.loads(instruction(r"^ENTRYPOINT (.*)")), json.loads(instruction(r"^CMD (.*)"))
 
 
 @dataclass(frozen=True)
@@ -54,7 +42,7 @@ class Image:
 
 def build(directory: Path, commit: str | None = None) -> Image:
     """Build the image of the working tree, or that of a commit with today's dependencies, in a new directory."""
-    tool("the image's packages", _stamp())
+    packages = Path(tool("image"))  # a virtual environment with the dependencies, and without Holdfast
     source, installed = directory / "source", directory / "installed"
     if commit is None:
         copy_context(source)
@@ -64,14 +52,14 @@ def build(directory: Path, commit: str | None = None) -> Image:
             files.extraction_filter = getattr(tarfile, "data_filter", None)  # Python has it from 3.11.4 on
             files.extractall(source)
     _run(sys.executable, "-m", "hatchling", "build", "--target", "wheel", cwd=source)
-    _pip("--no-deps", "--no-index", "--target", installed, *source.glob("dist/*.whl"))
+    _run(packages / "bin/python", *PIP, "--no-deps", "--no-index", "--target", installed, *source.glob("dist/*.whl"))
     shutil.rmtree(source)
-    python = (PACKAGES / "bin/python").resolve().parents[1]
-    linked_python = (PACKAGES / "bin" / f"python{PYTHON_VERSION}").readlink().parents[1]
+    python = (packages / "bin/python").resolve().parents[1]
+    linked_python = (packages / "bin" / f"python{PYTHON_VERSION}").readlink().parents[1]
     # The real image has a virtual environment, where Python follows the .pth files itself.
     folders = ["/opt/holdfast", *(f"/opt/holdfast/{each.read_text().strip()}" for each in installed.glob("*.pth"))]
-    paths = {"PATH": f"/opt/holdfast/bin:{PACKAGES}/bin:/usr/bin:/bin", "PYTHONPATH": ":".join(folders)}
-    files = {str(each): each for each in (python, linked_python, PACKAGES)} | {"/opt/holdfast": installed}
+    paths = {"PATH": f"/opt/holdfast/bin:{packages}/bin:/usr/bin:/bin", "PYTHONPATH": ":".join(folders)}
+    files = {str(each): each for each in (python, linked_python, packages)} | {"/opt/holdfast": installed}
     return Image(ENVIRONMENT | paths, files, ENTRYPOINT, ARGUMENTS)
 
 
@@ -79,7 +67,7 @@ def write_etc(etc: Path) -> None:
     """Write the base image's files in /etc that programs depend on. An object store's client needs authorities."""
     (etc / "ssl/certs").mkdir(parents=True)
     shutil.copy(certifi.where(), etc / "ssl/certs/ca-certificates.crt")
-    user = _instruction(r"^USER (\d+)")
+    user = instruction(r"^USER (\d+)")
     (etc / "passwd").write_text(f"holdfast:x:{user}:{user}::/home/holdfast:/usr/sbin/nologin\n")
 
 
@@ -95,29 +83,7 @@ def copy_context(context: Path) -> None:
                 shutil.copy(source, target)
 
 
-def _requirements() -> list[str]:
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    return project["dependencies"] + [each for extra in EXTRAS for each in project["optional-dependencies"][extra]]
-
-
-def _stamp() -> Path:
-    """Return the file whose existence shows that the packages are installed as the repository asks for them now."""
-    wanted = f"{PYTHON_VERSION} {_requirements()} {(ROOT / 'constraints.txt').read_text()}"
-    return PACKAGES / f".installed-{hashlib.sha256(wanted.encode()).hexdigest()[:16]}"
-
-
-def _pip(*arguments: str | Path) -> None:
-    _run(PACKAGES / "bin/python", "-m", "pip", "install", "--quiet", "--disable-pip-version-check", *arguments)
-
-
 def _run(*command: str | Path, cwd: Path = ROOT) -> bytes:
     done = subprocess.run(command, cwd=cwd, capture_output=True, timeout=BUILD_SECONDS_MAX, check=False)
     assert done.returncode == 0, f"{command} ended with {done.returncode}:\n{done.stderr.decode()}"
     return done.stdout
-
-
-if __name__ == "__main__" and not _stamp().exists():
-    print(f"installing the image's packages into {PACKAGES} (about 300 MB)")
-    _run(Path(sys.argv[1]).absolute(), "-m", "venv", "--clear", PACKAGES)
-    _pip("--constraint", "constraints.txt", *_requirements())
-    _stamp().touch()

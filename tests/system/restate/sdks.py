@@ -1,25 +1,17 @@
-"""Restate's official SDKs and their runtimes, and processes that serve with them.
-
-`make tools` installs them by running this module.
-"""
+"""Restate's official SDKs and their runtimes, and processes that serve with them."""
 
 from __future__ import annotations
 
-import hashlib
 import os
 import shutil
-import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
-from examples.demo.processes import ROOT, Process
+from examples.demo.processes import Process
 from tests.tools import tool
 
 HERE = Path(__file__).parent
-INSTALLED = ROOT / ".venv" / "restate-sdks"
 MODES = {
     "TypeScript, both ways": ("node", "both ways"),
     "TypeScript, request-response": ("node", "request-response"),
@@ -28,48 +20,6 @@ MODES = {
     "Python, both ways": ("python", "both ways"),
     "Python, request-response": ("python", "request-response"),
 }
-
-
-@dataclass(frozen=True)
-class Package:
-    name: str
-    installer: tuple[str, ...]
-    arguments: tuple[str, ...] = ()
-    manifest: str = ""
-    """The text of its package.json."""
-
-    @property
-    def home(self) -> Path:
-        """A folder that changes with the versions."""
-        digest = hashlib.sha256(repr((self.arguments, self.manifest)).encode()).hexdigest()
-        return INSTALLED / f"{self.name}-{digest[:12]}"
-
-    def installed(self) -> Path:
-        """Return the folder, or skip the test."""
-        return Path(tool(f"the {self.name} packages for Restate's SDKs", self.home / ".done")).parent
-
-    def install(self) -> None:
-        """Like the other steps of `make tools`, this reports a failure and goes on."""
-        if (self.home / ".done").exists():
-            return
-        print(f"installing the {self.name} packages into {self.home.relative_to(ROOT)}", flush=True)
-        self.home.mkdir(parents=True, exist_ok=True)
-        if self.manifest:
-            (self.home / "package.json").write_text(self.manifest)
-        try:
-            subprocess.run([*self.installer, *self.arguments], cwd=self.home, check=True)
-        except (OSError, subprocess.CalledProcessError) as error:
-            print(f"The installation failed, so the tests that need it can't run: {error}", file=sys.stderr)
-        else:
-            (self.home / ".done").touch()
-
-
-NPM = ("npm", "install", "--prefix", ".", "--loglevel", "error", "--no-audit", "--no-fund")
-PIP = (sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--target", ".")
-NODE_SDK = Package("node", NPM, manifest=(HERE / "package.json").read_text())
-PYTHON_SDK = Package("python", PIP, ("restate-sdk[serde]==1.3.0", "hypercorn==0.18.0"))
-COMMAND_LINE = Package("command-line", NPM, ("@restatedev/restate@1.7.12", "@restatedev/restate-sdk-clients@1.17.2"))
-BUN_AND_DENO = Package("bun-and-deno", NPM, ("bun@1.5.0", "deno@2.9.6", "@restatedev/restate-sdk@1.17.2"))
 
 
 def endpoint(mode: str, directory: Path, port: int, **environment: str) -> Process:
@@ -89,21 +39,16 @@ def endpoint(mode: str, directory: Path, port: int, **environment: str) -> Proce
 
 @cache
 def node_sdk() -> Path:
-    home = NODE_SDK.installed()
+    home = Path(tool("restate-node"))
     copy = shutil.copy(HERE / "services.mjs", home / f"services.mjs.{os.getpid()}")  # Node.js finds packages beside it.
     os.replace(copy, home / "services.mjs")  # atomically, since another worker's endpoint may be reading it
     return home
 
 
 def python_sdk() -> Path:
-    return PYTHON_SDK.installed()
+    return Path(tool("restate-python"))
 
 
 def command_line() -> Path:
     """Return the folder of Restate's CLI, which uses the admin port, and of its TypeScript client."""
-    return COMMAND_LINE.installed()
-
-
-if __name__ == "__main__":
-    with ThreadPoolExecutor() as pool:
-        list(pool.map(Package.install, (NODE_SDK, PYTHON_SDK, COMMAND_LINE, BUN_AND_DENO)))
+    return Path(tool("restate-command-line"))

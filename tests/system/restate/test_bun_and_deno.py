@@ -14,8 +14,8 @@ from holdfast_partition_processor.endpoints.http.request_identity import make_ke
 from tests.cluster.real_node import CommandResult, run_cli
 from tests.durations import short_and_long
 from tests.repository.documents import blocks
-from tests.system.restate.sdks import BUN_AND_DENO
 from tests.system.site import Site, create
+from tests.tools import tool
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow
@@ -84,7 +84,7 @@ class Recipe:
 
 @pytest.fixture
 def recipe(runtime: str, tmp_path: Path) -> Iterator[Recipe]:
-    packages = BUN_AND_DENO.installed()
+    packages = Path(tool("restate-bun-and-deno"))
     key = tmp_path / "identity.pem"
     key.write_bytes(make_key())
     with create(tmp_path, "--set", f"security.identity_key={key}") as site:

@@ -1,0 +1,120 @@
+"""Every tool that the tests need besides Python's packages, with its version. To add a tool, add a row.
+
+`make tools` installs the rows without ``long=True``, and `make tools-long` all. Tests call ``tool(NAME)``.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.toolbox import dockerfile
+from tests.toolbox.rows import (
+    Debian,
+    OnPath,
+    Pinned,
+    Row,
+    conda,
+    maven_archive,
+    maven_jars,
+    npm,
+    pip,
+    virtual_environment,
+)
+
+_NEWEST_PYTHON = "3.14"
+_KAFKA = "4.4.0"
+_RESTATE_TYPESCRIPT = "1.17.2"
+_KUBERNETES = ("actionlint", "etcd", "grpcurl", "helm", "kube-apiserver", "kube-controller-manager", "kubectl")
+_PG_CTL = ("pg_ctl", "/usr/lib/postgresql/*/bin/pg_ctl")
+_OS_RELEASE = Path("/etc/os-release")
+_IS_DEBIAN = _OS_RELEASE.exists() and "ID=debian" in _OS_RELEASE.read_text().splitlines()
+_HEADLESS_SHELL = "chromium-headless-shell"
+
+TABLE: tuple[Row, ...] = (
+    # The headless shell has the same engine, and opens a page with a third of the CPU. Ubuntu lacks it.
+    *([Debian(_HEADLESS_SHELL, _HEADLESS_SHELL)] if _IS_DEBIAN else []),
+    Debian(
+        "chromium",
+        _HEADLESS_SHELL if _IS_DEBIAN else "chromium",
+        (_HEADLESS_SHELL, "chromium", "chromium-browser", "google-chrome"),
+    ),
+    Debian("bwrap", "bubblewrap"),
+    Debian("cc", "gcc libc6-dev"),
+    Debian("curl", "curl"),
+    Debian("git", "git"),
+    Debian("haproxy", "haproxy"),
+    Debian("ip", "iproute2"),
+    # Maven runs on the distribution's Java, which trusts the machine's certificate authorities. conda-forge's doesn't.
+    Debian("mvn", "maven"),
+    Debian("javac", "default-jdk-headless", long=True),
+    Debian("nft", "nftables"),
+    Debian("nginx", "nginx"),
+    Debian("node", "nodejs"),
+    Debian("npm", "npm"),
+    Debian("openssl", "openssl"),
+    Debian("pgbouncer", "pgbouncer"),
+    Debian("pgrep", "procps"),
+    Debian("postgresql", "postgresql", _PG_CTL),
+    Debian("prometheus", "prometheus"),
+    Debian("promtool", "prometheus"),
+    Debian("systemd-analyze", "systemd"),
+    #
+    # Languages
+    Pinned("image-python", conda(f"python={dockerfile.PYTHON_VERSION}"), f"bin/python{dockerfile.PYTHON_VERSION}"),
+    Pinned(
+        "newest-python",
+        conda(f"python={_NEWEST_PYTHON}"),
+        f"bin/python{_NEWEST_PYTHON}",
+        OnPath("--version", f"Python {_NEWEST_PYTHON}."),
+    ),
+    Pinned("jdk-17", conda("openjdk=17.0.18"), "lib/jvm/bin/java"),
+    Pinned("jdk-25", conda("openjdk=25.0.2"), "lib/jvm/bin/java", long=True),
+    Pinned("go", conda("go-nocgo=1.26.3"), "bin/go", OnPath("version", "go1.26."), long=True),
+    Pinned("rust", conda("rust=1.95.0"), {"cargo": "bin/cargo"}, OnPath("--version", "cargo 1.95."), long=True),
+    #
+    # What deploy/ runs on
+    Pinned("image", virtual_environment("image-python", dockerfile.requirements(), dockerfile.CONSTRAINTS)),
+    Pinned(
+        "kubernetes",
+        conda(
+            "kubernetes-helm=4.2.0",
+            "kubernetes-server=1.34.3",
+            "kubernetes-client=1.34.3",
+            "etcd=3.4.16",
+            "grpcurl=1.9.3",
+            "actionlint=1.7.12",
+        ),
+        {name: f"bin/{name}" for name in _KUBERNETES},
+        OnPath(),
+    ),
+    #
+    # Servers and clients
+    # Later releases of Azurite need Node.js 21, which Debian 13 and Ubuntu 24.04 lack.
+    Pinned("azurite", npm("azurite@3.35.0"), "node_modules/.bin/azurite-blob", OnPath()),
+    Pinned(
+        "kafka",
+        maven_jars(
+            f"org.apache.kafka:kafka_2.13:{_KAFKA}",
+            f"org.apache.kafka:kafka-tools:{_KAFKA}",
+            "org.slf4j:slf4j-simple:1.7.36",
+        ),
+        "libs",
+    ),
+    Pinned("keycloak", maven_archive("org.keycloak:keycloak-quarkus-dist:26.7.3"), long=True),
+    Pinned("mcp-client", npm("@modelcontextprotocol/sdk@1.32.3"), "node_modules"),
+    Pinned("oidc-provider", npm("oidc-provider@8.8.1"), "node_modules"),  # Release 9 needs Node.js 22.
+    Pinned("seaweedfs", conda("seaweedfs=4.18"), "bin/weed", OnPath()),
+    Pinned("traefik", conda("traefik=3.7.1"), "bin/traefik", OnPath()),
+    #
+    # Restate's SDKs
+    Pinned("restate-node", npm(f"@restatedev/restate-sdk@{_RESTATE_TYPESCRIPT}", "node@22.24.0", runs_scripts=True)),
+    Pinned("restate-python", pip("restate-sdk[serde]==1.3.0", "hypercorn==0.18.0")),
+    Pinned(
+        "restate-command-line",
+        npm("@restatedev/restate@1.7.12", f"@restatedev/restate-sdk-clients@{_RESTATE_TYPESCRIPT}", runs_scripts=True),
+    ),
+    Pinned(
+        "restate-bun-and-deno",
+        npm("bun@1.5.0", "deno@2.9.6", f"@restatedev/restate-sdk@{_RESTATE_TYPESCRIPT}", runs_scripts=True),
+    ),
+)

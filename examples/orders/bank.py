@@ -18,7 +18,7 @@ CONFIG = """\
 [[subscriptions]]
 source = "kafka://bank/payments"
 sink = "service://order/paid"
-options = {{ "auto.offset.reset" = "earliest" }}
+options = {{ "group.id" = "orders", "auto.offset.reset" = "earliest" }}
 """
 
 

@@ -6940,25 +6940,59 @@ class KafkaBookmarks(_message.Message):
     SUBSCRIPTION_FIELD_NUMBER: _builtins.int
     BOOKMARKS_FIELD_NUMBER: _builtins.int
     HISTORY_FIELD_NUMBER: _builtins.int
+    OTHER_GROUPS_FIELD_NUMBER: _builtins.int
     subscription: _builtins.str
     history: _builtins.int
     """Changes when the cluster is restored or recovered."""
     @_builtins.property
     def bookmarks(self) -> _containers.RepeatedCompositeFieldContainer[Global___KafkaBookmark]: ...
+    @_builtins.property
+    def other_groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___KafkaGroup]:
+        """Of the same topic. Only in a reader's first response, before reading begins."""
+
     def __init__(
         self,
         *,
         subscription: _builtins.str = ...,
         bookmarks: _abc.Iterable[Global___KafkaBookmark] | None = ...,
         history: _builtins.int = ...,
+        other_groups: _abc.Iterable[Global___KafkaGroup] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bookmarks", b"bookmarks", "history", b"history", "subscription", b"subscription"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bookmarks", b"bookmarks", "history", b"history", "other_groups", b"other_groups", "subscription", b"subscription"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___KafkaBookmarks: _TypeAlias = KafkaBookmarks  # noqa: Y015
+
+@_typing.final
+class KafkaGroup(_message.Message):
+    """A consumer group for which the cluster has bookmarks."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    SINK_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    source: _builtins.str
+    sink: _builtins.str
+    """Empty if its bookmarks have no route."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        source: _builtins.str = ...,
+        sink: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "sink", b"sink", "source", b"source"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KafkaGroup: _TypeAlias = KafkaGroup  # noqa: Y015
 
 @_typing.final
 class KafkaBookmark(_message.Message):
@@ -6974,6 +7008,9 @@ class KafkaBookmark(_message.Message):
     INITIAL_FIELD_NUMBER: _builtins.int
     DIVERGED_FIELD_NUMBER: _builtins.int
     RESTORED_FIELD_NUMBER: _builtins.int
+    ROUTE_FIELD_NUMBER: _builtins.int
+    SENT_BEFORE_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     partition: _builtins.int
     sequence: _builtins.str
@@ -6986,9 +7023,17 @@ class KafkaBookmark(_message.Message):
     """The log was found to be truncated before the offset."""
     restored: _builtins.bool
     """It dates from before a restore or a recovery, which may have lost the records after it."""
+    sent_before: _builtins.int
+    """No record from this offset on was sent. Absent until the reader stops in order."""
+    generation: _builtins.int
+    """Counts the starts of the partition, so that a former reader can't replace a newer bookmark."""
     @_builtins.property
     def last(self) -> Global___KafkaRecordDigest:
         """The last record that was fetched, if there is one."""
+
+    @_builtins.property
+    def route(self) -> Global___KafkaRoute:
+        """Stored before a record is sent by it. Absent from the bookmarks of releases up to 0.6.0."""
 
     def __init__(
         self,
@@ -7001,14 +7046,52 @@ class KafkaBookmark(_message.Message):
         initial: _builtins.bool = ...,
         diverged: _builtins.bool = ...,
         restored: _builtins.bool = ...,
+        route: Global___KafkaRoute | None = ...,
+        sent_before: _builtins.int | None = ...,
+        generation: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["last", b"last"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_sent_before", b"_sent_before", "last", b"last", "route", b"route", "sent_before", b"sent_before"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["diverged", b"diverged", "initial", b"initial", "last", b"last", "offset", b"offset", "partition", b"partition", "restored", b"restored", "sequence", b"sequence", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_sent_before", b"_sent_before", "diverged", b"diverged", "generation", b"generation", "initial", b"initial", "last", b"last", "offset", b"offset", "partition", b"partition", "restored", b"restored", "route", b"route", "sent_before", b"sent_before", "sequence", b"sequence", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__sent_before: _TypeAlias = _typing.Literal["sent_before"]  # noqa: Y015
+    _WhichOneofArgType__sent_before: _TypeAlias = _typing.Literal["_sent_before", b"_sent_before"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__sent_before) -> _WhichOneofReturnType__sent_before | None: ...
+
+Global___KafkaBookmark: _TypeAlias = KafkaBookmark  # noqa: Y015
+
+@_typing.final
+class KafkaRoute(_message.Message):
+    """The settings of a subscription that turn a record into a call."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SINK_FIELD_NUMBER: _builtins.int
+    KEYED_FIELD_NUMBER: _builtins.int
+    REFUSED_FIELD_NUMBER: _builtins.int
+    STRIPS_KEY_FIELD_NUMBER: _builtins.int
+    STRIPS_VALUE_FIELD_NUMBER: _builtins.int
+    sink: _builtins.str
+    keyed: _builtins.bool
+    refused: _builtins.str
+    strips_key: _builtins.bool
+    strips_value: _builtins.bool
+    def __init__(
+        self,
+        *,
+        sink: _builtins.str = ...,
+        keyed: _builtins.bool = ...,
+        refused: _builtins.str = ...,
+        strips_key: _builtins.bool = ...,
+        strips_value: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keyed", b"keyed", "refused", b"refused", "sink", b"sink", "strips_key", b"strips_key", "strips_value", b"strips_value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___KafkaBookmark: _TypeAlias = KafkaBookmark  # noqa: Y015
+Global___KafkaRoute: _TypeAlias = KafkaRoute  # noqa: Y015
 
 @_typing.final
 class KafkaRecordDigest(_message.Message):
@@ -7017,22 +7100,27 @@ class KafkaRecordDigest(_message.Message):
     OFFSET_FIELD_NUMBER: _builtins.int
     TIMESTAMP_MS_FIELD_NUMBER: _builtins.int
     CHECKSUM_FIELD_NUMBER: _builtins.int
+    LEADER_EPOCH_FIELD_NUMBER: _builtins.int
     offset: _builtins.int
     timestamp_ms: _builtins.int
     checksum: _builtins.int
     """The CRC-32 of key and value."""
+    leader_epoch: _builtins.int
     def __init__(
         self,
         *,
         offset: _builtins.int = ...,
         timestamp_ms: _builtins.int = ...,
         checksum: _builtins.int = ...,
+        leader_epoch: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_leader_epoch", b"_leader_epoch", "leader_epoch", b"leader_epoch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "offset", b"offset", "timestamp_ms", b"timestamp_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader_epoch", b"_leader_epoch", "checksum", b"checksum", "leader_epoch", b"leader_epoch", "offset", b"offset", "timestamp_ms", b"timestamp_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__leader_epoch: _TypeAlias = _typing.Literal["leader_epoch"]  # noqa: Y015
+    _WhichOneofArgType__leader_epoch: _TypeAlias = _typing.Literal["_leader_epoch", b"_leader_epoch"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__leader_epoch) -> _WhichOneofReturnType__leader_epoch | None: ...
 
 Global___KafkaRecordDigest: _TypeAlias = KafkaRecordDigest  # noqa: Y015
 
@@ -7057,19 +7145,25 @@ class KafkaPlan(_message.Message):
 
     CLUSTERS_FIELD_NUMBER: _builtins.int
     SUBSCRIPTIONS_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def clusters(self) -> _containers.RepeatedCompositeFieldContainer[Global___KafkaCluster]: ...
     @_builtins.property
     def subscriptions(self) -> _containers.RepeatedCompositeFieldContainer[Global___KafkaSubscription]: ...
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Only in the response to a change."""
+
     def __init__(
         self,
         *,
         clusters: _abc.Iterable[Global___KafkaCluster] | None = ...,
         subscriptions: _abc.Iterable[Global___KafkaSubscription] | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clusters", b"clusters", "subscriptions", b"subscriptions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clusters", b"clusters", "subscriptions", b"subscriptions", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -7160,7 +7254,7 @@ class KafkaSubscription(_message.Message):
     created_at_ms: _builtins.int
     @_builtins.property
     def options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """Properties of librdkafka, and "holdfast.refused"."""
+        """Properties of librdkafka, and the options that start with "holdfast."."""
 
     def __init__(
         self,

@@ -2,138 +2,39 @@
 
 from __future__ import annotations
 
-import asyncio
+import logging
 from contextlib import asynccontextmanager, closing
 
 import pytest
 
 pytest.importorskip("confluent_kafka", reason="installed by make install")
-from confluent_kafka import Consumer, KafkaError, KafkaException, Producer
+from confluent_kafka import Consumer, KafkaError, Producer
 
-from holdfast.ingress_errors import IngressError
-from holdfast_cluster.admin.sources.kafka_bookmarks import BookmarkStore
-from holdfast_cluster.core.config.kafka_subscription import subscription_of
 from holdfast_cluster.core.metrics import catalog as m
 from holdfast_cluster.programs.sources.kafka import bookmarks as kafka_bookmarks
+from holdfast_cluster.programs.sources.kafka import broker as kafka_broker
 from holdfast_cluster.programs.sources.kafka import group as kafka_group
 from holdfast_cluster.programs.sources.kafka import reader as kafka
 from holdfast_cluster.programs.sources.kafka.broker import watermarks
-from holdfast_cluster.programs.sources.kafka.reader import TopicReader
 from holdfast_cluster.programs.sources.kafka.start_offset import is_bound
-from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.history import start_new_history
-from holdfast_proto.admin_pb2 import KafkaBookmark, KafkaBookmarks
-from tests.cluster.admin.conftest import MemoryNode
+from holdfast_proto.admin_pb2 import KafkaBookmark, SyncKafkaBookmarksRequest
+from holdfast_proto.namespaces import qualify
 from tests.cluster.sources.kafka_mock import FETCH, LIST_OFFSETS, OFFSET_COMMIT, OFFSET_FETCH, TOPIC, MockKafka
-
-EARLIEST = {"auto.offset.reset": "earliest"}
-QUICK = {"session.timeout.ms": 3000, "heartbeat.interval.ms": 200, "fetch.wait.max.ms": 20}
-QUICK |= {"topic.metadata.refresh.interval.ms": 300}
-
-
-class Cluster:
-    """Drops duplicates as a partition does, and stores bookmarks."""
-
-    def __init__(self):
-        self.records = []
-        self.highest = {}
-        self.keyed = False
-        self.registered, self.accepting = asyncio.Event(), asyncio.Event()
-        self.registered.set()
-        self.accepting.set()
-        self.has_started = False
-        self.has_bookmarks = True
-        self.history = "first"
-        processors = MemoryNode().processors
-        self._store, self._storage = BookmarkStore(processors), processors[0].storage
-
-    def bookmarked(self):
-        """Return the offsets of the stored bookmarks."""
-        documents = [KafkaBookmarks.FromString(content) for _, content in self._storage.scan(t.DOCUMENTS, b"")]
-        return [bookmark.offset for document in documents for bookmark in document.bookmarks]
-
-    def back_up(self):
-        return list(self.records), dict(self.highest), list(self._storage.scan(t.DOCUMENTS, b""))
-
-    def restore(self, backup):
-        self.records, self.highest, documents = backup
-        for name, content in documents:
-            self._storage.put(t.DOCUMENTS, b"", name, content)
-        start_new_history(self._storage, 1, 1_000)
-        self.history = "restored"
-
-    @property
-    def values(self):
-        return [record.body.decode() for record in self.records]
-
-    def connection(self):
-        return self
-
-    async def is_keyed(self, service, blocker):
-        self.has_started = True
-        await self.registered.wait()
-        return self.keyed
-
-    async def sync_bookmarks(self, request):
-        return await self._store.sync(request) if self.has_bookmarks else None
-
-    async def ingest(self, batches, acknowledged):
-        async for batch in batches():
-            await self.accepting.wait()
-            if batch.history not in ("", self.history):
-                raise IngressError("the cluster was restored", 412)
-            for record in batch.records:
-                if record.target.handler == "place" and not record.body:
-                    raise IngressError(f"record at offset {record.offset}: it needs a body", 400)
-                if record.offset > self.highest.get(batch.producer, -1):
-                    self.highest[batch.producer] = record.offset
-                    self.records.append(record)
-                acknowledged(record.offset, self.history)
-
-    async def has(self, values):
-        """Wait for the last value, then check that exactly these have arrived."""
-        await until(lambda: values[-1] in self.values, lambda: self.values)
-        assert self.values == values
-
-
-async def until(condition, state=lambda: ""):
-    for _ in range(2_000):
-        if await asyncio.to_thread(condition):
-            return
-        await asyncio.sleep(0.02)
-    raise AssertionError(f"the condition was not met: {state()}")
-
-
-@asynccontextmanager
-async def reading(broker, cluster, options=None, topic=TOPIC, properties=None):
-    options = {"group.id": "ledger", **QUICK, **(options or {})}
-    subscription = subscription_of("", f"kafka://main/{topic}", "service://shop/place", options)
-    reader = TopicReader(subscription, {**broker.properties, **(properties or {})}, cluster)
-    cluster.has_started = False
-    running = asyncio.ensure_future(reader.run())
-    try:
-        await until(lambda: cluster.has_started or running.done())
-        yield reader
-    finally:
-        running.cancel()
-        await asyncio.wait([running])
-        if not running.cancelled():
-            running.result()
-
-
-def metric(reader, wanted):
-    return [reading.value for reading in reader.readings() if reading.metric is wanted]
-
-
-def problem(reader):
-    return reader.progress()[0].problem
+from tests.cluster.sources.kafka_reading import (
+    EARLIEST,
+    QUICK,
+    Cluster,
+    metric,
+    problem,
+    reading,
+    shorten_retries,
+    until,
+)
 
 
 @pytest.fixture(autouse=True)
 def quick_retries(monkeypatch):
-    monkeypatch.setattr(kafka, "RESTART_DELAY_SECONDS", 0.1)
-    for name in ("RETRY_SECONDS", "COMMIT_INTERVAL_SECONDS", "BLOCKED_RETRY_SECONDS"):
-        monkeypatch.setattr(kafka_group, name, 0.1)
+    shorten_retries(monkeypatch)
 
 
 @pytest.fixture
@@ -301,11 +202,11 @@ def test_one_failed_query_does_not_make_a_partition_look_empty(brokers, answered
     broker = brokers()
     broker.send("record", 3)
     with closing(Consumer({**broker.properties, "group.id": "ledger"})) as consumer:
+        metadata, tp = consumer.list_topics(TOPIC, timeout=20), (TOPIC, 0)
         for _ in range(30):  # librdkafka's own query lost the error only if both answers arrived together.
             broker.fail(LIST_OFFSETS, *[KafkaError.NO_ERROR] * answered, KafkaError.TOPIC_AUTHORIZATION_FAILED)
-            with pytest.raises(KafkaException, match="authorization failed"):
-                watermarks(consumer, (TOPIC, 0))
-            assert watermarks(consumer, (TOPIC, 0)) == (0, 3)
+            assert watermarks(consumer, metadata, [tp])[tp].code() == KafkaError.TOPIC_AUTHORIZATION_FAILED
+            assert watermarks(consumer, metadata, [tp]) == {tp: (0, 3)}
 
 
 async def test_a_sequence_of_an_earlier_release_continues_and_then_gets_a_name_for_its_log(brokers, cluster):
@@ -427,3 +328,152 @@ async def test_progress_from_before_a_restore_does_not_replace_the_restored_book
     cluster.restore(cluster.back_up())
     await bookmarks.save({(TOPIC, 0): KafkaBookmark(topic=TOPIC, offset=6)})
     assert (bookmarks.is_restored, cluster.bookmarked()) == (True, [3])
+
+
+async def test_offsets_are_asked_for_in_batches_by_a_consumer_that_does_not_fetch(brokers, cluster, monkeypatch):
+    queries, fetchers = [], []
+
+    class Watched(Consumer):
+        def offsets_for_times(self, partitions, timeout):
+            queries.append((self, len(partitions)))
+            return super().offsets_for_times(partitions, timeout)
+
+        def incremental_assign(self, partitions):
+            fetchers.append(self)
+            super().incremental_assign(partitions)
+
+    monkeypatch.setattr(kafka_broker, "Consumer", Watched)
+    async with reading(brokers(16), cluster) as reader:
+        await until(lambda: metric(reader, m.SOURCE_LAG) == [0] * 16)
+    assert [count for _, count in queries[:3]] == [16] * 3
+    assert fetchers
+    assert not any(consumer in fetchers for consumer, _ in queries)
+
+
+async def test_the_lag_of_a_paused_partition_follows_its_log(brokers, cluster, monkeypatch):
+    monkeypatch.setattr("holdfast_cluster.programs.sources.feed.OPEN_RECORDS_MAX", 3)
+    monkeypatch.setattr(kafka, "FULL_FEED_SECONDS_MAX", 0.0)
+    monkeypatch.setattr(kafka_group, "PROBE_INTERVAL_SECONDS", 0.1)
+    broker, cluster.keyed = brokers(), True
+    async with reading(broker, cluster) as reader:
+        for lag in (5, 10, 15):
+            broker.send("keyless", 5)
+            await until(lambda lag=lag: metric(reader, m.SOURCE_LAG) == [lag])
+
+
+def warnings_about_groups(caplog):
+    return [
+        each.message for each in caplog.records if each.levelno == logging.WARNING and '"group.id" =' in each.message
+    ]
+
+
+async def test_a_renamed_handler_warns_with_the_group_that_continues(brokers, cluster, caplog):
+    broker, earlier = brokers(), "holdfast-orders-shop-place"
+    async with reading(broker, cluster, {"group.id": None}):
+        await cluster.has(read := broker.send("read", 2))
+    assert not warnings_about_groups(caplog)
+    waiting = broker.send("waiting", 2)
+    async with reading(broker, cluster, {"group.id": None}, sink="shop/buy"):
+        [warning] = warnings_about_groups(caplog)
+    assert f'"group.id" = "{earlier}"' in warning
+    async with reading(broker, cluster, {"group.id": earlier}, sink="shop/buy"):
+        await cluster.has(read + waiting)
+    assert warnings_about_groups(caplog) == [warning]
+
+
+async def test_the_group_of_a_cluster_is_not_used_and_a_warning_says_so(brokers, cluster, caplog):
+    broker = brokers()
+    async with reading(broker, cluster, {"group.id": None}, properties={"group.id": "billing"}):
+        await cluster.has(broker.send("new", 1))
+    [warning] = warnings_about_groups(caplog)
+    assert '"group.id" = "billing"' in warning
+    assert broker.committed("holdfast-orders-shop-place")[0] == 1
+
+
+@asynccontextmanager
+async def killed_before_it_commits(broker, cluster):
+    with pytest.MonkeyPatch.context() as patch:
+        for method in ("_commit", "_release"):
+            patch.setattr(kafka_group.GroupMember, method, lambda *arguments: None)
+        async with reading(broker, cluster):
+            yield
+
+
+def services(cluster):
+    return [record.target.service for record in cluster.records]
+
+
+@pytest.mark.parametrize("restarts", [False, True], ids=["at once", "after a reader that sent nothing"])
+async def test_another_service_takes_over_behind_the_records_of_a_killed_reader(brokers, cluster, restarts):
+    broker, cluster.keyed = brokers(), True
+    async with killed_before_it_commits(broker, cluster):
+        await cluster.has(sent := broker.send("sent", 3, key="ada"))
+    later = []
+    if restarts:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(kafka_group.GroupMember, "_emit_events", lambda *arguments: None)
+            async with reading(broker, cluster, sink="store/place") as reader:
+                await until(lambda: metric(reader, m.SOURCE_LAG))
+        later = broker.send("meanwhile", 2, key="ada")
+    async with reading(broker, cluster, sink="store/place") as reader:
+        await until(lambda: metric(reader, m.SOURCE_LAG))
+        later += broker.send("later", 2, key="ada")
+        await cluster.has(sent + later)
+    assert services(cluster) == ["shop"] * 3 + ["store"] * len(later)
+
+
+async def test_no_record_is_sent_before_its_route_is_stored(brokers, cluster, monkeypatch):
+    monkeypatch.setattr(kafka, "RETRY_SECONDS", 0.2)
+    broker, sent_at_refusals, exchange = brokers(), [], kafka_bookmarks.Bookmarks.exchange
+
+    async def failing(bookmarks, own):
+        if own and len(sent_at_refusals) < 4:
+            return sent_at_refusals.append(len(cluster.records))
+        return await exchange(bookmarks, own)
+
+    monkeypatch.setattr(kafka_bookmarks.Bookmarks, "exchange", failing)
+    async with reading(broker, cluster):
+        await cluster.has(broker.send("record", 1))
+    assert sent_at_refusals == [0] * 4
+
+
+async def test_a_former_reader_does_not_replace_the_bookmark_of_its_successor(cluster):
+    bookmarks = kafka_bookmarks.Bookmarks("orders", cluster.sync_bookmarks)
+    bookmarks.initial = ()
+    for generation, offset, expected in [(2, 5, 5), (1, 4, 5), (2, 6, 6), (0, 7, 7)]:  # Release 0.6.0 sends 0.
+        await bookmarks.save({(TOPIC, 0): KafkaBookmark(topic=TOPIC, offset=offset, generation=generation)})
+        assert cluster.bookmarked() == [expected]
+
+
+async def test_an_edit_does_not_wait_for_a_service_that_was_removed(brokers, cluster):
+    broker, cluster.keyed = brokers(), True
+    async with killed_before_it_commits(broker, cluster):
+        await until(lambda: broker.committed()[0] == 0)
+        cluster.removed.add("shop")
+        waiting = broker.send("waiting", 3, key="ada")
+        await until(lambda: cluster.refusals)
+    async with reading(broker, cluster, sink="store/place"):
+        await cluster.has(waiting)
+    assert services(cluster) == ["store"] * 3
+
+
+async def test_a_schema_prefix_is_named_and_only_the_option_removes_it(brokers, cluster, caplog):
+    broker, cluster.keyed = brokers(), True
+    readable, binary = b"\0\0\0\0\x07", b"\0\0\x01\x86\xa1"
+    async with reading(broker, cluster) as reader:
+        broker.produce(*({"key": prefix + b"ada", "value": prefix + b"5"} for prefix in (readable, binary, b"")))
+        await until(lambda: "schema id 100001" in problem(reader), lambda: problem(reader))
+    assert "schema id 7" in caplog.text
+    async with reading(broker, cluster, {"holdfast.strip_schema_prefix": ["key", "value"]}):
+        await until(lambda: len(cluster.records) == 3)
+    calls = [(record.target.key.encode(), record.body) for record in cluster.records]
+    assert calls == [(readable + b"ada", readable + b"5"), (b"ada", b"5"), (b"ada", b"5")]
+
+
+async def test_the_groups_of_another_namespace_are_not_named(cluster):
+    async def others(namespace, group):
+        name = qualify(namespace, f"kafka://main/orders (group.id {group})")
+        request = SyncKafkaBookmarksRequest(subscription=name, initial=[KafkaBookmark(topic=TOPIC, initial=True)])
+        return [each.id for each in (await cluster.sync_bookmarks(request)).other_groups]
+
+    assert [await others("staging", "a"), await others("", "b"), await others("staging", "c")] == [[], [], ["a"]]

@@ -19,7 +19,9 @@ NAME = IDENTITY.sequence("nonce")
 
 
 def record(offset, written_ms=0):
-    return pb.KafkaRecordDigest(offset=offset, timestamp_ms=1_000 + offset + written_ms, checksum=offset)
+    return pb.KafkaRecordDigest(
+        offset=offset, timestamp_ms=1_000 + offset + written_ms, checksum=offset, leader_epoch=0
+    )
 
 
 def log(oldest=0, end=80, rewritten_from=None, compacted=(), **identity):
@@ -27,7 +29,10 @@ def log(oldest=0, end=80, rewritten_from=None, compacted=(), **identity):
         offset = next(each for each in range(offset, end) if each not in compacted)
         return record(offset, 9_000 if rewritten_from is not None and offset >= rewritten_from else 0)
 
-    return PartitionLog(replace(IDENTITY, **identity), oldest, end, first_record)
+    def was_truncated(last):
+        return rewritten_from is not None and rewritten_from <= last.offset
+
+    return PartitionLog(replace(IDENTITY, **identity), oldest, end, first_record, was_truncated)
 
 
 def start(log, committed, diverged=False):
@@ -64,6 +69,11 @@ def start(log, committed, diverged=False):
             log(rewritten_from=20), (20, NAME), (20, "", 0), id="Kafka was restored and has grown past the old end"
         ),
         pytest.param(log(end=45), (50, NAME), "blocked", id="an unclean election truncated the log"),
+        pytest.param(log(rewritten_from=45), (50, NAME), "blocked", id="it was truncated and has grown again"),
+        pytest.param(log(rewritten_from=45), None, "blocked", id="it has grown again and the offset expired"),
+        pytest.param(log(rewritten_from=45, compacted=[49]), (50, NAME), "blocked", id="it has grown again with a gap"),
+        pytest.param(log(rewritten_from=50), (50, NAME), (50, NAME, 0), id="only unread records were truncated"),
+        pytest.param(log(cluster_id="2", rewritten_from=0), (60, NAME), (60, "", 0), id="a mirror with higher offsets"),
     ],
 )
 def test_the_start_offset_follows_from_the_evidence(partition, committed, expected):

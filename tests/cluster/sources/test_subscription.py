@@ -104,3 +104,8 @@ def test_each_namespace_reads_a_file_with_its_own_consumer_group():
     text = '[[subscriptions]]\nsource = "kafka://main/orders"\nsink = "service://shop/buy"'
     groups = [read_plan(text, name).subscriptions[0].options["group.id"] for name in ("", "staging")]
     assert groups == ["holdfast-orders-shop-buy", "holdfast-orders-shop-buy.staging"]
+
+
+def test_the_parts_that_lose_a_schema_prefix_must_be_named() -> None:
+    with pytest.raises(Unreadable, match='must be "key", "value" or "key,value"'):
+        subscription_of("", "kafka://main/orders", "service://shop/place", {"holdfast.strip_schema_prefix": True})

@@ -101,6 +101,7 @@ class Admin:
 def subscribe(admin: Admin, sink: str, refused: str, group: str = "") -> str:
     """Create a subscription and return its id."""
     options = {"auto.offset.reset": "earliest", "group.id": group or refused, "holdfast.refused": refused}
+    options |= {"session.timeout.ms": "3000", "heartbeat.interval.ms": "500"}
     request = {"source": "kafka://main/mixed", "sink": f"service://{sink}", "options": options}
     return str(admin("POST", "/subscriptions", request)["id"])
 
@@ -135,8 +136,10 @@ def test_stored_subscriptions_apply_each_policy_for_refused_records(running: Sit
         metrics = Client([address[1]], time.monotonic() + SECONDS_MAX)
         waiting = b'holdfast_source_waits{source="kafka://main/mixed"} 1.0'
         eventually(lambda: waiting in metrics.request("GET", "/metrics").body, "the metrics show it", SECONDS_MAX)
+        admin("PATCH", f"/subscriptions/{waits}", {"options": {"holdfast.refused": "skip"}})
+        eventually(lambda: sorted(call_line("a/items")) == [1, 1, 1, 4, 4, 4], "the edited one goes on", SECONDS_MAX)
         admin("DELETE", f"/subscriptions/{waits}")
-        eventually(lambda: "stopped reading" in source.log.read_text(), "it is not read", SECONDS_MAX)
+        eventually(lambda: source.log.read_text().count("stopped reading") == 2, "it is not read", SECONDS_MAX)
     finally:
         source.kill()
         print(source.log.read_text(errors="replace")[-6000:])

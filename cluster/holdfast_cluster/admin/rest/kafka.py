@@ -44,6 +44,17 @@ class NewSubscription(msgspec.Struct):
     options: dict[str, Any] | None = None
 
 
+class SubscriptionChange(msgspec.Struct, forbid_unknown_fields=True):
+    """The fields that can't change are accepted with their stored values, so that a response can be sent back."""
+
+    sink: str | None = None
+    options: dict[str, Any] | None = None
+    id: str | None = None
+    source: str | None = None
+    created_at: str | None = None
+    warnings: list[str] = []
+
+
 class NewKafkaCluster(msgspec.Struct):
     name: str = ""
     properties: dict[str, Any] = {}
@@ -55,6 +66,14 @@ class Subscription(TypedDict):
     sink: str
     options: dict[str, str]
     created_at: str | None
+
+
+class _Warnings(TypedDict, total=False):
+    warnings: list[str]
+
+
+class ChangedSubscription(Subscription, _Warnings):
+    pass
 
 
 class SubscriptionList(TypedDict):
@@ -85,7 +104,7 @@ async def list_subscriptions(
 
 
 @ROUTES.add("POST", "/subscriptions", Admin.ChangeKafkaPlan, statuses=(201,))
-async def create_subscription(request: RestRequest, body: NewSubscription) -> Reply[Subscription]:
+async def create_subscription(request: RestRequest, body: NewSubscription) -> Reply[ChangedSubscription]:
     """Subscribe a handler to a Kafka topic."""
     subscription = pb.KafkaSubscription(
         id=new_subscription_id(),
@@ -94,17 +113,32 @@ async def create_subscription(request: RestRequest, body: NewSubscription) -> Re
         options=_properties(body.options or {}),
         created_at_ms=wall_clock_ms(),
     )
-    await request.execute(Admin.ChangeKafkaPlan, pb.ChangeKafkaPlanRequest(put_subscription=subscription, create=True))
-    return Reply(_subscription(subscription), 201, {"location": f"/subscriptions/{subscription.id}"})
+    created = await _put_subscription(request, subscription, create=True)
+    return Reply(created, 201, {"location": f"/subscriptions/{subscription.id}"})
 
 
 @ROUTES.add("GET", "/subscriptions/{id}", Admin.GetKafkaPlan, redacted=True)
 async def get_subscription(request: RestRequest, id: str) -> Reply[Subscription]:
     """Return a Kafka subscription."""
-    for each in (await _plan(request)).subscriptions:
-        if each.id == id:
-            return Reply(_subscription(each))
-    raise NotFound(f"there is no subscription {id[:80]!r}")
+    return Reply(_subscription(_find_subscription(await _plan(request), id)))
+
+
+@ROUTES.add("PATCH", "/subscriptions/{id}", Admin.GetKafkaPlan, Admin.ChangeKafkaPlan)
+async def edit_subscription(request: RestRequest, id: str, body: SubscriptionChange) -> Reply[ChangedSubscription]:
+    """Change the sink or some options of a Kafka subscription, which keeps its position. Null removes an option."""
+    subscription = _find_subscription(await _plan(request), id)
+    shown: Mapping[str, object] = _subscription(subscription)
+    for field in ("id", "source", "created_at"):
+        if getattr(body, field) not in (None, shown[field]):
+            raise InvalidRequest(f"the {field} of a subscription can't be changed; create another subscription")
+    if body.sink is not None:
+        subscription.sink = body.sink
+    options = body.options or {}
+    for name in _properties({name: "" for name, value in options.items() if value is None}):
+        subscription.options.pop(name, None)
+    given = _properties({name: value for name, value in options.items() if value is not None})
+    subscription.options.update({name: value for name, value in given.items() if value != HIDDEN})
+    return Reply(await _put_subscription(request, subscription, create=False))
 
 
 @ROUTES.add("DELETE", "/subscriptions/{id}", Admin.ChangeKafkaPlan, statuses=(202,))
@@ -155,6 +189,21 @@ async def delete_kafka_cluster(
 
 async def _plan(request: RestRequest) -> pb.KafkaPlan:
     return await request.execute(Admin.GetKafkaPlan, pb.GetKafkaPlanRequest())
+
+
+def _find_subscription(plan: pb.KafkaPlan, id: str) -> pb.KafkaSubscription:
+    for each in plan.subscriptions:
+        if each.id == id:
+            return each
+    raise NotFound(f"there is no subscription {id[:80]!r}")
+
+
+async def _put_subscription(request: RestRequest, item: pb.KafkaSubscription, *, create: bool) -> ChangedSubscription:
+    change = pb.ChangeKafkaPlanRequest(put_subscription=item, create=create)
+    changed: ChangedSubscription = {**_subscription(item)}
+    if warnings := (await request.execute(Admin.ChangeKafkaPlan, change)).warnings:
+        changed["warnings"] = list(warnings)
+    return changed
 
 
 def _find_cluster(plan: pb.KafkaPlan, name: str) -> pb.KafkaCluster:

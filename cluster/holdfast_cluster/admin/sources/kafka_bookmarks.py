@@ -6,10 +6,11 @@ A bookmark outlives the consumer group's offset; `programs.sources.kafka` uses i
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from hashlib import sha256
 
 from holdfast_cluster.admin.commands import submit_command
+from holdfast_cluster.core.config.kafka_subscription import split_name
 from holdfast_cluster.core.routing.admin_error import InvalidRequest
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
@@ -17,7 +18,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import PutDocument
 from holdfast_partition_processor.model.history import HISTORY_START
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.namespaces import namespace_of, qualify
+from holdfast_proto.namespaces import local_name, namespace_of, qualify
 
 DOCUMENT_BYTES_MAX = 2 * 1024 * 1024
 """Limit for the bookmarks of one subscription; enough for about 10,000 partitions."""
@@ -44,14 +45,45 @@ class BookmarkStore:
             if request.HasField("history") and request.history != history:
                 # Its reader has not noticed the restore yet, and reports progress that the cluster may have lost.
                 return pb.KafkaBookmarks(subscription=request.subscription, history=history)
-            by_place = {(each.topic, each.partition): each for each in (*known, *request.changed)}
+            by_place = {(each.topic, each.partition): each for each in known}
+            for each in request.changed:
+                place = each.topic, each.partition
+                if not 0 < each.generation < by_place.get(place, each).generation:  # Release 0.6.0 sends none.
+                    by_place[place] = each
             result = pb.KafkaBookmarks(subscription=request.subscription, bookmarks=by_place.values(), history=history)
             content = result.SerializeToString()
             if len(content) > DOCUMENT_BYTES_MAX:
                 raise InvalidRequest(f"the bookmarks have {len(content):,} bytes, the limit is {DOCUMENT_BYTES_MAX:,}")
             if content != stored:
                 await submit_command(processor, lambda number: PutDocument(name, content, number))
+            if not request.HasField("history") and all(each.initial for each in result.bookmarks):
+                topics = (each.topic for each in result.bookmarks)
+                result.other_groups.extend(other_groups(processor, request.subscription, topics))
             return result
+
+
+def other_groups(processor: PartitionProcessor, subscription: str, topics: Iterable[str] = ()) -> list[pb.KafkaGroup]:
+    """Return the groups of the namespace that have a position in the topic of a subscription, the furthest first.
+
+    The list is empty if the subscription's own group has read the topic. ``topics`` are those that its pattern matches.
+    The Kafka cluster's name is not compared, since it may have changed together with the group.
+    """
+    own_source, own_group = split_name(local_name(subscription))
+    wanted, found = {own_source.rpartition("/")[2], *topics}, []
+    for name, content in processor.storage.scan(t.DOCUMENTS, b"", _PREFIX.encode()):
+        if not name.startswith(_PREFIX.encode()):
+            break
+        stored = pb.KafkaBookmarks.FromString(content)
+        source, group = split_name(local_name(stored.subscription))
+        shared = [each for each in stored.bookmarks if each.topic in wanted or source == own_source]
+        if not shared or namespace_of(stored.subscription) != namespace_of(subscription):
+            continue
+        if group != own_group:
+            progress = sum(each.offset for each in shared)
+            found.append((progress, pb.KafkaGroup(id=group, source=source, sink=shared[0].route.sink)))
+        elif not all(each.initial for each in shared):
+            return []
+    return [group for _, group in sorted(found, key=lambda each: -each[0])]
 
 
 def _bookmarks_in(document: bytes, history: int) -> Sequence[pb.KafkaBookmark]:

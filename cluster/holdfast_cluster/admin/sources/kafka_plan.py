@@ -6,10 +6,12 @@ A subscription's *sink* is the handler that its records are sent to.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 from holdfast_cluster.admin.commands import submit_command
-from holdfast_cluster.core.config.kafka_subscription import COMMANDS, Subscription, cluster_of, subscription_of
+from holdfast_cluster.admin.sources.kafka_bookmarks import other_groups
+from holdfast_cluster.core.config.kafka_groups import group_warnings
+from holdfast_cluster.core.config.kafka_subscription import COMMANDS, GROUP, Subscription, cluster_of, subscription_of
 from holdfast_cluster.core.routing.admin_error import InvalidRequest, NotFound, Refused
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError
 from holdfast_partition_processor.leader.processor import PartitionProcessor
@@ -70,9 +72,10 @@ class KafkaAdmin:
                     self._check_sink(namespace_of(subscription.id), _parsed(subscription))
                     if request.create and subscription.id in subscriptions:
                         raise Refused(f"there is a subscription {subscription.id!r} already")
+                    warnings = list(self._warnings(subscription, plan))
                     content = subscription.SerializeToString()
                     await self._store(_SUBSCRIPTION + subscription.id, content, len(subscriptions))
-                    return pb.KafkaPlan(subscriptions=[subscription])
+                    return pb.KafkaPlan(subscriptions=[subscription], warnings=warnings)
                 case "remove_subscription":
                     if request.remove_subscription not in subscriptions:
                         raise NotFound(f"there is no subscription {request.remove_subscription[:80]!r}")
@@ -80,6 +83,20 @@ class KafkaAdmin:
                 case _:
                     raise InvalidRequest("there is no change in this request")
             return pb.KafkaPlan()
+
+    def _warnings(self, new: pb.KafkaSubscription, plan: pb.KafkaPlan) -> Iterator[str]:
+        """Yield the warnings about the consumer group of a subscription that is about to enter the plan."""
+        namespace, parsed, cluster = namespace_of(new.id), _parsed(new), _cluster_of(new)
+        for stored in plan.subscriptions:
+            group = stored.options.get(GROUP, local_name(stored.id))
+            if stored.id == new.id:
+                if group != parsed.group:
+                    yield f"the subscription leaves the position of the group {group!r} for that of {parsed.group!r}"
+            elif (namespace_of(stored.id), stored.source, group) == (namespace, new.source, parsed.group):
+                yield f"{local_name(stored.id)} has the group {group!r} too, so each gets only some of the records"
+        properties = next((dict(each.properties) for each in plan.clusters if each.name == cluster), {})
+        others = other_groups(self._processors[CATALOG_PARTITION], qualify(namespace, parsed.name))
+        yield from group_warnings(parsed, properties, others)
 
     async def _store(self, name: str, content: bytes | None, others: int = 0) -> None:
         """Store a document, or delete it if ``content`` is None. ``others`` counts the existing ones of its kind."""

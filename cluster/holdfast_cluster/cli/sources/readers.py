@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import sys
 from collections.abc import Callable
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
@@ -84,7 +86,7 @@ def kafka(config_file: str | None, address: str, metrics: str | None, log_level:
     """
     if find_spec("confluent_kafka") is None:
         _fail_for_missing_extra("kafka")
-    from holdfast_cluster.core.config.kafka_subscription import Plan, read_plan
+    from holdfast_cluster.core.config.kafka_subscription import TOKEN_CALLBACK, Plan, read_plan
     from holdfast_cluster.programs.sources.process import Subscriptions
 
     plan = Plan({}, ())
@@ -98,6 +100,9 @@ def kafka(config_file: str | None, address: str, metrics: str | None, log_level:
         unknown = {item.cluster for item in plan.subscriptions} - plan.clusters.keys()
         if unknown:
             raise CommandFailed(f"{config_file} has no [clusters.{min(unknown)}], which a subscription names", USAGE)
+        tables = [*plan.clusters.values(), *(item.options for item in plan.subscriptions)]
+        if any(TOKEN_CALLBACK in table for table in tables):  # Its module may lie beside the file.
+            sys.path.append(os.path.dirname(os.path.abspath(file_path(config_file))))
     run_source(address, metrics, log_level, lambda cluster: Subscriptions(plan, cluster.plan, cluster))
 
 

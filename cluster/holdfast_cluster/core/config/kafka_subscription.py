@@ -1,8 +1,9 @@
 """Parses Kafka subscriptions, from a TOML file or from a request to the admin port.
 
 A subscription has the same form as in Restate: ``source`` is "kafka://CLUSTER/TOPIC" and ``sink`` is
-"service://SERVICE/HANDLER". ``options`` are librdkafka properties, which override those of the cluster, and one option
-of Holdfast's own that decides what happens to a refused record::
+"service://SERVICE/HANDLER". ``options`` are librdkafka properties, which override those of the cluster, and two options
+of Holdfast's own. ``holdfast.strip_schema_prefix`` lists the parts of a record, "key" and "value", from which a schema
+registry's prefix is removed. The other decides what happens to a refused record::
 
     holdfast.refused = "wait"                      the default: the partition is blocked, and reports why
                        "skip"                      the record is skipped
@@ -16,12 +17,13 @@ import re
 from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
 from typing import Any
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
 import msgspec
 
 from holdfast_cluster.core.config.loading import parse_toml
 from holdfast_proto.namespaces import DEFAULT
+from holdfast_proto.schema_prefix import STRIP_OPTION
 from holdfast_proto.text import Unreadable, strip_input
 
 REFUSED = "holdfast.refused"
@@ -31,7 +33,8 @@ _RESERVED = ("enable.auto.commit", "enable.auto.offset.store", "auto.commit.inte
 """Properties that users can't set, because offsets may be committed only when their records are durable."""
 _OLDEST, _NEWEST = ("earliest", "smallest", "beginning"), ("latest", "largest", "end")
 _SERVER_NAMES = (SERVERS, "bootstrap_servers", "bootstrap-servers", "metadata.broker.list", "brokers")
-COMMANDS = ("plugin.library.paths", "sasl.kerberos.kinit.cmd")
+TOKEN_CALLBACK = "oauth_cb"
+COMMANDS = ("plugin.library.paths", "sasl.kerberos.kinit.cmd", TOKEN_CALLBACK)
 """Properties that run code on the machine of `holdfast kafka`. They are accepted only from its own file."""
 VARIABLE_PREFIX = "KAFKA_"
 """Only environment variables with this prefix are expanded, since properties are sent to a user-chosen broker."""
@@ -45,7 +48,7 @@ class Handler(msgspec.Struct, frozen=True):
     name: str
 
     def __str__(self) -> str:
-        return f"service://{self.service}/{self.name}"
+        return f"service://{quote(self.service, safe='')}/{quote(self.name, safe='')}"
 
 
 class Subscription(msgspec.Struct, frozen=True):
@@ -58,6 +61,14 @@ class Subscription(msgspec.Struct, frozen=True):
     from_oldest: bool | None
     """Whether a new subscription starts with the oldest records; None if its cluster's properties decide."""
     refused: str | Handler
+    default_group: str
+    """The group that the subscription has unless its options name one."""
+    stripped: frozenset[str]
+    """The parts of a record, "key" and "value", that lose a schema registry's prefix."""
+
+    @property
+    def group(self) -> str:
+        return self.options[GROUP]
 
     @property
     def source(self) -> str:
@@ -66,7 +77,13 @@ class Subscription(msgspec.Struct, frozen=True):
     @property
     def name(self) -> str:
         """The name in logs and in `holdfast status`. The group distinguishes subscriptions of the same topic."""
-        return f"{self.source} ({GROUP} {self.options[GROUP]})"
+        return f"{self.source} ({GROUP} {self.group})"
+
+
+def split_name(name: str) -> tuple[str, str]:
+    """Return the source and the group in a `Subscription.name`."""
+    source, _, group = name.removesuffix(")").partition(f" ({GROUP} ")
+    return source, group
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -94,7 +111,7 @@ def read_plan(document: str, namespace: str = DEFAULT) -> Plan:
             found.append(subscription_of("", item.get("source"), item.get("sink"), item.get("options", {}), namespace))
         except Unreadable as error:
             raise Unreadable(f"{where}: {error}") from None
-    groups = [(item.cluster, item.topic, item.options[GROUP]) for item in found]
+    groups = [(item.cluster, item.topic, item.group) for item in found]
     for cluster, topic, group in groups:
         if groups.count((cluster, topic, group)) > 1:
             raise Unreadable(f"has several subscriptions of {topic!r} with the {GROUP} {group!r}: each needs its own")
@@ -108,12 +125,12 @@ def subscription_of(id: str, source: object, sink: object, options: object, name
     Each namespace has its own, because the members of one group would each get only some of the records.
     """
     cluster, topic = _split_uri("source", source, "kafka", "kafka://CLUSTER/TOPIC")
-    handler = _parse_handler("sink", sink)
+    handler = parse_handler("sink", sink)
     given = properties_of(options)
     refused = given.pop(REFUSED, WAIT)
-    given.setdefault(
-        GROUP, id or f"holdfast-{topic}-{handler.service}-{handler.name}" + (namespace and f".{namespace}")
-    )
+    stripped = _parse_parts(given.pop(STRIP_OPTION, ""))
+    default_group = id or f"holdfast-{topic}-{handler.service}-{handler.name}" + (namespace and f".{namespace}")
+    given.setdefault(GROUP, default_group)
     for name in _RESERVED:
         if name in given:
             raise Unreadable(f"{name} can't be set: offsets are committed when their records are durable")
@@ -125,8 +142,21 @@ def subscription_of(id: str, source: object, sink: object, options: object, name
         sink=handler,
         options=given,
         from_oldest=from_oldest,
-        refused=refused if refused in (WAIT, SKIP) else _parse_handler(REFUSED, refused),
+        refused=parse_refused(refused),
+        default_group=default_group,
+        stripped=stripped,
     )
+
+
+def parse_refused(given: str) -> str | Handler:
+    return given if given in (WAIT, SKIP) else parse_handler(REFUSED, given)
+
+
+def _parse_parts(given: str) -> frozenset[str]:
+    parts = frozenset(given.lower().replace(",", " ").split())
+    if not parts <= {"key", "value"}:
+        raise Unreadable(f'{STRIP_OPTION} must be "key", "value" or "key,value", got {given[:40]!r}')
+    return parts
 
 
 def starts_from_oldest(subscription: Subscription, cluster: Mapping[str, str]) -> bool:
@@ -187,7 +217,7 @@ def with_variables(properties: Mapping[str, str]) -> dict[str, str]:
     return {name: _VARIABLE.sub(value, text) for name, text in properties.items()}
 
 
-def _parse_handler(field: str, given: object) -> Handler:
+def parse_handler(field: str, given: object) -> Handler:
     return Handler(*_split_uri(field, given, "service", "service://SERVICE/HANDLER"))
 
 

@@ -23,6 +23,7 @@ from holdfast_proto.identifiers import PATH_HEADER
 from holdfast_proto.passed_headers import PASSED_HEADER
 from holdfast_proto.refusals import Reason
 from holdfast_proto.related_rows import without_related_rows
+from holdfast_proto.schema_prefix import schema_prefix_hint
 from holdfast_proto.schemas import TYPE_CHECKED_BYTES_MAX
 from holdfast_proto.text import Unreadable, check_json, json_bytes, original_encoding, parse_attribute
 from holdfast_proto.workflow_messages import START_HEADER, split_start
@@ -65,7 +66,7 @@ def check_types(rule: PayloadRule, where: str, content_type: str | None, body: b
     try:
         check_json(body)
     except Unreadable as error:
-        raise bad_request(f"the body for {where} is not JSON: {error}") from None
+        raise bad_request(f"the body for {where} is not JSON: {error}{schema_prefix_hint(body)}") from None
     if misfit := misfit_of_input(rule.json_schema, rule.enforces, body):
         raise bad_request(f"the body does not match the input of {where}: {misfit}")
 

@@ -119,6 +119,7 @@ class Feed:
             await asyncio.wait([self._task])
             if not self._task.cancelled():
                 self._task.result()
+            self._task = None
 
     @property
     def history(self) -> str:

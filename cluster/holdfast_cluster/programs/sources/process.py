@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Protocol
 
-from holdfast_cluster.core.config.kafka_subscription import Plan, Subscription
+from holdfast_cluster.core.config.kafka_subscription import TOKEN_CALLBACK, Plan, Subscription
 from holdfast_cluster.core.metrics.catalog import SOURCE_WAITS, Kind, Metric, Reading
 from holdfast_cluster.core.metrics.metrics import serve
 from holdfast_cluster.programs.sources.progress import Progress, Reporter
@@ -156,8 +156,13 @@ class Subscriptions:
         for id, (subscription, properties) in by_id.items():
             if id not in self._readers:
                 logger.info("reading %s into %s", subscription.source, subscription.sink)
-                reader = TopicReader(subscription, properties, self._cluster)
+                reader = TopicReader(subscription, properties, self._cluster, self._token_callback(subscription))
                 self._readers[id] = subscription, properties, reader, asyncio.ensure_future(reader.run())
+
+    def _token_callback(self, subscription: Subscription) -> str:
+        """Return the callback that the file names. A node of an earlier release stores any name that it is given."""
+        options = subscription.options if subscription in self._plan.subscriptions else {}
+        return {**self._plan.clusters.get(subscription.cluster, {}), **options}.get(TOKEN_CALLBACK, "")
 
     async def _stop_reader(self, id: str) -> None:
         subscription, _, _, task = self._readers.pop(id)

@@ -32,6 +32,7 @@ from holdfast_proto.http_callers import is_from_http
 from holdfast_proto.identifiers import PATH_HEADER
 from holdfast_proto.readings import INPUT
 from holdfast_proto.related_rows import RELATED
+from holdfast_proto.schema_prefix import schema_prefix_hint
 from holdfast_proto.schemas import has_shape
 
 _RELATED = RELATED.encode()
@@ -119,6 +120,8 @@ def _decode_invalid(core: Core, error: InvalidValue) -> Arguments | Outcome:
     invocation, journal, opening = core.invocation, core.journal, core.opening
     parameters = core.definition.resolved()[0]
     text, has_other_shape = f"input of {core.definition.path} is not valid: {error}", isinstance(error, OtherShape)
+    if any(header.key == "kafka.topic" for header in invocation.raw_headers):
+        text += schema_prefix_hint(invocation.body)
     is_foreign = opening.foreign_input or any(has_shape(each, invocation.body) for each in opening.other_inputs)
     if not (journal.has_commands or is_foreign):
         return Outcome(error=TerminalError(text, code=400))

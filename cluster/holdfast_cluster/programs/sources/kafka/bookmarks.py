@@ -33,6 +33,8 @@ class Bookmarks:
         """Where the subscription starts if the cluster has no bookmarks for it yet; None until Kafka has been asked."""
         self.is_restored = False
         """Whether the cluster was restored or recovered since the first exchange. Nothing is saved until `reset`."""
+        self.other_groups: Sequence[pb.KafkaGroup] = ()
+        """After the first exchange of a subscription that has read nothing: the groups that have read its topic."""
         self._history: int | None = None
         self._subscription = subscription
         self._sync = sync
@@ -65,15 +67,14 @@ class Bookmarks:
             if self._history not in (None, stored.history):
                 self.is_restored = True
                 return None
-            self._history = stored.history
+            self._history, self.other_groups = stored.history, stored.other_groups
             self._saved.update(changed)
             self.initial = ()  # the cluster has its bookmarks now, and would ignore these
             return {(each.topic, each.partition): each for each in stored.bookmarks}
 
-    async def save(self, own: Mapping[TopicPartitionId, pb.KafkaBookmark]) -> None:
-        """Save this process's bookmarks if any has changed."""
-        if self._changed(own):
-            await self.exchange(own)
+    async def save(self, own: Mapping[TopicPartitionId, pb.KafkaBookmark]) -> bool:
+        """Save this process's bookmarks if any has changed, and return whether the cluster has them."""
+        return not self._changed(own) or await self.exchange(own) is not None
 
     async def save_regularly(self, own: Mapping[TopicPartitionId, pb.KafkaBookmark]) -> None:
         """Save until cancelled."""

@@ -8,15 +8,16 @@
 
 A feed's sequence name is committed to Kafka before anything is sent under it. So the process that continues after a
 crash or a rebalance uses the same name, and the cluster drops what it already has. `start_offset` decides when a name
-is reused.
+is reused. After an edit of the subscription, a partition may first be started for a handover (see `route`).
 
 An assigned partition goes through these states, and any doubt about its offsets leads back to the first::
 
     pending ── `start` ─▶ fetching ── an error, or a changed offset ─▶ draining ── its feed is empty ─▶ pending
 
-There are two consumers. One joins the group and commits, and keeps its partitions paused; the other fetches from the
-offsets that it is given. With a single one, a start would have to succeed inside the rebalance callback, where an
-exception leaves librdkafka stuck, and a partition that a missing offset has stopped could not be restarted.
+There are two consumers. One joins the group, commits and asks for offsets, and keeps its partitions paused; the other
+only fetches, from the offsets that it is given. With a single one, a start would have to succeed inside the rebalance
+callback, where an exception leaves librdkafka stuck, and a partition that a missing offset has stopped could not be
+restarted.
 
 A feed (`feed.Feed`) sends one partition's records to the Holdfast cluster in order. A bookmark is that cluster's copy
 of how far a partition was read, and a `Blocker` holds and logs the reason why reading is stuck.
@@ -25,24 +26,30 @@ of how far a partition was read, and a `Blocker` holds and logs the reason why r
 from __future__ import annotations
 
 import logging
+import re
 import time
 from collections.abc import Callable, Mapping
 from typing import TypeAlias
 
 import msgspec
-from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
+from confluent_kafka import OFFSET_END, Consumer, KafkaError, KafkaException, Message, TopicPartition
 
 from holdfast_cluster.core.config.kafka_subscription import Subscription
 from holdfast_cluster.programs.sources.feed import Blocker
 from holdfast_cluster.programs.sources.kafka.broker import (
     Brokers,
     TopicPartitionId,
+    checked,
     commit,
     committed_offsets,
     digest,
+    is_timeout,
+    list_offsets,
     new_sequence,
+    place_of,
     watermarks,
 )
+from holdfast_cluster.programs.sources.kafka.route import Route, choose_route
 from holdfast_cluster.programs.sources.kafka.start_offset import (
     Blocked,
     Committed,
@@ -63,13 +70,14 @@ VERIFY_INTERVAL_SECONDS = 0.1
 """Records are passed on only if the group's offsets were verified this recently. Kafka deletes the offsets with their
 topic, and librdkafka would continue in a re-created topic at the old position."""
 PROBE_INTERVAL_SECONDS = 5.0
-"""How often the brokers are queried to find out whether a problem has ended, or a quiet partition is unreachable."""
+"""How often the brokers are asked whether a problem has ended, and where the quiet and the paused partitions end."""
 PROBE_SECONDS_MAX = 2.0
 RETRY_SECONDS = 2.0
 """Delay before a partition is started again after an error."""
 BLOCKED_RETRY_SECONDS = 30.0
 
-_NO_ANSWER = (KafkaError._TIMED_OUT, KafkaError._TRANSPORT, KafkaError._ALL_BROKERS_DOWN, KafkaError._WAIT_COORD)
+_ATTEMPT_DETAILS = re.compile(r" \(after \d+ms in state .*")
+"""The end of librdkafka's connection errors, which would make each attempt look like a new problem."""
 
 DurablePosition = Callable[[TopicPartitionId, str], int | None]
 """Returns the offset up to which all is durable, if the place has a feed with that sequence name. Any thread."""
@@ -83,6 +91,7 @@ class Started(msgspec.Struct, frozen=True):
     sequence: str
     lost: int
     """Number of unread offsets before `offset` that Kafka has deleted."""
+    route: Route
 
 
 class Reached(msgspec.Struct, frozen=True):
@@ -114,7 +123,16 @@ class _PartitionState(msgspec.Struct):
     """The replacement for a sequence name that does not identify its log, and the offset from which it may be used.
     That offset is the end of the log at the start, because an earlier process may have sent anything before it.
     """
+    route: Route
+    sent_before: int
+    """No earlier reader has sent a record from this offset on."""
+    is_handover: bool
+    """The route is an earlier one, so fetching ends at `sent_before`."""
+    generation: int
+    end: int
+    """The end of the log when it was last asked for. librdkafka's own copy stands still during a pause."""
     active_at: float
+    unreachable: bool = False
     draining: bool = False
     superseded: bool = False
     """The group's offset is not the one that this process committed, and must not be overwritten."""
@@ -125,7 +143,12 @@ class GroupMember:
     """Belongs to one thread, except where noted. Its methods raise KafkaException and Unreadable."""
 
     def __init__(
-        self, subscription: Subscription, cluster: Mapping[str, str], position: DurablePosition, blocker: Blocker
+        self,
+        subscription: Subscription,
+        cluster: Mapping[str, str],
+        position: DurablePosition,
+        blocker: Blocker,
+        callback_name: str = "",
     ) -> None:
         self.bookmarks: dict[TopicPartitionId, pb.KafkaBookmark] = {}
         """The latest bookmark of each partition that this member has read. Other threads may copy the dict."""
@@ -142,7 +165,7 @@ class GroupMember:
         self._commit_at = self._verify_at = self._probe_at = 0.0
         self._commit_fails = False
         self._last_error = ""
-        self._brokers = Brokers(subscription, cluster, self._on_error)
+        self._brokers = Brokers(subscription, cluster, self._on_error, callback_name)
         self._member = self._brokers.member()
         self._fetcher: Consumer | None = None
 
@@ -167,8 +190,10 @@ class GroupMember:
                 self._commit(list(self._active))
             self._fetch_records()
             if time.monotonic() > self._probe_at:
-                self._probe_at = time.monotonic() + PROBE_INTERVAL_SECONDS
-                self._probe()
+                try:
+                    self._probe()
+                finally:  # Time-outs must leave time for fetching.
+                    self._probe_at = time.monotonic() + PROBE_INTERVAL_SECONDS
         except KafkaException as error:
             if error.args[0].fatal():
                 raise
@@ -185,6 +210,12 @@ class GroupMember:
         if self._fetcher is not None and self._is_fetching(tp):
             self._fetcher.resume([TopicPartition(*tp)])
 
+    def end_handover(self, tp: TopicPartitionId) -> None:
+        """End a handover at the record that the earlier route refuses. The caller has closed the partition's feed."""
+        self._drain(tp)
+        state = self._active[tp]
+        state.fetched = state.sent_before = self._durable(tp)
+
     def lag(self, tp: TopicPartitionId) -> int | None:
         """Return the number of offsets of the partition that are not durable here, if it is known. Any thread."""
         fetcher, state = self._fetcher, self._active.get(tp)
@@ -195,13 +226,16 @@ class GroupMember:
         except (KafkaException, RuntimeError):
             return None
         position = self._position(tp, state.sequence)
-        return None if end < 0 or position is None else max(end - position, 0)
+        return None if position is None else max(end, state.end, position) - position
+
+    def release(self) -> None:
+        """Commit and stop all partitions, which completes their bookmarks. Only `close` may follow."""
+        self._release(list(self.blockers))
 
     def close(self) -> None:
         try:
-            self._release(list(self.blockers))
-        finally:
             self._member.close()
+        finally:
             self._close_fetcher()
 
     # ------------------------------------------------------------ membership
@@ -253,12 +287,15 @@ class GroupMember:
     def has_due_starts(self) -> bool:
         return any(due <= time.monotonic() for due in self._pending.values())
 
-    def start(self, bookmarks: Mapping[TopicPartitionId, pb.KafkaBookmark]) -> None:
-        """Start the pending partitions that are due. Those that fail stay pending, and report why."""
+    def start(self, bookmarks: Mapping[TopicPartitionId, pb.KafkaBookmark], route: Route) -> None:
+        """Start the pending partitions that are due. Those that fail stay pending, and report why.
+
+        The caller must save `bookmarks` before the next `fetch`.
+        """
         now = time.monotonic()
         due = [tp for tp in sorted(self._pending, key=self._pending.__getitem__) if self._pending[tp] <= now]
         try:
-            self._start(due, bookmarks)
+            self._start(due, bookmarks, route)
         except KafkaException as error:
             if error.args[0].fatal():
                 raise
@@ -266,47 +303,54 @@ class GroupMember:
                 if self._pending.get(tp, float("inf")) <= time.monotonic():
                     self._postpone(tp, f"it can't be started: {error.args[0].str()}")
 
-    def _start(self, tps: list[TopicPartitionId], bookmarks: Mapping[TopicPartitionId, pb.KafkaBookmark]) -> None:
+    def _start(
+        self, tps: list[TopicPartitionId], bookmarks: Mapping[TopicPartitionId, pb.KafkaBookmark], wanted: Route
+    ) -> None:
         fetcher = self._fetcher = self._fetcher or self._brokers.fetcher()
         committed = committed_offsets(self._member, tps)
-        starts = self._choose_starts(fetcher, tps, committed, bookmarks)
+        starts = self._choose_starts(tps, committed, bookmarks)
         offsets = {tp: _offset_to_commit(log, start) for tp, (log, start) in starts.items()}
         commit(self._member, {tp: offset for tp, offset in offsets.items() if offset != committed.get(tp)})
+        if offsets:
+            fetcher.incremental_assign([TopicPartition(*tp, each.offset) for tp, each in offsets.items()])
         for tp, (log, start) in starts.items():
             offset, sequence = offsets[tp].offset, offsets[tp].metadata
-            fetcher.incremental_assign([TopicPartition(*tp, offset)])
             bookmark = bookmarks.get(tp, pb.KafkaBookmark())
             last = bookmark.last if bookmark.sequence == sequence and bookmark.HasField("last") else None
             successor = None if is_bound(sequence) else Committed(log.end, new_sequence(log.identity))
+            route, sent_before = choose_route(wanted, start, bookmark, log.end)
             self._active[tp] = _PartitionState(
                 sequence=sequence,
                 committed=offset,
                 fetched=offset,
                 last=last,
                 successor=successor,
+                route=route,
+                sent_before=sent_before,
+                is_handover=route != wanted,
+                generation=bookmark.generation + 1,
+                end=log.end,
                 active_at=time.monotonic(),
             )
             del self._pending[tp]
-            self._set_bookmark(tp, offsets[tp], last)
-            self._events.append(Started(tp, offset, sequence, start.lost))
+            self._set_bookmark(tp, offsets[tp])
+            self._events.append(Started(tp, offset, sequence, start.lost, route))
             self._log_start(tp, start)
 
     def _choose_starts(
         self,
-        fetcher: Consumer,
         tps: list[TopicPartitionId],
         committed: Mapping[TopicPartitionId, Committed],
         bookmarks: Mapping[TopicPartitionId, pb.KafkaBookmark],
     ) -> dict[TopicPartitionId, tuple[PartitionLog, Start]]:
-        metadata = self._brokers.metadata(fetcher)
-        identities, starts = self._brokers.identities(metadata), {}
+        samples = {tp: each.last.offset for tp, each in bookmarks.items() if each.HasField("last")}
+        logs, starts = self._brokers.logs(self._member, tps, samples), {}
         for tp in tps:
-            if tp not in identities or metadata.topics[tp[0]].partitions[tp[1]].leader < 0:
-                self._postpone(tp, "the partition has no leader" if tp in identities else "it does not exist")
+            log, bookmark = logs[tp], bookmarks.get(tp)
+            if isinstance(log, KafkaError):
+                self._postpone(tp, f"it can't be started: {log.str()}")
                 continue
-            bookmark = bookmarks.get(tp)
             try:
-                log = self._brokers.log(fetcher, identities[tp])
                 start = choose_start(log, committed.get(tp), bookmark, from_oldest=self._brokers.from_oldest)
             except KafkaException as error:
                 self._postpone(tp, f"it can't be started: {error.args[0].str()}")
@@ -316,8 +360,7 @@ class GroupMember:
                 continue
             self._postpone(tp, start.reason, BLOCKED_RETRY_SECONDS)
             if start.diverged_at is not None:
-                last = bookmark.last if bookmark is not None and bookmark.HasField("last") else None
-                self._set_bookmark(tp, start.diverged_at, last, diverged=True)
+                self.bookmarks[tp] = _diverged(tp, bookmark, start.diverged_at)
         return starts
 
     def _postpone(self, tp: TopicPartitionId, reason: str, seconds: float = 0.0) -> None:
@@ -332,6 +375,12 @@ class GroupMember:
             logger.error("%s: up to %d records were deleted before they were read", label, start.lost)
         if start.warning or start.lost or not start.sequence:
             logger.info("%s is read from offset %d", label, start.offset)
+        if (state := self._active[tp]).is_handover:
+            logger.warning(
+                "%s: the subscription's edit applies from offset %d. The records before it may have been sent to %s "
+                "already, so they go there",
+                label, state.sent_before, state.route.sink,
+            )  # fmt: skip
 
     # ------------------------------------------------------------ fetching
 
@@ -358,12 +407,17 @@ class GroupMember:
         advanced: dict[TopicPartitionId, Message | None] = {}  # with the last record of each
         failures = []
         for message in messages:
-            tp, error, offset = _place(message), message.error(), message.offset() or 0
+            tp, error, offset = place_of(message), message.error(), message.offset() or 0
             if error is not None and error.code() != KafkaError._PARTITION_EOF:
                 failures.append((tp, message, error))
                 fetching.pop(tp, None)
             elif (state := fetching.get(tp)) is None or offset < state.fetched:
                 continue
+            elif state.is_handover and offset >= state.sent_before:
+                self._events.append(Reached(tp, state.sent_before))
+                state.fetched = state.sent_before
+                advanced.setdefault(tp, None)
+                del fetching[tp]
             elif error is None:
                 self._events.append(message)
                 state.fetched, advanced[tp] = offset + 1, message
@@ -385,7 +439,8 @@ class GroupMember:
         if not state.draining:
             self.blockers[tp].clear()
             self._blocker.clear()
-            if state.successor is not None and state.fetched >= state.successor.offset:
+            can_rename = state.successor is not None and state.fetched >= state.successor.offset
+            if can_rename or (state.is_handover and state.fetched >= state.sent_before):
                 self._drain(tp)
 
     def _on_fetch_error(self, tp: TopicPartitionId, message: Message, error: KafkaError) -> None:
@@ -401,11 +456,10 @@ class GroupMember:
 
     def _may_have_diverged(self, tp: TopicPartitionId, missing: int | None) -> bool:
         """Return whether a missing offset may mean that the log was truncated, rather than trimmed by retention."""
-        assert self._fetcher is not None, "it has reported the offset"
         if missing is None or missing < 0:
             return True  # librdkafka has found a truncation by comparing leader epochs
         try:
-            oldest, end = watermarks(self._fetcher, tp)
+            oldest, end = checked(watermarks(self._member, self._brokers.metadata(self._member), [tp])[tp])
         except KafkaException as error:
             self.blockers[tp].set(error.args[0].str())
             return True
@@ -413,23 +467,23 @@ class GroupMember:
         return missing > end or (missing >= oldest and self._active[tp].last is not None)
 
     def _probe(self) -> None:
-        """Check what librdkafka does not report: the end of a problem, and a partition whose leader is unreachable."""
-        if self._blocker.message:
-            topics = self._brokers.metadata(self._member, PROBE_SECONDS_MAX).topics
-            if all(topic.error is None for topic in topics.values()):
-                committed_offsets(self._member, [(name, 0) for name in topics])
-                self._blocker.clear()
-        fetching = filter(self._is_fetching, self._active)
-        tp = min(fetching, key=lambda each: self._active[each].active_at, default=None)
-        if self._fetcher is None or tp is None:
+        """Ask what librdkafka does not report: whether a problem is over, and where the quiet partitions end."""
+        quiet = [tp for tp, each in self._active.items() if time.monotonic() - each.active_at > PROBE_INTERVAL_SECONDS]
+        if not (quiet or self._blocker.message):
             return
-        if time.monotonic() - self._active[tp].active_at > PROBE_INTERVAL_SECONDS:
-            self._active[tp].active_at = time.monotonic()
-            try:
-                watermarks(self._fetcher, tp)
-            except KafkaException as error:
-                self.blockers[tp].set(f"its leader does not answer: {error.args[0].str()}")
-                self._drain(tp)
+        metadata = self._brokers.metadata(self._member, PROBE_SECONDS_MAX)
+        if self._blocker.message and all(topic.error is None for topic in metadata.topics.values()):
+            committed_offsets(self._member, [(name, 0) for name in metadata.topics])
+            self._blocker.clear()
+        for tp, end in list_offsets(self._member, metadata, quiet, OFFSET_END, PROBE_SECONDS_MAX).items():
+            state = self._active[tp]
+            if isinstance(end, KafkaError):
+                self.blockers[tp].set(end.str())
+            else:
+                state.end = end
+                if state.unreachable:
+                    self.blockers[tp].clear()
+            state.unreachable = isinstance(end, KafkaError)
 
     # ------------------------------------------------------------ committing and stopping
 
@@ -446,8 +500,7 @@ class GroupMember:
         """Commit the durable positions. Raises KafkaException only if the group's offsets can't be read."""
         positions = {tp: self._durable(tp) for tp in tps}
         for tp, position in positions.items():
-            state = self._active[tp]
-            self._set_bookmark(tp, Committed(position, state.sequence), state.last, diverged=state.diverged)
+            self._set_bookmark(tp, Committed(position, self._active[tp].sequence))
         self._verify(tps)
         offsets = {
             tp: Committed(position, self._active[tp].sequence)
@@ -477,11 +530,18 @@ class GroupMember:
         position = self._position(tp, state.sequence)
         return state.committed if position is None else position
 
-    def _set_bookmark(
-        self, tp: TopicPartitionId, at: Committed, last: pb.KafkaRecordDigest | None, *, diverged: bool = False
-    ) -> None:
+    def _set_bookmark(self, tp: TopicPartitionId, at: Committed, sent_before: int | None = None) -> None:
+        state = self._active[tp]
         self.bookmarks[tp] = pb.KafkaBookmark(
-            topic=tp[0], partition=tp[1], sequence=at.metadata, offset=at.offset, last=last, diverged=diverged
+            topic=tp[0],
+            partition=tp[1],
+            sequence=at.metadata,
+            offset=at.offset,
+            last=state.last,
+            diverged=state.diverged,
+            route=state.route.encode(),
+            sent_before=sent_before,
+            generation=state.generation,
         )
 
     def _drain(self, tp: TopicPartitionId) -> None:
@@ -489,7 +549,7 @@ class GroupMember:
         if self._is_fetching(tp):
             assert self._fetcher is not None, "it exists while a partition is fetching"
             self._active[tp].draining = True
-            self._unverified = [message for message in self._unverified if _place(message) != tp]
+            self._unverified = [message for message in self._unverified if place_of(message) != tp]
             self._fetcher.resume([TopicPartition(*tp)])  # a pause would outlast the assignment
             self._fetcher.incremental_unassign([TopicPartition(*tp)])
 
@@ -503,7 +563,7 @@ class GroupMember:
             if successor is not None and state.fetched >= successor.offset:
                 renamed = Committed(state.fetched, successor.metadata)
                 if self._try_commit({tp: renamed}):
-                    self._set_bookmark(tp, renamed, state.last)
+                    self._set_bookmark(tp, renamed)
             self._stop(tp)
             has_failed = self.blockers[tp].message or state.diverged or self._commit_fails
             self._pending[tp] = time.monotonic() + (RETRY_SECONDS if has_failed else 0.0)
@@ -511,6 +571,8 @@ class GroupMember:
             self._close_fetcher()  # it may have cached the id and the leader epochs of a deleted topic
 
     def _stop(self, tp: TopicPartitionId) -> None:
+        state, bookmark = self._active[tp], self.bookmarks[tp]
+        self._set_bookmark(tp, Committed(bookmark.offset, bookmark.sequence), max(state.sent_before, state.fetched))
         del self._active[tp]
         self._events.append(Stopped(tp))
 
@@ -529,20 +591,21 @@ class GroupMember:
     def _on_error(self, error: KafkaError) -> None:
         """Handle an error from librdkafka, which reports each attempt to connect."""
         if error.fatal() or error.code() == KafkaError._AUTHENTICATION:
-            self._blocker.set(error.str())
+            self._blocker.set(_ATTEMPT_DETAILS.sub("", error.str()))
         elif error.code() != KafkaError._ALL_BROKERS_DOWN:
             self._last_error = error.str()
         elif not self._blocker.message:
             self._blocker.set(f"no Kafka broker answers: {self._last_error or error.str()}")
 
 
-def is_timeout(error: KafkaError) -> bool:
-    """Return whether the error only shows that no broker answered, without the cause."""
-    return error.code() in _NO_ANSWER
-
-
-def _place(message: Message) -> TopicPartitionId:
-    return str(message.topic()), int(message.partition() or 0)
+def _diverged(tp: TopicPartitionId, earlier: pb.KafkaBookmark | None, at: Committed) -> pb.KafkaBookmark:
+    """Return the bookmark that keeps a partition blocked, with all that the earlier one knows about sent records."""
+    bookmark = pb.KafkaBookmark(topic=tp[0], partition=tp[1])
+    if earlier is not None:
+        bookmark.CopyFrom(earlier)
+    bookmark.sequence, bookmark.offset = at.metadata, at.offset
+    bookmark.diverged, bookmark.initial, bookmark.restored = True, False, False
+    return bookmark
 
 
 def _offset_to_commit(log: PartitionLog, start: Start) -> Committed:

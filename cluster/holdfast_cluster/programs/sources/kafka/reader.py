@@ -12,21 +12,22 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from base64 import b64encode
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from operator import methodcaller
-from typing import Protocol, cast
+from functools import partial
+from typing import Protocol
 
-from confluent_kafka import TIMESTAMP_NOT_AVAILABLE, KafkaException, Message
+import msgspec
+from confluent_kafka import KafkaException, Message
 
 from holdfast.ingress_errors import IngressError
-from holdfast_cluster.core.config.kafka_subscription import SKIP, WAIT, Subscription, with_variables
+from holdfast_cluster.core.config.kafka_groups import group_warnings
+from holdfast_cluster.core.config.kafka_subscription import SKIP, WAIT, Handler, Subscription, with_variables
 from holdfast_cluster.core.metrics import catalog as m
 from holdfast_cluster.core.metrics.catalog import Reading
-from holdfast_cluster.programs.sources.feed import BAD_REQUEST, TOO_LARGE, Blocker, Connection, Feed
+from holdfast_cluster.programs.sources.feed import BAD_REQUEST, NOT_FOUND, TOO_LARGE, Blocker, Connection, Feed
 from holdfast_cluster.programs.sources.kafka.bookmarks import Bookmarks
-from holdfast_cluster.programs.sources.kafka.broker import TopicPartitionId
+from holdfast_cluster.programs.sources.kafka.broker import TopicPartitionId, is_timeout, place_of
 from holdfast_cluster.programs.sources.kafka.dead_letter import OMITTED_HEADER, REFUSED_HEADER, dead_letter, reduced
 from holdfast_cluster.programs.sources.kafka.group import (
     RETRY_SECONDS,
@@ -34,12 +35,13 @@ from holdfast_cluster.programs.sources.kafka.group import (
     Reached,
     Started,
     Stopped,
-    is_timeout,
 )
+from holdfast_cluster.programs.sources.kafka.route import Route
 from holdfast_cluster.programs.sources.progress import Progress
 from holdfast_cluster.programs.sources.worker_thread import WorkerThread
 from holdfast_proto import admin_pb2
 from holdfast_proto import ingress_pb2 as pb
+from holdfast_proto.schema_prefix import schema_prefix_hint
 from holdfast_proto.text import Unreadable, one_line
 
 logger = logging.getLogger(__name__)
@@ -51,16 +53,14 @@ RESTART_DELAY_SECONDS = 5.0
 LAST_SAVE_SECONDS_MAX = 2.0
 RECORD_ERROR_CODES = frozenset((BAD_REQUEST, TOO_LARGE))
 """Error codes that blame the record itself. After any other error, the handler may just not be registered yet."""
-OPTIONAL_HEADERS = frozenset(
-    ("kafka.key", "kafka.key.base64", "kafka.timestamp", "kafka.tombstone", REFUSED_HEADER, OMITTED_HEADER)
-)
-"""Headers that only some records get. A record's own headers of these names are dropped: a handler that republishes
-records to Kafka copies them, and they would be untrue."""
 
-_Headers = Iterable[tuple[str, bytes | str | None]]
-_checked_headers = methodcaller("headers")
-"""For a name that is not UTF-8, `Message.headers` sets an exception and still returns a list, which crashes the process
-when it is read. A call from C turns that into a SystemError; the interpreter's specialized call does not check."""
+
+class _Delivery(msgspec.Struct):
+    """The feed of a partition, with the sequence name and the route under which it was started."""
+
+    sequence: str
+    route: Route
+    feed: Feed
 
 
 class Cluster(Protocol):
@@ -78,19 +78,24 @@ class Cluster(Protocol):
 class TopicReader:
     """Reads one subscription until `run` is cancelled."""
 
-    def __init__(self, subscription: Subscription, properties: Mapping[str, str], cluster: Cluster) -> None:
+    def __init__(
+        self, subscription: Subscription, properties: Mapping[str, str], cluster: Cluster, callback_name: str = ""
+    ) -> None:
+        """``callback_name`` is the token callback, which must come from the reader's own file."""
+        self._callback_name = callback_name
         self.subscription = subscription
         self._properties = properties
         self._cluster = cluster
-        self._feeds: dict[TopicPartitionId, tuple[str, Feed]] = {}  # with their sequence names
+        self._feeds: dict[TopicPartitionId, _Delivery] = {}
         self._progress = Progress(
-            subscription.name, lambda: [feed for _, feed in list(self._feeds.values())], self._problems, lag=self._lag
+            subscription.name, lambda: [each.feed for each in list(self._feeds.values())], self._problems, lag=self._lag
         )
         self._progress.standby = True  # until the group assigns a partition
         self._blocker = self._progress.blocker
         self._bookmarks = Bookmarks(subscription.name, cluster.sync_bookmarks)
         self._paused: set[TopicPartitionId] = set()
-        self._keyed = False
+        self._refused: dict[TopicPartitionId, IngressError] = {}  # why feeds have begun to wait at a record
+        self._has_warned_of_prefix = False
         self._member: GroupMember | None = None
         self._records = self._refusals = self._lost = 0
 
@@ -145,40 +150,55 @@ class TopicReader:
         properties = with_variables(self._properties)
         thread = WorkerThread("kafka")
         try:
-            member = await thread.run(GroupMember, self.subscription, properties, self._position, self._blocker)
+            member = await thread.run(
+                GroupMember, self.subscription, properties, self._position, self._blocker, self._callback_name
+            )
             self._member = member
             saving = asyncio.ensure_future(self._bookmarks.save_regularly(member.bookmarks))
             try:
-                await self._join(thread, member)
-                await self._forward_records(thread, member)
+                await self._forward_records(thread, member, await self._join(thread, member))
             finally:
                 self._member, self._progress.standby = None, True
                 saving.cancel()
-                await thread.run(member.close)
-                with suppress(TimeoutError):  # A slightly older bookmark is still valid.
-                    await asyncio.wait_for(self._bookmarks.save(member.bookmarks), LAST_SAVE_SECONDS_MAX)
+                await self._leave(thread, member)
         finally:
             thread.close()
             for tp in list(self._feeds):
                 await self._close_feed(tp)
 
-    async def _join(self, thread: WorkerThread, member: GroupMember) -> None:
-        """Fix where the subscription starts before anything that takes time: records written meanwhile are new."""
+    async def _join(self, thread: WorkerThread, member: GroupMember) -> Route:
+        """Join the group, and return the route. The start is fixed first: records written meanwhile are new."""
         if self._bookmarks.initial is None:
             self._bookmarks.initial = await thread.run(member.initial_bookmarks)
         while await self._bookmarks.exchange({}) is None:  # noqa: ASYNC110 - a retry, not an event
             await asyncio.sleep(RETRY_SECONDS)
-        self._keyed = await self._cluster.is_keyed(self.subscription.sink.service, self._blocker)
+        for warning in group_warnings(self.subscription, self._properties, self._bookmarks.other_groups):
+            logger.warning("%s: %s", self.subscription.source, warning)
+        keyed = await self._cluster.is_keyed(self.subscription.sink.service, self._blocker)
         await thread.run(member.join)
+        return Route.of(self.subscription, keyed=keyed)
 
-    async def _forward_records(self, thread: WorkerThread, member: GroupMember) -> None:
-        while not (self._bookmarks.is_restored or any(feed.is_restored for _, feed in self._feeds.values())):
+    async def _leave(self, thread: WorkerThread, member: GroupMember) -> None:
+        """Save the bookmarks before leaving the group, so that the next reader finds them."""
+        try:
+            await thread.run(member.release)
+            with suppress(TimeoutError):  # A slightly older bookmark is still valid.
+                await asyncio.wait_for(self._bookmarks.save(member.bookmarks), LAST_SAVE_SECONDS_MAX)
+        finally:
+            await thread.run(member.close)
+
+    async def _forward_records(self, thread: WorkerThread, member: GroupMember, route: Route) -> None:
+        while not (self._bookmarks.is_restored or any(each.feed.is_restored for each in self._feeds.values())):
+            assigned = set(self._feeds)
             self._progress.heartbeat()
             for event in await thread.run(member.fetch):
                 if isinstance(event, Message):
                     self._add_to_feed(event)
                 else:
                     await self._handle_event(event)
+            if assigned - member.blockers.keys():  # Another reader is about to start them.
+                await self._bookmarks.save(member.bookmarks)
+            await self._end_refused_handovers(thread, member, route)
             self._progress.standby = not member.blockers
             await self._wait_for_full_feeds()
             for tp in self._to_pause():
@@ -186,64 +206,78 @@ class TopicReader:
             for tp in self._to_resume():
                 await thread.run(member.resume, tp)
             if member.has_due_starts and (bookmarks := await self._bookmarks.exchange(member.bookmarks)) is not None:
-                await thread.run(member.start, bookmarks)
-                await self._bookmarks.save(member.bookmarks)
+                await thread.run(member.start, bookmarks, route)
+                # No record may take a route that its bookmark does not name.
+                while not (await self._bookmarks.save(member.bookmarks) or self._bookmarks.is_restored):  # noqa: ASYNC110
+                    await asyncio.sleep(RETRY_SECONDS)
+
+    async def _end_refused_handovers(self, thread: WorkerThread, member: GroupMember, route: Route) -> None:
+        """Apply an edit from the record that the earlier route refuses: the edit may be the remedy for that."""
+        while self._refused:
+            tp, error = self._refused.popitem()
+            delivery = self._feeds[tp]
+            if delivery.route != route and delivery.feed.blocker.message:
+                await delivery.feed.close()
+                await thread.run(member.end_handover, tp)
+                logger.warning(
+                    "%s: the record at offset %d is refused (%s), so the edit applies from there. If that handler "
+                    "had accepted it before, the records that were in flight may be repeated or skipped",
+                    delivery.feed.blocker.subject, delivery.feed.position, one_line(error.message),
+                )  # fmt: skip
 
     def _position(self, tp: TopicPartitionId, name: str) -> int | None:
-        known, feed = self._feeds.get(tp, ("", None))
-        return feed.position if feed is not None and known == name else None
+        delivery = self._feeds.get(tp)
+        return delivery.feed.position if delivery is not None and delivery.sequence == name else None
 
     async def _handle_event(self, event: Started | Reached | Stopped) -> None:
         if isinstance(event, Reached):
-            self._feeds[event.tp][1].skip_to(event.offset)
+            self._feeds[event.tp].feed.skip_to(event.offset)
             return
         await self._close_feed(event.tp)
         if isinstance(event, Started):
             topic, partition = event.tp
-            label = f"{topic}[{partition}] for {self.subscription.sink}"
-            feed = Feed(self._cluster.connection(), f"kafka/{event.sequence}", event.offset, label, self._on_refusal)
-            self._feeds[event.tp] = event.sequence, feed
+            label = f"{topic}[{partition}] for {event.route.sink}"
+            on_refusal = partial(self._on_refusal, event.tp, event.route)
+            feed = Feed(self._cluster.connection(), f"kafka/{event.sequence}", event.offset, label, on_refusal)
+            self._feeds[event.tp] = _Delivery(event.sequence, event.route, feed)
             self._lost += event.lost
             feed.start()
 
     async def _close_feed(self, tp: TopicPartitionId) -> None:
         self._paused.discard(tp)
-        _, feed = self._feeds.pop(tp, ("", None))
-        if feed is not None:
-            await feed.close()
+        if (delivery := self._feeds.pop(tp, None)) is not None:
+            await delivery.feed.close()
+        self._refused.pop(tp, None)
 
     def _add_to_feed(self, message: Message) -> None:
-        tp = (str(message.topic()), int(message.partition() or 0))
-        self._feeds[tp][1].add(*self._to_record(message, tp))
+        tp = place_of(message)
+        delivery = self._feeds[tp]
+        record, invalid = delivery.route.record_of(message, tp, self.subscription.id)
+        delivery.feed.add(record, invalid)
         self._records += 1
+        if (key := message.key()) and key[0] == 0 and not (invalid or self._has_warned_of_prefix):
+            self._warn_of_prefix(record.target.key)
 
-    def _to_record(self, message: Message, tp: TopicPartitionId) -> tuple[pb.IngestRecord, str]:
-        """Convert a Kafka message. Return the record and the reason why it is invalid, or "" if it is valid."""
-        offset, raw, value = int(message.offset() or 0), message.key(), message.value()
-        headers, invalid = _producer_headers(message)
-        headers["restate.subscription.id"] = self.subscription.id
-        headers["kafka.topic"], headers["kafka.partition"] = tp[0], str(tp[1])
-        headers["kafka.offset"] = str(offset)
-        kind, time_ms = message.timestamp()
-        if kind != TIMESTAMP_NOT_AVAILABLE:
-            headers["kafka.timestamp"] = str(time_ms)
-        if value is None:
-            headers["kafka.tombstone"] = "true"
-        target = pb.Target(service=self.subscription.sink.service, handler=self.subscription.sink.name)
-        if raw is not None:
-            headers["kafka.key"] = key = _text(raw)
-            if is_binary := key.encode() != raw:
-                headers["kafka.key.base64"] = b64encode(raw).decode()
-            if self._keyed:
-                target.key = key
-                invalid = "its key is not UTF-8" if is_binary else invalid
-        elif self._keyed:
-            invalid = f"it has no key, and {self.subscription.sink.service!r} needs one"
-        return pb.IngestRecord(offset=offset, target=target, body=value or b"", headers=headers), invalid
+    def _warn_of_prefix(self, key: str) -> None:
+        if hint := schema_prefix_hint(key.encode()):
+            logger.warning(
+                "%s: a key will name another object when its schema changes%s", self.subscription.source, hint
+            )
+            self._has_warned_of_prefix = True
 
-    def _on_refusal(self, record: pb.IngestRecord, error: IngressError) -> pb.IngestRecord | None:
-        subject, policy = f"{self.subscription.source}: record at offset {record.offset}", self.subscription.refused
-        reason = error.message
+    def _on_refusal(
+        self, tp: TopicPartitionId, route: Route, record: pb.IngestRecord, error: IngressError
+    ) -> pb.IngestRecord | None:
+        replacement = self._replacement(route.refused, record, error)
+        if replacement is record and error.code in (*RECORD_ERROR_CODES, NOT_FOUND):
+            self._refused[tp] = error
+        return replacement
+
+    def _replacement(
+        self, policy: str | Handler, record: pb.IngestRecord, error: IngressError
+    ) -> pb.IngestRecord | None:
+        """Apply the policy to a refused record; see `feed.RefusalHandler`."""
+        subject, reason = f"{self.subscription.source}: record at offset {record.offset}", error.message
         if policy == WAIT or error.code not in RECORD_ERROR_CODES:
             return record
         if isinstance(policy, str):
@@ -267,7 +301,7 @@ class TopicReader:
 
     async def _wait_for_full_feeds(self) -> None:
         """Wait briefly for full feeds to drain."""
-        full = [feed for tp, (_, feed) in self._feeds.items() if feed.load >= 1 and tp not in self._paused]
+        full = [each.feed for tp, each in self._feeds.items() if each.feed.load >= 1 and tp not in self._paused]
         try:
             async with asyncio.timeout(FULL_FEED_SECONDS_MAX):
                 for feed in full:
@@ -278,26 +312,11 @@ class TopicReader:
             pass  # The caller pauses their partitions.
 
     def _to_pause(self) -> list[TopicPartitionId]:
-        found = [tp for tp, (_, feed) in self._feeds.items() if feed.load >= 1 and tp not in self._paused]
+        found = [tp for tp, each in self._feeds.items() if each.feed.load >= 1 and tp not in self._paused]
         self._paused.update(found)
         return found
 
     def _to_resume(self) -> list[TopicPartitionId]:
-        found = [tp for tp in self._paused if self._feeds[tp][1].load <= RESUME_LOAD]
+        found = [tp for tp in self._paused if self._feeds[tp].feed.load <= RESUME_LOAD]
         self._paused.difference_update(found)
         return found
-
-
-def _producer_headers(message: Message) -> tuple[dict[str, str], str]:
-    """Return the headers that the producer set, and why the record is unfit if they can't be read."""
-    try:
-        given = cast(_Headers, _checked_headers(message) or ())
-    except (UnicodeDecodeError, SystemError):
-        return {}, "the name of one of its headers is not UTF-8"
-    # The cluster lowers the names, so "Kafka.Offset" could otherwise replace the real offset.
-    return {lower: _text(value) for name, value in given if (lower := name.lower()) not in OPTIONAL_HEADERS}, ""
-
-
-def _text(value: bytes | str | None) -> str:
-    """Decode bytes, with backslash escapes for invalid UTF-8."""
-    return value.decode(errors="backslashreplace") if isinstance(value, bytes) else value or ""

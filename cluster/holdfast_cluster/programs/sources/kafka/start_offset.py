@@ -84,7 +84,9 @@ class PartitionLog(msgspec.Struct, frozen=True):
     oldest: int
     end: int
     first_record: Callable[[int], pb.KafkaRecordDigest | None]
-    """Fetches the first record at or after an offset. It is slow, and only called when the rest is inconclusive."""
+    """Fetches the first record at or after an offset. It is slow, except at the last record of the bookmark."""
+    was_truncated: Callable[[pb.KafkaRecordDigest], bool]
+    """Asks whether a record's leader epoch now ends before that record. It is slow."""
 
 
 class Committed(msgspec.Struct, frozen=True):
@@ -190,11 +192,17 @@ def _within_retention(log: PartitionLog, start: Start, read_to: int = 0) -> Star
 def _was_replaced(log: PartitionLog, bookmark: pb.KafkaBookmark, rewound: bool) -> bool:
     """Return whether offsets that were read may now hold other records."""
     is_shorter = log.end < bookmark.offset or (bookmark.HasField("last") and log.end <= bookmark.last.offset)
-    if not (rewound or bookmark.diverged or is_shorter):
-        return False
-    found = _has_last_record(log, bookmark)
+    relation = log.identity.relation(bookmark.sequence)
+    if relation is Relation.OTHER and not (rewound or bookmark.diverged or is_shorter):
+        return False  # A mirror has its records at other offsets.
+    found = _has_last_record(log, bookmark)  # Nothing else shows a log that was truncated and has grown again.
     if found is not None:
         return not found
+    can_ask = (
+        relation is Relation.SAME and bookmark.last.HasField("leader_epoch") and bookmark.last.offset >= log.oldest
+    )
+    if can_ask and log.was_truncated(bookmark.last):
+        return True
     return is_shorter or (bookmark.diverged and bookmark.offset > log.oldest)
 
 
@@ -205,7 +213,9 @@ def _has_last_record(log: PartitionLog, bookmark: pb.KafkaBookmark) -> bool | No
     if bookmark.last.offset >= log.end:
         return False
     record = log.first_record(bookmark.last.offset)
-    return None if record is None or record.offset != bookmark.last.offset else record == bookmark.last
+    if record is None or record.offset != bookmark.last.offset:
+        return None
+    return (record.timestamp_ms, record.checksum) == (bookmark.last.timestamp_ms, bookmark.last.checksum)
 
 
 def _has_only_new_records(log: PartitionLog, bookmark: pb.KafkaBookmark) -> bool:

@@ -20,6 +20,7 @@ import uvicorn
 import holdfast.asgi
 from examples.demo.processes import free_ports
 from holdfast import Client, Context, Endpoint, Limit, Service, TerminalError
+from holdfast._handler.capacity import permit_waiters
 from holdfast.errors import DefinitionError
 from holdfast_proto.framing import HAND_BACK_SECONDS
 from tests.cluster.real_node import start_node
@@ -80,6 +81,10 @@ class Jobs:
         @service.handler
         async def permitted_job(ctx: Context, label: str) -> str:
             return await ctx.step(limit=shared, at_most_once=True)(self._work, label)
+
+        @service.handler
+        def plain_permitted_job(ctx: Context, label: str) -> str:
+            return ctx.step(limit=shared)(self._work, label).result()
 
         @service.handler
         async def hasty_job(ctx: Context, label: str) -> str:
@@ -380,6 +385,31 @@ async def test_handlers_that_only_wait_hold_no_capacity(node, transport):
             await until(lambda: label in jobs.begun, seconds=30)  # noqa: B023 - well before the inactivity timeout
         await until(lambda: len(jobs.begun) == 24)
         assert await results(node, await send(node, jobs, "parent", 5)) == [5]
+
+
+@pytest.mark.parametrize(("waiters_max", "concurrency"), [(20, None), (3, None), (3, 2)])
+async def test_def_handlers_that_await_permits_hold_up_no_other_handler(node, monkeypatch, waiters_max, concurrency):
+    monkeypatch.setattr(permit_waiters, "PERMIT_WAITERS_MAX", waiters_max)
+    jobs, other = Jobs(), Jobs()
+    other.let_end()
+    async with served(node, "worker", jobs, other.service, handler_threads=2, concurrency=concurrency):
+        await command(node, "limits", "set", jobs.name, "--at-once", "0")
+        cancelled, killed = await send(node, jobs, "plain_permitted_job", "cancelled", "killed")
+        ids = await send(node, jobs, "plain_permitted_job", *numbered(10))
+        for handler in ("plain_job", "plain_permitted_job"):
+            await send(node, other, handler, handler)
+            await until(lambda: handler in other.begun)  # noqa: B023
+        await command(node, "invocations", "cancel", cancelled)
+        await command(node, "invocations", "kill", killed)
+        with pytest.raises(TerminalError):
+            await results(node, [cancelled])
+
+        await command(node, "limits", "reset", jobs.name)
+        await until(lambda: jobs.running >= 2)
+        await asyncio.sleep(3 * HAND_BACK_SECONDS)  # A third job would begin meanwhile.
+        jobs.let_end()
+        assert await results(node, ids) == numbered(10)
+    assert (sorted(jobs.begun), jobs.most_running) == (numbered(10), 2)
 
 
 @pytest.mark.parametrize("options", [{"concurrency": 2}, {"step_threads": 2}], ids=["slots", "threads"])

@@ -50,6 +50,7 @@ from holdfast._handler.attempt.payloads import AttemptPayloads
 from holdfast._handler.attempt.received import store_readings_first
 from holdfast._handler.attempt.state import AttemptState, StateSnapshot
 from holdfast._handler.attempt.state_fetching import StateFetcher
+from holdfast._handler.capacity.capacity import Capacity
 from holdfast._handler.diagnostics import sentry_scope
 from holdfast._handler.diagnostics.failure import error_message, is_group_failure, with_advice
 from holdfast._handler.journal.journal import CheckpointTaken, ProtocolError, ReplayNeeded, StateNeeded
@@ -309,9 +310,11 @@ class Attempt:
             self._send_failure()  # Only the next attempt can raise the cancellation.
 
     def _release_step(self, code: int, step: int) -> None:
-        """Start a step that has got its permit, or whose retry is due, as soon as the attempt has a slot."""
+        """Start a step that has got its permit, or whose retry is due, once the attempt has its slot and thread."""
         slots = None if self._capacity is None else self._capacity.slots
-        if slots is not None and self not in slots.holders:
+        if (slots is not None and self not in slots.holders) or (
+            type(self._runner) is ThreadRunner and self._runner.is_aside
+        ):
             self._deferred += ((code, step),)
         elif self._steps is not None:
             (self._steps.admitted if code == MessageType.STEP_LIMIT else self._steps.retry)(step)
@@ -376,6 +379,12 @@ class Attempt:
             if self.turns is not None:
                 self.turns.report_held_up()
             return False
+        if type(runner := self._runner) is ThreadRunner and runner.is_aside and self.has_input:
+            assert capacity is not None, "it has let the thread step aside"
+            if not runner.awaits_thread and runner.come_back(self.advance):
+                capacity.handler_waits(self)
+            if runner.is_aside:
+                return False
         try:
             if self._deferred:
                 deferred, self._deferred = self._deferred, ()
@@ -507,7 +516,9 @@ class Attempt:
         """Whether the handler or a step runs, or is about to."""
         if self._opening is not None and self._opening.request_response:
             return True  # It ends its response instead of waiting.
-        return not self.is_blocked or self.is_new or (self._steps is not None and self._steps.is_working)
+        if not self.is_blocked or self.is_new or self.awaits_thread:
+            return True
+        return self._steps is not None and self._steps.is_working
 
     @property
     def awaits_thread(self) -> bool:
@@ -681,8 +692,15 @@ class Attempt:
                 self.end_if_idle()
             if journal.signals is not None and (report := journal.signals.take_report()):
                 self._send_notice(report)
+            if type(self._runner) is ThreadRunner and self._capacity is not None and self._capacity.is_watching:
+                self._offer_thread(self._runner, self._capacity)
         except Exception as error:  # noqa: BLE001 - it is reported
             self._fail_unexpectedly(error)
+
+    def _offer_thread(self, runner: ThreadRunner, capacity: Capacity) -> None:
+        steps = self._steps
+        if steps is not None and steps.awaiting_permit and not (steps.is_working or runner.is_aside or self.has_input):
+            capacity.handler_awaits_permits(self, runner.step_aside)
 
     def _fetch_state(self, core: Core, fetcher: StateFetcher, outcome: Outcome | None) -> bool:
         """Ask for the state that the handler lacks; see `state_fetching`. Return False if its commands must not be

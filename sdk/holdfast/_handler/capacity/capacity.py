@@ -16,10 +16,11 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from typing import NamedTuple, Protocol, cast
 
+from holdfast._handler.capacity.permit_waiters import PermitWaiters
 from holdfast._handler.capacity.pool import Pool
 from holdfast._handler.capacity.slots import Slots
 from holdfast._handler.capacity.threads import WorkerThreads
@@ -116,6 +117,7 @@ class Capacity:
         self._entering: Claimant | None = None
         self._needs: dict[str, Pool] = {}  # By the handler's path.
         self._used_up_at: dict[Pool, float] = {}  # For the pools that are needed.
+        self._permit_waiters = defaultdict[str, PermitWaiters](PermitWaiters)  # By the handler's path.
         self._rates: dict[Pool, _Rate] = {}
         self._changed: dict[Claimant, None] = {}
         self._is_check_due = False
@@ -185,6 +187,16 @@ class Capacity:
         """Record that a plain ``def`` handler waits for its thread."""
         self._begin_wait(attempt, self._handler_threads, None)
 
+    def handler_awaits_permits(self, attempt: Claimant, step_aside: Callable[[PermitWaiters], None]) -> None:
+        """If threads are short, take the place of a plain ``def`` handler whose steps only wait for permits."""
+        waiters = self._permit_waiters[attempt.definition.path]
+        is_wanted = self._handler_threads.is_reclaiming
+        if waiters.free and (is_wanted or self.need_of(attempt.definition) is waiters):
+            step_aside(waiters)
+        elif is_wanted:
+            self._learn(attempt, waiters)
+            attempt.hand_back(waiters.shortage)
+
     def is_waiting(self, attempt: Claimant) -> bool:
         wait = self._waits.get(attempt)
         return wait is not None and self._lasts(attempt, wait)
@@ -241,6 +253,9 @@ class Capacity:
         return attempt in self._door or attempt.awaits_thread
 
     def _learn(self, attempt: Claimant, pool: Pool) -> None:
+        waiters = self._permit_waiters.get(attempt.definition.path)
+        if pool is self._handler_threads and waiters is not None and not waiters.free:
+            pool = waiters  # More threads would not help this handler.
         if pool is not self.slots:
             self._needs[attempt.definition.path] = pool
             self._used_up_at[pool] = self._loop.time()

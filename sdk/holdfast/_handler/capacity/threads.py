@@ -17,6 +17,7 @@ from queue import SimpleQueue
 from threading import Lock, Thread
 from typing import Any, NoReturn
 
+from holdfast._handler.capacity.permit_waiters import PermitWaiters
 from holdfast._sdk_logger import SdkLogger
 
 STARVATION_WARNING_SECONDS = 3.0
@@ -61,6 +62,8 @@ class WorkerThreads:
 
         reserve ──▶ waiting ──▶ holds a thread ── run ──▶ ended
                        └──────────────┴──── release ───────┘
+
+    A running job may `step_aside` and `come_back`. Its thread does not count meanwhile; see `permit_waiters`.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, name: str, threads_max: int) -> None:
@@ -72,6 +75,7 @@ class WorkerThreads:
         self._threads = 0
         self._jobs: dict[Job, None] = {}  # those that hold a thread, the oldest first
         self._waiting: OrderedDict[Job, Callable[[Job], None]] = OrderedDict()  # with their `on_reserved`
+        self._aside: dict[Job, PermitWaiters] = {}
         self._finished: deque[Callable[[], None]] = deque()
         self._waking = False
         self._lock = Lock()
@@ -107,6 +111,31 @@ class WorkerThreads:
 
     def is_waiting(self, job: Job) -> bool:
         return job in self._waiting
+
+    def is_aside(self, job: Job) -> bool:
+        return job in self._aside
+
+    def step_aside(self, job: Job, waiters: PermitWaiters) -> None:
+        """Free the place of a job whose thread is blocked."""
+        del self._jobs[job]
+        self._aside[job] = waiters
+        waiters.add(job)
+        self._loop.call_soon(self._grant)
+
+    def come_back(self, job: Job, on_back: Callable[[], None]) -> bool:
+        """Call ``on_back`` soon after the job has a place again. Return whether it waits for one."""
+
+        def reserved(_: Job) -> None:
+            self._end_aside(job)
+            self._loop.call_soon(on_back)
+
+        return self.reserve(job, reserved)
+
+    def _end_aside(self, job: Job) -> None:
+        self._aside.pop(job).remove(job)
+        if self._threads > self._threads_max + len(self._aside):
+            self._threads -= 1
+            self._queue.put(None)
 
     def reclaim(self) -> None:
         """Ask the jobs that hold a thread to give it up if they only wait."""
@@ -145,9 +174,12 @@ class WorkerThreads:
         """Run ``work`` in the job's thread, and then ``done`` on the event loop."""
 
         def finish() -> None:
-            del self._jobs[job]
-            self.ended += 1
-            self.held_seconds += self._loop.time() - job.since
+            if job in self._aside:
+                self._end_aside(job)
+            else:
+                del self._jobs[job]
+                self.ended += 1
+                self.held_seconds += self._loop.time() - job.since
             job.has_ended = True
             try:
                 while job.on_end:
@@ -161,7 +193,7 @@ class WorkerThreads:
             work(job)
             self.on_loop(finish)
 
-        if len(self._jobs) > self._threads:
+        if len(self._jobs) + len(self._aside) > self._threads:
             self._threads += 1
             Thread(target=self._serve, name=f"{self._name}-{self._threads}", daemon=True).start()
         self._queue.put(run)

@@ -23,6 +23,7 @@ from typing import Any, TypeVar
 from holdfast._calls.wire import VOID, Decode, decode_invocation_id, decode_none
 from holdfast._handler.attempt.invocation import CURRENT, Invocation
 from holdfast._handler.attempt.newer_fields import checking_fields
+from holdfast._handler.capacity.permit_waiters import PermitWaiters
 from holdfast._handler.capacity.threads import Job, WorkerThreads
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.journal.journal import Journal
@@ -119,6 +120,20 @@ class ThreadRunner:
     @property
     def awaits_thread(self) -> bool:
         return self._job is not None and self._threads.is_waiting(self._job)
+
+    @property
+    def is_aside(self) -> bool:
+        """Whether neither the handler nor a step may continue before `come_back`; see `permit_waiters`."""
+        return self._job is not None and self._threads.is_aside(self._job)
+
+    def step_aside(self, waiters: PermitWaiters) -> None:
+        assert self._job is not None, "the attempt is running"
+        if self._state is _State.BLOCKED:
+            self._threads.step_aside(self._job, waiters)
+
+    def come_back(self, on_back: Callable[[], None]) -> bool:
+        assert self._job is not None, "it is aside"
+        return self._threads.come_back(self._job, on_back)
 
     def future(self, decode: Decode[T]) -> BlockingFuture[T]:
         return BlockingFuture(decode, self)  # type: ignore[abstract]  # see `holdfast.context.Future`

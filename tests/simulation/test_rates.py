@@ -96,3 +96,18 @@ def test_calls_start_although_every_grant_from_another_partition_is_late(play, m
     monkeypatch.setattr(courier, "RESPONSE_TIMEOUT_SECONDS", 10)
     monkeypatch.setattr(processes, "SimulatedCourier", slow_courier)
     assert most_within(play(limit=[SPACED]), 0.9) <= 4
+
+
+def most_passed(times):
+    """Return by how many later calls a call was passed, at most."""
+    return max(sum(later < each for later in times[number:]) for number, each in enumerate(times))
+
+
+@pytest.mark.parametrize("kind", ["fill", "stop", "kill"])
+def test_steps_keep_their_age_when_they_leave_their_worker(play, kind):
+    assert most_passed(play(Disturbance(kind, 2, 14, (0,)), step={"limit": SPACED}, places=2)) <= 2
+
+
+@pytest.mark.parametrize("limit", [SPACED, Limit(1, "api")], ids=["rate", "concurrency"])
+def test_calls_of_all_nodes_keep_their_age_while_no_worker_runs(play, limit):
+    assert most_passed(play(Disturbance("stop", 0, 8, (0,)), limit=[limit])) <= 2

@@ -246,6 +246,7 @@ class LimitState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     held: bytes = b""  # A bit for each index that a hold has, in little-endian order.
     search_ms: int = 0  # The due time of the next search for a deadlock of its holders; 0 if none is planned.
     searches_until_ms: int = 0  # No search is planned after this time.
+    has_returns: bool = False  # Whether a waiter has returned since the queue was empty; see `limits.limit_queue`.
 
     @property
     def limit(self) -> Limit:
@@ -263,6 +264,7 @@ class Waiter(msgspec.Struct, frozen=True, array_like=True, gc=False):
     step: int = 0  # The completion id of the waiting step; 0 for the invocation itself.
     weight: int | None = None  # As in `TakeLimit`.
     hold: HoldRequest | None = None  # As in `TakeLimit`.
+    number: int = 0  # Its sequence number, if it was ever displaced. Otherwise its position has that.
 
 
 class FairShare(msgspec.Struct, frozen=True, array_like=True, gc=False):

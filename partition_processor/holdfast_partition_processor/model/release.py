@@ -191,7 +191,8 @@ KEPT_CANCELLATIONS_FORMAT = 7
 CALLEE_REMEDIES_FORMAT = 7
 """Introduced `Notification.failed_step`, and `CalleeRules`."""
 RESERVED_STARTS_FORMAT = 7
-"""From this format on, a rate's grants are renewed and refunded; see `machine.limits.reservations`."""
+"""From this format on, a rate's grants are renewed and refunded; see `machine.limits.reservations`. Introduced
+`TakeLimit.since_ms`."""
 
 SDK_RULES_BY_FORMAT = {6: 4, 7: 5}
 """The newest rules under which an app may begin a journal, for each format that leaders write; see `Open.rules`."""
@@ -200,6 +201,7 @@ WAITING_CHANGES = (
     "A step whose result can't be recorded returns a placeholder instead of failing.",
     "A paused invocation that was cancelled stays cancelled when it is reset.",
     "A rate counts starts as apps see them: a busy app saves up none, and an absent app uses up none.",
+    "Calls and steps that wait for a limit keep their order while their app is busy or absent.",
     "A remedy tells apart the steps of a called handler, and respects that call's version and cancellation.",
 )
 """What operators are told about the features and fixes that need the newest format, or its rules."""
@@ -215,6 +217,8 @@ def required_format(command: c.Command) -> int:
         case c.RunJobItem(action=action) if action is not None:
             return required_format(action)
         case c.TakeLimit(earlier_round=int()) | c.LimitTaken(grant=Grant()):
+            return RESERVED_STARTS_FORMAT
+        case c.TakeLimit(since_ms=since_ms) if since_ms:
             return RESERVED_STARTS_FORMAT
     return max(COMMAND_FORMATS[type(command)], c.PEER_FORMAT_MIN)
 

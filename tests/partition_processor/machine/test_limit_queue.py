@@ -1,4 +1,4 @@
-"""A waiter can be moved to the head of a limit's queue at any time, even if it has stopped waiting meanwhile."""
+"""A limit's waiters can be promoted, leave and return at any time."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.flow import ALL_STEPS, PRIORITY_RESUMED, Flow, Limit, Use
 from holdfast_partition_processor.model.ids import limit_id, partition_of_id
 from holdfast_partition_processor.model.invocation import Status
+from holdfast_partition_processor.model.release import RESERVED_STARTS_FORMAT, required_format
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType
@@ -81,3 +82,39 @@ def test_promoting_waiters_never_exceeds_the_limit_or_loses_a_call(seed: int) ->
     assert len(started) == CALLS
     assert not [row for tables in world.tables for row in tables.scan(t.INVOCATIONS, b"")], "every call completed"
     assert not list(world.tables[home].scan(t.LIMITS, b"")), "every permit was released"
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_each_turn_of_a_fairness_key_goes_to_its_oldest_waiter(seed: int) -> None:
+    rng, world, home = random.Random(seed), World(), partition_of_id(LIMIT, 2)
+    ids = (each for each in iter(lambda: rng.randbytes(24), None) if partition_of_id(each, 2) != home)
+    waiting: dict[bytes, tuple[str, int]] = {}
+    used = 0
+    for step in range(600):
+        choice = rng.randrange(7) if step < 400 else 0
+        if choice > 2:
+            requester, key, since_ms = (
+                next(ids),
+                rng.choice("aab"),
+                rng.choice((0, 5, rng.randrange(1_001 + world.index))),
+            )
+            world.apply(home, c.TakeLimit(LIMIT, requester, USE, 3, key, since_ms=since_ms))
+            waiting[requester] = key, since_ms or 1_000 + world.index
+        elif choice == 2 and waiting:
+            del waiting[requester := rng.choice(list(waiting))]
+            world.apply(home, c.LeaveLimit(LIMIT, requester))
+        elif used:
+            used -= (released := rng.randint(1, used))
+            world.apply(home, *[c.LeaveLimit(LIMIT)] * released)
+        while world.in_flight[1 - home]:
+            served = world.in_flight[1 - home].pop(0).message.id
+            assert served == min((each for each in waiting if waiting[each][0] == waiting[served][0]), key=waiting.get)
+            del waiting[served]
+            used += 1
+    assert not waiting
+    assert not list(world.tables[home].scan(t.LIMIT_POSITIONS, LIMIT))
+
+
+def test_a_partition_takes_a_returning_waiter_only_in_the_format_that_orders_it() -> None:
+    request = c.TakeLimit(LIMIT, b"", USE, 3, since_ms=1)
+    assert required_format(c.Ingest(0, 1, request)) == RESERVED_STARTS_FORMAT

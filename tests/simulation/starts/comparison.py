@@ -96,16 +96,7 @@ def _age(scenario: Scenario, firsts: dict[Call, float]) -> Iterator[Deviation]:
             late = positions.get(choice.expected, len(choices)) - position
             meanwhile = position + late - bisect_left(choices, choice.expected.at, key=lambda each: each.at)
             allowed = _slack(scenario) + ORDER_SHARE * meanwhile
-            for returned_at in _rejoinings(scenario, choice.expected.at, firsts[choice.expected]):
-                allowed += sum(choice.expected.at < each.seen.at < returned_at <= each.at for each in choices)
             yield Deviation("age", late, allowed, f"{choice.expected} was due at {choice.at:.2f} s")
-
-
-def _rejoinings(scenario: Scenario, since: float, until: float) -> list[float]:
-    """Return when a call that waited so long had to rejoin its limit's queue for lack of workers."""
-    absences = (each for each in scenario.disturbances if each.kind != "fill" and not scenario.places_at(each.at))
-    returns = [each.until for each in absences if since < each.until <= until]
-    return returns if scenario.rules.limit or scenario.rules.rate else []
 
 
 def _home(scenario: Scenario, call: Call) -> int | None:

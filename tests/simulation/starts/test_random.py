@@ -24,3 +24,8 @@ def test_a_fresh_seed(seed, repetition):
 @pytest.mark.parametrize("number", [161, 303])
 def test_promoted_calls_neither_pile_up_nor_lose_their_age_while_workers_are_full(number):
     assert not violations(draw(number))
+
+
+@pytest.mark.long
+def test_calls_keep_their_age_through_several_absences_of_all_workers():
+    assert not violations(draw(139))

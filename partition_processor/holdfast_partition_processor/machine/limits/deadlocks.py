@@ -23,7 +23,8 @@ from holdfast_partition_processor.machine.invocation import lifecycle
 from holdfast_partition_processor.machine.invocation.queries import callee_of
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.journal.validation import RULES, attached_id
-from holdfast_partition_processor.machine.limits import holders, holds, permits
+from holdfast_partition_processor.machine.limits import holders, holds
+from holdfast_partition_processor.machine.limits.limit_queue import waiter_key
 from holdfast_partition_processor.machine.objects import locks
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
@@ -118,7 +119,7 @@ def _awaited(context: ApplyContext, node: Node, update: InvocationUpdate | None)
         case NodeKind.HOLDER:
             return _awaited_by_hold(context, node)
         case NodeKind.LIMIT:
-            position = context.storage.get(t.LIMIT_POSITIONS, node.id, permits.waiter_key(node.waiter, node.number))
+            position = context.storage.get(t.LIMIT_POSITIONS, node.id, waiter_key(node.waiter, node.number))
             return [] if position is None else _holders(context, node.id)
         case NodeKind.GATHERING:
             row = context.storage.get(t.GATHERINGS, b"", node.id)

@@ -1,4 +1,4 @@
-"""Grants and releases the permits of limits, and orders their waiters.
+"""Grants and releases the permits of limits. `limit_queue` orders their waiters.
 
 A *permit* is the right to run under a concurrency or rate limit. An invocation's *flow* holds its limits (``uses``),
 its priority, and its *fairness key*, such as a tenant's name.
@@ -13,32 +13,22 @@ exceeded. Permits are released by messages that arrive exactly once::
 
 If both are the same partition, no further log entry is needed. An invocation that ended or was paused while
 `LimitTaken` was in flight releases the permit on arrival.
-
-The queue is ordered by priority and then by round; each round serves one waiter of each fairness key. A key without
-waiters joins the next round, so it waits for one or two calls of each other key, not for their whole backlog::
-
-    tenant a  | round 7 | round 8 | round 9 | ... 100,000 more
-    tenant b            | round 8 |
 """
 
 from __future__ import annotations
 
-from hashlib import blake2b
-
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.limits import holders, rate, reservations
+from holdfast_partition_processor.machine.limits import holders, limit_queue, rate, reservations
+from holdfast_partition_processor.machine.limits.limit_queue import NO_ROUNDS, priority_of, waiter_key, with_round
 from holdfast_partition_processor.machine.limits.rules import record_step_declaration, with_current_rule
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import LimitServed
 from holdfast_partition_processor.model.flow import (
     PAUSE_MS_MAX,
-    PRIORITY_FIRST,
-    PRIORITY_LAST,
     PRIORITY_RESUMED,
-    FairShare,
     Flow,
     Grant,
     Limit,
@@ -62,9 +52,6 @@ SERVED_PER_PASS_MAX = 32
 """Maximum number of waiters served in one pass, so that a long queue does not block the partition."""
 SERVED_PER_ENTRY_MAX = 2 * SERVED_PER_PASS_MAX
 """The waiters of a removed limit, as of a resumed service, return their permits at once, which causes another pass."""
-_ROUND_MAX = 2**62
-"""A log may hold any round, and later ones must still fit a position."""
-_NO_ROUNDS = (0,) * (PRIORITY_LAST + 1)
 
 
 # ------------------------------------------------------------ in the invocation's partition
@@ -82,8 +69,10 @@ def acquire_all(context: ApplyContext, row: Invocation, held: int, *, counts: bo
     # Attempts that found the app down don't count, or an outage would put a whole backlog ahead of all priorities.
     has_started = row.has_reached_app if context.format >= UNREACHED_APP_FORMAT else row.has_started
     priority = PRIORITY_RESUMED if has_started else flow.priority
+    returns = row.unreached or (row.reservation is not None and row.reservation.ready_ms)
+    since_ms = row.due_since_ms if returns and not has_started and context.format >= RESERVED_STARTS_FORMAT else 0
     for use in flow.uses[held:]:
-        request = c.TakeLimit(limit_id(use.name), row.id, use, priority, flow.key, counts)
+        request = c.TakeLimit(limit_id(use.name), row.id, use, priority, flow.key, counts, since_ms=since_ms)
         if (reservation := row.reservation) is not None:
             earlier = reservation.priority_at(request.id, priority)
             request = replace(
@@ -206,7 +195,7 @@ def grant_for(context: ApplyContext, request: c.TakeLimit) -> Grant | None:
     state = context.storage.get(t.LIMITS, b"", request.id)
     if state is None or not _reserves(context, state, request):
         return None
-    priority = _priority_of(request)
+    priority = priority_of(request)
     return Grant(request.id, context.now_ms, rate.slot_of(state, 1), priority, state.rounds[priority])
 
 
@@ -286,10 +275,10 @@ def apply_leave_limit(context: ApplyContext, command: c.LeaveLimit) -> None:
         position = context.storage.get(t.LIMIT_POSITIONS, command.id, waiter_key(command.requester, command.step))
         if position is None:
             return  # The permit has been granted meanwhile, and will be released on arrival.
-        waiter = context.storage.get(t.LIMIT_QUEUE, command.id, position)
-        assert waiter is not None, "every position refers to a row of the queue"
-        _dequeue(context, command.id, position, waiter)
-        state = replace(state, waiting=state.waiting - 1)
+        limit_queue.remove(context, command.id, position, limit_queue.waiter_at(context, command.id, position))
+        state = limit_queue.after_removals(state, 1)
+        if state.has_returns:
+            limit_queue.sort_front(context, command.id, priority=position[0])
     else:
         state = replace(state, used=max(0, state.used - 1))
     _store(context, command.id, state)
@@ -396,9 +385,10 @@ def _serve(context: ApplyContext, limit: bytes, state: LimitState) -> None:
         available = 1  # A resumed invocation may be first in the queue, and does not count toward the rate.
     due_ms = served = 0
     lacks_index = False  # The first waiter is a hold that has to wait for a release.
-    rounds = list(state.rounds or _NO_ROUNDS)
+    rounds = list(state.rounds or NO_ROUNDS)
     waiters = context.storage.scan(t.LIMIT_QUEUE, limit, limit=available) if state.waiting and available > 0 else ()
-    for position, waiter in list(waiters):
+    for position, scanned in list(waiters):
+        waiter = limit_queue.give_turn_to_oldest(context, limit, position) if state.has_returns else scanned
         index = None if waiter.hold is None else holders.free_index(state, waiter.hold)
         if lacks_index := waiter.hold is not None and index is None:
             break
@@ -410,7 +400,7 @@ def _serve(context: ApplyContext, limit: bytes, state: LimitState) -> None:
             state = replace(state, starts=starts, paced_us=paced_us)
         served += 1
         rounds[position[0]] = int.from_bytes(position[1:9], "big")
-        _dequeue(context, limit, position, waiter)
+        limit_queue.remove(context, limit, position, waiter)
         if index is not None:
             state = holders.grant(context, limit, state, Holder(waiter.id, waiter.step, context.now_ms), index)
         elif _reserves(context, state, waiter):
@@ -420,7 +410,7 @@ def _serve(context: ApplyContext, limit: bytes, state: LimitState) -> None:
             context.send(c.LimitTaken(waiter.id, limit, waiter.step, waiter.weight, rate.slot_of(state, waiter.weight)))
     if served:
         context.served[limit] = served_before + served
-        state = replace(state, used=state.used + served, waiting=state.waiting - served, rounds=tuple(rounds))
+        state = replace(limit_queue.after_removals(state, served), used=state.used + served, rounds=tuple(rounds))
         if state.waiting:
             context.actions.append(LimitServed(limit, served))
     if not state.used and not state.waiting:
@@ -439,10 +429,6 @@ def _serve(context: ApplyContext, limit: bytes, state: LimitState) -> None:
         context.set_timer(due_ms, t.timer(TimerKind.LIMIT, limit))
         state = replace(state, wake_ms=due_ms)
     context.storage.put(t.LIMITS, b"", limit, state)
-
-
-def waiter_key(requester: bytes, step: int) -> bytes:
-    return requester + step.to_bytes(8, "big") if 0 < step < 1 << 64 else requester
 
 
 def _has_free_permit(state: LimitState, limit: Limit) -> bool:
@@ -465,54 +451,12 @@ def _with_permit_granted(context: ApplyContext, state: LimitState, request: c.Ta
     if request.counts and limit.rate and limit.has_rate:
         starts, paced_us = rate.started(state, limit, context.now_ms, request.weight)
         if _reserves(context, state, request):  # It gets a round of its own, to which it can return.
-            priority = _priority_of(request)
-            state = _with_round(state, priority, (state.rounds or _NO_ROUNDS)[priority] + 1)
+            priority = priority_of(request)
+            state = with_round(state, priority, (state.rounds or NO_ROUNDS)[priority] + 1)
         return replace(state, used=state.used + 1, starts=starts, paced_us=paced_us)
     return replace(state, used=state.used + 1)
 
 
-def _priority_of(request: c.TakeLimit) -> int:
-    if request.priority == PRIORITY_RESUMED:
-        return PRIORITY_RESUMED
-    return min(max(request.priority, PRIORITY_FIRST), PRIORITY_LAST)
-
-
-def _with_round(state: LimitState, priority: int, served: int) -> LimitState:
-    rounds = state.rounds or _NO_ROUNDS
-    return replace(state, rounds=(*rounds[:priority], served, *rounds[priority + 1 :]))
-
-
 def _enqueue(context: ApplyContext, state: LimitState, request: c.TakeLimit) -> LimitState:
-    """Add a request to the queue, in the next round of its fairness key or in its earlier one. Return the new row."""
-    limit = request.id
-    priority = _priority_of(request)
-    key = bytes((priority,)) + blake2b(request.key.encode(), digest_size=16).digest()
-    share = context.storage.get(t.LIMIT_FAIR_SHARES, limit, key) or FairShare(waiting=0, last=0)
-    served = (state.rounds or _NO_ROUNDS)[priority]
-    round_ = max(served, share.last) + 1
-    if request.earlier_round is not None:
-        earlier = min(max(request.earlier_round, 0), _ROUND_MAX) or served
-        # Keys that were served one after another take turns now. A single key keeps its order across partitions.
-        round_ = min(earlier, round_) if state.waiting > share.waiting else earlier
-        state = _with_round(state, priority, min(served, round_))
-    context.storage.put(t.LIMIT_FAIR_SHARES, limit, key, FairShare(share.waiting + 1, max(share.last, round_)))
-    number = state.last + 1
-    position = bytes((priority,)) + round_.to_bytes(8, "big") + number.to_bytes(8, "big")
-    waiter = Waiter(request.requester, context.now_ms, key, request.counts, request.step, request.weight, request.hold)
-    context.storage.put(t.LIMIT_QUEUE, limit, position, waiter)
-    context.storage.put(t.LIMIT_POSITIONS, limit, waiter_key(request.requester, request.step), position)
-    if state.held:
-        state = holders.plan_searches(context, limit, state)
-    return replace(state, waiting=state.waiting + 1, last=number)
-
-
-def _dequeue(context: ApplyContext, limit: bytes, position: bytes, waiter: Waiter) -> None:
-    """Remove a waiter from the queue and its indexes."""
-    share = context.storage.get(t.LIMIT_FAIR_SHARES, limit, waiter.key)
-    assert share is not None, "every waiter is counted under its fairness key"
-    if share.waiting == 1:
-        context.storage.delete(t.LIMIT_FAIR_SHARES, limit, waiter.key)
-    else:
-        context.storage.put(t.LIMIT_FAIR_SHARES, limit, waiter.key, replace(share, waiting=share.waiting - 1))
-    context.storage.delete(t.LIMIT_QUEUE, limit, position)
-    context.storage.delete(t.LIMIT_POSITIONS, limit, waiter_key(waiter.id, waiter.step))
+    state = limit_queue.add(context, state, request)
+    return holders.plan_searches(context, request.id, state) if state.held else state

@@ -8,7 +8,7 @@
     the step's result ──────────▶ ─────────────── LeaveLimit ───▶ used - 1, and the next waiter is served
 
 When the attempt ends, `InvocationUpdate.save` releases the permits of its steps, unless they are detached. The next
-attempt requests them again.
+attempt requests them again, and those requests keep their age.
 
 A step with a weight counts as that much against the limit's rate, and sends a StepSettlement before its permit is
 released. Without one, as after a crash, the weight stays counted.
@@ -89,7 +89,10 @@ def apply_step_limit(context: ApplyContext, update: InvocationUpdate, message: e
         if len(update.steps) >= STEP_PERMITS_MAX:
             raise InvalidFrame(f"StepLimit: {STEP_PERMITS_MAX} steps of this attempt have room or wait for it already")
         position = queue_position(context, own or Flow())
-        request = c.TakeLimit(limit_id(use.name), update.id, use, *position, step=number, weight=weight)
+        since_ms = update.row.due_since_ms if _asks_again(context, update, number) else 0
+        request = c.TakeLimit(
+            limit_id(use.name), update.id, use, *position, step=number, weight=weight, since_ms=since_ms
+        )
         if permits.acquire(context, request):
             grant = permits.grant_for(context, request)
             slot_ms = permits.granted_slot(context, request) if grant is None else grant.slot_ms
@@ -101,6 +104,13 @@ def apply_step_limit(context: ApplyContext, update: InvocationUpdate, message: e
         context.actions.append(
             StepAdmitted(update.id, update.row.attempt, number, _valid_ms(context, existing, granted_ms))
         )
+
+
+def _asks_again(context: ApplyContext, update: InvocationUpdate, number: int) -> bool:
+    """Return whether a replay makes the request, for a step that was recorded earlier and has not failed."""
+    row = update.row
+    is_replayed = update.commands == row.commands and not row.steps and context.format >= RESERVED_STARTS_FORMAT
+    return is_replayed and all(each.step != number for each in row.failed_steps)
 
 
 def _valid_ms(context: ApplyContext, permit: StepPermit | None, granted_ms: int) -> int:

@@ -3,13 +3,14 @@
 * ``quick`` is `make test`: five minutes on two cores, with no program but Python and make.
 * ``lint`` is in `make lint`: the checks of style and types that take long, or need another program.
 * ``slow`` is `make test-slow`: the folders below, and the tests that are marked ``slow`` or ``needs``.
-* ``long`` is `make test-long`: the tests that are marked ``long``.
+* ``long`` is `make test-long`: the tests that are marked ``long``, and the cases that ``sampled`` leaves out.
 
 ``--tier NAME`` runs one tier, and ``--part NAME`` one of its parts, which takes about ten minutes on two cores.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -109,7 +110,20 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     return (collection_path.match("test_*.py") and _is_in_other_part(collection_path, config)) or None
 
 
+def _mark_unsampled_as_long(items: list[pytest.Item]) -> None:
+    """Count from the last case, because lists of releases end with the previous one."""
+    seen = Counter[str]()
+    for item in reversed(items):
+        if (mark := item.get_closest_marker("sampled")) is not None and tier_of(item) == "slow":
+            function = item.nodeid.partition("[")[0]
+            if seen[function] % mark.args[0]:
+                item.add_marker(pytest.mark.long)
+            seen[function] += 1
+
+
+@pytest.hookimpl(tryfirst=True)  # Before -m and -k select.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    _mark_unsampled_as_long(items)
     if tier := config.getoption("tier"):
         selected = {item for item in items if tier_of(item) == tier and not _is_in_other_part(item.path, config)}
         config.hook.pytest_deselected(items=[item for item in items if item not in selected])

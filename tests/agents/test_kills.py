@@ -57,6 +57,7 @@ class Reader:
 @pytest.mark.slow(40)
 @pytest.mark.parametrize("victims", ["app and node", "node"])
 @pytest.mark.parametrize("framework", FRAMEWORKS)
+@pytest.mark.sampled(2)
 async def test_nothing_that_has_finished_runs_again(framework, victims, tmp_path):
     script, ledger = Trip(), tmp_path / "ledger"
     ledger.touch()

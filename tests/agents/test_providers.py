@@ -103,6 +103,7 @@ def graph_of(node, retry=ONCE):
 
 @each_pair
 @pytest.mark.parametrize("characters", [0, pytest.param(60, marks=pytest.mark.long)])  # of the next event
+@pytest.mark.sampled(3)
 async def test_a_stream_that_ends_after_any_event_changes_nothing(framework, api, characters):
     with providing(api, paying) as provider:
         cashier, lengths = Cashier(framework, model_of(framework, provider)), []

@@ -52,6 +52,7 @@ async def test_values_effects_and_requests_are_those_of_the_agent_without_the_ad
 
 @pytest.mark.slow(20)
 @pytest.mark.parametrize("release", [FOURTH, FIFTH])
+@pytest.mark.sampled(2)
 async def test_the_runs_that_an_earlier_release_began_replay(tmp_path, release):
     environment = os.environ | OFFLINE | {"PYTHONPATH": os.pathsep.join(code_of(release, tmp_path))}
     command = [sys.executable, "-m", "tests.agents.differential.typed_runs"]

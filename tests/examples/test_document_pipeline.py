@@ -9,7 +9,6 @@ from benchmarks.documents import run
 from examples.documents import app, model, steps
 from holdfast import RetryableError, TerminalError
 from holdfast.testing import Engine
-from tests.durations import short_and_long
 
 
 @pytest.fixture(params=["folder", "bucket"])
@@ -62,7 +61,8 @@ async def test_a_run_opens_a_bounded_number_of_documents_and_cleans_up_when_it_i
 
 @pytest.mark.slow(20)
 @pytest.mark.timeout(900)
-@short_and_long("size", (12, 3), (200, 9))
+@pytest.mark.parametrize("size", [(200, 9)])
+@pytest.mark.long
 def test_kills_of_app_and_node_change_no_output_and_repeat_only_running_requests(size, tmp_path):
     megabytes, kills = size
     calm, killed = (run(tmp_path / str(count), megabytes, nodes=1, kills=count) for count in (0, kills))

@@ -12,7 +12,6 @@ import pytest
 
 from holdfast import Client
 from holdfast.testing import Engine
-from tests.durations import short_and_long
 from tests.programs.engine_run import EngineOperator, attempt
 from tests.programs.interpreter import LAYERS, SERVICES, Program, layers
 from tests.programs.model import GeneratorWithVariables, World
@@ -71,7 +70,8 @@ async def test_the_engine_agrees_with_the_model(replay: str) -> None:
 
 
 @pytest.mark.slow
-@short_and_long("count", 20, 200)
+@pytest.mark.parametrize("count", [200])
+@pytest.mark.long
 async def test_a_node_agrees_with_the_engine_and_the_model(tmp_path: Path, replay: str, count: int) -> None:
     programs, results, counts = draw(count)
     with create(tmp_path) as site:

@@ -14,5 +14,6 @@ SEEDS = 3
 
 @pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + SEEDS))
 @pytest.mark.slow
+@pytest.mark.sampled(3)
 async def test_results_and_final_state_match_the_model(seed: int) -> None:
     await run_seed(seed)

@@ -47,7 +47,7 @@ def outcomes(project: Path, *options: str) -> dict[str, str]:
     plugins = ["-p", "tests.tiers", "-p", "tests.tools"]
     command = [sys.executable, "-m", "pytest", "-v", "--import-mode=importlib", *plugins, *options]
     done = subprocess.run(command, cwd=project, env=environment, capture_output=True, text=True, timeout=100)
-    found = re.findall(r"^tests/(\w+)/test_it.py::test_(\w+) ([A-Z]+)", done.stdout, re.MULTILINE)
+    found = re.findall(r"^tests/(\w+)/test_it.py::test_(\S+) ([A-Z]+)", done.stdout, re.MULTILINE)
     return {f"{folder} {name}": outcome for folder, name, outcome in found}
 
 
@@ -70,6 +70,17 @@ def test_the_tiers_partition_the_tests(tmp_path: Path) -> None:
     assert outcomes(tmp_path, "--tier", "slow", "--part", "mistyped") == {}
     assert (slow["ui_like present"], slow["ui_like missing"]) == ("PASSED", "SKIPPED")
     assert slow["ui_like not_in_ci"] == "ERROR"
+
+
+@pytest.mark.slow
+def test_the_long_tier_has_the_cases_that_a_sample_leaves_out(tmp_path: Path) -> None:
+    (tmp_path / "pytest.ini").touch()
+    (tmp_path / "tests" / "ui").mkdir(parents=True)
+    (tmp_path / "tests" / "ui" / "test_it.py").write_text(
+        "import pytest\n@pytest.mark.sampled(3)\n@pytest.mark.parametrize('n', range(5))\ndef test_case(n): ..."
+    )
+    assert list(outcomes(tmp_path, "--tier", "slow")) == ["ui case[1]", "ui case[4]"]
+    assert list(outcomes(tmp_path, "--tier", "long")) == ["ui case[0]", "ui case[2]", "ui case[3]"]
 
 
 def test_the_slow_folders_exist() -> None:

@@ -24,6 +24,7 @@ def output(*arguments: str, hash_seed: str) -> bytes:
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("form", [(), ("--json",)])
+@pytest.mark.sampled(2)
 def test_a_seed_prints_the_same_under_any_hash_seed(form: tuple[str, ...]) -> None:
     arguments = ("--seed", "7", "--runs", "2", "--steps", "100", *form)
     first, second = output(*arguments, hash_seed="1"), output(*arguments, hash_seed="2")

@@ -97,6 +97,7 @@ def test_a_pause_of_the_node_does_not_count_towards_the_timeouts_of_an_attempt(r
 
 
 @pytest.mark.slow(35)
+@pytest.mark.long
 def test_a_half_open_connection_is_detected_and_its_attempts_are_retried(running: Site, app) -> None:
     """No data, FIN or RST arrives. The session's keepalive detects that after 30 s, before the attempt times out."""
     running.start_endpoint("tests.app")

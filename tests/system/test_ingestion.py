@@ -88,6 +88,7 @@ class Producer:
 
 
 @pytest.mark.slow(20)
+@pytest.mark.long
 def test_each_record_counts_once_while_nodes_are_killed(tmp_path: Path) -> None:
     with serving("tests.app", tmp_path) as (cluster, _):
         producer = Producer(cluster.grpc)

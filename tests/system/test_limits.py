@@ -59,6 +59,7 @@ def peak_concurrency(effects: Path, kind: str) -> int:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_limits_hold_while_leaders_die(tmp_path: Path) -> None:
     effects = tmp_path / "effects"
     with serving("tests.app", tmp_path, EFFECTS=str(effects)) as (cluster, _):

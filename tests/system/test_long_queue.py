@@ -19,6 +19,7 @@ LONG = [pytest.mark.long, pytest.mark.timeout(3_600)]
         pytest.param(100_000, 3, 4, False, marks=LONG),
     ],
 )
+@pytest.mark.sampled(2)
 def test_each_job_of_a_long_queue_runs_once(tmp_path, jobs, nodes, partitions, workers_stay):
     with LongQueue(tmp_path, jobs=jobs, nodes=nodes, partitions=partitions) as queue:
         queue.fill(workers_stay=workers_stay)

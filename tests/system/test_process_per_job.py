@@ -143,6 +143,7 @@ def test_the_recipe_for_django(run_tasks, tmp_path):
 
 
 @pytest.mark.slow(30)
+@pytest.mark.long
 def test_a_task_that_has_timed_out_is_retried_after_its_process(run_tasks, variables, tmp_path):
     variables["HOLDFAST_REPLACE_HUNG_AFTER"] = "6s"  # A retry that did not wait would begin within this time.
     retry = "import holdfast\nTASKS['default']['OPTIONS']['RETRY'] = holdfast.RetryPolicy(0.001, max_attempts=2)"

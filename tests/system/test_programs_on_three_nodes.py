@@ -19,7 +19,6 @@ import pytest
 from examples.demo.cluster import Cluster
 from examples.demo.processes import Process, app_process, free_ports, register
 from holdfast import Client, TerminalError
-from tests.durations import short_and_long
 from tests.programs.interpreter import layers
 from tests.programs.model import ProgramGenerator, World
 
@@ -30,8 +29,9 @@ PROGRAMS_PER_KILL = 25
 SECONDS_MAX = 80.0
 
 
-@short_and_long("kills", 2, 4)
+@pytest.mark.parametrize("kills", [4])
 @pytest.mark.parametrize("replay", [False, True], ids=["live", "replayed"])
+@pytest.mark.long
 async def test_programs_match_the_model_while_processes_are_killed(
     tmp_path: Path, replay: bool, kills: int, seed: int
 ) -> None:

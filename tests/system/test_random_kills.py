@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from examples.podcast.outside import Ledger
-from tests.durations import short_and_long
 from tests.system.cluster.clients import Clients
 from tests.system.cluster.history import Kind
 from tests.system.site import Site
@@ -23,7 +22,8 @@ APP_KILLED_EVERY = 4
 
 @pytest.mark.slow(15)
 @pytest.mark.timeout(900)
-@short_and_long("kills", 7, KILLS)
+@pytest.mark.parametrize("kills", [KILLS])
+@pytest.mark.long
 def test_nothing_is_lost_or_duplicated_when_processes_are_killed(
     running: Site, tmp_path: Path, kills: int, seed: int
 ) -> None:

@@ -22,6 +22,7 @@ RUNS = "SELECT idempotency_key, completion_result FROM sys_invocation WHERE invo
 
 
 @pytest.mark.slow(20)
+@pytest.mark.long
 def test_each_due_time_has_one_run_while_leaders_are_killed(tmp_path: Path) -> None:
     with serving("tests.app", tmp_path) as (cluster, _), grpc.insecure_channel(cluster.grpc[0]) as channel:
         admin = admin_pb2_grpc.AdminStub(channel)

@@ -121,6 +121,7 @@ IDENTITIES: list[tuple[str, dict[str, object], list[str]]] = [
 
 
 @pytest.mark.parametrize(("fields", "words"), [row[1:] for row in IDENTITIES], ids=[row[0] for row in IDENTITIES])
+@pytest.mark.sampled(2)
 def test_data_with_another_identity_is_refused_and_not_changed(
     site: Site, fields: dict[str, object], words: list[str]
 ) -> None:
@@ -140,6 +141,7 @@ def test_data_with_another_identity_is_refused_and_not_changed(
 
 
 @pytest.mark.parametrize("setting", ["nodes", "join"])
+@pytest.mark.sampled(2)
 def test_a_node_that_founded_its_own_cluster_refuses_to_join_another(site: Site, setting: str) -> None:
     """It would lead partitions that lack the other cluster's data, and that cluster's nodes would stop theirs."""
     site.start_node()

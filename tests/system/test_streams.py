@@ -32,6 +32,7 @@ async def read(address: str, name: str, sent: set[str]) -> list[int]:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_readers_miss_nothing_while_leaders_are_killed(tmp_path: Path) -> None:
     rng, sent = Random(7), set[str]()
     with serving("tests.app", tmp_path) as (cluster, _):

@@ -101,6 +101,7 @@ def test_the_header_of_the_pages_does_not_help_another_origin(site: Tenants) -> 
 
 
 @pytest.mark.parametrize("token", ["operator-limited", "status-only-limited"])
+@pytest.mark.sampled(2)
 def test_every_page_works_and_shows_only_what_the_token_may_see(site: Tenants, page: Any, token: str) -> None:
     root = f"http://127.0.0.1:{site.node.admin}/ui/"
     sign_in(page, root, site.tokens[token])

@@ -40,6 +40,7 @@ def unnamed_controls(page):
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.long
 def test_every_page_fits_a_phone_and_tab_reaches_its_named_controls(shop, page):
     order = shop.json("sql", "SELECT id FROM sys_invocation WHERE target = 'checkout/place' LIMIT 1")["rows"][0]["id"]
     wait_for_status(shop, send(shop, "desk/echo", 1), "completed")

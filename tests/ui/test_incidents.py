@@ -53,6 +53,7 @@ def advance(node):
 
 
 @pytest.mark.parametrize("chains", [3, 101], ids=["directly", "by a job"])
+@pytest.mark.sampled(2)
 def test_a_runaway_outlives_a_kill_and_is_then_ended(node, page, chains):
     for _ in range(chains):
         send(node, "crawl/visit")

@@ -39,6 +39,7 @@ def answer(trials: list[Trial]) -> Trial:
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))])
 @pytest.mark.parametrize("spread", SPREADS)
 @pytest.mark.parametrize(("connections", "seconds"), POOLS)
+@pytest.mark.sampled(5)
 def test_the_answer_is_within_15_percent_of_the_capacity(connections: int, seconds: float, spread: str, seed: int):
     """The p99 is so generous that only falling behind limits the rate."""
     pool = Pool(connections, seconds, spread, seed=seed)

@@ -235,6 +235,7 @@ def test_a_new_file_in_a_new_folder_belongs_to_the_app(dev: Dev) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
+@pytest.mark.sampled(3)
 def test_invocations_survive_a_restart_of_the_command(dev: Dev, how: signal.Signals) -> None:
     later = dev.node.done("send", "shop/say", "--delay", "1s")
     dev.process.end(how)
@@ -280,6 +281,7 @@ def test_ephemeral_data_is_deleted_on_exit(app: Path, start: Callable[..., Dev])
         ("from holdfast import serve\nserve([])\n", "there is nothing to serve"),
     ],
 )
+@pytest.mark.sampled(2)
 def test_an_app_that_does_not_serve_is_explained(
     app: Path, start: Callable[..., Dev], text: str, expected: str
 ) -> None:

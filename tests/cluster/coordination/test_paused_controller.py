@@ -62,6 +62,7 @@ def outcome(voter: Process) -> dict[str, object]:
 
 
 @pytest.mark.slow(20)
+@pytest.mark.long
 def test_a_paused_leader_loses_no_acknowledged_change(voters: list[Process]) -> None:
     since = 0.0
     for _ in range(PAUSES):

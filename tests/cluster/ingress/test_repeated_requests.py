@@ -36,6 +36,7 @@ async def knock(ctx: ObjectContext, name: str) -> str:
 
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.slow
+@pytest.mark.sampled(2)
 async def test_requests_to_an_object_run_in_the_order_in_which_they_arrive(tmp_path: Path, nodes: int) -> None:
     queue, ran, dice = VirtualObject("queue"), defaultdict(list), Random(1)
 

@@ -120,6 +120,7 @@ class Listing(_Query):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_large_offset_gives_the_same_rows_as_a_full_sort():
     drawn = random.Random(7)
     for partitions, moments in (1, 9_000), (3, 50), (4, 9_000), (4, 3), (24, 900):

@@ -75,6 +75,7 @@ class Shop:
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("outage", OUTAGES)
+@pytest.mark.sampled(3)
 def test_an_outage_is_announced_once_and_resolved_only_when_it_is_over(outage: str, seed: int, tmp_path: Path) -> None:
     async def scenario(rig: WatchedRig) -> None:
         def words() -> list[str]:

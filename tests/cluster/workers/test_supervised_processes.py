@@ -65,6 +65,7 @@ def call(real, key, handler, body=None):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_release_without_its_secret_is_alive_and_not_ready_until_it_succeeds(real, key, start, tmp_path, monkeypatch):
     start()
     monkeypatch.setenv("HOLDFAST_HEALTH_FILE", str(tmp_path / "new"))
@@ -158,6 +159,7 @@ def test_the_program_of_a_step_does_not_outlive_the_shutdown_deadline(real, key,
 
 
 @pytest.mark.slow(20)
+@pytest.mark.long
 def test_a_hung_process_is_killed_after_the_shutdown_deadline(real, key, start):
     supervisor = start(HOLDFAST_PROCESSES="1", DEADLINE="0.1")
     (hung,) = pids(real, key)

@@ -41,6 +41,7 @@ async def test_a_new_leader_empties_the_outbox_without_new_work(tmp_path: Path, 
 
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.slow
+@pytest.mark.sampled(4)
 async def test_partitions_killed_at_random_points_recover_and_finish_all_invocations(seed: int, tmp_path: Path) -> None:
     world = World(tmp_path, seed)
     world.start()
@@ -87,6 +88,7 @@ async def run_process(directory: Path, seed: int, mode: str, seconds: float) -> 
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_a_process_that_is_killed_again_and_again_loses_nothing_it_acknowledged(tmp_path: Path) -> None:
     rng = random.Random(20)
     accepted: set[str] = set()

@@ -96,6 +96,7 @@ def compare(
 
 @pytest.mark.parametrize("seed", range(12))
 @pytest.mark.slow
+@pytest.mark.sampled(3)
 async def test_random_changes_write_backs_and_reopens_match_the_reference(seed: int, tmp_path: Path) -> None:
     rng = random.Random(seed)
     groups, subs = names(rng), names(rng)

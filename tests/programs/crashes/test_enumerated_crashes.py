@@ -38,6 +38,7 @@ def test_an_undisturbed_program_has_its_effects_and_repeats_its_boundaries(name)
 @pytest.mark.slow
 @short_and_long("stride", STRIDE, 1)
 @pytest.mark.parametrize("name", PROGRAMS)
+@pytest.mark.sampled(2)
 def test_no_crash_leaves_a_program_half_done(name, stride):
     assert list(faults(list(crashes_of(name))[::stride])) == []
 
@@ -132,6 +133,7 @@ def overdue_calls_always_continue(monkeypatch):
         (overdue_calls_always_continue, "two_steps", "node", "expires", "began too late"),
     ],
 )
+@pytest.mark.long
 def test_the_enumeration_finds_a_planted_bug(monkeypatch, plant_bug, name, lost, sequel, fault):
     def find():
         return faults(each for each in crashes_of(name) if (each.lost, each.sequel) == (lost, sequel) and each.lingers)

@@ -127,6 +127,7 @@ def test_sync_client_can_ingest(sync_client: SyncClient, unique: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_records_count_once_across_node_crashes(tmp_path_factory: pytest.TempPathFactory) -> None:
     with create(tmp_path_factory.mktemp("producer")) as site:
         await asyncio.to_thread(site.start_node)

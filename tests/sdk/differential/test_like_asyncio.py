@@ -52,6 +52,7 @@ def run_module(environment: dict[str, str], name: str, *arguments: object) -> st
         ("receive sequence", "signal 0"),
     ],
 )
+@pytest.mark.long
 def test_the_comparison_finds_the_faults_of_format_3(previous_release, kinds: str, fault: str | None):
     """It swallowed a cancellation in gather, wrapped it in a group's error, and lost signals after a timeout."""
     *found, _ = run_module(previous_release, "worlds", 0, 12, *kinds.split()).splitlines()

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 
 from holdfast import Client, Handler
-from tests.durations import short_and_long
 from tests.sdk.differential import app
 from tests.sdk.differential.programs import Case, draw_untimed_case
 from tests.sdk.differential.worlds import run_on_asyncio, run_on_holdfast
@@ -42,7 +41,8 @@ def test_asyncio_and_the_engine_agree(replay: str) -> None:
 
 
 @pytest.mark.slow
-@short_and_long("count", 20, 200)
+@pytest.mark.parametrize("count", [200])
+@pytest.mark.long
 def test_asyncio_the_engine_and_a_node_agree(tmp_path: Path, replay: str, count: int) -> None:
     cases = [draw_untimed_case(seed) for seed in range(count)]
     in_engine = asyncio.run(run_on_holdfast(cases, replay))

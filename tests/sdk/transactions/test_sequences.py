@@ -140,6 +140,7 @@ async def one_connection(shop):
 
 @pytest.mark.filterwarnings("ignore:Session's state has been changed")
 @pytest.mark.parametrize("shop", [*ON_SQLITE, "sqlite connection", *ON_POSTGRES], indirect=True)
+@pytest.mark.sampled(2)
 async def test_a_step_agrees_with_the_plain_library(shop, length):
     player, operations = player_and_operations(shop.library)
 

@@ -13,6 +13,7 @@ from tests.sdk.values.places import PLACES, arrivals
 @pytest.mark.timeout(1_200)
 @pytest.mark.parametrize("library", LIBRARIES)
 @short_and_long("count", 12, 150)
+@pytest.mark.sampled(3)
 async def test_the_public_models_of_a_library_arrive_equal(library, count, seed):
     draw, models = random.Random(seed), models_of(library)
     chosen = draw.sample(models, min(count, len(models)))

@@ -9,7 +9,6 @@ import pytest
 
 from examples.demo.cluster import serving
 from holdfast_cluster.core.backup.log_reader import format_time
-from tests.durations import short_and_long
 from tests.system.backup.books import holdfast, now_ms, poll, restore_and_audit, stall, transfers, wait_for_more
 from tests.waiting import eventually
 
@@ -61,7 +60,8 @@ def inject_faults(cluster, share, accepted, rng):
 
 @pytest.mark.slow(40)
 @pytest.mark.timeout(1_800)
-@short_and_long("restores", 1, 30)
+@pytest.mark.parametrize("restores", [30])
+@pytest.mark.long
 def test_restores_to_random_times_lose_and_double_nothing(restores, seed, tmp_path):
     rng, share = random.Random(seed), Share(tmp_path)
     with serving("tests.system.backup.bank", tmp_path, settings=[f"backup.url={share.url}", *SETTINGS]) as (cluster, _):

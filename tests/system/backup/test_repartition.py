@@ -42,6 +42,7 @@ def repartition(cluster, partitions, url=None):
         pytest.param("backup", [12, 24], 400, marks=LONG),
     ],
 )
+@pytest.mark.long
 def test_money_is_conserved_when_a_busy_cluster_is_repartitioned(source, counts, transfers_each, seed, tmp_path):
     """The clients continue throughout, and repeat their open requests with the same idempotency keys."""
     settings = [SMALL_SEGMENTS, *([f"backup.url=file://{tmp_path}/backups"] if source == "backup" else [])]

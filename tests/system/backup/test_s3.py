@@ -17,6 +17,7 @@ pytestmark = pytest.mark.slow
 OBJECT_KINDS = ("manifest", "log", "parts", "snapshots")
 
 
+@pytest.mark.long
 async def test_interrupted_uploads_and_downloads_lose_and_damage_nothing(s3, tmp_path, monkeypatch):
     shorten_retries(monkeypatch)
     monkeypatch.setattr(snapshot_sources, "PART_BYTES", 64 * 1024)

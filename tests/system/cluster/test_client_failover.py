@@ -90,6 +90,7 @@ async def check_calls_survive(cluster: Cluster, address: str, how: signal.Signal
 
 @pytest.mark.usefixtures("channel")
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL], ids=["stop", "kill"])
+@pytest.mark.sampled(3)
 async def test_calls_continue_through_another_node(
     cluster: Cluster, how: signal.Signals, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -142,6 +143,7 @@ async def behind(proxy: Proxy, directory: Path, cluster: Cluster) -> AsyncGenera
 
 @proxies
 @pytest.mark.usefixtures("channel")
+@pytest.mark.sampled(3)
 async def test_waits_outlast_the_timeouts_of_a_proxy(
     cluster: Cluster, proxy: Proxy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -169,6 +171,7 @@ async def test_calls_outlast_the_limit_of_nginx_on_a_streams_size(cluster: Clust
 
 @proxies
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL], ids=["stop", "kill"])
+@pytest.mark.sampled(3)
 async def test_calls_survive_a_node_behind_a_proxy(
     cluster: Cluster, proxy: Proxy, how: signal.Signals, tmp_path: Path
 ) -> None:

@@ -17,6 +17,7 @@ SCRIPT = str(Path(sys.executable).with_name("holdfast"))
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.long
 def test_a_cluster_continues_from_copies_of_its_directories(tmp_path: Path) -> None:
     cluster, backup = Cluster(tmp_path), tmp_path / "backup"
     try:

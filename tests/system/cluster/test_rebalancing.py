@@ -84,6 +84,7 @@ def test_partitions_move_under_load(tmp_path: Path) -> None:
 
 @pytest.mark.slow(35)
 @pytest.mark.timeout(600)
+@pytest.mark.long
 def test_the_replication_factor_changes_under_load(tmp_path: Path) -> None:
     ledger = Ledger(tmp_path / "effects.jsonl")
     machines = (Machine(),) * 5

@@ -117,6 +117,7 @@ def check_replicas(cluster: Cluster) -> None:
 
 @pytest.mark.slow(40)
 @pytest.mark.timeout(SECONDS_MAX + 60)
+@pytest.mark.long
 def test_a_rolling_upgrade_loses_and_doubles_nothing(cluster: Cluster, tmp_path: Path) -> None:
     previous = environment_of(PREVIOUS, tmp_path)
     start(cluster, [previous] * 3)

@@ -30,6 +30,7 @@ HISTORY = pytest.mark.needs("git history")
         pytest.param(PREVIOUS, -2 * HOUR, marks=[HISTORY, pytest.mark.long]),
     ],
 )
+@pytest.mark.sampled(2)
 def test_a_wrong_clock_at_boot_moves_no_timer(tmp_path: Path, others: str | None, ahead_seconds: int) -> None:
     clock = WrongClock(tmp_path / "clock")
     right = Machine(environment=environment_of(others, tmp_path) if others else {})

@@ -64,6 +64,7 @@ def months(site):
     return ids
 
 
+@pytest.mark.sampled(3)
 def test_a_loop_and_two_sagas_book_exactly_once_through_kills(url, site, months, library):
     assert site.result(months[library]) == [[101, 102, 103, 104, 105], "overdrawn", 82]
     assert column(url, library, "SELECT label FROM entry WHERE label !~ 'deposit' ORDER BY id") == [

@@ -36,6 +36,7 @@ time.time, time.time_ns = lambda: now() + 90_000, lambda: now_ns() + 90_000 * 10
 
 
 @pytest.mark.slow(20)
+@pytest.mark.long
 def test_a_script_through_its_life(tmp_path, monkeypatch):
     monkeypatch.delenv("PYTHONDONTWRITEBYTECODE", raising=False)
 

@@ -54,6 +54,7 @@ async def test_a_power_cut_everywhere_loses_nothing_acknowledged(
     await workload.check()
 
 
+@pytest.mark.long
 async def test_the_power_cut_check_detects_a_disk_that_does_not_sync(
     volatile: LogCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

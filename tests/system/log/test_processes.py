@@ -26,7 +26,8 @@ async def leader_of(cluster: LogCluster) -> int:
 
 
 @pytest.mark.timeout(400)
-@short_and_long("kills", 6, KILLS)
+@pytest.mark.parametrize("kills", [KILLS])
+@pytest.mark.long
 async def test_random_kills_lose_no_acknowledged_record(kills: int, cluster: LogCluster, source: random.Random) -> None:
     async with Workload(cluster.addresses) as workload:
         for number in range(kills):

@@ -62,6 +62,7 @@ async def wait_until_caught_up(cluster: LogCluster, number: int, seconds: float 
 
 @pytest.mark.timeout(200)
 @pytest.mark.parametrize("older", [False, True], ids=["empty", "older"])
+@pytest.mark.sampled(2)
 async def test_a_replaced_disk_does_not_form_a_majority_that_lacks_an_acknowledged_record(
     cluster: LogCluster, tmp_path: Path, older: bool
 ) -> None:

@@ -228,6 +228,7 @@ def check_remains(own: Tenants, other: Tenants) -> None:
 
 @pytest.mark.slow(20)
 @pytest.mark.parametrize(("own_name", "other_name"), [("staging", "default"), ("default", "staging")])
+@pytest.mark.sampled(2)
 def test_no_admin_request_sees_or_changes_another_namespace(own_name, other_name):
     with (
         TemporaryDirectory(prefix="holdfast-", ignore_cleanup_errors=True) as name,

@@ -158,6 +158,7 @@ def test_values_that_would_not_work_are_refused(values: Manifest, named: str) ->
     assert named in refused.stderr
 
 
+@pytest.mark.long
 def test_an_upgrade_keeps_certificates_and_tokens_and_changes_only_what_it_must(api: ApiServer, tmp_path: Path) -> None:
     first = install(api, "shop", {})
     assert {"holdfast.shop.svc", "holdfast-2.holdfast-nodes", "127.0.0.1"} <= names_in(first["holdfast-tls"], tmp_path)
@@ -188,6 +189,7 @@ def test_an_upgrade_keeps_certificates_and_tokens_and_changes_only_what_it_must(
     }
 
 
+@pytest.mark.long
 def test_secrets_outlast_the_release_but_a_revoked_token_does_not(api: ApiServer) -> None:
     first = install(api, "company", COMPANY)
     api.run("helm", "uninstall", "holdfast", "--namespace=company")

@@ -17,6 +17,7 @@ SECONDS_BETWEEN_RELEASES = 45
 
 
 @pytest.mark.slow(60)
+@pytest.mark.long
 def test_a_restart_a_release_and_an_undone_crashing_release_fail_no_call(tmp_path: Path) -> None:
     with drill(tmp_path) as played:
         played.shape.restart_node(0)

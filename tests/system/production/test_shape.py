@@ -135,6 +135,7 @@ def autoscaler_input(prometheus: Pod, number: int) -> list[float]:
 
 
 @pytest.mark.slow(120)
+@pytest.mark.long
 def test_the_plain_manifests_serve_orders_while_all_pods_are_replaced(tmp_path: Path) -> None:
     (tmp_path / "s3").mkdir()
     with (

@@ -241,6 +241,7 @@ def test_every_kind_is_caused_by_a_test() -> None:
 @pytest.mark.slow(120)
 @pytest.mark.timeout(900)
 @causes("mostly_failing", "paused")
+@pytest.mark.long
 def test_orders_that_fail_for_good(site: Site) -> None:
     site.start()
     site.start_worker("v1", "orders")

@@ -71,7 +71,8 @@ def test_stock_orders_and_money_are_exact(site: Site, database: str, size: Size,
     assert differences_after_kills("examples.shop.app", site, database, size, seed) == {}
 
 
-@short_and_long("size", Size(purchases=150, kills=1), FULL_SIZE)
+@pytest.mark.parametrize("size", [FULL_SIZE])
+@pytest.mark.long
 def test_with_plain_steps_they_are_not(site: Site, database: str, size: Size, seed: int) -> None:
     differences = differences_after_kills("tests.system.shop.plain_app", site, database, size, seed)
     missing_orders, orphan_orders = differences["orders"]

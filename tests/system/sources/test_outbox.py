@@ -77,6 +77,7 @@ def write(url: str, key: str) -> None:
                 item = end
 
 
+@pytest.mark.sampled(2)
 def test_committed_rows_arrive_once_and_in_order_when_processes_are_killed(url: str, running: Site) -> None:
     running.start_endpoint("tests.app")
     readers = [outbox_process(running, url, f"outbox-{number}") for number in range(2)]

@@ -57,6 +57,7 @@ def test_concurrent_calls_each_have_the_same_spans(program: str, tmp_path: Path)
 
 
 @pytest.mark.parametrize("commit", RELEASES)
+@pytest.mark.sampled(5)
 def test_earlier_releases_work_with_this_one(commit: str, tmp_path: Path) -> None:
     earlier = environment_of(commit, tmp_path)
     start = "ingress shop/order > invocation-start shop/order"

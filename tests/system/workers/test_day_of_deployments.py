@@ -22,7 +22,6 @@ from examples.demo.client import Client
 from examples.demo.cluster import Cluster
 from examples.demo.processes import Process
 from tests.cluster.real_node import RealNode
-from tests.durations import short_and_long
 from tests.system.effects import ledger
 from tests.system.pace import Pace
 from tests.waiting import eventually
@@ -180,7 +179,8 @@ def play_the_day(fleet, load, node, releases):
 
 @pytest.mark.slow(45)
 @pytest.mark.timeout(900)
-@short_and_long("size", Size(1, 1, 4, 1, ("workers.grace=1s",)), Size(10, 2, 20, 2))
+@pytest.mark.parametrize("size", [Size(10, 2, 20, 2)])
+@pytest.mark.long
 def test_a_day_of_deployments_needs_no_operator(size, tmp_path):
     with ExitStack() as stack:
         cluster = Cluster(tmp_path, settings=("workers.remove_after=1s", *size.settings))

@@ -40,6 +40,7 @@ from holdfast_partition_processor.model.flow import (
 )
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_partition_processor.model.ids import limit_id
+from holdfast_partition_processor.model.invocation import Status
 from holdfast_partition_processor.model.release import (
     RESERVED_STARTS_FORMAT,
     RETAINED_PERMITS_FORMAT,
@@ -196,11 +197,13 @@ def apply_step_limit_taken(context: ApplyContext, command: c.LimitTaken) -> None
     update = load(context, command.id)
     permit = None if update is None else _permit_of(update, command.step)
     if update is None or permit is None or not permit.waits_since_ms or limit_id(permit.name) != command.limit:
-        if command.grant is not None:
-            reservations.return_grant(context, command.grant, command.weight)
-        elif command.weight:
-            context.send(c.SettleLimit(command.limit, -min(max(command.weight, 0), RATE_MAX), command.slot_ms))
-        context.send(c.LeaveLimit(command.limit))
+        _return_unused(context, command)
+        return
+    if update.row.status is Status.BACKING_OFF and context.format >= RESERVED_STARTS_FORMAT:
+        # The attempt was lost, so no app can use the permit now. The next attempt asks again.
+        update.steps = tuple([each for each in update.steps if each is not permit])
+        update.save(context, Status.BACKING_OFF)
+        _return_unused(context, command)
         return
     grant = command.grant or Grant(command.limit, context.now_ms, command.slot_ms)
     granted = replace(permit, waits_since_ms=0, slot_ms=grant.slot_ms)
@@ -210,6 +213,14 @@ def apply_step_limit_taken(context: ApplyContext, command: c.LimitTaken) -> None
     context.actions.append(
         StepAdmitted(update.id, update.row.attempt, command.step, _valid_ms(context, granted, grant.at_ms))
     )
+
+
+def _return_unused(context: ApplyContext, taken: c.LimitTaken) -> None:
+    if taken.grant is not None:
+        reservations.return_grant(context, taken.grant, taken.weight)
+    elif taken.weight:
+        context.send(c.SettleLimit(taken.limit, -min(max(taken.weight, 0), RATE_MAX), taken.slot_ms))
+    context.send(c.LeaveLimit(taken.limit))
 
 
 def _permit_of(update: InvocationUpdate, number: int) -> StepPermit | None:

@@ -2,7 +2,7 @@
 
     make peers && python benchmarks/comparison.py
 
-Each table comes from one run of `peers.py`. Together they take most of an hour, and need an otherwise idle machine.
+Each table comes from one run of `peers.py`. Together they take about an hour, and need an otherwise idle machine.
 Name tables to measure only those. Each is kept in `figures.json` as soon as it is complete, and ``--recorded`` writes
 the same files from there without measuring.
 """
@@ -56,7 +56,7 @@ ALONE, WITH_RESTATE = ("holdfast",), ("holdfast", "restate-javascript")
 RUNS = {
     "peers": Run(tuple(chart.SYSTEMS), "--in-flight best"),
     "single-job": Run(tuple(chart.SYSTEMS), "--workloads job --in-flight 1"),
-    "restate": Run(WITH_RESTATE, "--workloads greet steps3 hot approval agent agentflow fanout large --in-flight best"),
+    "restate": Run(WITH_RESTATE, "--workloads greet steps3 hot approval --in-flight best"),
     "three-nodes": Run(WITH_RESTATE, "--nodes 3 --workloads checkout --in-flight best 1"),
     "production": Run(ALONE, "--production --in-flight 256 1"),
     "cloud": Run(ALONE, "--production --in-flight 256 1 --sync-ms 2 --round-trip-ms 1"),

@@ -264,7 +264,7 @@ class Waiter(msgspec.Struct, frozen=True, array_like=True, gc=False):
     step: int = 0  # The completion id of the waiting step; 0 for the invocation itself.
     weight: int | None = None  # As in `TakeLimit`.
     hold: HoldRequest | None = None  # As in `TakeLimit`.
-    number: int = 0  # Its sequence number, if it was ever displaced. Otherwise its position has that.
+    number: int = 0  # Its sequence number, if it is listed by its age. Otherwise its position has that.
 
 
 class FairShare(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -272,3 +272,5 @@ class FairShare(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     waiting: int
     last: int
+    vacant: int = 0  # The number of rounds that its steps have left before their turn.
+    first_vacant: int = 0  # The earliest of those, while there are any.

@@ -53,7 +53,7 @@ LIMIT_RULES         b""                      name or pattern                 Lim
 LIMITS              b""                      limit id                        LimitState
 LIMIT_QUEUE         limit id                 priority, round, number         Waiter
 LIMIT_POSITIONS     limit id                 invocation id, step             the waiter's sub in LIMIT_QUEUE
-                    limit id                 fair share's sub, time, number  the same, for a displaced waiter
+                    limit id                 fair share's sub, time, number  the same, if it is listed by its age
 LIMIT_FAIR_SHARES   limit id                 priority, hash of fairness key  FairShare
 LIMIT_RULE_BOOK     b""                      one fixed name                  LimitRules that this partition applies
 STEP_DECLARATIONS   b""                      limit id                        StepDeclaration

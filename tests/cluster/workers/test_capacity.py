@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import json
 import socket
+import sys
 import threading
 import time
 import urllib.request
@@ -385,6 +386,14 @@ async def test_handlers_that_only_wait_hold_no_capacity(node, transport):
             await until(lambda: label in jobs.begun, seconds=30)  # noqa: B023 - well before the inactivity timeout
         await until(lambda: len(jobs.begun) == 24)
         assert await results(node, await send(node, jobs, "parent", 5)) == [5]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has cgroups")
+def test_waiting_handlers_leave_most_of_a_containers_threads_to_others(monkeypatch, tmp_path):
+    (tmp_path / "lifted").write_text("max\n")
+    (tmp_path / "set").write_text("256\n")
+    monkeypatch.setattr(permit_waiters, "CGROUP_LIMITS", [tmp_path / name for name in ("missing", "lifted", "set")])
+    assert permit_waiters.PermitWaiters().size == 32
 
 
 @pytest.mark.parametrize(("waiters_max", "concurrency"), [(20, None), (3, None), (3, 2)])

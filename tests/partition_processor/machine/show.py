@@ -185,6 +185,10 @@ class Formatter:
                 return (
                     f"{self._name(group)} {sub[0]}.{int.from_bytes(sub[1:9], 'big')}.{int.from_bytes(sub[9:], 'big')}"
                 )
+            case "limit_places" if len(sub) == 33:
+                return (
+                    f"{self._name(group)} by age: {int.from_bytes(sub[17:25], 'big')}.{int.from_bytes(sub[25:], 'big')}"
+                )
             case "limit_places":
                 return f"{self._name(group)} {self._name(sub)}"
             case "queues":

@@ -85,7 +85,8 @@ def test_promoting_waiters_never_exceeds_the_limit_or_loses_a_call(seed: int) ->
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_each_turn_of_a_fairness_key_goes_to_its_oldest_waiter(seed: int) -> None:
+@pytest.mark.parametrize("number", [0, 1], ids=["calls", "steps"])
+def test_each_turn_of_a_fairness_key_goes_to_its_oldest_waiter(seed: int, number: int) -> None:
     rng, world, home = random.Random(seed), World(), partition_of_id(LIMIT, 2)
     ids = (each for each in iter(lambda: rng.randbytes(24), None) if partition_of_id(each, 2) != home)
     waiting: dict[bytes, tuple[str, int]] = {}
@@ -98,11 +99,11 @@ def test_each_turn_of_a_fairness_key_goes_to_its_oldest_waiter(seed: int) -> Non
                 rng.choice("aab"),
                 rng.choice((0, 5, rng.randrange(1_001 + world.index))),
             )
-            world.apply(home, c.TakeLimit(LIMIT, requester, USE, 3, key, since_ms=since_ms))
+            world.apply(home, c.TakeLimit(LIMIT, requester, USE, 3, key, step=number, since_ms=since_ms))
             waiting[requester] = key, since_ms or 1_000 + world.index
         elif choice == 2 and waiting:
             del waiting[requester := rng.choice(list(waiting))]
-            world.apply(home, c.LeaveLimit(LIMIT, requester))
+            world.apply(home, c.LeaveLimit(LIMIT, requester, number))
         elif used:
             used -= (released := rng.randint(1, used))
             world.apply(home, *[c.LeaveLimit(LIMIT)] * released)
@@ -113,6 +114,19 @@ def test_each_turn_of_a_fairness_key_goes_to_its_oldest_waiter(seed: int) -> Non
             used += 1
     assert not waiting
     assert not list(world.tables[home].scan(t.LIMIT_POSITIONS, LIMIT))
+
+
+def test_keys_take_turns_although_one_step_stayed_while_all_others_left_and_returned() -> None:
+    rng, world, home = random.Random(1), World(), partition_of_id(LIMIT, 2)
+    ids = (each for each in iter(lambda: rng.randbytes(24), None) if partition_of_id(each, 2) != home)
+    keys = dict(zip(ids, "xxx" + "ab" * 10, strict=False))
+    world.apply(home, *(c.TakeLimit(LIMIT, each, USE, 3, key, step=1) for each, key in keys.items()))
+    leaving = list(keys)[3:-1]
+    world.apply(home, *(c.LeaveLimit(LIMIT, each, 1) for each in leaving))
+    world.apply(home, *(c.TakeLimit(LIMIT, each, USE, 3, keys[each], step=1, since_ms=1_000) for each in leaving))
+    for _ in range(18):
+        world.apply(home, c.LeaveLimit(LIMIT))
+    assert "".join(keys[each.message.id] for each in world.in_flight[1 - home]) == "xxx" + "ab" * 9
 
 
 def test_a_partition_takes_a_returning_waiter_only_in_the_format_that_orders_it() -> None:

@@ -275,10 +275,7 @@ def apply_leave_limit(context: ApplyContext, command: c.LeaveLimit) -> None:
         position = context.storage.get(t.LIMIT_POSITIONS, command.id, waiter_key(command.requester, command.step))
         if position is None:
             return  # The permit has been granted meanwhile, and will be released on arrival.
-        limit_queue.remove(context, command.id, position, limit_queue.waiter_at(context, command.id, position))
-        state = limit_queue.after_removals(state, 1)
-        if state.has_returns:
-            limit_queue.sort_front(context, command.id, priority=position[0])
+        state = limit_queue.leave(context, command.id, state, position)
     else:
         state = replace(state, used=max(0, state.used - 1))
     _store(context, command.id, state)

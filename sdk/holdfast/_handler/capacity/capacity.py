@@ -252,13 +252,15 @@ class Capacity:
             return self.slots.is_waiting(attempt)
         return attempt in self._door or attempt.awaits_thread
 
-    def _learn(self, attempt: Claimant, pool: Pool) -> None:
+    def _learn(self, attempt: Claimant, pool: Pool) -> Pool:
+        """Record and return what the handler of an attempt that waits for ``pool`` needs."""
         waiters = self._permit_waiters.get(attempt.definition.path)
         if pool is self._handler_threads and waiters is not None and not waiters.free:
             pool = waiters  # More threads would not help this handler.
         if pool is not self.slots:
             self._needs[attempt.definition.path] = pool
             self._used_up_at[pool] = self._loop.time()
+        return pool
 
     def check_soon(self) -> None:
         if not self._is_check_due:
@@ -315,13 +317,13 @@ class Capacity:
             if not self._lasts(attempt, wait):
                 self._waits.pop(attempt, None)
             elif (seconds := now - wait.since) >= HAND_BACK_SECONDS:
-                self._learn(attempt, wait.pool)
+                lacking = self._learn(attempt, wait.pool)
                 if not attempt.is_returnable or attempt.is_executing:
                     continue
                 if attempt.has_sent and seconds < BEGUN_SECONDS and kept[wait.pool] < wait.pool.size:
                     kept[wait.pool] += 1
                 else:
-                    attempt.hand_back(wait.pool.shortage)
+                    attempt.hand_back(lacking.shortage)
 
     def _measure_pools(self) -> None:
         """Update the rates, and forget the needs for pools that have long had room."""

@@ -7,10 +7,27 @@ before the handler or its step continues. Each handler has its own pool, so a sl
 
 from __future__ import annotations
 
+import os
+import sys
+from pathlib import Path
 from time import monotonic
 
-PERMIT_WAITERS_MAX = 256
-"""Waiting threads cost little memory, but containers limit their number. Further calls wait at the nodes."""
+PERMIT_WAITERS_MAX = 1_000
+"""Bounds the memory of the threads. Further calls wait at the nodes."""
+THREAD_LIMIT_DIVISOR = 8
+"""Where the system limits threads, most of them must be left to steps, libraries and other processes."""
+CGROUP_LIMITS = (Path("/sys/fs/cgroup/pids.max"), Path("/sys/fs/cgroup/pids/pids.max"))
+
+
+def _thread_limits() -> list[int]:
+    """Return the limits that the user's account and the container set, if they do."""
+    if sys.platform != "linux":
+        return []
+    import resource
+
+    texts = [path.read_text().strip() for path in CGROUP_LIMITS if os.access(path, os.R_OK)]
+    limits = [resource.getrlimit(resource.RLIMIT_NPROC)[0], *(int(text) for text in texts if text.isdigit())]
+    return [each for each in limits if each > 0]
 
 
 class PermitWaiters:
@@ -19,7 +36,7 @@ class PermitWaiters:
     waiting = 0
 
     def __init__(self) -> None:
-        self.size = PERMIT_WAITERS_MAX
+        self.size = min([PERMIT_WAITERS_MAX, *(max(1, each // THREAD_LIMIT_DIVISOR) for each in _thread_limits())])
         self.ended = 0
         self.held_seconds = 0.0
         self._since: dict[object, float] = {}

@@ -1680,7 +1680,7 @@ class InvocationDetail(_message.Message):
     next_journal_from: _builtins.int
     """0 on the last page."""
     stacktrace: _builtins.str
-    """First page only. The traceback of the latest failure, or its end if it is long."""
+    """First page only. The traceback of the latest failure, or its ends if it is long."""
     logs_cut: _builtins.bool
     """True if earlier lines were dropped."""
     omitted_output_bytes: _builtins.int

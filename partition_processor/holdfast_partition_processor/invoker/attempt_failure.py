@@ -27,12 +27,11 @@ from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import SIZE_GUIDE
+from holdfast_proto.stack_traces import shorten_trace
 
 ABORT_TIMED_OUT = 504
 MESSAGE_CHARACTERS_MAX = 4_000
 """Longest failure message. It is part of the invocation's row, which is rewritten with each step."""
-STACKTRACE_CHARACTERS_MAX = 2_000
-"""Only the end of a longer stack trace is stored, because it names the location."""
 GENERIC = 500
 JITTER = 0.3
 """A delay grows by up to this fraction, so that invocations that failed together are not retried together. It never
@@ -99,7 +98,7 @@ def from_error(error: pb.ErrorMessage, *, over_http: bool) -> Failed:
     elif error.behavior == pb.FAIL:
         then = GiveUp()
     message = error.message or "the handler failed without a message"
-    stacktrace = error.stacktrace[-STACKTRACE_CHARACTERS_MAX:]
+    stacktrace = shorten_trace(error.stacktrace, error.message)
     metadata = (("stacktrace", stacktrace),) if stacktrace else ()
     index = error.related_command_index if error.HasField("related_command_index") else -1
     kind = error.related_command_type if error.HasField("related_command_type") else -1

@@ -34,6 +34,7 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER_BYTES, MessageType, encode_frame
 from holdfast_proto.session import PROTOCOL_VIOLATION
+from holdfast_proto.stack_traces import shorten_trace
 
 IN_PLACE_MS_MAX = 3_000
 """A back-off is long when its delay times the step's failures exceeds this. By default that is the third failure."""
@@ -158,8 +159,8 @@ class StepRetries:
             return
         policy.count_failure(FailureClass.HANDLER, attempt, invocation, command)
         self._last_failed = Failed(failed.failure, related=failed.related)
+        error.stacktrace = shorten_trace(error.stacktrace, error.message)
         error.code, error.message = command.failure.code, command.failure.message
-        error.stacktrace = error.stacktrace[-attempt_failure.STACKTRACE_CHARACTERS_MAX :]
         error.related_command_name = error.related_command_name[:NAME_CHARACTERS_MAX]
         report.error, report.due_ms = error.SerializeToString(), command.then.at_ms
         self._back_off(report)

@@ -309,6 +309,7 @@ class Http2Stream:
         """End the stream immediately in both directions, without notifying the receiver."""
         if not (self.closed and self._peer_ended):
             self._connection.put(number_frame(frames.RST_STREAM, self.id, code))
+            self._connection.resets_sent += 1
             self._abandon()
 
     def fail(self, code: int, message: str) -> None:
@@ -354,6 +355,7 @@ class Connection:
         self.ready = False
         """Whether the peer's SETTINGS have arrived."""
         self.streams: dict[int, Http2Stream] = {}
+        self.resets_sent = 0
         self.window = self.peer_window = DEFAULT_WINDOW
         # For sent frames; `piece_bytes_max` is 0 while not `writable`.
         self.piece_bytes_max = self.frame_bytes_max = DEFAULT_FRAME_BYTES_MAX

@@ -7,6 +7,7 @@ from __future__ import annotations
 import asyncio
 import random
 import ssl
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
@@ -38,6 +39,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import FRAME_BYTES_MAX, HEADER, REQUESTED_ACK, decode_frames, encode_frame
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.http2 import ErrorCode, Head, Http2Protocol, Http2Stream, Receiver, StreamLost, response_block
+from holdfast_proto.stack_traces import TRACE_CHARACTERS_MAX
 
 from .conftest import INPUT, NOW_MS, SETTINGS, RecordingHost, deployment
 from .conftest import Bench as SessionBench
@@ -513,9 +515,91 @@ async def test_invalid_responses_fail_their_attempt_only(bench: Bench, name: str
     failed = await bench.failure(victim.id)
     assert expected in failed.failure.message, failed.failure.message
     assert isinstance(failed.then, Pause if failed.failure.code == 413 else Retry)
+    await bench.until(lambda: not bench.server.connections[0].connection.streams)
     greeted = bench.row()
     bench.start(greeted, INPUT)
     assert isinstance((await bench.commands(greeted.id))[0], Effects)
+
+
+@pytest.mark.parametrize("server", ["vert.x", "hypercorn-h2"])
+async def test_a_refused_request_ends_in_the_way_that_its_server_tolerates(bench: Bench, server: str) -> None:
+    bench.server.scripts["bad"] = refuses(404, server=server)
+    bench.start(victim := bench.row("bad"), INPUT)
+    await bench.failure(victim.id)
+    (request,) = bench.server.requests
+    await request.until(lambda: request.ended or request.lost is not None)
+    assert request.ended == (server == "vert.x")
+
+
+async def test_a_refused_request_whose_body_is_not_read_is_reset(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Request, "on_data", Receiver.on_data)
+    bench.server.scripts["bad"] = refuses(404)
+    large = pb.InputCommandMessage(value=pb.Value(content=bytes(400_000)))
+    bench.start(victim := bench.row("bad", journal=frame(M.INPUT, large)))
+    await bench.failure(victim.id)
+    (request,) = bench.server.requests
+    await request.until(lambda: request.lost is not None)
+
+
+async def start_and_abort(bench: Bench, count: int) -> list[Request]:
+    """Abort attempts of the handler ``quiet`` once the server has their requests, and return those."""
+    before = len(bench.server.requests)
+    rows = [bench.row("quiet") for _ in range(count)]
+    for row in rows:
+        bench.start(row, INPUT)
+    await bench.until(lambda: len(bench.server.requests) == before + count)
+    for row in rows:
+        bench.invoker.abort(row.id)
+    return bench.server.requests[before:]
+
+
+async def test_a_bulk_kill_stays_within_the_resets_that_a_server_allows(bench: Bench) -> None:
+    async def holds(request: Request) -> None:
+        request.begin()
+
+    server = bench.server
+    server.scripts["quiet"] = holds
+    bench.start(neighbour := bench.row("quiet"), INPUT)
+    await bench.until(lambda: bool(server.requests))
+    for _ in range(7):
+        await start_and_abort(bench, 90)
+    await bench.until(lambda: all(each.lost for each in server.requests[1:]))
+    assert max(Counter(each.protocol for each in server.requests).values()) <= 200
+    await bench.until(lambda: server.connections[1].connection.closed)  # It is used up, and carries no neighbour.
+    server.requests[0].stream.send(output() + end(), True)
+    assert isinstance((await bench.commands(neighbour.id))[0], Effects)
+
+
+@pytest.mark.parametrize("responds", [True, False])
+async def test_a_bulk_kill_resets_few_requests_before_their_responses(
+    bench: Bench, responds: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(http_endpoints, "LINGER_SECONDS", 600 if responds else 0.01)
+    bench.server.scripts["quiet"] = lambda _: asyncio.sleep(0)
+    requests = await start_and_abort(bench, 50)
+    if responds:
+        bench.start(later := bench.row(), INPUT)
+        await bench.commands(later.id)  # The server has now read all earlier frames.
+        assert sum(each.lost is not None for each in requests) == 20
+        for each in requests:
+            each.begin()
+    await bench.until(lambda: all(each.lost for each in requests))
+
+
+@pytest.mark.parametrize("message", ["null", "a long response\n" * 200], ids=["short message", "long message"])
+async def test_both_ends_of_a_long_stack_trace_are_stored(bench: Bench, message: str) -> None:
+    frames = "\tat org.framework.Proxy.invoke(Proxy.java:7)\n" * 500
+    trace = f"ShopException: {message}\n\tat Shop.pay(Shop.java:41)\n{frames}Caused by: SocketException"
+
+    async def fails(request: Request) -> None:
+        request.answer(error(message, stacktrace=trace))
+
+    bench.server.scripts["bad"] = fails
+    bench.start(victim := bench.row("bad"), INPUT)
+    stored = dict((await bench.failure(victim.id)).failure.metadata)["stacktrace"]
+    assert "Shop.java:41" in stored
+    assert stored.endswith("Caused by: SocketException")
+    assert len(stored) <= TRACE_CHARACTERS_MAX
 
 
 @pytest.mark.parametrize("status", [429, 503])

@@ -6,6 +6,10 @@ HTTP/1.1 one. If connecting fails, all queued requests fail, and the next attemp
 back-off.
 
 A GOAWAY is routine: the connection finishes its running requests, and a new one is opened.
+
+Servers take many resets for an attack, and close the connection with all its requests. Each killed invocation is a
+reset, so a connection carries only as many requests as it could still reset. Pacing the resets instead would let
+killed steps run on.
 """
 
 from __future__ import annotations
@@ -34,6 +38,11 @@ CONNECTING_MAX = 64
 """Most HTTP/1.1 connections being opened to one origin at once."""
 REOPENED_MAX = 6
 """Most times that a request is resent because the server did not process it."""
+RESETS_MAX = 200
+"""Most resets on one connection. Vert.x, which serves Restate's Java SDK, allows this many in 30 seconds. They are
+counted for the connection's whole life, because a stalled server reads at once what was sent over a long time."""
+EARLY_RESETS_MAX = 20
+"""Most resets of requests that the server may not have started. This is the limit of hyper, in Restate's Rust SDK."""
 Tls = Callable[[], ssl.SSLContext]
 """Returns the TLS context. It is called for each connection, because certificates are renewed."""
 
@@ -94,15 +103,14 @@ class Http2Link:
         self._streams_max = streams_max
         self._on_capacity = on_capacity
         self._is_hypercorn = False
-        self._sends_head_first = False
+        self._is_native = False
         self.requests = 0
 
     def note_response(self, head: Head, is_native: bool) -> None:
-        """Adapt to the server that has sent ``head``.
-
-        Only an app with Holdfast's SDK keeps a refusal open for a late body, which would break the connection too."""
+        """Adapt to the server that has sent ``head``."""
+        self._is_native = is_native
         if hypercorn.is_hypercorn(head):
-            self._is_hypercorn, self._sends_head_first = True, is_native
+            self._is_hypercorn = True
 
     @property
     def closed(self) -> bool:
@@ -125,7 +133,21 @@ class Http2Link:
     def has_capacity(self) -> bool:
         if self._is_hypercorn and self.requests >= hypercorn.REQUESTS_MAX:
             return False
-        return self._connection.has_capacity and len(self._connection.streams) < self._streams_max
+        busy = len(self._connection.streams)
+        # Python's servers don't limit resets, and a `ThreadPoll` needs this connection to reach the same process.
+        if busy + self._connection.resets_sent >= RESETS_MAX and not self._is_native:
+            return False
+        return self._connection.has_capacity and busy < self._streams_max
+
+    @property
+    def is_used_up(self) -> bool:
+        """Whether the connection carries no request, and has no resets left for another."""
+        return self._connection.resets_sent >= RESETS_MAX and not self.busy and not self.has_capacity
+
+    @property
+    def allows_early_reset(self) -> bool:
+        """Whether a request may be reset before its response has started."""
+        return self._connection.resets_sent < EARLY_RESETS_MAX
 
     def request(
         self, method: bytes, path: bytes, fields: Fields, receiver: Receiver, body: bytes, end: bool
@@ -133,13 +155,21 @@ class Http2Link:
         self.requests += 1
         block = request_block(method, self._scheme, self._authority, path, fields)
         stream: Exchange
-        if self._sends_head_first and self.busy and not end:
+        # Only an app with Holdfast's SDK keeps a refusal open for a late body, which would break the connection too.
+        if self._is_hypercorn and self._is_native and self.busy and not end:
             stream = hypercorn.HeadFirstRequest(self._connection, block, receiver)
         else:
             stream = self._connection.open(block, receiver, end and not body)
         if body:
             stream.send(body, end)
         return stream
+
+    def end_request(self, exchange: Exchange) -> None:
+        """End a request whose response has ended. Until then it occupies a stream at both ends."""
+        if not self._is_hypercorn:
+            exchange.send(b"", True)
+        if not exchange.closed:  # The server may never grant the credit for the rest of the body.
+            exchange.reset()
 
     def close(self, message: str) -> None:
         self.protocol.close(message)
@@ -278,6 +308,8 @@ class Origin:
         assert task is not None, "this coroutine runs as a task"
         self._connecting.discard(task)  # another one may be needed at once
         self._on_capacity(link)
+        for replaced in [each for each in self._links if isinstance(each, Http2Link) and each.is_used_up]:
+            replaced.close("another connection has replaced it")
 
     async def _dial(self) -> OwnLink:
         """Open a connection. Over TLS, the server selects the HTTP version through ALPN."""

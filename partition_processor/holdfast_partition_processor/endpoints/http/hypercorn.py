@@ -1,11 +1,12 @@
 """Keeps hypercorn from dropping a connection while other requests run on it, which would lose their steps' results.
 
-Version 0.18 does that in two cases:
+Version 0.18 does that in three cases:
 
 * It closes the connection at the first request beyond ``keep_alive_max_requests``.
 * While it stops, it resets each new stream. If the stream's first DATA frame came in the same read as its headers, it
   then raises a KeyError, which cancels all requests of the connection. So a body waits until the server has answered a
   PING that followed the headers.
+* It raises the same error for a DATA frame that follows the end of the response. So such a request ends with a reset.
 """
 
 from __future__ import annotations

@@ -289,10 +289,22 @@ class HttpStream(Receiver):
             self._target.linger(self)
 
     def reset(self, code: int, message: str) -> None:
+        is_lingering = self._user is None
         self._detach()
         if self._exchange is None:
             self._target.withdraw(self)
-        elif not self._response_ended:
+        elif not is_lingering and self._is_too_early_to_reset():
+            self._target.linger(self)  # `on_head` resets it.
+        else:
+            self._reset_exchange()
+
+    def _is_too_early_to_reset(self) -> bool:
+        if self._answered or self._response_ended or self._target.native:
+            return False
+        return isinstance(self._link, Http2Link) and not self._link.allows_early_reset
+
+    def _reset_exchange(self) -> None:
+        if not self._response_ended and self._exchange is not None:
             self._exchange.reset()
             self._response_ended = True
 
@@ -315,9 +327,7 @@ class HttpStream(Receiver):
             user.lost(code, message, delay_ms, together, declined)
 
     def _fail(self, code: int, message: str) -> None:
-        if not self._response_ended and self._exchange is not None:
-            self._exchange.reset()
-            self._response_ended = True
+        self._reset_exchange()
         self._lose(code, message)
 
     # ------------------------------------------------------------ the response
@@ -330,6 +340,10 @@ class HttpStream(Receiver):
         self._process_id = head.headers.get(PROCESS_HEADER, b"")
         if self._unanswered is not None:
             self._unanswered.answered(self.process)
+            return
+        if self._user is None:
+            self._reset_exchange()
+            self._target.ended(self)
             return
         wanted = self._fields[0][1]
         kind = head.headers.get(b"content-type", b"")
@@ -391,6 +405,8 @@ class HttpStream(Receiver):
 
     def _end(self) -> None:
         self._response_ended = True
+        if self._exchange is not None and not self._exchange.closed and isinstance(self._link, Http2Link):
+            self._link.end_request(self._exchange)
         if self._user is None:
             self._target.ended(self)
         elif self._refusal is not None:
@@ -407,9 +423,7 @@ class HttpStream(Receiver):
             detail += f": {text}"
         if status in _ADVICE:
             detail += f"; {_ADVICE[status]}"
-        if not self._response_ended and self._exchange is not None:
-            self._exchange.reset()
-            self._response_ended = True
+        self._reset_exchange()
         self._lose(status if status >= 400 else PROTOCOL_VIOLATION, detail, refusal.delay_ms, declined=refusal.declined)
 
     # ------------------------------------------------------------ frames

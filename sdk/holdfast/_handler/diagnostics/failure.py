@@ -39,6 +39,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.asyncio_internals import is_anyio_timeout
 from holdfast_proto.framing import MessageType
 from holdfast_proto.quantity import BadQuantity
+from holdfast_proto.stack_traces import shorten_trace
 from holdfast_proto.workers import NEWER_FIELD
 
 logger = SdkLogger()
@@ -46,9 +47,7 @@ logger = SdkLogger()
 TIMED_OUT = 504
 FAILED = 500
 JOURNAL_MISMATCH = 570
-STACKTRACE_CHARACTERS_MAX = 16_384
 MESSAGE_CHARACTERS_MAX = 8_192
-FINAL_STACKTRACE_CHARACTERS_MAX = 2_000
 SHOWN_CHARACTERS_MAX = 300
 """Longest error text in a one-line log entry."""
 PLACES_MAX = 1_000
@@ -191,7 +190,7 @@ def error_message(
     message = pb.ErrorMessage(
         code=NEWER_FIELD if isinstance(error, ForeignValue) else FAILED,
         message=utf8_safe(summarize_error(error)[:MESSAGE_CHARACTERS_MAX]),
-        stacktrace=utf8_safe(format_traceback(error)[-STACKTRACE_CHARACTERS_MAX:]),
+        stacktrace=stored_traceback(error),
         next_retry_delay=retry_ms,
     )
     if isinstance(error, RetryableError) and error.after_ms is not None:
@@ -216,15 +215,12 @@ def error_message(
 
 def raised_at(error: BaseException) -> bytes:
     """Encode the location and traceback that are appended to a failed Output, for inspection of the journal."""
-    return pb.IssuedAt(place=utf8_safe(raise_location(error)), stacktrace=final_traceback(error)).SerializeToString()
+    return pb.IssuedAt(place=utf8_safe(raise_location(error)), stacktrace=stored_traceback(error)).SerializeToString()
 
 
-def final_traceback(error: BaseException) -> str:
-    """Return the end of a traceback, for the journal. A long message is cut, so that it leaves room for the stack."""
-    trace, text = format_traceback(error), text_of(error)
-    if len(text) > SHOWN_CHARACTERS_MAX:
-        trace = trace.replace(text, f"{text[:SHOWN_CHARACTERS_MAX]}...")
-    return utf8_safe(trace[-FINAL_STACKTRACE_CHARACTERS_MAX:])
+def stored_traceback(error: BaseException) -> str:
+    """Return a traceback in the form that a node stores."""
+    return utf8_safe(shorten_trace(format_traceback(error), text_of(error)))
 
 
 def format_traceback(error: BaseException) -> str:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from holdfast._calls import wire
-from holdfast._handler.diagnostics.failure import final_traceback
+from holdfast._handler.diagnostics.failure import stored_traceback
 from holdfast._handler.steps import at_most_once
 from holdfast._handler.steps.owner import StepOwner
 from holdfast._handler.steps.retry_rules import is_final, may_retry
@@ -55,7 +55,7 @@ def _give_up(step: Step, failure: TerminalError, raised: BaseException, owner: S
     owner.report_giving_up(step, raised)
     if not step.has_timed_out and (step.policy.raises is None or raised not in step.policy.raises):
         failure = at_most_once.unknown_if_commit(step, failure)  # Perhaps only the reply was lost.
-    return FinalFailure(failure, raised, final_traceback(raised))
+    return FinalFailure(failure, raised, stored_traceback(raised))
 
 
 def _failed_with(step: Step, error: BaseException) -> TerminalError:

@@ -80,6 +80,7 @@ nav:
       - integrations/agents.md
       - integrations/mcp.md
       - integrations/typescript.md
+      - integrations/languages.md
   - Operations:
       - operations/small-site.md
       - operations/cluster.md

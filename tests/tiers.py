@@ -57,6 +57,7 @@ PARTS: dict[str, dict[str, tuple[str, ...]]] = {
         "faults": ("tests/system/cluster", "tests/system/log"),
         "effects": ("tests/system/backup", "tests/system/effects", "tests/system/shop", "tests/system/workers"),
         "benchmarks": ("tests/system/test_benchmarks.py", "tests/cluster/cli/test_bench.py"),
+        "languages": ("tests/system/restate/languages",),
         "queue": ("tests/system/test_long_queue.py",),
         "drill": ("tests/system/production",),
         "kubernetes": ("tests/system/production/test_kubernetes.py",),

@@ -108,7 +108,7 @@ TABLE: tuple[Row, ...] = (
     #
     # Restate's SDKs
     Pinned("restate-node", npm(f"@restatedev/restate-sdk@{_RESTATE_TYPESCRIPT}", "node@22.24.0", runs_scripts=True)),
-    Pinned("restate-python", pip("restate-sdk[serde]==1.3.0", "hypercorn==0.18.0")),
+    Pinned("restate-python", pip("restate-sdk[serde]==1.5.5", "hypercorn==0.18.0")),
     Pinned(
         "restate-command-line",
         npm("@restatedev/restate@1.7.12", f"@restatedev/restate-sdk-clients@{_RESTATE_TYPESCRIPT}", runs_scripts=True),

@@ -289,19 +289,15 @@ class HttpStream(Receiver):
             self._target.linger(self)
 
     def reset(self, code: int, message: str) -> None:
-        is_lingering = self._user is None
+        may_wait = self._user is not None and not (self._answered or self._response_ended or self._target.native)
         self._detach()
         if self._exchange is None:
             self._target.withdraw(self)
-        elif not is_lingering and self._is_too_early_to_reset():
-            self._target.linger(self)  # `on_head` resets it.
+        elif may_wait and isinstance(self._link, Http2Link) and not self._link.allows_early_reset:
+            # `on_head` resets it. The time for that runs from when the server has read the request, as it may stall.
+            self._link.protocol.connection.ping(lambda: self._target.linger(self))
         else:
             self._reset_exchange()
-
-    def _is_too_early_to_reset(self) -> bool:
-        if self._answered or self._response_ended or self._target.native:
-            return False
-        return isinstance(self._link, Http2Link) and not self._link.allows_early_reset
 
     def _reset_exchange(self) -> None:
         if not self._response_ended and self._exchange is not None:

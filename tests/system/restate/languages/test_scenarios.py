@@ -19,6 +19,7 @@ from urllib.parse import quote
 import pytest
 
 from examples.demo.processes import Process, free_ports, register
+from holdfast_partition_processor.endpoints.http.endpoints import LINGER_SECONDS
 from holdfast_partition_processor.endpoints.http.request_identity import make_key, public_key
 from holdfast_proto import admin_pb2
 from tests.cluster.real_node import run_cli
@@ -208,7 +209,9 @@ def test_a_bulk_kill_repeats_no_step_of_a_neighbour(language: str, is_stalled: b
             if not is_stalled:
                 rig.wait_for_notes(f"victims-{number}", len(victims))
             rig.holdfast("invocations", "kill", "--service", "Shop", "--handler", "ask", "--yes")
-            os.kill(rig.app.pid, signal.SIGCONT)
+            if is_stalled:
+                time.sleep(2 * LINGER_SECONDS + 1)  # The stall outlasts the node's patience with a silent request.
+                os.kill(rig.app.pid, signal.SIGCONT)
             assert {rig.site.attach(each).status for each in victims} == {409}
         rig.site.call("/Shop/nap", 1)
         (tmp_path / "neighbour").touch()

@@ -7011,6 +7011,7 @@ class KafkaBookmark(_message.Message):
     ROUTE_FIELD_NUMBER: _builtins.int
     SENT_BEFORE_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
+    LEADER_EPOCH_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     partition: _builtins.int
     sequence: _builtins.str
@@ -7027,6 +7028,8 @@ class KafkaBookmark(_message.Message):
     """No record from this offset on was sent. Absent until the reader stops in order."""
     generation: _builtins.int
     """Counts the starts of the partition, so that a former reader can't replace a newer bookmark."""
+    leader_epoch: _builtins.int
+    """Of the last record. It is not in the digest, which release 0.6.0 compares whole."""
     @_builtins.property
     def last(self) -> Global___KafkaRecordDigest:
         """The last record that was fetched, if there is one."""
@@ -7049,13 +7052,19 @@ class KafkaBookmark(_message.Message):
         route: Global___KafkaRoute | None = ...,
         sent_before: _builtins.int | None = ...,
         generation: _builtins.int = ...,
+        leader_epoch: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_sent_before", b"_sent_before", "last", b"last", "route", b"route", "sent_before", b"sent_before"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_leader_epoch", b"_leader_epoch", "_sent_before", b"_sent_before", "last", b"last", "leader_epoch", b"leader_epoch", "route", b"route", "sent_before", b"sent_before"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_sent_before", b"_sent_before", "diverged", b"diverged", "generation", b"generation", "initial", b"initial", "last", b"last", "offset", b"offset", "partition", b"partition", "restored", b"restored", "route", b"route", "sent_before", b"sent_before", "sequence", b"sequence", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader_epoch", b"_leader_epoch", "_sent_before", b"_sent_before", "diverged", b"diverged", "generation", b"generation", "initial", b"initial", "last", b"last", "leader_epoch", b"leader_epoch", "offset", b"offset", "partition", b"partition", "restored", b"restored", "route", b"route", "sent_before", b"sent_before", "sequence", b"sequence", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__leader_epoch: _TypeAlias = _typing.Literal["leader_epoch"]  # noqa: Y015
+    _WhichOneofArgType__leader_epoch: _TypeAlias = _typing.Literal["_leader_epoch", b"_leader_epoch"]  # noqa: Y015
     _WhichOneofReturnType__sent_before: _TypeAlias = _typing.Literal["sent_before"]  # noqa: Y015
     _WhichOneofArgType__sent_before: _TypeAlias = _typing.Literal["_sent_before", b"_sent_before"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__leader_epoch) -> _WhichOneofReturnType__leader_epoch | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__sent_before) -> _WhichOneofReturnType__sent_before | None: ...
 
 Global___KafkaBookmark: _TypeAlias = KafkaBookmark  # noqa: Y015
@@ -7100,27 +7109,22 @@ class KafkaRecordDigest(_message.Message):
     OFFSET_FIELD_NUMBER: _builtins.int
     TIMESTAMP_MS_FIELD_NUMBER: _builtins.int
     CHECKSUM_FIELD_NUMBER: _builtins.int
-    LEADER_EPOCH_FIELD_NUMBER: _builtins.int
     offset: _builtins.int
     timestamp_ms: _builtins.int
     checksum: _builtins.int
     """The CRC-32 of key and value."""
-    leader_epoch: _builtins.int
     def __init__(
         self,
         *,
         offset: _builtins.int = ...,
         timestamp_ms: _builtins.int = ...,
         checksum: _builtins.int = ...,
-        leader_epoch: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_leader_epoch", b"_leader_epoch", "leader_epoch", b"leader_epoch"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader_epoch", b"_leader_epoch", "checksum", b"checksum", "leader_epoch", b"leader_epoch", "offset", b"offset", "timestamp_ms", b"timestamp_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "offset", b"offset", "timestamp_ms", b"timestamp_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__leader_epoch: _TypeAlias = _typing.Literal["leader_epoch"]  # noqa: Y015
-    _WhichOneofArgType__leader_epoch: _TypeAlias = _typing.Literal["_leader_epoch", b"_leader_epoch"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__leader_epoch) -> _WhichOneofReturnType__leader_epoch | None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___KafkaRecordDigest: _TypeAlias = KafkaRecordDigest  # noqa: Y015
 

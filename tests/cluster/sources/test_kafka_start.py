@@ -19,9 +19,7 @@ NAME = IDENTITY.sequence("nonce")
 
 
 def record(offset, written_ms=0):
-    return pb.KafkaRecordDigest(
-        offset=offset, timestamp_ms=1_000 + offset + written_ms, checksum=offset, leader_epoch=0
-    )
+    return pb.KafkaRecordDigest(offset=offset, timestamp_ms=1_000 + offset + written_ms, checksum=offset)
 
 
 def log(oldest=0, end=80, rewritten_from=None, compacted=(), **identity):
@@ -29,15 +27,15 @@ def log(oldest=0, end=80, rewritten_from=None, compacted=(), **identity):
         offset = next(each for each in range(offset, end) if each not in compacted)
         return record(offset, 9_000 if rewritten_from is not None and offset >= rewritten_from else 0)
 
-    def was_truncated(last):
-        return rewritten_from is not None and rewritten_from <= last.offset
+    def was_truncated(bookmark):
+        return rewritten_from is not None and rewritten_from <= bookmark.last.offset
 
     return PartitionLog(replace(IDENTITY, **identity), oldest, end, first_record, was_truncated)
 
 
 def start(log, committed, diverged=False):
     """Return the offset and the reused name, after 50 records were read under NAME."""
-    bookmark = pb.KafkaBookmark(sequence=NAME, offset=50, last=record(49), diverged=diverged)
+    bookmark = pb.KafkaBookmark(sequence=NAME, offset=50, last=record(49), leader_epoch=0, diverged=diverged)
     found = choose_start(log, committed and Committed(*committed), bookmark, from_oldest=False)
     return "blocked" if isinstance(found, Blocked) else (found.offset, found.sequence, found.lost)
 
@@ -86,3 +84,8 @@ def test_a_diverged_partition_stays_blocked_until_its_offset_is_set():
     assert start(regrown, (45, ""), diverged=True) == (45, "", 0)
     assert start(log(), (50, NAME), diverged=True) == (50, NAME, 0)  # the broker's error was transient
     assert start(log(oldest=60), (50, NAME), diverged=True) == (60, NAME, 10)
+
+
+def test_a_digest_has_only_the_fields_that_the_previous_release_compares():
+    """After a rollback, an unknown field would make every log look replaced, and its records would be repeated."""
+    assert [field.name for field in pb.KafkaRecordDigest.DESCRIPTOR.fields] == ["offset", "timestamp_ms", "checksum"]

@@ -164,12 +164,12 @@ class Brokers:
             consumer.assign([TopicPartition(*tp, offset) for tp, offset in offsets.items()])
             return _next_records(consumer, offsets)
 
-    def _was_truncated(self, tp: TopicPartitionId, last: pb.KafkaRecordDigest) -> bool:
+    def _was_truncated(self, tp: TopicPartitionId, bookmark: pb.KafkaBookmark) -> bool:
         """librdkafka has a leader epoch validated when it seeks, which it can do only after fetching has begun."""
         with closing(self._sampler()) as consumer:
             consumer.assign([TopicPartition(*tp, OFFSET_END)])
             checked(_next_records(consumer, [tp])[tp])
-            consumer.seek(TopicPartition(*tp, last.offset + 1, leader_epoch=last.leader_epoch))
+            consumer.seek(TopicPartition(*tp, bookmark.last.offset + 1, leader_epoch=bookmark.leader_epoch))
             found = _next_records(consumer, [tp])[tp]
         if isinstance(found, KafkaError) and found.code() != KafkaError._AUTO_OFFSET_RESET:
             raise KafkaException(found)
@@ -313,12 +313,7 @@ def commit(consumer: Consumer, offsets: Mapping[TopicPartitionId, Committed]) ->
 
 def digest(message: Message) -> pb.KafkaRecordDigest:
     checksum = zlib.crc32(message.value() or b"", zlib.crc32(message.key() or b""))
-    return pb.KafkaRecordDigest(
-        offset=message.offset() or 0,
-        timestamp_ms=message.timestamp()[1],
-        checksum=checksum,
-        leader_epoch=message.leader_epoch(),
-    )
+    return pb.KafkaRecordDigest(offset=message.offset() or 0, timestamp_ms=message.timestamp()[1], checksum=checksum)
 
 
 def _library_logger() -> logging.Logger:

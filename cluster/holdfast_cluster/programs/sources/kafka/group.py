@@ -128,6 +128,8 @@ class _PartitionState(msgspec.Struct):
     """No earlier reader has sent a record from this offset on."""
     is_handover: bool
     """The route is an earlier one, so fetching ends at `sent_before`."""
+    leader_epoch: int | None
+    """That of the last record, if the broker has named it."""
     generation: int
     end: int
     """The end of the log when it was last asked for. librdkafka's own copy stands still during a pause."""
@@ -324,6 +326,7 @@ class GroupMember:
                 committed=offset,
                 fetched=offset,
                 last=last,
+                leader_epoch=bookmark.leader_epoch if last is not None and bookmark.HasField("leader_epoch") else None,
                 successor=successor,
                 route=route,
                 sent_before=sent_before,
@@ -427,7 +430,7 @@ class GroupMember:
                 advanced.setdefault(tp, None)
         for tp, last in advanced.items():
             if last is not None:
-                self._active[tp].last = digest(last)
+                self._active[tp].last, self._active[tp].leader_epoch = digest(last), last.leader_epoch()
         for failure in failures:
             self._on_fetch_error(*failure)
         for tp in advanced:
@@ -538,6 +541,7 @@ class GroupMember:
             sequence=at.metadata,
             offset=at.offset,
             last=state.last,
+            leader_epoch=state.leader_epoch,
             diverged=state.diverged,
             route=state.route.encode(),
             sent_before=sent_before,

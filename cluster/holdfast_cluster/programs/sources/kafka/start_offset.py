@@ -85,8 +85,8 @@ class PartitionLog(msgspec.Struct, frozen=True):
     end: int
     first_record: Callable[[int], pb.KafkaRecordDigest | None]
     """Fetches the first record at or after an offset. It is slow, except at the last record of the bookmark."""
-    was_truncated: Callable[[pb.KafkaRecordDigest], bool]
-    """Asks whether a record's leader epoch now ends before that record. It is slow."""
+    was_truncated: Callable[[pb.KafkaBookmark], bool]
+    """Asks whether the leader epoch of a bookmark's last record now ends before that record. It is slow."""
 
 
 class Committed(msgspec.Struct, frozen=True):
@@ -198,10 +198,8 @@ def _was_replaced(log: PartitionLog, bookmark: pb.KafkaBookmark, rewound: bool) 
     found = _has_last_record(log, bookmark)  # Nothing else shows a log that was truncated and has grown again.
     if found is not None:
         return not found
-    can_ask = (
-        relation is Relation.SAME and bookmark.last.HasField("leader_epoch") and bookmark.last.offset >= log.oldest
-    )
-    if can_ask and log.was_truncated(bookmark.last):
+    can_ask = relation is Relation.SAME and bookmark.HasField("leader_epoch") and bookmark.last.offset >= log.oldest
+    if can_ask and log.was_truncated(bookmark):
         return True
     return is_shorter or (bookmark.diverged and bookmark.offset > log.oldest)
 
@@ -215,7 +213,7 @@ def _has_last_record(log: PartitionLog, bookmark: pb.KafkaBookmark) -> bool | No
     record = log.first_record(bookmark.last.offset)
     if record is None or record.offset != bookmark.last.offset:
         return None
-    return (record.timestamp_ms, record.checksum) == (bookmark.last.timestamp_ms, bookmark.last.checksum)
+    return record == bookmark.last
 
 
 def _has_only_new_records(log: PartitionLog, bookmark: pb.KafkaBookmark) -> bool:

@@ -5,7 +5,6 @@ They consist of a certificate authority (CA), which verifies the nodes over TLS,
 
 from __future__ import annotations
 
-import contextlib
 import os
 from collections.abc import Mapping
 from copy import copy
@@ -13,28 +12,9 @@ from dataclasses import dataclass, field
 
 from holdfast_proto import text
 from holdfast_proto.namespaces import NAMESPACE_HEADER, NAMESPACE_VARIABLE, display_name, parse_namespace
+from holdfast_proto.token_file import TokenFile
 
 SYSTEM = "system"
-
-
-class _TokenFile:
-    """A file with a token, which may be replaced at any time."""
-
-    def __init__(self, path: str) -> None:
-        """Raises OSError or Unreadable."""
-        self._path = os.path.abspath(path)  # Links are not resolved, because Kubernetes replaces a secret's link.
-        self._last = self._stamp(), text.read_secret(self._path)
-
-    def token(self) -> str:
-        """Return the file's token, or the previous one while the file is missing or empty."""
-        with contextlib.suppress(OSError, text.Unreadable):  # It is being replaced; the next call reads it again.
-            if (stamp := self._stamp()) != self._last[0]:
-                self._last = stamp, text.read_secret(self._path)
-        return self._last[1]
-
-    def _stamp(self) -> tuple[int, int, int]:
-        file = os.stat(self._path)
-        return file.st_ino, file.st_ctime_ns, file.st_size
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +29,7 @@ class Credentials:
     """
     token: str | None = field(default=None, repr=False)
     """An access token created by `holdfast token`."""
-    _file: _TokenFile | None = field(default=None, init=False, repr=False, compare=False)
+    _file: TokenFile | None = field(default=None, init=False, repr=False, compare=False)
     _namespace: str | None = field(default=None, init=False, repr=False)
 
     @classmethod
@@ -61,7 +41,7 @@ class Credentials:
         namespace = _namespace_in(given)
         if token or not path:
             return in_namespace(cls(ca, text.secret(token) if token else None), namespace)
-        file = _TokenFile(text.file_path(path))
+        file = TokenFile(text.file_path(path))
         credentials = cls(ca, file.token())
         object.__setattr__(credentials, "_file", file)
         return in_namespace(credentials, namespace)

@@ -43,9 +43,9 @@ from holdfast_proto.text import (
     grpcio_can_dial,
     listed_targets,
     read,
-    read_secret,
     secret,
 )
+from holdfast_proto.token_file import TokenFile
 
 if TYPE_CHECKING:
     import grpc
@@ -214,7 +214,7 @@ def access_to(address: str) -> Access:
         from holdfast_cluster.cli.common.logins import LoginFile
 
         return Access(target, ca, LoginFile(path).token, namespace)
-    return Access(target, ca, lambda: token, namespace)
+    return Access(target, ca, token or (lambda: None), namespace)
 
 
 @contextmanager
@@ -252,15 +252,16 @@ def _target(address: str) -> tuple[str, bool]:
         raise CommandFailed(f"address {address!r} {error}", USAGE) from None
 
 
-def _credentials() -> tuple[bytes | None, str | None]:
-    """Return the CA certificates (empty for the system's, None for no TLS) and the token."""
+def _credentials() -> tuple[bytes | None, Callable[[], str] | None]:
+    """Return the CA certificates (empty for the system's, None for no TLS), and the source of the token if any."""
     meta = click.get_current_context().meta
     ca, token_file, token = meta.get(CA), meta.get(TOKEN_FILE), os.environ.get("HOLDFAST_TOKEN")
     try:
         roots = None if ca is None else b"" if ca == "system" else read(file_path(ca)).encode()
         if token_file:
-            return roots, read_secret(file_path(token_file))
-        return roots, secret(token) if token else None
+            return roots, TokenFile(file_path(token_file)).token
+        given = secret(token) if token else None
+        return roots, None if given is None else lambda: given
     except OSError as error:
         raise CommandFailed(f"{error.filename} can't be read: {error.strerror}", USAGE) from error
     except Unreadable as error:

@@ -59,6 +59,7 @@ PARTS: dict[str, dict[str, tuple[str, ...]]] = {
         "benchmarks": ("tests/system/test_benchmarks.py", "tests/cluster/cli/test_bench.py"),
         "languages": ("tests/system/restate/languages",),
         "queue": ("tests/system/test_long_queue.py",),
+        "keycloak": ("tests/system/keycloak",),
         "drill": ("tests/system/production",),
         "kubernetes": ("tests/system/production/test_kubernetes.py",),
         "runbook": ("tests/system/runbook",),

@@ -6,22 +6,33 @@ broker of confluent-kafka in this process. All cases deliver the same number of 
 sends     one-way calls from handlers, until the last one is handled, as in bulk.py
 kafka     records that are written at once, until the last one is handled; the target is 70 % of the rate of sends
 outbox    the same for rows that are written to SQLite in one transaction
+
+With --kafka-jars, the broker is Apache Kafka instead of the mock, and there are two more rows:
+
+reader's CPU     the CPU time of `holdfast kafka` for each record
+plain consumer   confluent-kafka reads and decodes as many records, and commits after each batch; it stores nothing
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 import sqlite3
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack, closing
 from pathlib import Path
+
+from confluent_kafka import Consumer, TopicPartition
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.apps.bulk import call, take
 from benchmarks.bulk import KEYS, SECONDS_MAX, SENDS_PER_HANDLER, Bench
+from benchmarks.harness.process_usage import cpu_seconds
 from benchmarks.harness.report import Row, show_rows
+from benchmarks.systems.apache_kafka import ApacheKafka
 from benchmarks.systems.kafka import Broker
 from examples.demo.client import Client
 from examples.demo.cluster import Cluster
@@ -30,19 +41,21 @@ from holdfast import outbox
 
 TOPIC = "numbers"
 WARM = 1_000
+PARTITIONS = 4
+"""As many as a topic of the mock broker has."""
+BATCH_RECORDS = 1_000
 
 
 class Sources:
-    def __init__(self, cluster: Cluster, app: Process) -> None:
+    def __init__(self, cluster: Cluster, app: Process, broker: Broker | ApacheKafka) -> None:
         directory = cluster.directory
         self._client = Client([f"127.0.0.1:{cluster.ports[0]}"], time.monotonic() + SECONDS_MAX, SECONDS_MAX)
         self.bench = Bench(cluster, app)
-        self._broker = Broker()
-        self._broker.make(TOPIC)
+        self._broker = broker
         config = directory / "kafka.toml"
         config.write_text(
-            f'clusters.mock."bootstrap.servers" = "{self._broker.servers}"\n'
-            f'[[subscriptions]]\nsource = "kafka://mock/{TOPIC}"\nsink = "service://sink/take"\n'
+            f'clusters.main."bootstrap.servers" = "{self._broker.servers}"\n'
+            f'[[subscriptions]]\nsource = "kafka://main/{TOPIC}"\nsink = "service://sink/take"\n'
             'options = { "auto.offset.reset" = "earliest" }\n'
         )
         command = [str(Path(sys.executable).with_name("holdfast")), "kafka", "--config", str(config)]
@@ -59,6 +72,19 @@ class Sources:
         self._records(count)
         return count / (time.perf_counter() - started), "records/s"
 
+    def plain_rate(self, count: int) -> float:
+        """Read the topic from its start. The first batch, which includes connecting, is not measured."""
+        settings = {"bootstrap.servers": self._broker.servers, "group.id": "plain", "enable.auto.commit": False}
+        with closing(Consumer({**settings, "fetch.wait.max.ms": 10, "fetch.queue.backoff.ms": 10})) as consumer:
+            consumer.assign([TopicPartition(TOPIC, partition, 0) for partition in range(PARTITIONS)])
+            consumer.consume(WARM, SECONDS_MAX)
+            consumer.commit(asynchronous=False)
+            started, total = time.perf_counter(), 0
+            while total < count:  # Each value is 1.
+                total += sum(json.loads(each.value() or b"") for each in consumer.consume(BATCH_RECORDS, SECONDS_MAX))
+                consumer.commit(asynchronous=False)
+            return count / (time.perf_counter() - started)
+
     def outbox_rate(self, count: int) -> tuple[float, str]:
         started = time.perf_counter()
         self._rows(count)
@@ -71,7 +97,11 @@ class Sources:
             for _ in range(options.rounds):
                 sends = measured("sends", count, target="", work=self.sends_rate)
                 yield sends
+                before = cpu_seconds(self.kafka.pid)
                 yield measured("kafka", count, f">= {0.7 * sends.value:,.0f}/s", self.kafka_rate)
+                if options.kafka_jars:
+                    yield Row("reader's CPU", count, (cpu_seconds(self.kafka.pid) - before) * 1e6 / count, "us/record")
+                    yield Row("plain consumer", count, self.plain_rate(count), "records/s")
                 yield measured("outbox", count, target="", work=self.outbox_rate)
         finally:
             self.kafka.stop()
@@ -102,16 +132,33 @@ class Sources:
         return self.bench.sends(count, self._handled)
 
 
+def rows(cluster: Cluster, app: Process, options: argparse.Namespace) -> Iterator[Row]:
+    with ExitStack() as stack:
+        broker: Broker | ApacheKafka
+        if options.kafka_jars:
+            kafka = ApacheKafka(cluster.directory / "kafka", options.java, options.kafka_jars.resolve())
+            broker = stack.enter_context(kafka)
+            kafka.make(TOPIC, PARTITIONS)
+        else:
+            broker = Broker()
+            broker.make(TOPIC)
+        yield from Sources(cluster, app, broker).rows(options)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="one JSON object per row on standard output")
     parser.add_argument("--records", type=int, default=20_000, metavar="N", help=f"a multiple of {SENDS_PER_HANDLER}")
     parser.add_argument("--rounds", type=int, default=2, metavar="N")
+    parser.add_argument(
+        "--kafka-jars", type=Path, metavar="FOLDER", help="Apache Kafka's jars, as `make tools` installs"
+    )
+    parser.add_argument("--java", default="java", metavar="PROGRAM", help="runs them: a name or an absolute path")
     options = parser.parse_args()
     show_rows(
         "sources",
         "benchmarks.apps.bulk",
-        lambda cluster, app: Sources(cluster, app).rows(options),
+        lambda cluster, app: rows(cluster, app, options),
         as_json=options.json,
     )
 

@@ -58,6 +58,7 @@ PARTS: dict[str, dict[str, tuple[str, ...]]] = {
         "effects": ("tests/system/backup", "tests/system/effects", "tests/system/shop", "tests/system/workers"),
         "benchmarks": ("tests/system/test_benchmarks.py", "tests/cluster/cli/test_bench.py"),
         "languages": ("tests/system/restate/languages",),
+        "kafka": ("tests/system/sources",),
         "queue": ("tests/system/test_long_queue.py",),
         "keycloak": ("tests/system/keycloak",),
         "drill": ("tests/system/production",),

@@ -200,10 +200,9 @@ def _find_subscription(plan: pb.KafkaPlan, id: str) -> pb.KafkaSubscription:
 
 async def _put_subscription(request: RestRequest, item: pb.KafkaSubscription, *, create: bool) -> ChangedSubscription:
     change = pb.ChangeKafkaPlanRequest(put_subscription=item, create=create)
-    changed: ChangedSubscription = {**_subscription(item)}
-    if warnings := (await request.execute(Admin.ChangeKafkaPlan, change)).warnings:
-        changed["warnings"] = list(warnings)
-    return changed
+    warnings = list((await request.execute(Admin.ChangeKafkaPlan, change)).warnings)
+    optional: _Warnings = {"warnings": warnings} if warnings else {}
+    return {**_subscription(item), **optional}
 
 
 def _find_cluster(plan: pb.KafkaPlan, name: str) -> pb.KafkaCluster:

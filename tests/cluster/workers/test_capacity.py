@@ -85,7 +85,7 @@ class Jobs:
 
         @service.handler
         def plain_permitted_job(ctx: Context, label: str) -> str:
-            return ctx.step(limit=shared)(self._work, label).result()
+            return ctx.step(limit=Limit(100, f"steps-{self.name}"))(self._work, label).result()
 
         @service.handler
         async def hasty_job(ctx: Context, label: str) -> str:
@@ -402,7 +402,7 @@ async def test_def_handlers_that_await_permits_hold_up_no_other_handler(node, mo
     jobs, other = Jobs(), Jobs()
     other.let_end()
     async with served(node, "worker", jobs, other.service, handler_threads=2, concurrency=concurrency):
-        await command(node, "limits", "set", jobs.name, "--at-once", "0")
+        await command(node, "limits", "set", f"steps-{jobs.name}", "--at-once", "0")
         cancelled, killed = await send(node, jobs, "plain_permitted_job", "cancelled", "killed")
         ids = await send(node, jobs, "plain_permitted_job", *numbered(10))
         for handler in ("plain_job", "plain_permitted_job"):
@@ -413,7 +413,7 @@ async def test_def_handlers_that_await_permits_hold_up_no_other_handler(node, mo
         with pytest.raises(TerminalError):
             await results(node, [cancelled])
 
-        await command(node, "limits", "reset", jobs.name)
+        await command(node, "limits", "reset", f"steps-{jobs.name}")
         await until(lambda: jobs.running >= 2)
         await asyncio.sleep(3 * HAND_BACK_SECONDS)  # A third job would begin meanwhile.
         jobs.let_end()

@@ -13,7 +13,7 @@ const PAIR_WEIGHT = 0.5;
 const GUESS_WEIGHT = 0.9; // For a synonym or a completion, against the word that was typed.
 const PAGE_WEIGHT = 0.5; // For the page as a whole, against its best section.
 const SECOND_SECTION_WEIGHT = 0.4;
-const RARE_SECTIONS_MAX = 3; // A word in so few sections, such as "auth", may be half of another.
+const RARE_SECTIONS_MAX = 3; // A word in so few sections may be half of another.
 const PAGES_MAX = 20; // A common word is on nearly all pages, and teasers take most of a search's time.
 const SECTIONS_MAX = 5; // For each page.
 const TEASER_WORDS = 35;
@@ -23,6 +23,7 @@ const TEASER_LEAD_WORDS = 5;
 const SYNONYMS = {
 	activity: "step",
 	actor: "object",
+	auth: "authentication",
 	dashboard: "ui",
 	deduplicate: "duplicate",
 	execution: "invocation",

@@ -15,6 +15,7 @@ from tests.agents.offline import OFFLINE
 from tests.durations import longest_first
 
 pytest_plugins = ["tests.disk_space", "tests.seeds", "tests.shared_nodes", "tests.skips", "tests.tiers", "tests.tools"]
+pytest.register_assert_rewrite("tests.agents.differential.differences")
 
 SLOW_TIMEOUT_SECONDS = 600
 """Timeout of a slow test that sets none itself. On a busy machine, starting three nodes can take a minute."""

@@ -14,6 +14,7 @@ from holdfast.agents import _shared
 from holdfast.replaying import replay
 from holdfast.testing import Engine
 from holdfast_proto import admin_pb2
+from tests.agents.differential import chats, differences
 from tests.agents.differential.programs import EVERYTHING, draw
 from tests.agents.differential.runs import (
     FRAMEWORKS,
@@ -43,6 +44,19 @@ async def test_the_effects_and_the_requests_are_those_of_the_agent_without_the_a
     monkeypatch.setattr(_shared, "HEAD_START_SECONDS", 600)  # A thread has its head start however slow the machine is.
     crashing, _ = await run_durably(framework, program, crash_rate=1.0)  # Each step is lost once, after its effect.
     assert crashing.without_repetitions() == expected
+
+
+@pytest.mark.parametrize("chat", chats.all_chats(), ids=str)
+@pytest.mark.parametrize("replay", ["never", pytest.param("always", marks=pytest.mark.long)])
+async def test_a_chat_differs_only_as_the_manual_says(chat, replay, tmp_path):
+    expected = await chats.run_plainly(chat, tmp_path / "plain")
+    actual = await chats.run_durably(chat, tmp_path / "durable", replay)
+    differences.compare(expected, actual, chat.differences)
+
+
+def test_the_manual_lists_exactly_the_differences_that_the_chats_show():
+    shown = {(chat.framework, each.title) for chat in chats.all_chats() for each in chat.differences}
+    assert shown == differences.in_manual()
 
 
 @pytest.mark.parametrize("framework", FRAMEWORKS[:2])  # A graph asks within its step, which a replay does not run.

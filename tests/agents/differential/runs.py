@@ -7,7 +7,7 @@ import sys
 from base64 import b64encode
 from collections import Counter
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from openai import AsyncOpenAI
 
@@ -27,9 +27,10 @@ class Observed:
     result: list
     effects: Counter
     requests: Counter
+    history: list = field(default_factory=list)
 
     def without_repetitions(self):
-        return Observed(self.result, Counter(set(self.effects)), Counter(set(self.requests)))
+        return Observed(self.result, Counter(set(self.effects)), Counter(set(self.requests)), self.history)
 
 
 def agent_of(framework, world, client, is_durable, **options):

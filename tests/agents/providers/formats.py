@@ -8,6 +8,7 @@ import re
 from dataclasses import dataclass
 
 INPUT_TOKENS, OUTPUT_TOKENS = 11, 7
+MEDIA = ("image", "image_url", "input_image", "document", "file", "input_file")
 
 
 @dataclass(frozen=True)
@@ -146,7 +147,7 @@ def as_chat(body):
     messages = []
 
     def add(role, text="", call=None):
-        if role != "assistant" or messages[-1]["role"] != role:
+        if role != "assistant" or not messages or messages[-1]["role"] != role:
             messages.append({"role": role, "content": "", "tool_calls": []})
         messages[-1]["content"] += text if isinstance(text, str) else json.dumps(text)
         if call is not None:
@@ -160,6 +161,8 @@ def as_chat(body):
         for part in [{"text": content}] if isinstance(content, str) else content:
             if "text" in part:
                 add(role, part["text"])
+            elif part.get("type") in MEDIA or "inlineData" in part:
+                continue
             elif "name" in part.get("functionCall", part):
                 add("assistant", call=part.get("functionCall", part))
             else:

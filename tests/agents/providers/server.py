@@ -24,6 +24,7 @@ class Provider(ThreadingHTTPServer):
         """``script`` takes a `Request`, and returns a `Message` or a `Refusal`."""
         super().__init__(("127.0.0.1", 0), Connection)
         self.api, self.script, self.requests = api, script, []
+        self.bodies = []  # The requests in their own format.
         self.gateway = lambda events: events
         # The adapters remember a model by its address, and a later test may get the same port.
         self.url = f"http://127.0.0.1:{self.server_port}/{secrets.token_hex(4)}"
@@ -38,6 +39,7 @@ class Connection(BaseHTTPRequestHandler):
 
     def do_POST(self):
         body = json.loads(self.rfile.read(int(self.headers["content-length"])))
+        self.server.bodies.append(body)
         streams = bool(body.get("stream")) or ":streamGenerateContent" in self.path
         self.server.requests.append(request := Request(body | {"messages": as_chat(body), "stream": streams}))
         if isinstance(reply := self.server.script(request), Refusal):

@@ -631,6 +631,15 @@ async def test_a_secret_that_a_tool_sets_reaches_later_tools_and_is_not_recorded
     assert (await step(shared, lambda deps: deps.token), journal) == (token, [b"[]"])
 
 
+async def test_an_array_is_recorded_in_a_dataclass_and_stays_in_the_process_in_an_ordinary_object():
+    import numpy as np
+
+    await step(Shared(Account(), ()), lambda deps: setattr(deps, "token", np.ones(3)), journal := [])
+    assert replayed(Account(), journal).token.sum() == 3
+    await step(shared := Shared(closable("close"), ()), lambda deps: setattr(deps, "index", np.ones(3)), journal := [])
+    assert (shared.value.index.sum(), journal) == (3, [b"[]"])
+
+
 def closable(method, **attributes):
     value = type("Closable", (), {method: lambda self: None})()
     vars(value).update(attributes)

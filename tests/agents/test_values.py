@@ -2,6 +2,7 @@
 
 import json
 import random
+import re
 import sys
 import time as time_module
 from collections import Counter, OrderedDict, defaultdict, deque
@@ -9,15 +10,17 @@ from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from fractions import Fraction
+from ipaddress import IPv4Interface
 from pathlib import Path
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Annotated, Any, Generic, NamedTuple, TypeVar
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import attrs
 import msgspec
 import pytest
-from pydantic import BaseModel, Field, HttpUrl, field_validator
+from pydantic import BaseModel, Field, FileUrl, HttpUrl, NameEmail, PlainSerializer, PlainValidator, field_validator
 from sqlmodel import Field as Column
 from sqlmodel import Relationship, Session, SQLModel, create_engine, select
 
@@ -113,6 +116,7 @@ SCALARS = [
     Path("a/b"), date(2026, 1, 2), time(3, 4), timedelta(days=-1, microseconds=1), datetime(2026, 1, 2, tzinfo=UTC),
     datetime(2026, 7, 2, tzinfo=ZoneInfo("Europe/Rome")), HttpUrl("https://example.com/a"), Point(1, 2),
     Seat(1), noted(str, "a"), noted(bytes, b"a"), noted(int, 7), noted(float, 0.5), noted(frozenset, "a"),
+    Fraction(1, 3), range(3), re.compile("a+", re.I), IPv4Interface("10.0.0.1/8"), ZoneInfo("UTC"), FileUrl("file:///a"),
 ]  # fmt: skip
 
 
@@ -151,6 +155,43 @@ def test_values_keep_their_types_and_the_order_of_keys(seed):
     for _ in range(300):
         value = draw(rng)
         assert repr(decode(encode(value))) == repr(value)
+
+
+class ObjectId:
+    def __init__(self, text):
+        self.text = text
+
+    def __eq__(self, other):
+        return self.text == other.text
+
+    def __hash__(self):
+        return hash(self.text)
+
+
+class Document(BaseModel):
+    id: Annotated[ObjectId, PlainValidator(ObjectId), PlainSerializer(lambda each: each.text[:3])]
+    fare: Any = None
+
+
+def test_a_field_that_only_its_serialiser_can_write_is_recorded_if_it_comes_back_equal():
+    document = Document(id="abc", fare=Decimal(1))
+    assert decode(encode(document)) == document
+    with pytest.raises(InvalidValue, match="ObjectId"):
+        encode(Document(id="abcd"))
+
+
+def test_recorded_data_does_not_run_the_validators_of_a_class_without_serialisers():
+    notes = {"restored": ["cents"], "json": '{"price": 1}'}
+    with pytest.raises(InvalidValue, match="serialiser"):
+        decode(json.dumps({"$": "object", "value": [f"{__name__}:Fare", [{}, [], None, None], notes]}).encode())
+
+
+@pytest.mark.parametrize("value", [range(3), memoryview(b"a"), NameEmail("Ada", "a@example.com"), Document(id="a")])
+def test_under_earlier_rules_nothing_is_written_that_release_0_6_could_not_read(value, monkeypatch):
+    assert decode(encode(value)) == value
+    monkeypatch.setattr("holdfast.agents._values.began_on_earlier_sdk", lambda rules: rules > 4)
+    with pytest.raises(InvalidValue, match="can't be recorded"):
+        encode(value)
 
 
 def test_a_model_is_rebuilt_without_running_its_validators_again():

@@ -165,7 +165,7 @@ def leaves(value: Any, opaque: tuple[type, ...]) -> Iterator[Any]:
 
 def _is_recordable(value: Any) -> bool:
     try:
-        encode(value, exact=True)
+        encode(value, exact=True, basic=True)
     except InvalidValue:
         return False
     return True

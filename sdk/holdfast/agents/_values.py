@@ -14,7 +14,7 @@ from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from enum import Enum
-from functools import lru_cache
+from functools import lru_cache, partial
 from types import MappingProxyType
 from typing import Any
 
@@ -23,23 +23,26 @@ from pydantic import SecretBytes, SecretStr
 from holdfast import InvalidValue
 from holdfast._values.classes.encoding import TAG, Reader, Writer, is_secret, unrecordable
 from holdfast._values.classes.names import find_class, global_name, missing_class
-from holdfast._values.classes.objects import build, full_name, is_data_class, whole_state
+from holdfast._values.classes.objects import build, full_name, is_data_class, whole_state, with_fields
 from holdfast._values.classes.rows import fill_row, state_of_row
-from holdfast._values.classes.tags import STANDARD, Tags
+from holdfast._values.classes.serialisers import json_of_fields, restored_fields
+from holdfast._values.classes.table import TAGS
+from holdfast._values.classes.tags import Records
 from holdfast.adapters import began_on_earlier_sdk
 
 AGENT_RULES = 3
 """The first of the SDK's rules under which a value keeps its class. Pass it to `began_on_earlier_sdk`."""
 CLASS_RULES = 4
 """The first rules under which a record may hold a masked secret."""
+TABLE_RULES = 5
+"""The first rules under which a record may hold all that a step's result may."""
 CLASSES_MAX = 1_000
 _DECLARED: ContextVar[Mapping[str, type]] = ContextVar("holdfast_declared_classes", default=MappingProxyType({}))
 _FLATTENED: tuple[Any, ...] = (dict, list, str, int, float)
 """The types whose subclasses are recorded as plain values, if they can't be recorded with their class."""
 _MASK = "**********"
-_TAGS = Tags(STANDARD)
-_TAGS.readers["masked"] = lambda is_bytes: SecretBytes(_MASK.encode()) if is_bytes else SecretStr(_MASK)
-register = _TAGS.register
+TAGS.readers["masked"] = lambda is_bytes: SecretBytes(_MASK.encode()) if is_bytes else SecretStr(_MASK)
+register = partial(TAGS.register, records=Records.AGENT | Records.BASIC)
 _global_name: Any = lru_cache(maxsize=CLASSES_MAX)(global_name)
 
 
@@ -53,13 +56,15 @@ def declaring(classes: Iterable[type]) -> Generator[None]:
         _DECLARED.reset(token)
 
 
-def encode(value: Any, *, exact: bool = False, masks_secrets: bool = False) -> bytes:
+def encode(value: Any, *, exact: bool = False, masks_secrets: bool = False, basic: bool = False) -> bytes:
     """Raises InvalidValue, and no other exception, for a value that `decode` could not rebuild.
 
-    Unless ``exact``, a subclass of a JSON type that can't be recorded with its class becomes that type.
+    Unless ``exact``, a subclass of a JSON type that can't be recorded with its class becomes that type. ``basic``
+    refuses tables and arrays. It is for a caller that can leave a value in the process, where no limit of size applies.
     """
+    records = Records.BASIC if basic or began_on_earlier_sdk(TABLE_RULES) else Records.AGENT
     try:
-        return _Writer(exact, masks_secrets).encode(value)
+        return _Writer(records, exact, masks_secrets).encode(value)
     except InvalidValue:
         raise
     except Exception as error:  # Callers must not retry a function that has returned.
@@ -77,10 +82,9 @@ def warn_once(message: str) -> None:
 
 
 class _Writer(Writer):
-    tags = _TAGS
-
-    def __init__(self, is_exact: bool, masks_secrets: bool = False) -> None:
+    def __init__(self, records: Records, is_exact: bool, masks_secrets: bool = False) -> None:
         super().__init__()
+        self.records = records
         self._is_exact = is_exact
         self._masks_secrets = masks_secrets
 
@@ -88,6 +92,8 @@ class _Writer(Writer):
         return name if _DECLARED.get().get(name := full_name(kind)) is kind else str(_global_name(kind))
 
     def object_parts(self, value: Any) -> list[Any]:
+        if self.records is Records.AGENT and (notes := json_of_fields(value, _lacks_record)):
+            return [whole_state(with_fields(value, dict.fromkeys(notes["restored"])), _is_plain), notes]
         return [whole_state(value, _is_plain)]
 
     def row_state(self, row: Any) -> dict[str, Any]:
@@ -120,25 +126,33 @@ class _PlainWriter(_Writer):
         return super().name_of(kind)
 
 
+def _lacks_record(field: Any) -> bool:
+    """Return whether only its model's serialiser can write a field, such as MongoDB's ``ObjectId``."""
+    try:
+        encode(field, masks_secrets=True, basic=True)
+    except InvalidValue:
+        return True
+    return False
+
+
 def _is_plain(attribute: Any) -> bool:
     """An undeclared attribute may hold a client, a lock or the object's owner, which stay in the process."""
     try:
-        _PlainWriter(is_exact=True).write(attribute)
+        _PlainWriter(Records.BASIC, is_exact=True).write(attribute)
     except (InvalidValue, RecursionError):
         return False
     return True
 
 
 class _Reader(Reader):
-    tags = _TAGS
-
     def class_named(self, name: str) -> Any:
         if not is_data_class(kind := _DECLARED.get().get(name) or find_class(name)):
             raise missing_class(name)
         return kind
 
-    def build_object(self, name: str, state: Any) -> Any:
-        return build(self.class_named(name), state)
+    def build_object(self, name: str, state: Any, notes: dict[str, Any] | None = None) -> Any:
+        kind = self.class_named(name)
+        return with_fields(build(kind, state), restored_fields(kind, notes or {}, is_declared=name in _DECLARED.get()))
 
     def fill(self, row: Any, state: dict[str, Any]) -> None:
         fill_row(row, **state)

@@ -261,19 +261,20 @@ class WorkingCopy:
             return False
         recorded = [path, edit.change[1], written]
         with suppress(InvalidValue):
-            encode(recorded, exact=True)
+            encode(recorded, exact=True, basic=True)
             return True
         if self._is_handle(edit, owners):
             return False
+        may_stay = self._may_stay_in_process(edit, owners)
         try:
-            encode(recorded)
+            encode(recorded, basic=may_stay)
         except InvalidValue as error:
             place = ".".join(map(str, [*path, *edit.change[1]])) or "the items"
             problem = (
                 f"{error}. The change is to `{place}` in a {type(self.value).__qualname__}; keep secrets and the state "
                 "of a client in a subclass of contextlib.AbstractContextManager, which is neither copied nor recorded"
             )
-            if not self._may_stay_in_process(edit, owners):
+            if not may_stay:
                 raise InvalidValue(problem) from None
             warn_once(f"a replay will lack a tool's change: {problem}")
             return False

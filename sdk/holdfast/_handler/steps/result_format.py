@@ -21,7 +21,7 @@ from holdfast._sdk_logger import SdkLogger
 from holdfast._values.changes import SCALARS
 from holdfast._values.classes.declared import has_lost_class, is_instance, why_unrecordable
 from holdfast._values.classes.last_resort import NotReplaceable, serialize_with_placeholders
-from holdfast._values.classes.results import CLASSES_MARK, TAGS, ClassSerde
+from holdfast._values.classes.results import CLASSES_MARK, ClassSerde
 from holdfast._values.json import format_type
 from holdfast._values.mode import MODE, Mode, in_mode
 from holdfast._values.open_types import WARNINGS_MAX, result_of
@@ -85,7 +85,7 @@ class ResultFormat:
         """
         if rules < CLASS_RULES:
             raise InvalidValue(self.json_problem)
-        return why_unrecordable(self._hint, TAGS)
+        return why_unrecordable(self._hint)
 
     def write(
         self, value: Any, function: Any, rules: int, bytes_max: int, may_query: bool = False

@@ -17,7 +17,8 @@ from holdfast._values.classes.encoding import unrecordable
 from holdfast._values.classes.names import generic_origin, with_subclasses
 from holdfast._values.classes.objects import declared_fields, is_data_class, is_model
 from holdfast._values.classes.rows import is_row_class
-from holdfast._values.classes.tags import Tags
+from holdfast._values.classes.table import TAGS
+from holdfast._values.classes.tags import Records
 from holdfast._values.parts import PLAIN, container_of, members_of
 from holdfast.errors import InvalidValue
 
@@ -93,11 +94,11 @@ def is_instance(value: Any, hint: Any, accepts: Callable[[Any, Any], bool]) -> b
     )
 
 
-def why_unrecordable(hint: Any, tags: Tags, outer: tuple[Any, ...] = ()) -> str:
+def why_unrecordable(hint: Any, outer: tuple[Any, ...] = ()) -> str:
     """Return why the values of a type can't be recorded, or "" if they may be. ``outer`` are the classes around it."""
     kind: Any = get_origin(hint) or hint
     if kind in _UNIONS:
-        reasons = [why_unrecordable(each, tags, outer) for each in get_args(hint) if each is not NoneType]
+        reasons = [why_unrecordable(each, outer) for each in get_args(hint) if each is not NoneType]
         return reasons[0] if all(reasons) else ""
     if kind is Annotated or kind in _CONTAINERS:
         members = get_args(hint)[:1] if kind is Annotated else get_args(hint)
@@ -107,11 +108,11 @@ def why_unrecordable(hint: Any, tags: Tags, outer: tuple[Any, ...] = ()) -> str:
         members = () if is_model(kind) or is_row_class(kind) else tuple(member_hints(kind))
         outer = (*outer, kind)
     else:
-        return _why_class_is_unrecordable(kind, tags)
-    return next(filter(None, (why_unrecordable(each, tags, outer) for each in members)), "")
+        return _why_class_is_unrecordable(kind)
+    return next(filter(None, (why_unrecordable(each, outer) for each in members)), "")
 
 
-def _why_class_is_unrecordable(kind: Any, tags: Tags) -> str:
+def _why_class_is_unrecordable(kind: Any) -> str:
     try:
         check_installed(kind)
     except InvalidValue as error:
@@ -120,5 +121,5 @@ def _why_class_is_unrecordable(kind: Any, tags: Tags) -> str:
         return ""
     if isinstance(kind, ABCMeta) and any(issubclass(each, kind) for each in (*_CONTAINERS, *SCALARS)):
         return ""
-    is_possible = any(is_data_class(each) or tags.writer(each) for each in with_subclasses([kind]))
+    is_possible = any(is_data_class(each) or TAGS.writer(each, Records.STEP) for each in with_subclasses([kind]))
     return "" if is_possible else str(unrecordable(kind))

@@ -22,7 +22,8 @@ from typing import Any
 from holdfast._values.changes import SCALARS
 from holdfast._values.classes.objects import is_data_class
 from holdfast._values.classes.rows import is_row_class, new_row
-from holdfast._values.classes.tags import Tags
+from holdfast._values.classes.table import TAGS
+from holdfast._values.classes.tags import Records
 from holdfast._values.parts import TEXT
 from holdfast.errors import InvalidValue
 
@@ -56,7 +57,7 @@ def unrecordable(kind: Any) -> InvalidValue:
 class Writer(ABC):
     """Writes one value."""
 
-    tags: Tags
+    records: Records
     root: tuple[str, ...] = ()
     """What the path in an error begins with."""
 
@@ -94,9 +95,8 @@ class Writer(ABC):
 
     def write_tagged(self, value: Any) -> Any:
         kind: Any = value.__class__
-        if (writer := self.tags.writer(kind)) is not None:
-            tag, simplify = writer
-            return {TAG: tag, "value": self.write(simplify(value))}
+        if (writer := TAGS.writer(kind, self.records)) is not None:
+            return {TAG: writer.tag, "value": self.write(writer.write(value))}
         if is_mock(value):
             raise InvalidValue("the value is a mock; give the mocked function a return_value that is real data")
         if not is_data_class(kind):
@@ -128,8 +128,6 @@ class Writer(ABC):
 class Reader(ABC):
     """Reads one value."""
 
-    tags: Tags
-
     def __init__(self) -> None:
         self._rows: dict[int, Any] = {}
 
@@ -158,6 +156,6 @@ class Reader(ABC):
             if state:
                 self.fill(self._rows[number], state[0])
             return self._rows[number]
-        if (read := self.tags.readers.get(tag)) is None:
+        if (read := TAGS.readers.get(tag)) is None:
             raise InvalidValue(f"a recorded value has the unknown kind {tag!r}")
         return read(document["value"])

@@ -13,9 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from copy import deepcopy
-from fractions import Fraction
 from functools import cached_property, lru_cache
-from importlib import import_module
 from typing import Any
 
 import msgspec
@@ -23,13 +21,11 @@ import msgspec
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.changes import runs_own_code
 from holdfast._values.classes import objects, rows
-from holdfast._values.classes.arrays import register_arrays
 from holdfast._values.classes.declared import classes_in
 from holdfast._values.classes.encoding import Reader, Writer
 from holdfast._values.classes.names import DeclaredClasses, allows_stand_in, missing_class, stand_in
 from holdfast._values.classes.serialisers import Masks, masks_of, restored_fields
-from holdfast._values.classes.stripe_objects import register_stripe
-from holdfast._values.classes.tags import STANDARD, Tags
+from holdfast._values.classes.tags import Records
 from holdfast._values.open_types import WARNINGS_MAX
 from holdfast._values.parts import parts_of
 from holdfast._values.placeholder import PLACEHOLDER_TAG, Placeholder
@@ -38,29 +34,6 @@ from holdfast.errors import InvalidValue
 logger = SdkLogger()
 CLASSES_MARK = b"classes:"
 """The prefix of such a result. No JSON begins with it, and it is text, so that the nodes of every release show it."""
-
-
-def _query_row(parts: list[Any]) -> Any:
-    return import_module("sqlalchemy.engine").result_tuple(parts[0])(parts[1])
-
-
-TAGS = Tags(STANDARD)
-register_arrays(TAGS)
-register_stripe(TAGS)
-TAGS.readers[PLACEHOLDER_TAG] = Placeholder  # Only `last_resort` writes it.
-TAGS.register(bytearray, "bytearray", bytes, lambda data: bytearray(memoryview(data)))
-TAGS.register(range, "range", lambda each: [each.start, each.stop, each.step], lambda parts: range(*parts))
-TAGS.register(Fraction, "Fraction", lambda each: list(each.as_integer_ratio()), lambda n: Fraction(n[0], n[1]))
-TAGS.register("sqlalchemy.Row", "Row", lambda row: [list(row._fields), list(row)], _query_row)
-TAGS.register(
-    "sqlalchemy.RowMapping",
-    "RowMapping",
-    lambda row: [list(row), list(row.values())],
-    lambda parts: _query_row(parts)._mapping,
-)
-TAGS.register("sqlalchemy.InstrumentedList", "list", list, list)
-for _name in ("quoted_name", "_truncated_label"):  # The names of columns.
-    TAGS.register(f"sqlalchemy.{_name}", "str", str.__str__, str)
 
 
 class ClassSerde:
@@ -113,7 +86,7 @@ def _warn_of_omission(kind: str, name: str) -> None:
 
 
 class ResultWriter(Writer):
-    tags = TAGS
+    records = Records.STEP
     root = ("$",)
 
     def __init__(self, declared: DeclaredClasses, may_query: bool = False, masks: bool = False) -> None:
@@ -158,8 +131,6 @@ class ResultWriter(Writer):
 
 
 class _Reader(Reader):
-    tags = TAGS
-
     def __init__(self, declared: DeclaredClasses) -> None:
         super().__init__()
         self.dropped: list[tuple[Any, str, Any]] = []

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from operator import methodcaller
 from typing import Any, NamedTuple
@@ -65,6 +65,16 @@ def masks_of(value: Any) -> Masks:
             if restored := sorted(name for name in masked if getattr(read, name) == values[name]):
                 return Masks(masked | dict.fromkeys(restored), {"restored": restored, "json": text})
     return Masks(masked, {})
+
+
+def json_of_fields(value: Any, is_wanted: Callable[[Any], bool]) -> dict[str, Any]:
+    """Return the notes from which `restored_fields` gets the wanted fields back, or {} if it would not."""
+    if names := sorted(name for name in custom_fields(value) if is_wanted(getattr(value, name))):
+        with suppress(Exception):  # The class's own code may fail in any way. The caller then refuses the fields.
+            notes = {"restored": names, "json": json.dumps(_written(value))}
+            if restored_fields(value.__class__, notes, is_declared=True) == {n: getattr(value, n) for n in names}:
+                return notes
+    return {}
 
 
 def restored_fields(kind: Any, notes: dict[str, Any], is_declared: bool) -> dict[str, Any]:

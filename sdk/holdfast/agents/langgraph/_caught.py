@@ -26,7 +26,7 @@ def describe(error: Exception, catches: Catches) -> dict[str, Any]:
     attributes: dict[str, Any] = {}
     for name, value in {"args": error.args, **vars(error)}.items():
         with suppress(InvalidValue):  # A response or a connection stays in the process.
-            encode(value, exact=True)
+            encode(value, exact=True, basic=True)
             attributes[name] = value
     classes = [_name_of(kind) for kind in type(error).__mro__ if issubclass(kind, catches)]
     return {"classes": classes, "name": type(error).__name__, "texts": [str(error), repr(error)], "state": attributes}

@@ -112,7 +112,7 @@ def _difference(before: Any, after: Any) -> Any:
         items = list(map(_difference, before, after))
         return "copy" if items.count("same") == len(items) else items
     try:
-        encode(after, exact=True)
+        encode(after, exact=True, basic=True)
     except InvalidValue:
         return "local"
     return (after,)

@@ -14,6 +14,7 @@ from examples.demo import processes
 from examples.demo.client import Client
 from examples.demo.cluster import Cluster
 from examples.demo.processes import Process
+from tests.system.releases import PREVIOUS, environment_of
 from tests.system.site import Site
 from tests.system.test_leader_changes import call
 from tests.waiting import eventually
@@ -174,6 +175,37 @@ def test_resetting_the_offsets_processes_a_topic_again(running: Site) -> None:
         reset_offsets(broker.servers, "ledger", "again")
         source.start()
         eventually(lambda: items() == [0, 1, 2, 3, 0, 1, 2, 3], "they are handled again", SECONDS_MAX)
+    finally:
+        source.kill()
+        print(source.log.read_text(errors="replace")[-6000:])
+
+
+@pytest.mark.long
+def test_readers_of_the_previous_release_and_of_this_one_continue_each_other(running: Site) -> None:
+    broker, client = Broker(), running.client(600)
+    broker.make("mixed")
+    running.start_endpoint("tests.app")
+    (running.directory / "kafka.toml").write_text(f"""
+        clusters.main.bootstrap.servers = "{broker.servers}"
+        [[subscriptions]]
+        source = "kafka://main/mixed"
+        sink = "service://line/append"
+        options = {{ "auto.offset.reset" = "earliest", {SHORT_SESSION} }}
+    """)
+    options = ("--config", str(running.directory / "kafka.toml"))
+    source = kafka_process(running.directory, f"127.0.0.1:{running.port + 1}", *options)
+
+    def items() -> Any:
+        return client.request("POST", "/line/a/items", None).json()
+
+    try:
+        for number, end in enumerate([source.stop, source.stop, source.kill, source.kill, source.stop]):
+            source.environment = {} if number % 2 else environment_of(PREVIOUS, running.directory)
+            broker.send("mixed", [("a", str(number))])
+            source.start()
+            eventually(lambda number=number: number in items(), "the next record", SECONDS_MAX)
+            end()
+        assert items() == list(range(5))
     finally:
         source.kill()
         print(source.log.read_text(errors="replace")[-6000:])

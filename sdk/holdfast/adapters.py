@@ -12,6 +12,7 @@ from uuid import UUID
 
 from holdfast._handler.attempt.invocation import CURRENT, current
 from holdfast._handler.diagnostics.location import skip_paths
+from holdfast._handler.features.adapter_runs import AdapterRun
 from holdfast._handler.journal.rules import TASK_RULES
 from holdfast._handler.runners.loop import INLINE_EXECUTOR
 from holdfast._handler.steps.items import retract
@@ -20,6 +21,7 @@ from holdfast.context import Context
 from holdfast.errors import Suspended
 
 __all__ = [
+    "AdapterRun",
     "began_on_earlier_sdk",
     "current_context",
     "current_step",

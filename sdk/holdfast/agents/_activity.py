@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
-from contextvars import ContextVar
+from contextvars import Context, ContextVar, copy_context
 from functools import cache, partial
 from inspect import iscoroutine
 from typing import Any, Protocol, TypeVar
@@ -79,6 +79,13 @@ def follow(follower: Follower) -> None:
             "run_in_executor": partial(_run_in_executor, loop.run_in_executor),
         }
     _FOLLOWERS.set((*(each for each in _FOLLOWERS.get() if each.is_running), follower))
+
+
+def unfollowed_context() -> Context:
+    """Return a copy of the current context for a task that outlives its step."""
+    context = copy_context()
+    context.run(_FOLLOWERS.set, ())
+    return context
 
 
 @cache

@@ -24,6 +24,7 @@ from holdfast.agents._approvals import ASKING_AGENT, request_approval
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
 from holdfast.agents._items import ToolEnded, ToolStarted, shown_arguments
 from holdfast.agents._live_text import LiveText
+from holdfast.agents._mcp.scopes import ToolCall
 from holdfast.agents._model_errors import UnknownFailures, classify_provider_error
 from holdfast.agents._nesting import ENCLOSING_STEP, EnclosingStep, HandlerNeeded, needs_handler
 from holdfast.agents._options import AgentOptions, is_handler_code, tool_options
@@ -170,13 +171,17 @@ class AgentSteps:
 
     async def tool_step(self, tool: str, identity: str, call: Call, *, raises: Raises = ()) -> bytes:
         """Run one step of a tool call that may have several, without emitting items."""
+        mcp_call = ToolCall(tool)
 
         async def run() -> bytes | Exception:
             ENCLOSING_STEP.set(EnclosingStep(tool))
             set_step_details(tool=tool)
+            await mcp_call.note_execution()
             return await call()
 
-        return await self._as_tool(tool, tool=tool, identity=identity, run=run, raises=raises)
+        result = await self._as_tool(tool, tool=tool, identity=identity, run=run, raises=raises)
+        mcp_call.note_result()
+        return result
 
     async def callback(self, name: str, identity: str, call: Call, option: str, *, raises: Raises = ()) -> bytes | None:
         """Run a function that earlier releases ran in the handler as a step, with the options of the tool ``option``.

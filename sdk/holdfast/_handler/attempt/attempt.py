@@ -1097,6 +1097,8 @@ class Attempt:
             return
         if self._environment.telemetry is not None:
             self._environment.telemetry.end(self._invocation, failure)
+        for function in self._core.at_end:
+            function()
         self._end(END)
 
     def fail(self, error: BaseException, step: Step | None = None, retry_ms: int | None = None) -> None:

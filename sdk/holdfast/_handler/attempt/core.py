@@ -11,6 +11,7 @@ all the places for that:
 `Core.conversion`              `Conversion`      replaces the decoding of the input and the encoding of the result
 `Core.epilogue`                `Epilogue`        works between the end of the handler's code and its output
 `Core.after_replay`            a function        is called when the handler next blocks
+`Core.at_end`                  functions         are called when the attempt ends the invocation
 =============================  ================  =====================================================================
 """
 
@@ -71,6 +72,8 @@ class Core(msgspec.Struct, eq=False):
     conversion: Conversion | None = None
     epilogue: Epilogue | None = None
     after_replay: Callable[[], None] | None = None
+    at_end: tuple[Callable[[], None], ...] = ()
+    adapter_runs: int = 0  # how many `AdapterRun` objects the handler has created
     attribute_names: frozenset[str] = frozenset()  # those that `ctx.set_attributes` has set in this journal
 
     @property

@@ -47,6 +47,13 @@ class OpenResources:
         The caller must open those that are `Unshared`."""
         return {name: await self._get(provider) for name, provider in needed.items()}
 
+    def if_open(self, provider: Provider) -> Any:
+        """Return a resource without opening it, or None."""
+        resource = self._open.get(provider)
+        if resource is None or not resource.ready.done() or resource.ready.exception() is not None:
+            return None
+        return resource.ready.result()
+
     async def _get(self, provider: Provider) -> Any:
         resource = self._open.get(provider)
         if resource is None:

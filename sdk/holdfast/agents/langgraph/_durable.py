@@ -34,6 +34,7 @@ from holdfast.agents._validation import VALIDATION
 from holdfast.agents.langgraph._checkpoints import NestedCheckpoints, ThreadCheckpoints
 from holdfast.agents.langgraph._execution import breakpoints_refused
 from holdfast.agents.langgraph._graph import Graph, GraphBuilder
+from holdfast.agents.langgraph._mcp import patch_adapter
 from holdfast.agents.langgraph._messages import name_input, with_stable_ids
 from holdfast.agents.langgraph._options import GraphOptions, check_graph_options, check_node_names
 from holdfast.agents.langgraph._run import RUN, GraphRun, node_tasks
@@ -46,6 +47,7 @@ _END: Any = object()
 _OUTPUT = "(output)"
 """Takes the place of a node's name when the state is validated for the caller."""
 
+patch_adapter()
 skip_frames("langgraph", "langchain_core")
 
 

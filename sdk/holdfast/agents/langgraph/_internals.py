@@ -18,6 +18,7 @@ import itertools
 import sys
 from collections.abc import Awaitable, Callable
 from functools import partial, wraps
+from importlib import import_module
 from inspect import isasyncgenfunction, isgeneratorfunction
 from types import SimpleNamespace
 from typing import Any, Protocol, cast
@@ -314,3 +315,16 @@ def install_sync_durability(saver: type) -> None:
 
 def has_tool_middleware(node: ToolNode) -> bool:
     return node._wrap_tool_call is not None or node._awrap_tool_call is not None
+
+
+def mcp_error_handler() -> Any:
+    """Return the ``handle_tool_error`` of MCP tools. Their module is optional, so `check_names` leaves it out."""
+    return import_module("langchain.mcp.tools")._handle_mcp_tool_error
+
+
+def with_mcp_client(adapter: Any, client: Any) -> Any:
+    """Return a copy of an ``MCPAdapter`` that has another client."""
+    require_attributes(adapter, "_client")
+    twin = copy.copy(adapter)
+    twin._client = client
+    return twin

@@ -22,7 +22,7 @@ from agents.sandbox import SandboxAgent
 
 import holdfast.agents.openai_agents._internals as private
 from holdfast import UsageError
-from holdfast.agents.openai_agents._mcp import StepServer
+from holdfast.agents.openai_agents._mcp import StepServer, note_tool
 from holdfast.agents.openai_agents._model import StepModel, StepProvider, settings_problem
 from holdfast.agents.openai_agents._run import AgentRun
 from holdfast.agents.openai_agents._tools import is_supported, original_of, step_behavior, step_guardrail, step_tool
@@ -107,6 +107,8 @@ class AgentCopies:
 
     async def _mcp_tools(self, twin: Agent[Any], run_context: RunContextWrapper[Any]) -> list[Tool]:
         tools = await type(twin).get_mcp_tools(twin, run_context)
+        for tool in tools:
+            note_tool([each for each in cast("list[Any]", twin.mcp_servers) if isinstance(each, StepServer)], tool.name)
         return [step_tool(tool, self._run) for tool in tools]
 
     def _handoff(self, handoff: Handoff[Any, Any]) -> Handoff[Any, Any]:

@@ -31,6 +31,7 @@ from holdfast.agents._turn_arguments import TurnsWithArguments
 from holdfast.agents._unanswered import UnansweredTurn
 from holdfast.agents._validation import VALIDATION
 from holdfast.agents.openai_agents._agents import agent_problem, reachable_agents
+from holdfast.agents.openai_agents._mcp import patch_servers
 from holdfast.agents.openai_agents._run import AgentRun
 from holdfast.agents.openai_agents._runner import DurableRunner, DurableStream
 from holdfast.agents.openai_agents._tools import function_name, is_hosted, original_of
@@ -38,6 +39,7 @@ from holdfast.agents.openai_agents._tools import function_name, is_hosted, origi
 TContext = TypeVar("TContext")
 
 skip_frames("agents")
+patch_servers()
 
 
 def durable(agent: Agent[TContext], **options: Unpack[AgentOptions]) -> DurableAgent[TContext]:

@@ -18,6 +18,7 @@ from typing import Any, cast
 
 from agents import Agent, AgentOutputSchema, FunctionTool, Handoff, Model, OpenAIChatCompletionsModel, Runner
 from agents import tool as sdk_tool
+from agents.mcp.server import _MCPServerWithClientSession
 from agents.models.chatcmpl_stream_handler import ChatCmplStreamHandler
 from agents.models.fake_id import FAKE_RESPONSES_ID
 from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_runner
@@ -30,6 +31,7 @@ from holdfast_proto.frameworks import require_attributes, require_call, require_
 __all__ = ["FAKE_RESPONSES_ID", "AgentRunner", "get_default_agent_runner", "set_default_agent_runner"]
 
 Invoke = Callable[[ToolContext[Any], str], Awaitable[Any]]
+ServerWithSession: Any = _MCPServerWithClientSession
 
 _TOOL_NOTES = ("_custom_data", sdk_tool._DEFAULT_FAILURE_HANDLED_ATTR)
 """The attributes of its context in which a tool call leaves information for the runner."""
@@ -49,6 +51,7 @@ def check_names() -> None:
     require_call(invoker.__agents_bind_function_tool__, invoker, "tool")
     require_attributes(invoker, "_get_wrapped_callable")
     require_attributes(FunctionTool, "_agent_instance")
+    require_attributes(ServerWithSession, "_error_name")
     require_attributes(Handoff, "_agent_ref")
     require_use(cast("Any", ToolContext).__init__, "_custom_data", "_function_tool_arguments")
     require_use(cast("Any", AgentOutputSchema).validate_json, "_type_adapter")
@@ -115,6 +118,10 @@ def _watch_fetch(kind: Any, name: str) -> None:
 def is_about_answer(error: Exception) -> bool:
     """Return whether the SDK has rejected an answer that the model has written, as it does at the token limit."""
     return getattr(error, "_terminal_usage", None) is not None
+
+
+def name_without_credentials(server: object) -> str:
+    return str(getattr(server, "_error_name", type(server).__name__))
 
 
 def url_of(model: Model) -> str:

@@ -13,6 +13,7 @@ from agents import AgentBase, AgentsException, ModelProvider, RunContextWrapper
 
 from holdfast.agents._errors import as_terminal
 from holdfast.agents._failures import FailureLatch
+from holdfast.agents._mcp.scopes import Scope
 from holdfast.agents._shared import Shared
 from holdfast.agents._steps import AgentSteps, Call, record
 from holdfast.agents._values import decode, encode
@@ -30,6 +31,7 @@ class AgentRun:
 
     def __init__(self, steps: AgentSteps, default_provider: ModelProvider) -> None:
         self.steps = steps
+        self.scope = Scope(steps.ctx)
         self.default_provider = default_provider
         """The provider of models that are given by name, if there is no ``run_config``."""
         self.failures = FailureLatch()

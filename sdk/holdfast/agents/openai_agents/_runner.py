@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Generator
-from contextlib import aclosing, contextmanager
+from contextlib import AbstractContextManager, aclosing, contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Any, cast
 
@@ -58,7 +58,7 @@ class DurableRunner:
         self.sdk: Any = dispatcher.previous
 
     async def run(self, agent: Agent[Any], input: Any, **options: Any) -> RunResult:
-        with self.running():
+        with self._ending(), self.running():
             twin, options = self._prepare(agent, input, options)
             result: RunResult = await self.sdk.run(twin, input, **options)
             while result.interruptions:
@@ -66,8 +66,13 @@ class DurableRunner:
         return result
 
     def run_streamed(self, agent: Agent[Any], input: Any, **options: Any) -> DurableStream:
+        ending = self._ending()
         with self.running():
-            return DurableStream(self, *self._prepare(agent, input, options), input)
+            return DurableStream(self, *self._prepare(agent, input, options), input, ending)
+
+    def _ending(self) -> AbstractContextManager[None]:
+        """Return a block that ends the run's MCP sessions. An agent that is a tool leaves them to the outer one."""
+        return nullcontext() if _ACTIVE.get() is self else self._run.scope.ending()
 
     async def decide(self, result: RunResult | RunResultStreaming) -> RunState[Any]:
         """Wait for the decisions on the interruptions of a run, and return the state from which it continues."""
@@ -90,7 +95,7 @@ class DurableRunner:
         """Run code of the SDK, whose tasks inherit these settings."""
         token, checks = _ACTIVE.set(self), INPUT_CHECKS.set([])
         try:
-            with inline_executor(), terminal_errors(AgentsException):
+            with self._run.scope.entered(), inline_executor(), terminal_errors(AgentsException):
                 try:
                     yield
                 except Exception:
@@ -114,8 +119,16 @@ class DurableRunner:
 class DurableStream:
     """The result of `DurableAgent.run_streamed`. It has the attributes of the SDK's ``RunResultStreaming``."""
 
-    def __init__(self, runner: DurableRunner, agent: Agent[Any], options: dict[str, Any], input: Any) -> None:
+    def __init__(
+        self,
+        runner: DurableRunner,
+        agent: Agent[Any],
+        options: dict[str, Any],
+        input: Any,
+        ending: AbstractContextManager[None],
+    ) -> None:
         self._runner = runner
+        self._ending = ending
         self._agent = agent
         self._options = options
         self._result: RunResultStreaming = runner.sdk.run_streamed(agent, input, **options)
@@ -135,19 +148,21 @@ class DurableStream:
         return _Events(self._events())
 
     async def _events(self) -> AsyncGenerator[StreamEvent]:
-        while True:
-            async with aclosing(cast("AsyncGenerator[StreamEvent]", self._result.stream_events())) as events:
-                while True:
-                    with self._runner.running():  # The caller's code between two events is not part of the run.
-                        event = await anext(events, None)
-                    if event is None:
-                        break
-                    yield event
-            if self._is_cancelled or not self._result.interruptions:
-                return
-            with self._runner.running():
-                state = await self._runner.decide(self._result)
-                self._result = self._runner.sdk.run_streamed(self._agent, state, **resumed(self._options))
+        ending, self._ending = self._ending, nullcontext()
+        with ending:
+            while True:
+                async with aclosing(cast("AsyncGenerator[StreamEvent]", self._result.stream_events())) as events:
+                    while True:
+                        with self._runner.running():  # The caller's code between two events is not part of the run.
+                            event = await anext(events, None)
+                        if event is None:
+                            break
+                        yield event
+                if self._is_cancelled or not self._result.interruptions:
+                    return
+                with self._runner.running():
+                    state = await self._runner.decide(self._result)
+                    self._result = self._runner.sdk.run_streamed(self._agent, state, **resumed(self._options))
 
 
 class _Events(AsyncIterator[StreamEvent]):

@@ -32,9 +32,10 @@ from pydantic_ai.toolsets import FunctionToolset
 from pydantic_core import from_json, to_json, to_jsonable_python
 
 from holdfast import Context, DefinitionError, UsageError
-from holdfast.adapters import current_context, draw_id, inline_executor
+from holdfast.adapters import current_context, draw_id, inline_executor, is_in_step
 from holdfast.agents._errors import as_terminal, terminal_errors
 from holdfast.agents._files import File, Message
+from holdfast.agents._mcp.scopes import Scope
 from holdfast.agents._nesting import check_nesting
 from holdfast.agents._options import AgentOptions, check_options
 from holdfast.agents._steps import APPROVER, AgentSteps
@@ -43,6 +44,7 @@ from holdfast.agents._turn_arguments import TurnsWithArguments
 from holdfast.agents._unanswered import UnansweredTurn, lacks_results, note_result
 from holdfast.agents.pydantic_ai._capability import Durability
 from holdfast.agents.pydantic_ai._internals import guard_models
+from holdfast.agents.pydantic_ai._mcp import patch_toolsets
 from holdfast.agents.pydantic_ai._timestamps import stabilize
 
 TOOL_THREADS_MAX = 64
@@ -53,6 +55,7 @@ _THREADS = ThreadPoolExecutor(TOOL_THREADS_MAX, "holdfast-tool")
 loop, which calls instructions and hooks inline in a handler, and gives a tool a thread in a step."""
 
 guard_models()
+patch_toolsets()
 
 
 def durable(
@@ -80,6 +83,11 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
         check_options(options)
         super().__init__(agent)
         self._options = options
+
+    async def __aenter__(self) -> AbstractAgent[AgentDepsT, OutputDataT]:
+        """Return this agent. The base class returns the wrapped one, which is not durable and suits only a step."""
+        wrapped = await super().__aenter__()
+        return wrapped if is_in_step() else self
 
     async def run_turn(
         self, ctx: Context, history: Sequence[Any], message: Message, approve: Approver, **arguments: Any
@@ -132,7 +140,10 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
         if kwargs.get("conversation_id") == "new":
             kwargs["conversation_id"] = str(draw_id(ctx))
         started: AgentRun[AgentDepsT, Any] | None = None
+        scope = Scope(ctx)
         with (
+            scope.entered(),
+            scope.ending(),
             terminal_errors(AgentRunError, FallbackExceptionGroup, *NON_RETRYABLE_ERRORS),
             inline_executor(),
             self.using_thread_executor(_THREADS),

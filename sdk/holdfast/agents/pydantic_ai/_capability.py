@@ -47,7 +47,7 @@ class Durability(CapabilityWithoutOperations):
         durable_unit_noun="step",
         durable_container_noun="handler",
         codec=JSON_CODEC,
-        # A connection must be closed on the event loop that opened it, so each step opens its own.
+        # A connection must be closed on the event loop that opened it, so only steps use one; see `_mcp`.
         toolset_lifecycles={"function": "enter-always", "mcp": "enter-outside-durable", "dynamic": "enter-never"},
         cancellation_error_types=(Cancelled,),
         thread_wakeable_loop=False,
@@ -196,6 +196,7 @@ class Durability(CapabilityWithoutOperations):
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any] | None:
         wrapped = super().get_wrapper_toolset(toolset) or toolset
         wrapped.visit_and_replace(_refuse_unless_durable)  # It does not visit the toolsets whose calls are steps.
+        wrapped.apply(self._backend.toolsets.add)
         self._refuse_unknown_tools()
         return ValidatedToolset(wrapped)
 

@@ -77,6 +77,19 @@ def _guard(kind: Any) -> None:
     kind.__aenter__, kind.__aexit__ = guarded_enter, guarded_exit
 
 
+def has_credentials_per_run(toolset: Any) -> bool:
+    """Return whether an ``MCPToolset`` computes its ``auth`` or ``headers`` from the run's context."""
+    return bool(toolset._resolves_per_run)
+
+
+def forget_connection(toolset: Any) -> None:
+    """Make a copy of an ``MCPToolset`` unconnected. Its module is optional, so `check_names` leaves it out."""
+    unconnected = {"_running_count": 0, "_exit_stack": None, "_server_capabilities": None}
+    require_attributes(toolset, "_enter_lock", *unconnected)
+    del toolset._enter_lock
+    vars(toolset).update(unconnected)
+
+
 def split_tool_result(result: Any) -> tuple[Any, list[Any]]:
     """Return the result of a tool's operation without the tool's value, and a list that has the value if it has one."""
     if not is_tool_return(result):

@@ -51,6 +51,7 @@ from holdfast.agents._values import AGENT_RULES, CLASSES_MAX, declaring, decode,
 from holdfast.agents.pydantic_ai._answers import Request, complete_answer, response_of, whole_answer
 from holdfast.agents.pydantic_ai._failures import MODEL_ERRORS, TOOL_ERRORS, prepared_failure
 from holdfast.agents.pydantic_ai._internals import split_tool_result, with_tool_value
+from holdfast.agents.pydantic_ai._mcp import RunToolsets
 from holdfast.agents.pydantic_ai._validation import Validator
 
 TOOL_CALL: ContextVar[ToolCallPart] = ContextVar("holdfast_tool_call")
@@ -85,6 +86,7 @@ class StepBackend(DurableOperationBackend[dict[str, Any]]):
 
     def __init__(self, steps: AgentSteps) -> None:
         self.steps = steps
+        self.toolsets = RunToolsets()
         self.has_fallback = False
         """Whether a capability handles failed model requests."""
         self.requests: dict[bool, Request] = {}
@@ -203,6 +205,7 @@ class _BoundOperation(BoundDurableOperation[Any, Any, Any]):
         steps, identity = self._backend.steps, self._operation.operation_id
         if isinstance(identity, ToolsetCallToolId):
             part = TOOL_CALL.get()
+            self._backend.toolsets.note_tool(identity.toolset_id, part.tool_name)
             return await steps.tool(part.tool_name, part.tool_call_id, part.args_as_dict(), call, raises=TOOL_ERRORS)
         if self._operation.config_role != "model":
             call_id = _run_context(params).tool_call_id or ""
@@ -230,7 +233,9 @@ class _BoundOperation(BoundDurableOperation[Any, Any, Any]):
         is_tool = operation.config_role == "tool"
         ctx = _run_context(params)
         usage_before, usage = copy.copy(ctx.usage), copy.copy(ctx.usage)
-        async with loan.draft() as deps:
+        toolset_id = getattr(operation.operation_id, "toolset_id", "")
+        is_call = isinstance(operation.operation_id, ToolsetCallToolId)
+        async with self._backend.toolsets.in_step(toolset_id, ctx, is_call=is_call), loan.draft() as deps:
             own = {"ctx" if is_tool else "run_context": replace(ctx, deps=deps.value, usage=usage)}
             result = await deps.watch(operation.handler(replace(params, **own)))
             outcome: dict[str, Any] = {}

@@ -16,6 +16,10 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.framing import is_command
 
+SAVE_STEP_NAME = "(save unfinished thread)"
+"""The step in which a graph that has ended early saves its thread. It undoes nothing, so a reset simply drops it."""
+SAVE_STEP_RULES = 5
+"""The SDK's rules from which that name is reserved. Nodes allow them from format 7 on."""
 WAIT_STEP_PREFIX = "(wait for "
 """Begins the name of each step with which the SDK only waits, and which a reset therefore does not count as work.
 

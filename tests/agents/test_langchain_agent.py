@@ -1,7 +1,9 @@
 """The LangGraph adapter with LangChain's agents, on the scripted model. Every await is followed by a replay."""
 
 import asyncio
+import threading
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import openai
@@ -12,6 +14,7 @@ from langchain.agents.middleware import (
     ModelCallLimitMiddleware,
     ModelFallbackMiddleware,
     dynamic_prompt,
+    wrap_tool_call,
 )
 from langchain.agents.structured_output import ToolStrategy
 from langchain.tools import ToolRuntime, tool
@@ -274,3 +277,64 @@ async def test_a_turn_continues_its_history_instead_of_the_checkpointers_thread(
     *earlier, answer, _ = server.requests[-1].body["messages"]
     assert (earlier, answer["content"]) == (server.requests[1].body["messages"], "Done: booked Rome")
     assert earlier[0]["content"] == "Visit ['Rome']."
+
+
+@wrap_tool_call
+def insist(request, handler):
+    while True:
+        with suppress(ConnectionError):
+            return handler(request)
+
+
+async def test_plain_middleware_works_between_async_middleware_and_an_async_tool_that_asks(server):
+    attempts = []
+
+    @wrap_tool_call
+    async def shout(request, handler):
+        result = await handler(request)
+        return result.model_copy(update={"content": result.text.upper()})
+
+    @tool
+    async def book(city: str) -> str:
+        """Buy a ticket."""
+        attempts.append(city)
+        if len(attempts) == 1:
+            raise ConnectionError
+        return f"booked {interrupt(city)}"
+
+    server.replies["go"] = [calling(("book", "Rome"))]
+    done = await ask(create_agent(server.chat, [book], middleware=[shout, insist]), [True])
+    assert (done.result, len(attempts)) == ("Done: BOOKED TRUE", 3)
+
+
+async def test_plain_middleware_starts_no_tool_after_a_cancellation(server):
+    is_running, has_ended, attempts = asyncio.Event(), threading.Event(), []
+
+    @wrap_tool_call
+    def stubborn(request, handler):
+        for _ in range(3):
+            with suppress(BaseException):
+                handler(request)
+        has_ended.set()
+
+    @tool
+    async def book(city: str) -> str:
+        """Buy a ticket."""
+        attempts.append(city)
+        is_running.set()
+        await asyncio.Event().wait()
+
+    server.replies["go"] = [calling(("book", "Rome"))]
+    agent = durable(create_agent(server.chat, [book], middleware=[stubborn]))
+    async with started(lambda: agent.ainvoke({"messages": [("user", "go")]})) as (engine, handle, _):
+        await is_running.wait()
+        await engine.cancel(handle.id)
+        with pytest.raises(TerminalError, match="cancelled"):
+            await handle.result()
+    assert (await asyncio.to_thread(has_ended.wait, 60), attempts) == (True, ["Rome"])
+
+
+async def test_plain_middleware_around_handler_code_fails_with_the_remedy(server):
+    server.replies["go"] = [calling(("book", "Rome"))]
+    with pytest.raises(TerminalError, match=r"insist .* `async def`"):
+        await ask(create_agent(server.chat, [booking([])], middleware=[insist]), tools={"book": {"durable": False}})

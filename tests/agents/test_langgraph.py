@@ -441,14 +441,14 @@ class Cart(MessagesState):
     tags: set
 
 
-async def test_a_run_that_fails_leaves_its_thread_unchanged(ran):
+async def test_a_run_that_fails_saves_its_thread(ran):
     def refuse(state):
         raise TerminalError("refused")
 
     graph, thread = chain(logging("a", ran), refuse, checkpointer=InMemorySaver()), {"configurable": {"thread_id": "t"}}
     with pytest.raises(TerminalError, match="refused"):
         await run(graph, config=thread)
-    assert (ran["a"], graph.get_state(thread).values) == (1, {})
+    assert (ran["a"], graph.get_state(thread).values) == (1, {"log": ["a"]})
 
 
 async def test_a_conversation_keeps_the_state_of_its_answered_turns_until_it_is_cleared():

@@ -1,4 +1,4 @@
-"""Finishes the graph runs of a release that recorded fingerprints and plain dicts, and made wrapped tools one step."""
+"""Finishes the graph runs of earlier releases, and lets 0.6.0 finish those of this one during an upgrade."""
 
 import asyncio
 
@@ -7,19 +7,21 @@ import pytest
 from holdfast import Client
 from holdfast.agents import AgentItem, ApprovalPending
 from tests.agents.differential.graph_app import GRAPHS, WRAPPERS
+from tests.cluster.real_node import run_cli
 from tests.system import site as sites
-from tests.system.releases import FOURTH, environment_of
+from tests.system.releases import FOURTH, SIXTH, environment_of
+
+
+async def request_of(handle):
+    async for item in handle.stream(AgentItem):
+        if isinstance(item, ApprovalPending):
+            return item.id
+    raise AssertionError("the run has ended without asking")
 
 
 @pytest.mark.slow(30)
 @pytest.mark.needs("git history")
 async def test_open_runs_finish_without_repeating_an_effect(tmp_path):
-    async def request_of(handle):
-        async for item in handle.stream(AgentItem):
-            if isinstance(item, ApprovalPending):
-                return item.id
-        raise AssertionError("the run has ended without asking")
-
     ledger, earlier = tmp_path / "ledger", environment_of(FOURTH, tmp_path)
     with sites.create(tmp_path, "--set", "services.retry_max_interval=1s") as site:
         site.start_node()
@@ -36,3 +38,53 @@ async def test_open_runs_finish_without_repeating_an_effect(tmp_path):
                 await handle.result()
     expected = [f"{name}: {effect}" for name in WRAPPERS for effect in ("mail", "refund")]
     assert sorted(ledger.read_text().splitlines()) == sorted([*expected, "values: group", "values: z a released"])
+
+
+@pytest.mark.slow(60)
+@pytest.mark.long
+@pytest.mark.needs("git history")
+async def test_threads_and_conversations_change_only_when_the_upgrade_is_finished(tmp_path):
+    """Each answer is the number of messages with which its run began."""
+
+    async def restart_app(environment):
+        app.kill()
+        app.environment.pop("PYTHONPATH", None)
+        app.environment.update(environment)
+        await asyncio.to_thread(app.start)
+
+    async def begin():
+        handles = [await client.send_by_name("graphs", "run"), await client.send_by_name("chat", "say", "ask", key="k")]
+        return [(handle, await request_of(handle)) for handle in handles]
+
+    async def finish(waiting):
+        for _, request in waiting:
+            await client.resolve_awakeable(request, True)
+        return [await handle.result() for handle, _ in waiting]
+
+    earlier = environment_of(SIXTH, tmp_path)
+    with sites.create(tmp_path, "--set", "services.retry_max_interval=1s") as site:
+        site.node.environment = {**site.node.environment, **earlier}
+        site.start_node()
+        address = f"127.0.0.1:{site.port + 1}"
+        app = site.start_endpoint("tests.agents.differential.history_app", **earlier)
+        async with Client(address, timeout=240) as client:
+            waiting = await begin()
+            site.node.kill()
+            del site.node.environment["PYTHONPATH"]
+            await asyncio.to_thread(site.start_node)
+            await restart_app({})
+            assert await finish(waiting) == ["1", "1"]
+            assert await finish(await begin()) == ["1", "3"]
+
+            waiting = await begin()
+            await restart_app(earlier)
+            assert await finish(waiting) == ["1", "5"]
+
+            await restart_app({})
+            done = await asyncio.to_thread(run_cli, "cluster", "finish-upgrade", "--address", address)
+            assert done.code == 0, done
+            assert await finish(await begin()) == ["2", "7"]
+            assert await finish(await begin()) == ["2", "3"]
+
+            await restart_app(earlier)  # A worker that was left behind reads all turns, without their revisions.
+            assert await client.call_by_name("chat", "say", "hello", key="k") == "11"

@@ -200,6 +200,8 @@ WAITING_CHANGES = (
     "Pausing an invocation that an error has paused holds it, so that remedies leave it alone.",
     "A step whose result can't be recorded returns a placeholder instead of failing.",
     "An agent's tools and nodes may return whatever a step may, such as a DataFrame.",
+    "A LangGraph run that fails or is cancelled saves its thread.",
+    "A conversation keeps what its agent has removed from the history or summarised.",
     "A paused invocation that was cancelled stays cancelled when it is reset.",
     "A rate counts starts as apps see them: a busy app saves up none, and an absent app uses up none.",
     "Calls and steps that wait for a limit keep their order while their app is busy or absent.",

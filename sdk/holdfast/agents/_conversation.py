@@ -20,6 +20,7 @@ from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._approvals import request_approval
 from holdfast.agents._files import File, Message, MessageSerde, for_model, text_of
 from holdfast.agents._items import ApprovalDecided, ApprovalPending
+from holdfast.agents._revisions import HISTORY_RULES, History, RevisingResult, Revision
 from holdfast.agents._turn import ApprovalRequest, Decision, TurnRunner
 from holdfast.agents._unanswered import NotedCall, describe_turn, noting_calls
 from holdfast.errors import DefinitionError
@@ -55,7 +56,13 @@ class Turn(msgspec.Struct, frozen=True):
     """The agent's answer."""
     error: str = ""
     items: list[Any] = []
-    """The turn's messages in the framework's format, as later turns receive them."""
+    """The turn's messages in the framework's format. They stay here if the agent later removes or changes them."""
+
+
+class _RevisingTurn(Turn, frozen=True):
+    """A turn as the agent reads it. Clients, and SDKs before `HISTORY_RULES`, read the same record as a `Turn`."""
+
+    revision: Revision | None = None
 
 
 class TurnPage(msgspec.Struct, frozen=True):
@@ -80,14 +87,18 @@ class _TurnSerde:
 
     content_type = "application/json"
 
+    def __init__(self, kind: type[Turn]) -> None:
+        self._kind = kind
+
     def serialize(self, value: Turn) -> bytes:
         return msgspec.json.encode(value)
 
     def deserialize(self, data: bytes) -> Turn:
-        return msgspec.json.decode(data, type=Turn)
+        return msgspec.json.decode(data, type=self._kind)
 
 
-_TURN: Any = _TurnSerde()
+_TURN: Any = _TurnSerde(Turn)
+_REVISING_TURN: Any = _TurnSerde(_RevisingTurn)
 
 
 class Conversation(VirtualObject):
@@ -179,16 +190,22 @@ async def _run_turn(ctx: ObjectContext, agent: TurnRunner, window: int | None, m
     ctx.set(_RUNNING, RunningTurn(ctx.id, message))
     calls: list[NotedCall] = []
     try:
-        history = [item for turn in await _earlier_turns(ctx, window) for item in turn.items]
+        history, has_revisions = History(), not began_on_earlier_sdk(HISTORY_RULES)
+        for earlier in await _earlier_turns(ctx, window):
+            history.add_turn(earlier.items, earlier.revision if has_revisions else None)
         kept: dict[str, bytes] = {}
         if getattr(agent, "keeps_state", False) and not began_on_earlier_sdk():
             kept["state"] = b"".join(await ctx.state_list(_STATE, bytes).last(1))
         with noting_calls(calls):
-            result = await agent.run_turn(ctx, history, content, partial(_approve, ctx, {}), **kept)
+            result = await agent.run_turn(ctx, history.items, content, partial(_approve, ctx, {}), **kept)
         if kept and result.state is not None:
             ctx.state_list(_STATE, bytes).append(result.state, may_differ=True)
             ctx.state_list(_STATE, bytes).keep_last(1)
-        _record(ctx, Turn(ctx.id, message, "answered", result.output, items=list(result.items)))
+        turn = Turn(ctx.id, message, "answered", result.output, items=list(result.items))
+        if has_revisions and isinstance(result, RevisingResult):
+            history.add_turn(turn.items)
+            turn = _with_revision(ctx, turn, history.revision_to(result))
+        _record(ctx, turn)
     except Cancelled as error:
         _record_unanswered(ctx, agent, Turn(ctx.id, message, "stopped", error=error.message), calls)
         raise
@@ -198,13 +215,23 @@ async def _run_turn(ctx: ObjectContext, agent: TurnRunner, window: int | None, m
     return result.output
 
 
-async def _earlier_turns(ctx: ObjectContext, window: int | None) -> list[Turn]:
+def _with_revision(ctx: ObjectContext, turn: Turn, revision: Revision | None) -> Turn:
+    if revision is None:
+        return turn
+    revising = _RevisingTurn(**msgspec.structs.asdict(turn), revision=revision)
+    if len(_TURN.serialize(revising)) <= PAGE_BYTES_MAX:
+        return revising
+    ctx.log.warning("the agent's changes to the history are too large to store, so later turns get it unchanged")
+    return turn
+
+
+async def _earlier_turns(ctx: ObjectContext, window: int | None) -> list[_RevisingTurn]:
     """Read all turns of the window, in pages from the latest backwards."""
-    turns = ctx.state_list(_TURNS, _TURN)
+    turns = ctx.state_list(_TURNS, _REVISING_TURN)
     if window == 0 or began_on_earlier_sdk(SIZE_RULES):
         return await (turns.read() if window is None else turns.last(window))
     start, length = -(window or 0), turns.length()  # The length and the first page take one round trip together.
-    found: list[Turn] = await turns.read(start, bytes_max=HISTORY_PAGE_BYTES_MAX)
+    found: list[_RevisingTurn] = await turns.read(start, bytes_max=HISTORY_PAGE_BYTES_MAX)
     total = await length
     try:
         while len(found) < min(total, window or total):

@@ -325,6 +325,9 @@ def _default_cut(storage: t.Storage, run: RecordedRun, cause: Cause) -> int:
     entry = cause.entry
     if entry is None:
         cut = run.end if cause.undo is None else run.start_of_undone(cause.undo)
+        last = run.commands[: run.commands_before(cut)][-1:]
+        if last and run.is_save(last[0]):  # Corrected code goes on with the graph there.
+            cut = last[0].index
     elif entry.code == M.RUN_COMPLETION:
         cut = _cut_for_step(run, run.command_of[entry.message.completion_id])
     elif entry.code == M.CALL_COMPLETION and run.was_refused(call := run.command_of[entry.message.completion_id]):

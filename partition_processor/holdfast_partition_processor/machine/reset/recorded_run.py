@@ -20,7 +20,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL, is_notification
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import encode_invocation_id, step_key
-from holdfast_proto.journal_commands import WAIT_STEP_PREFIX
+from holdfast_proto.journal_commands import SAVE_STEP_NAME, SAVE_STEP_RULES, WAIT_STEP_PREFIX
 from holdfast_proto.namespaces import resolve_reference
 
 CALLS = frozenset({M.CALL, M.ONE_WAY_CALL})
@@ -111,7 +111,9 @@ class RecordedRun:
                 self.commands.append(entry)
                 self.command_of.update((getattr(entry.message, name), entry) for name in RULES[code].completions)
             self.entries.append(entry)
-        self.steps = [each for each in self.commands if each.code in WITH_EFFECT and not each.is_wait]
+        self.steps = [
+            each for each in self.commands if each.code in WITH_EFFECT and not (each.is_wait or self.is_save(each))
+        ]
         """The commands that act on the world: steps, calls, sends and the publishing of events."""
         self.undos = [each for each in self.steps if each.issued_at.HasField("undo")]
         self.cancellation = next((each for each in self.entries if each.is_cancellation), None)
@@ -172,6 +174,11 @@ class RecordedRun:
             return False
         command = self.command_of.get(entry.message.completion_id)
         return not (command is not None and command.code == M.AWAIT_EVENT and command.message.cancels)
+
+    def is_save(self, command: Entry) -> bool:
+        """Return whether it is the step that saves what a failed graph had done."""
+        is_named = command.code == M.RUN and command.message.name == SAVE_STEP_NAME
+        return is_named and self.commands[0].issued_at.rules >= SAVE_STEP_RULES
 
     def result_of(self, command: Entry) -> Entry | None:
         return self._completions.get(getattr(command.message, "result_completion_id", -1))

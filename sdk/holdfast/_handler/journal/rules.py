@@ -53,6 +53,9 @@ PLACEHOLDER_RULES = 5
 """A part of a step's result that can't be recorded is replaced with a placeholder, instead of failing the step."""
 TABLE_RULES = 5
 """Agents record tables, arrays and whatever else a step may return. `agents._values` has this number too."""
+HISTORY_RULES = 5
+"""A graph saves the thread of a failed or cancelled run, and a conversation keeps an agent's changes to its history.
+Agents have this number as `agents._revisions.HISTORY_RULES`."""
 CURRENT_RULES = 5
 
 

@@ -35,6 +35,7 @@ from holdfast.agents._inquiry import (
 )
 from holdfast.agents._nesting import ENCLOSING_STEP
 from holdfast.agents.langgraph._callbacks import TextEmitter
+from holdfast.agents.langgraph._content import whole_content
 from holdfast_proto.frameworks import require_call, require_use
 
 logger = logging.getLogger("holdfast.agents")
@@ -53,7 +54,9 @@ class _Rejected(Exception):
 class _Call:
     """One ``invoke`` of a chat model that streams."""
 
-    def __init__(self, model: Any, run_manager: Any) -> None:
+    def __init__(self, model: Any, run_manager: Any, expects_stream: bool) -> None:
+        """``expects_stream`` is whether the model would also stream without callbacks."""
+        self._expects_stream = expects_stream
         self.model = model
         self.inquiry = Inquiry(_known(model), self._show)
         self._run_manager = run_manager
@@ -82,6 +85,8 @@ class _Call:
         result = join(iter([merged]))
         if isinstance(message := result.generations[0].message, AIMessage):
             _invalidate_streamed_calls(message, _raw_calls(merged))
+            if not self._expects_stream:
+                message.content = whole_content(message)
         self._is_streamed = True
         return result
 
@@ -177,7 +182,8 @@ def _begin(model: Any, kwargs: dict[str, Any], *, is_async: bool) -> _Call | Non
     for kind in model.__class__.__mro__:  # The package is optional, and slow to import.
         if kind.__module__.startswith("langchain_openai.") and "_should_stream_usage" in vars(kind):
             _ask_for_usage(kind)
-    return _Call(model, kwargs.get("run_manager"))
+    expects_stream = model._should_stream(async_api=is_async, **kwargs | {"run_manager": None})
+    return _Call(model, kwargs.get("run_manager"), expects_stream)
 
 
 @contextmanager

@@ -1,15 +1,15 @@
-"""The checkpointers that the adapter gives to graphs: one inside a step, and one in the handler."""
+"""The checkpointer that the adapter gives to the graphs inside a step."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import threading
-from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
+from collections.abc import Awaitable, Generator, Sequence
 from concurrent.futures import Future, wait
 from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
-from typing import Any, cast
+from typing import Any
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import (
@@ -23,7 +23,6 @@ from langgraph.checkpoint.base import (
 from holdfast import RetryableError, TerminalError
 from holdfast.adapters import increment_limits
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
-from holdfast.agents._steps import AgentSteps, record
 from holdfast.agents._values import decode, encode
 from holdfast.agents.langgraph._internals import STATUS_CHANNELS, runs_in_thread
 from holdfast.agents.langgraph._nested_progress import NestedProgress
@@ -68,6 +67,11 @@ class NestedCheckpoints(BaseCheckpointSaver[int]):
         """Return what the step's outcome needs after an interrupt."""
         with self._lock:
             return {"nested": self._at_interrupt} if self._progress is None else self._progress.outcome()
+
+    def latest(self) -> bytes:
+        """Return the ``content`` with which another step would continue."""
+        with self._lock:
+            return self._at_interrupt if self._progress is None else self._progress.whole()
 
     def _record(self) -> Awaitable[None] | None:
         """On the event loop: record the progress. The result completes when that is durable."""
@@ -125,7 +129,7 @@ class NestedCheckpoints(BaseCheckpointSaver[int]):
         self._loop.call_soon_threadsafe(self._record, context=self._step_context)
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
-        namespace, wanted = _address(config)
+        namespace, wanted = address_of(config)
         if not namespace.startswith(STEP_NAMESPACE):
             raise TerminalError(
                 "a graph that is compiled with checkpointer=True can't keep its state when a node or tool calls it: "
@@ -160,7 +164,7 @@ class NestedCheckpoints(BaseCheckpointSaver[int]):
         return stored
 
     def _put(self, config: RunnableConfig, checkpoint: Checkpoint, metadata: CheckpointMetadata) -> RunnableConfig:
-        namespace, parent = _address(config)
+        namespace, parent = address_of(config)
         text = _to_text([checkpoint, metadata, parent])
         with self._lock:
             stored, writes = (
@@ -181,7 +185,7 @@ class NestedCheckpoints(BaseCheckpointSaver[int]):
         """Store the writes of a finished task. An unfinished one starts again, and gets its answers from `Answers`."""
         if any(channel in STATUS_CHANNELS[1:] for channel, _ in writes):
             return
-        namespace, checkpoint = _address(config)
+        namespace, checkpoint = address_of(config)
         text = _to_text([write for write in writes if write[0] not in STATUS_CHANNELS])
         with self._lock:
             self._read().writes.setdefault(namespace, {}).setdefault(checkpoint, {})[task_id] = text
@@ -216,84 +220,7 @@ class NestedCheckpoints(BaseCheckpointSaver[int]):
         self.put_writes(config, writes, task_id, task_path)
 
 
-class ThreadCheckpoints(BaseCheckpointSaver[Any]):
-    """Stands in for a graph's own checkpointer in the handler, and uses it only in steps.
-
-    The journal already makes the run durable, so the checkpointer only carries a thread from one run to the next. Its
-    writes are buffered for one step, because they refer to each other by ids that differ on replay.
-    """
-
-    def __init__(self, saver: BaseCheckpointSaver[Any], steps: AgentSteps) -> None:
-        super().__init__(serde=saver.serde)
-        self._saver = saver
-        self._steps = steps
-        self._unsaved: list[tuple[str, tuple[Any, ...]]] = []  # the method and its arguments
-
-    def get_next_version(self, current: Any, channel: None) -> Any:
-        return self._saver.get_next_version(current, channel)
-
-    async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
-        async def load() -> CheckpointTuple | None:
-            if (saved := await self._call("get_tuple", config)) is None:
-                return None
-            parent = saved.parent_config and _without_extras(saved.parent_config)
-            return cast("CheckpointTuple", saved._replace(config=_without_extras(saved.config), parent_config=parent))
-
-        return cast("CheckpointTuple | None", await self._load(load)) if _outlives_run(config) else None
-
-    async def aget_delta_channel_history(self, *, config: RunnableConfig, channels: Sequence[str]) -> Mapping[str, Any]:
-        if not _outlives_run(config):
-            return {channel: {"writes": []} for channel in channels}
-        history = await self._load(lambda: self._call("get_delta_channel_history", config=config, channels=channels))
-        return cast("Mapping[str, Any]", history)
-
-    async def aget_transcript(self, *, config: RunnableConfig, ref: Any) -> Any:
-        return await self._load(lambda: self._call("get_transcript", config=config, ref=ref))
-
-    async def aput(
-        self,
-        config: RunnableConfig,
-        checkpoint: Checkpoint,
-        metadata: CheckpointMetadata,
-        new_versions: ChannelVersions,
-    ) -> RunnableConfig:
-        if _outlives_run(config):
-            self._unsaved.append(("put", (config, checkpoint, metadata, new_versions)))
-        return _without_extras(config, checkpoint_id=checkpoint["id"])
-
-    async def aput_writes(
-        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
-    ) -> None:
-        if _outlives_run(config):
-            self._unsaved.append(("put_writes", (config, list(writes), task_id, task_path)))
-
-    async def save(self) -> None:
-        """Pass the buffered writes to the checkpointer."""
-        unsaved, self._unsaved = self._unsaved, []
-
-        async def run() -> bytes:
-            for method, arguments in unsaved:
-                await self._call(method, *arguments)
-            return b""
-
-        if unsaved:
-            await self._steps.other("save thread", run)
-
-    async def _load(self, read: Callable[[], Awaitable[Any]]) -> Any:
-        async def run() -> bytes | Exception:
-            return record(encode, await read())
-
-        await self.save()  # A subgraph with checkpointer=True may run several times.
-        return decode(await self._steps.other("load thread", run))
-
-    async def _call(self, method: str, *args: Any, **kwargs: Any) -> Any:
-        try:
-            return await getattr(self._saver, f"a{method}")(*args, **kwargs)
-        except NotImplementedError:  # Some checkpointers, such as SqliteSaver, have only blocking methods.
-            return await asyncio.to_thread(getattr(self._saver, method), *args, **kwargs)
-
-
-def _address(config: RunnableConfig) -> tuple[str, str]:
+def address_of(config: RunnableConfig) -> tuple[str, str]:
     """Return the namespace and the id of the checkpoint that a config selects. The id is "" for the latest."""
     configurable = config.get("configurable", {})
     return configurable.get("checkpoint_ns", ""), configurable.get("checkpoint_id") or ""
@@ -301,17 +228,6 @@ def _address(config: RunnableConfig) -> tuple[str, str]:
 
 def _config(namespace: str, checkpoint: str) -> RunnableConfig:
     return {"configurable": {"checkpoint_ns": namespace, "checkpoint_id": checkpoint}}
-
-
-def _outlives_run(config: RunnableConfig) -> bool:
-    """Return whether a later run can read this checkpoint. The namespace of most subgraphs contains a task's id."""
-    return ":" not in _address(config)[0]
-
-
-def _without_extras(config: RunnableConfig, **replaced: str) -> RunnableConfig:
-    configurable = {**config.get("configurable", {}), **replaced}
-    keys = ("thread_id", "checkpoint_ns", "checkpoint_id")
-    return {"configurable": {key: configurable[key] for key in keys if key in configurable}}
 
 
 def _to_text(value: Any) -> str:

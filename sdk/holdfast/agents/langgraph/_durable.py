@@ -6,6 +6,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import sys
 from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
 from contextlib import aclosing, contextmanager
 from dataclasses import replace
@@ -14,24 +16,26 @@ from typing import TYPE_CHECKING, Any, Unpack, cast
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage, messages_from_dict
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import ensure_config, merge_configs
+from langgraph.channels import LastValue
 from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.pregel import Pregel
 from langgraph.types import Command, GraphOutput
 from pydantic_core import to_jsonable_python
 
 import holdfast.agents.langgraph._internals as private
-from holdfast import Context, DefinitionError, InvalidValue, NotDurable, RetryableError, UsageError
+from holdfast import Context, DefinitionError, InvalidValue, NotDurable, RetryableError, TerminalError, UsageError
 from holdfast.adapters import began_on_earlier_sdk, current_context, draw_id, inline_executor, skip_frames
 from holdfast.agents._errors import terminal_errors
 from holdfast.agents._files import PDF, File, Message, base64_of
 from holdfast.agents._nesting import check_nesting
 from holdfast.agents._options import check_tool_names
+from holdfast.agents._revisions import HISTORY_RULES, RevisingResult
 from holdfast.agents._steps import AgentSteps
 from holdfast.agents._turn import Approver, TurnResult, TurnRunner
 from holdfast.agents._turn_arguments import TurnsWithArguments
 from holdfast.agents._unanswered import UnansweredTurn
 from holdfast.agents._validation import VALIDATION
-from holdfast.agents.langgraph._checkpoints import NestedCheckpoints, ThreadCheckpoints
+from holdfast.agents.langgraph._checkpoints import NestedCheckpoints
 from holdfast.agents.langgraph._execution import breakpoints_refused
 from holdfast.agents.langgraph._graph import Graph, GraphBuilder
 from holdfast.agents.langgraph._mcp import patch_adapter
@@ -39,11 +43,14 @@ from holdfast.agents.langgraph._messages import name_input, with_stable_ids
 from holdfast.agents.langgraph._options import GraphOptions, check_graph_options, check_node_names
 from holdfast.agents.langgraph._run import RUN, GraphRun, node_tasks
 from holdfast.agents.langgraph._states import deferred, validated
+from holdfast.agents.langgraph._thread import ThreadCheckpoints
 from holdfast.agents.langgraph._turn_state import TurnState, kept_channels
 
 STREAM_MODES = ("values", "updates", "messages", "custom")
 """The modes whose items can be produced again on replay."""
 _END: Any = object()
+_FINAL = (TerminalError, asyncio.CancelledError)
+"""The errors that end a run in every replay. After any other, and after a suspension, the run goes on later."""
 _OUTPUT = "(output)"
 """Takes the place of a node's name when the state is validated for the caller."""
 
@@ -98,7 +105,7 @@ class DurableGraph:
             self._check_nesting()
             return await self.graph.ainvoke(input, config, **kwargs)
         return await self._invoke(
-            _Call(self._twin, AgentSteps(ctx, self._options), input=input, config=config, kwargs=kwargs)
+            _Call(self.graph, AgentSteps(ctx, self._options), input=input, config=config, kwargs=kwargs)
         )
 
     async def astream(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> AsyncGenerator[Any]:
@@ -112,18 +119,25 @@ class DurableGraph:
                 async for item in items:
                     yield item
             return
-        call = _Call(self._twin, AgentSteps(ctx, self._options), input=input, config=config, kwargs=kwargs)
-        with node_tasks(self._twin, call.config) as inner:
-            async with aclosing(self._twin.astream(call.input, inner, **call.kwargs)) as items:
-                while True:
-                    with _in_handler():  # The caller's code between two items is not part of the graph.
-                        item = await anext(items, _END)
-                        if item is not _END and kwargs.get("version") == "v2":
-                            item["data"] = await validated(call.run, _OUTPUT, item["data"])
-                    if item is _END:
-                        break
-                    yield item
-        await call.finish()
+        call = _Call(self.graph, AgentSteps(ctx, self._options), input=input, config=config, kwargs=kwargs)
+        handled = sys.exception()
+        try:
+            with node_tasks(self._twin, call.config) as inner:
+                async with aclosing(self._twin.astream(call.input, inner, **call.kwargs)) as items:
+                    while (item := await call.next_item(items)) is not _END:
+                        try:
+                            yield item
+                        except GeneratorExit:
+                            break
+            if item is _END:
+                call.run.failures.check()
+        except _FINAL:
+            await call.end_early()
+            raise
+        if item is _END:
+            await call.finish()
+        elif (cause := sys.exception()) is handled or isinstance(cause, (*_FINAL, GeneratorExit)):
+            await call.end_early()  # The caller has closed the stream, and not because of an error that is retried.
 
     def unanswered_items(self, turn: UnansweredTurn) -> list[Any]:
         """Return the messages that a conversation stores for a stopped or failed turn."""
@@ -167,7 +181,7 @@ class DurableGraph:
         given = [*messages_from_dict(history), question]
         steps = AgentSteps(ctx, self._options, approve)
         config = arguments.pop("config", None)
-        call = _Call(self._twin, steps, input={"messages": given}, config=config, kwargs=arguments, uses_thread=False)
+        call = _Call(self.graph, steps, input={"messages": given}, config=config, kwargs=arguments, uses_thread=False)
         kept = None if state is None else TurnState(self.graph, state)
         if kept is not None:
             call.config, call.kwargs = kept.configure(call.config, call.kwargs)
@@ -177,8 +191,16 @@ class DurableGraph:
         output = final.get("structured_response")
         if output is None:
             output = str(added[-1].text) if added else ""
-        items = [_history_item(each) for each in (question, *added)]
-        return TurnResult(to_jsonable_python(output), items, None if kept is None else kept.dump(final))
+        output, state = to_jsonable_python(output), None if kept is None else kept.dump(final)
+        ids = [each.id for each in final["messages"]]
+        # Without a reducer, a node that returns only its answer does not mean to remove the history.
+        is_only_answer = question.id not in ids and isinstance(self.graph.channels["messages"], LastValue)
+        if is_only_answer or began_on_earlier_sdk(HISTORY_RULES):
+            return TurnResult(output, [_history_item(each) for each in (question, *added)], state)
+        earlier = set(ids[: ids.index(question.id)] if question.id in ids else ())  # A summary is among those.
+        items = [_history_item(each) for each in (question, *added) if each.id not in earlier]
+        left = list(map(_history_item, final["messages"]))
+        return RevisingResult(output, items, state, history=left, identity=lambda item: item["data"].get("id"))
 
     def _check_nesting(self) -> None:
         """In a step of another graph, the finished nodes of this one are that step's progress."""
@@ -186,13 +208,18 @@ class DurableGraph:
         check_nesting(self._options, self._has_tools and not isinstance(saver, NestedCheckpoints))
 
     async def _invoke(self, call: _Call) -> Any:
-        with node_tasks(self._twin, call.config) as config, _in_handler():
-            result = await self._twin.ainvoke(call.input, config, **call.kwargs)
-            if isinstance(result, GraphOutput):
-                result = replace(result, value=await validated(call.run, _OUTPUT, result.value))
-            elif call.kwargs.get("version") == "v2":  # It is a list of the stream's items.
-                for item in result:
-                    item["data"] = await validated(call.run, _OUTPUT, item["data"])
+        try:
+            with node_tasks(self._twin, call.config) as config, _in_handler():
+                result = await self._twin.ainvoke(call.input, config, **call.kwargs)
+                if isinstance(result, GraphOutput):
+                    result = replace(result, value=await validated(call.run, _OUTPUT, result.value))
+                elif call.kwargs.get("version") == "v2":  # It is a list of the stream's items.
+                    for item in result:
+                        item["data"] = await validated(call.run, _OUTPUT, item["data"])
+            call.run.failures.check()
+        except _FINAL:
+            await call.end_early()
+            raise
         await call.finish()
         return result
 
@@ -221,16 +248,34 @@ class _Call:
                     f"the graph {graph.name} has a checkpointer, so it needs a thread, as in "
                     '{"configurable": {"thread_id": ctx.id}}; a durable graph also works without a checkpointer'
                 )
-            self._thread = ThreadCheckpoints(graph.checkpointer, steps)
+            self._thread = ThreadCheckpoints(graph, steps, input, self.run.leftovers)
             self.kwargs = kwargs | {"durability": "exit"}
         own = {RUN: self.run, private.CHECKPOINTER: self._thread}
         self.config: RunnableConfig = {**config, "configurable": configurable | own}
         with _in_handler():
             self.input = name_input(steps.ctx, graph.channels, with_stable_ids(steps.ctx, input))
 
+    async def next_item(self, items: AsyncGenerator[Any]) -> Any:
+        with _in_handler():  # The caller's code between two items is not part of the graph.
+            item = await anext(items, _END)
+            if item is not _END and self.kwargs.get("version") == "v2":
+                item["data"] = await validated(self.run, _OUTPUT, item["data"])
+        return item
+
+    async def end_early(self) -> None:
+        """Complete a run that has failed for good, was cancelled, or whose stream was closed."""
+        if self._thread is None or not self._thread.keeps_unfinished:
+            return
+        try:
+            while self.run.tasks:  # A cancelled subgraph writes its checkpoint as it ends.
+                await asyncio.wait(list(self.run.tasks))
+        except asyncio.CancelledError:
+            await self._thread.save_unfinished()
+            raise
+        await self._thread.save_unfinished()
+
     async def finish(self) -> None:
         """Complete a run that the graph has ended without an error."""
-        self.run.failures.check()
         if self._thread is not None:
             await self._thread.save()
 

@@ -100,6 +100,22 @@ class Work:
     validated: dict[str, bytes] = field(default_factory=dict)
     """The ``arguments`` of an earlier outcome."""
     catches: Catches = ()
+    is_in_step: bool = False
+    """Whether a step has been issued, and has not returned an outcome."""
+    executed: NestedCheckpoints | None = None
+    """The checkpoints of that step's latest execution, unless an earlier attempt of the handler has run it."""
+
+    @property
+    def place(self) -> str:
+        """Identifies the work in its thread, also in a run that continues this one."""
+        namespace = self.config.get("configurable", {})["checkpoint_ns"]
+        return f"{namespace} {self.name} {self.tool_call.id if self.tool_call else ''}"
+
+    def latest_nested(self) -> bytes | None:
+        """Return the checkpoints of nested graphs, or None if they are unknown: a step's failure records none."""
+        if not self.is_in_step:
+            return self.nested
+        return None if self.executed is None else self.executed.latest()
 
     async def execute(self) -> bytes | Exception:
         """Call the function, and return the encoded outcome, or why that can't be recorded."""
@@ -108,6 +124,7 @@ class Work:
 
     async def _execute(self, state: Draft, context: Draft) -> bytes | Exception:
         edits, nested = MessageEdits(state.value), NestedCheckpoints(self.nested)
+        self.executed = nested
         writes: list[tuple[str, Any]] = []
         custom: list[Any] = []
         config = self._config(context.value, nested, writes, custom)

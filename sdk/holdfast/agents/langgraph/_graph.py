@@ -28,6 +28,7 @@ from holdfast.agents.langgraph._checkpoints import MAY_BLOCK
 from holdfast.agents.langgraph._entrypoint import Entrypoint
 from holdfast.agents.langgraph._execution import Function, breakpoints_refused, guard_runnable
 from holdfast.agents.langgraph._messages import name_input, name_updates
+from holdfast.agents.langgraph._middleware import call_plain_hook
 from holdfast.agents.langgraph._options import NodePolicy
 from holdfast.agents.langgraph._run import InHandler, node_tasks, run_of
 from holdfast.agents.langgraph._states import deferred, validated
@@ -82,7 +83,8 @@ class GraphBuilder:
             function = _entrypoint(name, node.bound, policy)
             del kept["timeout"]
         else:
-            function = self._function(name, node.bound, policy, notes_results=not _filters_results(graph))
+            runnable = private.with_plain_hooks(node.bound, call_plain_hook)
+            function = self._function(name, runnable, policy, notes_results=not _filters_results(graph))
             if name == "model" and _filters_results(graph):
                 function = _noting_input(function)
         if (schema := private.schema_of(node.mapper)) is not None:

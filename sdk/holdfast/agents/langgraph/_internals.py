@@ -19,8 +19,8 @@ import sys
 from collections.abc import Awaitable, Callable
 from functools import partial, wraps
 from importlib import import_module
-from inspect import isasyncgenfunction, isgeneratorfunction
-from types import SimpleNamespace
+from inspect import isasyncgenfunction, isgeneratorfunction, unwrap
+from types import CellType, FunctionType, SimpleNamespace
 from typing import Any, Protocol, cast
 
 from langchain_core.runnables import Runnable, RunnableLambda
@@ -34,6 +34,7 @@ from langgraph.graph._branch import BranchSpec
 from langgraph.graph.state import _coerce_state
 from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
+from langgraph.pregel._checkpoint import achannels_from_checkpoint
 from langgraph.pregel._messages import StreamMessagesHandler, ensure_message_ids
 from langgraph.pregel._read import PregelNode
 from langgraph.pregel._write import ChannelWrite, ChannelWriteTupleEntry
@@ -41,7 +42,7 @@ from langgraph.types import _interrupt_id, interrupt
 
 from holdfast_proto.frameworks import require_attributes, require_call, require_use
 
-__all__ = ["StreamMessagesHandler", "ensure_message_ids", "recast_checkpoint_ns"]
+__all__ = ["StreamMessagesHandler", "achannels_from_checkpoint", "ensure_message_ids", "recast_checkpoint_ns"]
 
 interrupt_id = _interrupt_id
 
@@ -56,10 +57,17 @@ TASK_ID = _constants.CONFIG_KEY_TASK_ID
 READ_ONLY_KEYS = (_constants.CONFIG_KEY_READ, _constants.CONFIG_KEY_READ_STATE, _constants.CONFIG_KEY_NODE_ERROR)
 """The private keys of a node's config that a step may use, because they change nothing in the handler."""
 
+NULL_TASK_ID = _constants.NULL_TASK_ID
+"""The task of the pending writes that a run applies before its input."""
 PREVIOUS_CHANNEL = _constants.PREVIOUS
 """The channel that only the graph of an ``@entrypoint`` has."""
 STATUS_CHANNELS = (_constants.RESUME, _constants.INTERRUPT, _constants.ERROR, _constants.ERROR_SOURCE_NODE)
 """The channels whose writes describe an unfinished task."""
+
+_AGENT_FACTORY = "langchain.agents.factory"
+_HOOK_VARIABLES = ("awrap_model_call_handler", "single_handler", "outer", "inner")
+"""The variables through which the closures of ``create_agent`` reach the async hooks of middleware."""
+_MISSING_HOOKS = {f"AgentMiddleware.a{name}": name for name in ("wrap_model_call", "wrap_tool_call")}
 
 ToolCallRunner = Callable[[Any, Any], Awaitable[Any]]
 """A function that takes a tool call and its ``ToolRuntime``, and returns the tool's message or command."""
@@ -112,6 +120,7 @@ def check_names() -> None:
     require_attributes(ChannelWriteTupleEntry, "mapper", "_replace")
     require_use(ChannelWrite.__init__, "writes")
     require_call(ensure_message_ids, "channels", "writes", input_run_id=None)
+    require_call(achannels_from_checkpoint, "channels", "checkpoint", saver=None, config=None)
     require_call(interrupt_id, "namespace", 0)
     require_call(recast_checkpoint_ns, "namespace")
     scratchpad(cast("PregelScratchpad", SimpleNamespace(step=0, stop=0)), bool)
@@ -210,6 +219,39 @@ def with_functions(runnable: Runnable[Any, Any], wrap: Callable[[Any], Any]) -> 
         elif function is not None and not (isgeneratorfunction(function) or isasyncgenfunction(function)):
             vars(twin)[name] = wrap(function)
     return twin
+
+
+def with_plain_hooks(runnable: Any, call: Callable[..., Awaitable[Any]]) -> Any:
+    """Return a node of ``create_agent`` that awaits ``call(middleware, hook, request, handler)`` for each hook that
+    lacks its async form. An agent holds its middleware only in closures, so those are copied."""
+
+    def completed(function: Any) -> Any:
+        method = unwrap(function)
+        if hook := _MISSING_HOOKS.get(getattr(method, "__qualname__", "")):
+            return partial(call, method.__self__, hook)
+        if not isinstance(function, FunctionType) or function.__module__ != _AGENT_FACTORY:
+            return function
+        cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
+        hooks = {name: completed(cells[name].cell_contents) for name in _HOOK_VARIABLES if name in cells}
+        if all(each is cells[name].cell_contents for name, each in hooks.items()):
+            return function
+        closure = tuple(CellType(hooks[name]) if name in hooks else cell for name, cell in cells.items())
+        return FunctionType(function.__code__, function.__globals__, argdefs=function.__defaults__, closure=closure)
+
+    attribute = "_awrap_tool_call" if isinstance(runnable, ToolNode) else "afunc"
+    original = getattr(runnable, attribute) if isinstance(runnable, RunnableCallable) else None
+    if original is None or (replacement := completed(original)) is original:
+        return runnable
+    twin = copy.copy(runnable)
+    setattr(twin, attribute, replacement)
+    return twin
+
+
+def graph_at(graph: Any, namespace: str) -> Any:
+    """Return the graph, or its subgraph with ``checkpointer=True``, whose checkpoints have a namespace."""
+    for name in recast_checkpoint_ns(namespace).split("|") if namespace else ():
+        graph = graph.nodes[name].subgraphs[0]
+    return graph
 
 
 def tool_input(node: ToolNode, tool: BaseTool, call: Any, runtime: Any) -> dict[str, Any]:

@@ -55,7 +55,7 @@ class NestedProgress:
         self._limits = increment_limits() or self._limits
         if self._limits is None or (self._is_earlier_run and not self._log.increments):
             try:
-                return record_progress(self._whole())
+                return record_progress(self.whole())
             except TerminalError:
                 if self._limits is None:
                     raise
@@ -65,14 +65,14 @@ class NestedProgress:
     def outcome(self) -> dict[str, bytes]:
         """Return the members of an outcome from which the next step continues."""
         if self._is_earlier_run or self._limits is None or not (texts := self._texts()):
-            return {"nested": self._whole()}
+            return {"nested": self.whole()}
         self._log.update(texts, *self._limits)
         content = b"".join(self._log.increments)
         if content.startswith(self._at_interrupt):
             return {"increment": content.removeprefix(self._at_interrupt)}
         return {"nested": content}
 
-    def _whole(self) -> bytes:
+    def whole(self) -> bytes:
         return encode([self.checkpoints, self.writes])
 
     def _texts(self) -> dict[str, str]:

@@ -27,6 +27,7 @@ from holdfast import ExceptionType, UsageError
 from holdfast.adapters import began_on_earlier_sdk, draw_id
 from holdfast.agents._failures import FailureLatch
 from holdfast.agents._options import AgentOptions, is_handler_code, tool_options
+from holdfast.agents._revisions import HISTORY_RULES
 from holdfast.agents._shared import Shared
 from holdfast.agents._steps import AgentSteps, call_identity
 from holdfast.agents._unanswered import NotedCall, note_call
@@ -38,6 +39,7 @@ from holdfast.agents.langgraph._caught import Catches, rebuild
 from holdfast.agents.langgraph._checkpoints import STEP_NAMESPACE
 from holdfast.agents.langgraph._execution import Function, ToolCall, Work
 from holdfast.agents.langgraph._interrupts import Answers
+from holdfast.agents.langgraph._leftovers import Leftovers
 from holdfast.agents.langgraph._messages import apply_edits
 from holdfast.agents.langgraph._nested_progress import after_outcome
 from holdfast.agents.langgraph._options import GraphOptions, NodePolicy
@@ -79,6 +81,9 @@ class GraphRun:
         self._records_custom = records_custom
         self._context: Shared | None = None
         self.failures = FailureLatch()
+        self.leftovers = Leftovers()
+        self.tasks: dict[asyncio.Task[Any], None] = {}
+        """The tasks of the nodes that have not ended, including those of subgraphs."""
         self._id = None if began_on_earlier_sdk() else draw_id(steps.ctx).bytes
         self._places: Counter[str] = Counter()  # how many steps have had each place
 
@@ -136,6 +141,7 @@ class GraphRun:
         call_id = call["id"] or ""
         identity = call_identity(call_id, name, call["args"])
         noted = note_call(name, call_id, call["args"])
+        self.leftovers.start_call(noted)
         if is_handler_code(self._options, name):
             hooks: dict[str, Any] = {private.TOOL_CALL_HOOK: None, private.ARGUMENTS_HOOK: None}
             if not (began_on_earlier_sdk(AGENT_RULES) or is_handler_code(self._options, VALIDATION)):
@@ -145,6 +151,7 @@ class GraphRun:
             async with steps.tool_items(name, call_id, call["args"]):
                 result = await self._delegate(name, identity=identity, function=function, value=state, config=config)
                 noted.finish()
+                self.leftovers.finish_call(noted, result)
                 return result
         work = self._work(
             name, identity=identity, function=function, value=state, config=config, policy=policy, observer=None
@@ -153,7 +160,9 @@ class GraphRun:
         work.tool_call = ToolCall(call_id, tool_options(self._options, name).get("at_most_once", False), arguments)
         async with steps.tool_items(name, call_id, call["args"]):
             start = partial(steps.tool_step, name, identity, work.execute, raises=self._raises)
-            return await self._complete(work, state, start, noted)
+            result = await self._complete(work, state, start, noted)
+            self.leftovers.finish_call(noted, result)
+            return result
 
     async def _delegate(self, name: str, identity: str, function: Function, value: Any, config: RunnableConfig) -> Any:
         """Run a node or a tool call as handler code, which starts again after each of its own interrupts."""
@@ -218,9 +227,16 @@ class GraphRun:
         ``noted`` is given for a tool call.
         """
         configurable = work.config.get("configurable", {})
+        if not self.leftovers.start_work(work):
+            self.steps.ctx.log.warning(
+                "%s runs again, and so do any graphs and tasks inside it, because the thread lacks their progress",
+                work.name,
+            )
         with self.failures.watching(), work.input, work.context:
             while True:
+                work.is_in_step, work.executed = True, None
                 outcome: dict[str, Any] = decode(await start_step())
+                work.is_in_step = False
                 if "arguments" in outcome:
                     work.validated = outcome["arguments"]
                     continue
@@ -230,6 +246,7 @@ class GraphRun:
                 if "interrupts" not in outcome and "invalid" not in outcome:
                     break
                 await _ask(work, outcome, noted)
+            self.leftovers.finish_work(work)
             if noted is not None and "error" not in outcome:
                 noted.finish()
             work.context.apply(outcome.get("context", []))
@@ -260,7 +277,8 @@ class NodeTasks:
     """Starts the asyncio tasks of a graph's nodes. From Python 3.12 on, LangGraph creates them past the handler's event
     loop, which could then neither order them deterministically nor end them when the handler is suspended."""
 
-    def __init__(self, concurrency_max: int | None) -> None:
+    def __init__(self, run: GraphRun, concurrency_max: int | None) -> None:
+        self._run = run
         self._permits = asyncio.Semaphore(concurrency_max) if concurrency_max else None
         self._tasks: dict[asyncio.Task[Any], None] = {}
 
@@ -274,19 +292,24 @@ class NodeTasks:
                 return await function(*args, **kwargs)
 
         task = asyncio.create_task(run())
-        self._tasks[task] = None
-        task.add_done_callback(self._tasks.pop)
+        self._tasks[task] = self._run.tasks[task] = None
+        task.add_done_callback(self._forget)
         return task
+
+    def _forget(self, task: asyncio.Task[Any]) -> None:
+        del self._tasks[task], self._run.tasks[task]
 
     def cancel(self) -> None:
         for task in self._tasks:
-            task.cancel()
+            # A second cancellation would keep a subgraph from writing its checkpoint.
+            if not task.cancelling() or began_on_earlier_sdk(HISTORY_RULES):
+                task.cancel()
 
 
 @contextmanager
 def node_tasks(graph: Any, config: RunnableConfig) -> Generator[RunnableConfig]:
     """Provide the config for one run of a graph or subgraph, and cancel the nodes that outlive it."""
-    tasks = NodeTasks(config.get("max_concurrency") or (graph.config or {}).get("max_concurrency"))
+    tasks = NodeTasks(run_of(config), config.get("max_concurrency") or (graph.config or {}).get("max_concurrency"))
     try:
         yield {**config, "configurable": {**config.get("configurable", {}), private.SUBMIT: lambda: tasks.submit}}
     finally:

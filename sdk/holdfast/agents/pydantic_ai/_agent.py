@@ -29,7 +29,7 @@ from pydantic_ai.messages import (
 from pydantic_ai.output import OutputDataT
 from pydantic_ai.tools import AgentDepsT
 from pydantic_ai.toolsets import FunctionToolset
-from pydantic_core import from_json, to_json, to_jsonable_python
+from pydantic_core import to_json
 
 from holdfast import Context, DefinitionError, UsageError
 from holdfast.adapters import current_context, draw_id, inline_executor, is_in_step
@@ -43,6 +43,7 @@ from holdfast.agents._turn import Approver, TurnResult, TurnRunner
 from holdfast.agents._turn_arguments import TurnsWithArguments
 from holdfast.agents._unanswered import UnansweredTurn, lacks_results, note_result
 from holdfast.agents.pydantic_ai._capability import Durability
+from holdfast.agents.pydantic_ai._history import turn_result
 from holdfast.agents.pydantic_ai._internals import guard_models
 from holdfast.agents.pydantic_ai._mcp import patch_toolsets
 from holdfast.agents.pydantic_ai._timestamps import stabilize
@@ -105,7 +106,7 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
         if isinstance(result.output, DeferredToolRequests):
             names = ", ".join(call.tool_name for call in result.output.calls)
             raise as_terminal(UserError(f"a conversation can't run tools that are executed elsewhere: {names}"))
-        return TurnResult(to_jsonable_python(result.output), from_json(result.new_messages_json()))
+        return turn_result(history, result)
 
     def unanswered_items(self, turn: UnansweredTurn) -> list[Any]:
         """Return the messages that a conversation stores for a stopped or failed turn."""

@@ -1,0 +1,111 @@
+"""What a run that ends early leaves in its thread, beside LangGraph's checkpoint.
+
+The checkpoint may end with tool calls that have no result. A run that continues the thread executes those. A run with
+new input drops them, and providers refuse such a history, so that run first gives each call a result. Doing so when
+the thread is saved would leave nothing to continue.
+"""
+
+# LangGraph's annotations leave out many type arguments, and some of its packages are not marked as typed.
+# pyright: reportMissingTypeStubs=false, reportUnknownArgumentType=false, reportUnknownLambdaType=false
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from langchain_core.messages import AIMessage, ToolMessage
+from langgraph.channels import LastValue
+
+from holdfast.agents._unanswered import MAY_HAVE_RUN, NotedCall
+from holdfast.agents.langgraph._execution import Work
+from holdfast.agents.langgraph._messages import messages_in
+
+LEFTOVERS = "__holdfast_leftovers"
+"""The channel of the pending write that holds `Leftovers.dump`. No task has its id, so LangGraph ignores it."""
+NOT_APPROVED = "This call was stopped while it waited for an approval."
+
+
+class Leftovers:
+    """Collects a run's tool results and unfinished steps in memory, and holds those of the thread's earlier runs."""
+
+    def __init__(self) -> None:
+        self._number = 0  # of the runs that have ended early at the loaded checkpoint
+        self._calls: dict[str, NotedCall] = {}
+        self._results: dict[str, ToolMessage] = {}
+        self._unfinished: dict[str, Work] = {}
+        self._nested: dict[str, bytes | None] = {}  # the inner graphs of earlier runs' steps; None if unknown
+
+    def load(self, pending_writes: Iterable[tuple[str, str, Any]]) -> bool:
+        """Return whether a run has ended early at this checkpoint, and take over what it has left."""
+        dumps = [value for _, channel, value in pending_writes if channel == LEFTOVERS]
+        if dumps:
+            last = max(dumps, key=lambda each: each["number"])
+            self._number, self._results, self._nested = last["number"], dict(last["results"]), dict(last["nested"])
+        return bool(dumps)
+
+    def dump(self, saved: Mapping[str, Any]) -> dict[str, Any]:
+        """``saved`` has the values of the checkpoint, whose messages need no second copy."""
+        known = {message.id for message in messages_in(saved)}
+        results = {key: each for key, each in self._results.items() if each.id not in known}
+        for key, call in self._calls.items():
+            if call.awaits_approval:
+                results[key] = ToolMessage(NOT_APPROVED, tool_call_id=key, name=call.tool, status="error")
+        nested = self._nested | {place: work.latest_nested() for place, work in self._unfinished.items()}
+        return {"number": self._number + 1, "results": results, "nested": nested}
+
+    def start_call(self, call: NotedCall) -> None:
+        self._calls[call.id] = call
+        self._results.pop(call.id, None)  # Some models reuse ids.
+
+    def finish_call(self, call: NotedCall, result: Any) -> None:
+        for part in result if isinstance(result, list) else [result]:
+            for message in messages_in(part):
+                if isinstance(message, ToolMessage) and message.tool_call_id == call.id:
+                    self._results[call.id] = message
+
+    def start_work(self, work: Work) -> bool:
+        """Let a step continue its inner graphs from an earlier run. Return False if their progress is unknown."""
+        self._unfinished[work.place] = work
+        nested = self._nested.pop(work.place, b"")
+        work.nested = nested or b""
+        return nested is not None
+
+    def finish_work(self, work: Work) -> None:
+        self._unfinished.pop(work.place, None)
+
+    def close_calls(self, channels: Mapping[str, Any], input: Any, unique: str) -> list[tuple[str, Any]]:
+        """Return the writes that answer the open calls of the earlier run, unless the new ``input`` answers them."""
+        results, self._results, self._nested = self._results, {}, {}
+        writes: list[tuple[str, Any]] = []
+        for name, channel in channels.items():
+            if not (channel.is_available() and isinstance(messages := channel.get(), list)):
+                continue
+            closing: list[ToolMessage] = []
+            for number, call in enumerate(_open_calls(messages, _given_messages(input))):
+                unknown = ToolMessage(MAY_HAVE_RUN, tool_call_id=call["id"], name=call["name"], status="error")
+                closing.append(results.get(call["id"], unknown).model_copy(update={"id": f"{unique}-{number}"}))
+            if closing:
+                writes.append((name, messages + closing if isinstance(channel, LastValue) else closing))
+        return writes
+
+
+def _given_messages(input: Any) -> list[Any]:
+    """Return the messages of an input, including the results of tools that are written as dicts."""
+    fields = input.values() if isinstance(input, dict) else [input]
+    written = [each for field in fields if isinstance(field, list) for each in field if isinstance(each, dict)]
+    results = [ToolMessage("", tool_call_id=each["tool_call_id"]) for each in written if each.get("tool_call_id")]
+    return [*messages_in(input), *results]
+
+
+def _open_calls(messages: list[Any], given: list[Any]) -> list[Any]:
+    """Return the calls at the end of ``messages`` that have no result there or in ``given``."""
+    answered = {each.tool_call_id for each in given if isinstance(each, ToolMessage)}
+    for message in reversed(messages):
+        if not isinstance(message, ToolMessage):
+            is_kept = isinstance(message, AIMessage) and all(
+                each.id != message.id for each in given if each.type == "remove"
+            )
+            return [call for call in message.tool_calls if call["id"] and call["id"] not in answered] if is_kept else []
+        answered.add(message.tool_call_id)
+    return []

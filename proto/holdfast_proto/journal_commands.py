@@ -17,7 +17,7 @@ from holdfast_proto.framing import MessageType as M
 from holdfast_proto.framing import is_command
 
 SAVE_STEP_NAME = "(save unfinished thread)"
-"""The step in which a graph that has ended early saves its thread. It undoes nothing, so a reset simply drops it."""
+"""The step in which an agent that has ended early saves its history. It undoes nothing, so a reset simply drops it."""
 SAVE_STEP_RULES = 5
 """The SDK's rules from which that name is reserved. Nodes allow them from format 7 on."""
 WAIT_STEP_PREFIX = "(wait for "

@@ -1,4 +1,4 @@
-"""Finishes the turns and the runs that the node and the SDK of 0.5.0 have left open, in each framework."""
+"""Finishes the turns and the runs that the node and the SDK of an earlier release have left open, in each framework."""
 
 import asyncio
 
@@ -10,7 +10,7 @@ from holdfast.agents.scripted import Reply, ScriptedModel
 from tests.agents.test_conversation_adapters import last_request, read_until
 from tests.agents.travel.app import FRAMEWORKS
 from tests.system import site as sites
-from tests.system.releases import FIFTH, environment_of
+from tests.system.releases import FIFTH, SIXTH, environment_of
 
 
 def script(request):
@@ -21,8 +21,9 @@ def script(request):
 
 @pytest.mark.slow(40)
 @pytest.mark.needs("git history")
-async def test_open_turns_and_runs_finish_and_the_chat_goes_on_with_a_picture(tmp_path):
-    earlier = environment_of(FIFTH, tmp_path)
+@pytest.mark.parametrize("release", [pytest.param(FIFTH, marks=pytest.mark.long), SIXTH])
+async def test_open_turns_and_runs_finish_and_the_chat_goes_on_with_a_picture(release, tmp_path):
+    earlier = environment_of(release, tmp_path)
     with ScriptedModel(script) as model, sites.create(tmp_path, "--set", "services.retry_max_interval=1s") as site:
         site.node.environment = {**site.node.environment, **earlier}
         site.start_node()

@@ -10,11 +10,12 @@ from base64 import b64decode
 import pytest
 
 from holdfast._handler.journal import journal as sdk_journal
+from holdfast._handler.journal.rules import ENDING_RULES, rules_field
 from holdfast.agents import _shared
 from holdfast.replaying import replay
 from holdfast.testing import Engine
 from holdfast_proto import admin_pb2
-from tests.agents.differential import chats, differences
+from tests.agents.differential import chat_journals, chats, differences
 from tests.agents.differential.programs import EVERYTHING, draw
 from tests.agents.differential.runs import (
     FRAMEWORKS,
@@ -27,7 +28,7 @@ from tests.agents.differential.runs import (
 )
 from tests.agents.offline import OFFLINE
 from tests.repository.sources import ROOT
-from tests.system.releases import THIRD, code_of
+from tests.system.releases import SIXTH, THIRD, code_of, environment_of
 
 pytestmark = pytest.mark.slow
 each_framework = pytest.mark.parametrize("framework", FRAMEWORKS)
@@ -105,6 +106,22 @@ async def test_the_journals_of_format_3_replay(tmp_path):
             service = service_of(agent_of(framework, world, client, True, **options.get(framework, {})))
             replayed = await asyncio.to_thread(replay, [service], recording)
             assert replayed.end == "ended", replayed.message
+
+
+@pytest.mark.long
+@pytest.mark.needs("git history")
+async def test_this_release_and_0_6_replay_each_others_turns_until_the_upgrade_is_finished(tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(sdk_journal, "CURRENT_RULES", ENDING_RULES - 1)
+        patch.setattr(sdk_journal, "RULES_FIELD", rules_field(ENDING_RULES - 1))
+        for chat in chat_journals.CHATS:
+            await chat_journals.record(chat, tmp_path / f"new {chat}")
+    environment = os.environ | environment_of(SIXTH, tmp_path)
+    command = [sys.executable, "-m", chat_journals.__name__, tmp_path]
+    done = await asyncio.to_thread(subprocess.run, command, cwd=ROOT, env=environment, capture_output=True, timeout=900)
+    assert done.returncode == 0, done.stderr.decode()
+    for chat in chat_journals.CHATS:
+        await chat_journals.check(chat, tmp_path / f"old {chat}")
 
 
 async def test_an_edit_is_applied_to_a_request_of_an_invocation_that_format_3_began(monkeypatch):

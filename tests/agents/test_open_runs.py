@@ -1,4 +1,4 @@
-"""Finishes the runs that the SDK of 0.5.0 has left open in each framework, at an approval and within an answer."""
+"""Finishes the runs that an earlier SDK has left open in each framework, at an approval and within an answer."""
 
 import asyncio
 from collections import Counter
@@ -13,14 +13,15 @@ from tests.agents.runs import calling
 from tests.agents.test_kills import Reader
 from tests.agents.travel.app import FRAMEWORKS
 from tests.system import site as sites
-from tests.system.releases import FIFTH, environment_of
+from tests.system.releases import FIFTH, SIXTH, environment_of
 
 TOOLS = ("weather", "book")
 
 
 @pytest.mark.slow(40)
 @pytest.mark.needs("git history")
-async def test_open_runs_finish_without_repeating_what_has_finished(tmp_path):
+@pytest.mark.parametrize("release", [pytest.param(FIFTH, marks=pytest.mark.long), SIXTH])
+async def test_open_runs_finish_without_repeating_what_has_finished(release, tmp_path):
     def script(request):
         if request.step < len(TOOLS):
             return calling((TOOLS[request.step], request.prompt))
@@ -29,7 +30,7 @@ async def test_open_runs_finish_without_repeating_what_has_finished(tmp_path):
     async def approve(reader):
         await client.resolve_awakeable(reader.of(ApprovalPending)[0].id, True)
 
-    hold, earlier, readers = Hold(after_words=2), environment_of(FIFTH, tmp_path), {}
+    hold, earlier, readers = Hold(after_words=2), environment_of(release, tmp_path), {}
     waiting, answering = ([f"{name} {place}" for name in FRAMEWORKS] for place in ("waits", "answers"))
     with ScriptedModel(script) as model, sites.create(tmp_path, "--set", "services.retry_max_interval=1s") as site:
         site.start_node()

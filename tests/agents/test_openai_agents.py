@@ -3,7 +3,7 @@
 import asyncio
 import sys
 from collections import Counter
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -565,3 +565,62 @@ async def test_unsupported_arguments_are_refused(arguments, message, server):
     with pytest.raises(HandlerFailed, match=message):
         await ask(server.agent(), arguments=arguments)
     assert not server.requests
+
+
+async def test_a_cancellation_lets_the_session_store_a_finished_call(server):
+    writing, cancelled = asyncio.Event(), asyncio.Event()
+
+    class Slow(agents.SQLiteSession):
+        async def add_items(self, items):
+            if "output" in items[-1]:
+                writing.set()
+                await cancelled.wait()
+            await super().add_items(items)
+
+    async def release():
+        cancelled.set()
+
+    async def body():
+        try:
+            await durable(server.agent(tools=[booking([])])).run("go", session=session)
+        except TerminalError:
+            await current_context().run(release)
+            raise
+
+    server.replies["go"] = [calling(("book", "Rome"))]
+    with closing(Slow("one")) as session:
+        async with started(body, replay="never") as (engine, handle, _):
+            await writing.wait()
+            await engine.cancel(handle.id)
+            with pytest.raises(TerminalError, match="cancelled"):
+                await handle.result()
+        assert (await session.get_items())[-1].get("output") == "booked Rome"
+
+
+async def test_a_run_whose_session_has_kept_a_parallel_call_is_reset_without_force(server):
+    booked, errors = [], [TerminalError("declined")]
+
+    @function_tool
+    async def pay(city: str) -> str:
+        if errors:
+            raise errors.pop()
+        return "paid"
+
+    @function_tool
+    async def book(city: str) -> str:
+        booked.append(city)
+        return "booked"
+
+    server.replies["go"] = [calling(("pay", "Rome"), ("book", "Rome"))]
+    assistant = durable(server.agent(tools=[pay, book]))
+    with closing(agents.SQLiteSession("one")) as session:
+        async with started(lambda: assistant.run("go", session=session)) as (_, handle, _):
+            with pytest.raises(TerminalError, match="declined"):
+                await handle.result()
+            assert (await session.get_items())[-1]["output"] == "booked"
+            await handle.reset()
+            await handle.result()
+        await assistant.run("thanks", session=session)
+    calls = [item for item in server.requests[-1].body["input"] if "call_id" in item]
+    assert [item["type"] for item in calls] == ["function_call"] * 2 + ["function_call_output"] * 2
+    assert booked == ["Rome"]

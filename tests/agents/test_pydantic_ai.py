@@ -40,7 +40,7 @@ from pydantic_ai.models.test import TestModel
 from pydantic_ai.providers.openai import OpenAIProvider
 from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, FunctionToolset
 
-from holdfast import Context, DefinitionError, Limit, RetryPolicy, Rewind, Service, TerminalError
+from holdfast import Context, DefinitionError, Limit, RetryableError, RetryPolicy, Rewind, Service, TerminalError
 from holdfast._handler.checks.abandoned_generators import _report_once
 from holdfast.adapters import current_context
 from holdfast.agents import AgentItem, ApprovalPending, Decision, Text, ToolEnded, ToolStarted
@@ -193,6 +193,40 @@ async def test_a_tool_that_fails_is_retried_and_one_that_asks_for_a_retry_reache
     answer = await result_of(asking(durable(Agent(model, tools=[weather]))))
     assert "Try Rome." in answer
     assert answer.endswith("| sunny")
+
+
+@pytest.mark.parametrize(
+    ("error", "options", "answer"),
+    [
+        (LookupError(), {}, "handled"),
+        (LookupError(), {"tools": {"pay": {"at_most_once": True}}}, "handled"),
+        (LookupError(), {"tool_retry": RetryPolicy(max_attempts=2)}, "paid"),
+        (RetryableError("busy"), {}, "paid"),
+        (ConnectionError(), {}, "paid"),
+        (PermissionError(), {}, "paid"),
+    ],
+)
+async def test_a_tool_is_retried_unless_an_error_hook_answers_for_it(provider, error, options, answer):
+    errors = [error]
+
+    def pay() -> str:
+        if errors:
+            raise errors.pop()
+        return "paid"
+
+    async def body(context):
+        class Tolerant(AbstractCapability):
+            async def on_tool_execute_error(self, ctx, *, error, **_):
+                if isinstance(error, ConnectionError):
+                    raise error
+                if isinstance(error, PermissionError):
+                    await context.sleep(1)  # A step can't do that.
+                return "handled"
+
+        agent = Agent(provider.calling([("pay", {})]), tools=[pay], capabilities=[Tolerant()])
+        return (await durable(agent, **options).run("Go.")).output
+
+    assert await result_of(body) == answer
 
 
 async def test_a_hook_cannot_repeat_a_failed_call_of_an_at_most_once_tool(provider):
@@ -598,7 +632,7 @@ async def test_an_output_function_that_was_written_as_handler_code_stays_handler
 
 async def test_an_output_that_cannot_be_recorded_is_reported_with_the_way_out(provider):
     def parse(text: str):
-        return range(int(text))
+        return [threading.Lock()] * int(text)
 
     async def length(agent):
         return len((await agent.run("Go.")).output)

@@ -202,6 +202,7 @@ WAITING_CHANGES = (
     "An agent's tools and nodes may return whatever a step may, such as a DataFrame.",
     "A LangGraph run that fails or is cancelled saves its thread.",
     "A conversation keeps what its agent has removed from the history or summarised.",
+    "An agent's session and messages keep the tool calls that had finished when its run failed.",
     "A paused invocation that was cancelled stays cancelled when it is reset.",
     "A rate counts starts as apps see them: a busy app saves up none, and an absent app uses up none.",
     "Calls and steps that wait for a limit keep their order while their app is busy or absent.",

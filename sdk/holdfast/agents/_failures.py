@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Generator
 from contextlib import contextmanager
 
-from holdfast import Cancelled, NotDurable, UsageError
+from holdfast import Cancelled, NotDurable, TerminalError, UsageError
+
+ENDING_RULES = 5
+"""The SDK's rules from which a failed or cancelled run ends as it does without Holdfast."""
 
 
 class FailureLatch:
@@ -17,14 +20,23 @@ class FailureLatch:
     def __init__(self) -> None:
         self._failure: Exception | None = None
 
+    @property
+    def is_terminal(self) -> bool:
+        """Whether the run has failed in a way that each replay repeats."""
+        return isinstance(self._failure, TerminalError)
+
     def check(self) -> None:
         if self._failure is not None:
             raise self._failure
 
     @contextmanager
-    def watching(self, *kinds: type[Exception]) -> Generator[None]:
-        """Guard a durable operation. Errors of ``kinds`` end the run too."""
-        self.check()
+    def watching(self, *kinds: type[Exception], is_cleanup: bool = False) -> Generator[None]:
+        """Guard a durable operation. Errors of ``kinds`` end the run too.
+
+        Cleanup may follow a terminal failure. It may not follow a misuse, as the corrected code would not repeat it.
+        """
+        if not (is_cleanup and self.is_terminal):
+            self.check()
         try:
             yield
         except Exception as error:

@@ -17,11 +17,21 @@ from dataclasses import dataclass
 from hashlib import sha256
 from typing import Any, TypeAlias, cast
 
-from holdfast import Context, ExceptionType, Limit, RetryPolicy, TerminalError, set_step_details, settle_weight
+from holdfast import (
+    Cancelled,
+    Context,
+    ExceptionType,
+    Limit,
+    RetryPolicy,
+    TerminalError,
+    set_step_details,
+    settle_weight,
+)
 from holdfast._values.classes.handles import OWN_PACKAGES, retried_in_place
 from holdfast.adapters import began_on_earlier_sdk, current_step, handler_module, skip_frames
 from holdfast.agents._approvals import ASKING_AGENT, request_approval
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
+from holdfast.agents._failures import ENDING_RULES
 from holdfast.agents._items import ToolEnded, ToolStarted, shown_arguments
 from holdfast.agents._live_text import LiveText
 from holdfast.agents._mcp.scopes import ToolCall
@@ -31,6 +41,7 @@ from holdfast.agents._options import AgentOptions, is_handler_code, tool_options
 from holdfast.agents._turn import ApprovalRequest, Approver, Decision
 from holdfast.context import StepOptions
 from holdfast.serde import BytesSerde
+from holdfast_proto.journal_commands import WAIT_STEP_PREFIX
 
 Call: TypeAlias = Callable[[], Awaitable[bytes | Exception]]
 Raises: TypeAlias = Sequence[type[Exception] | ExceptionType]
@@ -104,6 +115,7 @@ class AgentSteps:
         self.counts_tokens = options.get("token_limit") is not None
         self._approver = options.get("approve") or approver or APPROVER.get()
         self._spent: set[str] = set()  # the identities of the at-most-once calls that have failed
+        self._open_calls = 0  # of the method `tool`
         self._turn_approver = approver or APPROVER.get()
 
     async def model(
@@ -167,7 +179,17 @@ class AgentSteps:
     async def tool(self, tool: str, call_id: str, arguments: Any, call: Call, *, raises: Raises = ()) -> bytes:
         """Run a tool call as a step that is named after the tool. ``arguments`` is a JSON value."""
         async with self.tool_items(tool, call_id, arguments):
-            return await self.tool_step(tool, call_identity(call_id, tool, arguments), call, raises=raises)
+            self._open_calls += 1
+            try:
+                return await self.tool_step(tool, call_identity(call_id, tool, arguments), call, raises=raises)
+            except TerminalError as error:
+                if self._open_calls > 1 and not isinstance(error, Cancelled) and not began_on_earlier_sdk(ENDING_RULES):
+                    # The framework will drop the parallel calls, even those whose results are only being recorded.
+                    # Results arrive in order, so it gets all of those before this step ends.
+                    await self.ctx.step(name=f"{WAIT_STEP_PREFIX}finished calls)", type=bytes)(_nothing)
+                raise
+            finally:
+                self._open_calls -= 1
 
     async def tool_step(self, tool: str, identity: str, call: Call, *, raises: Raises = ()) -> bytes:
         """Run one step of a tool call that may have several, without emitting items."""

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from pathlib import Path
 
-from holdfast import Context, Service, TerminalError
+from holdfast import Context, RetryableError, Service, TerminalError
 from holdfast.agents import AgentItem, ApprovalPending, Conversation
 from holdfast.testing import Engine
 from tests.agents.differential.differences import STREAMING
@@ -189,12 +189,14 @@ async def run_plainly(chat, folder):
 
 
 async def run_durably(chat, folder, replay):
-    service = Service("chat")
+    service, replayed = Service("chat"), set()
 
     @service.handler(inactivity_timeout=1)
     async def say(ctx: Context, prompt: str) -> object:
         answer = await program.say(prompt)
-        await ctx.sleep("1h")  # It is suspended, and the next attempt replays the whole run.
+        if prompt not in replayed:  # The engine may skip a sleep before the handler is suspended.
+            replayed.add(prompt)
+            raise RetryableError("the next attempt replays the whole run")
         return answer
 
     async def follow(handle):

@@ -75,6 +75,9 @@ def responses(message, request, token):
         add(item, {"content": []}, [(kind, fields | {"content_index": 0}) for kind, fields in inner])
     for index, (name, arguments) in enumerate(message.calls):
         item = {"type": "function_call", "id": f"fc_{token}_{index}", "call_id": f"call_{token}_{index}"}
+        if any((tool["type"], tool.get("name")) == ("custom", name) for tool in request.get("tools", ())):
+            add(item | {"type": "custom_tool_call", "name": name, "input": arguments}, {"input": ""}, [])
+            continue
         call = {"name": name, "arguments": arguments}
         inner = [("function_call_arguments.delta", {"delta": each}) for each in pieces(arguments)]
         add(item | call, {"arguments": ""}, [*inner, ("function_call_arguments.done", call)])

@@ -56,6 +56,10 @@ TABLE_RULES = 5
 HISTORY_RULES = 5
 """A graph saves the thread of a failed or cancelled run, and a conversation keeps an agent's changes to its history.
 Agents have this number as `agents._revisions.HISTORY_RULES`."""
+ENDING_RULES = 5
+"""A failed agent keeps its finished calls, and its error hooks get no cancellation; see `agents._failures`."""
+DETAIL_RULES = 5
+"""The OpenAI Agents SDK gets a tool's usage, a session's window, and all events; see `agents.openai_agents._run`."""
 CURRENT_RULES = 5
 
 

@@ -8,6 +8,7 @@ guardrails it replaces. That needs a few facts which the SDK keeps to itself. `c
 
 from __future__ import annotations
 
+import copy
 import inspect
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -16,19 +17,37 @@ from dataclasses import dataclass, replace
 from functools import cache, lru_cache, wraps
 from typing import Any, cast
 
-from agents import Agent, AgentOutputSchema, FunctionTool, Handoff, Model, OpenAIChatCompletionsModel, Runner
+from agents import (
+    Agent,
+    AgentOutputSchema,
+    FunctionTool,
+    Handoff,
+    Model,
+    OpenAIChatCompletionsModel,
+    RunContextWrapper,
+    Runner,
+)
 from agents import tool as sdk_tool
 from agents.mcp.server import _MCPServerWithClientSession
+from agents.memory.session import _current_history_window, _HistoryWindow
 from agents.models.chatcmpl_stream_handler import ChatCmplStreamHandler
 from agents.models.fake_id import FAKE_RESPONSES_ID
 from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_runner
+from agents.run_internal.tool_execution import format_shell_error
 from agents.tool import invoke_function_tool, maybe_invoke_function_tool_failure_error_function
 from agents.tool_context import ToolContext
+from agents.usage import _usage_delta, serialize_usage
 
 from holdfast.agents._values import CLASSES_MAX
 from holdfast_proto.frameworks import require_attributes, require_call, require_use
 
-__all__ = ["FAKE_RESPONSES_ID", "AgentRunner", "get_default_agent_runner", "set_default_agent_runner"]
+__all__ = [
+    "FAKE_RESPONSES_ID",
+    "AgentRunner",
+    "format_shell_error",
+    "get_default_agent_runner",
+    "set_default_agent_runner",
+]
 
 Invoke = Callable[[ToolContext[Any], str], Awaitable[Any]]
 ServerWithSession: Any = _MCPServerWithClientSession
@@ -52,6 +71,7 @@ def check_names() -> None:
     require_attributes(invoker, "_get_wrapped_callable")
     require_attributes(FunctionTool, "_agent_instance")
     require_attributes(ServerWithSession, "_error_name")
+    require_attributes(_HistoryWindow, "reader", "limit")
     require_attributes(Handoff, "_agent_ref")
     require_use(cast("Any", ToolContext).__init__, "_custom_data", "_function_tool_arguments")
     require_use(cast("Any", AgentOutputSchema).validate_json, "_type_adapter")
@@ -237,6 +257,34 @@ def parser_of(tool: FunctionTool) -> Parser | None:
 def tool_notes(context: ToolContext[Any]) -> dict[str, Any]:
     """Return the attributes that must be copied from a step's context to the runner's."""
     return {name: value for name in _TOOL_NOTES if (value := getattr(context, name, None))}
+
+
+def lend_usage(context: RunContextWrapper[Any]) -> Callable[[], list[Any]]:
+    """Give a step's context a copy of the usage. The returned function lists what was added to it, if anything."""
+    before, count = copy.copy(context.usage), len(context.usage.request_usage_entries)
+    own = context.usage = copy.copy(before)
+    before.request_usage_entries, own.request_usage_entries = (before.request_usage_entries[:] for _ in range(2))
+
+    def added() -> list[Any]:
+        if own == before:
+            return []
+        delta = _usage_delta(before, own)
+        delta.request_usage_entries = own.request_usage_entries[count:]
+        return [serialize_usage(delta)]
+
+    return added
+
+
+def watch_window(get_items: Any) -> _HistoryWindow:
+    """In a step: return the object in which a store notes the ``limit`` that it applies of its own accord."""
+    _current_history_window.set(window := _HistoryWindow(reader=get_items))
+    return window
+
+
+def report_window(limit: int) -> None:
+    """Pass that limit to the runner, which then drops the results whose calls lie outside of the window."""
+    if (window := _current_history_window.get()) is not None:
+        window.limit = limit
 
 
 def agent_of_tool(tool: FunctionTool) -> Agent[Any] | None:

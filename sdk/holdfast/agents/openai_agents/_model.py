@@ -38,7 +38,7 @@ from holdfast.agents.openai_agents._internals import (
     url_of,
     watch_whole_answers,
 )
-from holdfast.agents.openai_agents._run import IS_IN_TOOL, AgentRun
+from holdfast.agents.openai_agents._run import DETAIL_RULES, IS_IN_TOOL, AgentRun
 from holdfast.agents.openai_agents._validation import ANSWER, needing_steps, validate_answer
 
 _PARAMETERS = ("system_instructions", "input", "model_settings", "tools", "output_schema", "handoffs", "tracing")
@@ -255,22 +255,41 @@ def _output_and_usage(recorded: dict[str, Any]) -> tuple[list[Any], Any]:
 
 def _events(response: responses.Response) -> Iterator[TResponseStreamEvent]:
     """Yield the events of a streamed response, in which each text is a single delta."""
-    numbers = itertools.count()
+    numbers, has_details = itertools.count(), not began_on_earlier_sdk(DETAIL_RULES)
 
-    def event(kind: Any, name: str, **fields: Any) -> Any:
+    def event(kind: Any, name: str, /, **fields: Any) -> Any:
         return kind.model_construct(type=f"response.{name}", sequence_number=next(numbers)).model_copy(update=fields)
 
     yield event(responses.ResponseCreatedEvent, "created", response=response.model_copy(update={"output": []}))
     for index, item in enumerate(response.output):
-        yield event(responses.ResponseOutputItemAddedEvent, "output_item.added", item=item, output_index=index)
-        for position, part in enumerate(item.content if item.type == "message" else ()):
-            if part.type == "output_text":
-                place = {"item_id": item.id, "output_index": index, "content_index": position}
-                yield event(
-                    responses.ResponseTextDeltaEvent, "output_text.delta", delta=part.text, logprobs=[], **place
-                )
+        has_delta = item.type == "function_call" and has_details
+        begun = item.model_copy(update={"arguments": ""}) if has_delta else item
+        yield event(responses.ResponseOutputItemAddedEvent, "output_item.added", item=begun, output_index=index)
+        for kind, name, fields in _content_events(item):
+            if name == "output_text.delta" or has_details:
+                yield event(kind, name, item_id=item.id, output_index=index, **fields)
         yield event(responses.ResponseOutputItemDoneEvent, "output_item.done", item=item, output_index=index)
     yield event(responses.ResponseCompletedEvent, "completed", response=response)
+
+
+def _content_events(item: responses.ResponseOutputItem) -> Iterator[tuple[type, str, dict[str, Any]]]:
+    """Yield the class, the name and the fields of each event between the start and the end of an item."""
+    if item.type == "function_call":
+        call = {"name": item.name, "arguments": item.arguments}
+        yield (
+            responses.ResponseFunctionCallArgumentsDeltaEvent,
+            "function_call_arguments.delta",
+            {"delta": item.arguments},
+        )
+        yield responses.ResponseFunctionCallArgumentsDoneEvent, "function_call_arguments.done", call
+    for position, part in enumerate(item.content if item.type == "message" else ()):
+        if part.type == "output_text":
+            place: dict[str, Any] = {"content_index": position}
+            empty = part.model_copy(update={"text": ""})
+            yield responses.ResponseContentPartAddedEvent, "content_part.added", place | {"part": empty}
+            yield responses.ResponseTextDeltaEvent, "output_text.delta", {**place, "delta": part.text, "logprobs": []}
+            yield responses.ResponseTextDoneEvent, "output_text.done", {**place, "text": part.text, "logprobs": []}
+            yield responses.ResponseContentPartDoneEvent, "content_part.done", place | {"part": part}
 
 
 def _failure(event: Any) -> Exception:

@@ -10,7 +10,10 @@ from inspect import isawaitable, iscoroutinefunction
 from typing import Any, TypeVar
 
 from agents import AgentBase, AgentsException, ModelProvider, RunContextWrapper
+from agents.usage import deserialize_usage
 
+import holdfast.agents.openai_agents._internals as private
+from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._errors import as_terminal
 from holdfast.agents._failures import FailureLatch
 from holdfast.agents._mcp.scopes import Scope
@@ -19,6 +22,9 @@ from holdfast.agents._steps import AgentSteps, Call, record
 from holdfast.agents._values import decode, encode
 
 Wrapper = TypeVar("Wrapper", bound=RunContextWrapper[Any])
+
+DETAIL_RULES = 5
+"""The SDK's rules from which steps record usage and a session's window, and a streamed run yields more events."""
 
 IS_IN_TOOL: ContextVar[bool] = ContextVar("holdfast_is_in_agent_tool", default=False)
 """Whether the running agent is another agent's tool. Its text is then a tool's result, and is not emitted."""
@@ -47,27 +53,32 @@ class AgentRun:
         start_step: Callable[[Call], Awaitable[bytes | None]],
         *,
         masks_secrets: bool = False,
+        is_cleanup: bool = False,
     ) -> Any:
         """Call a function in the step that ``start_step`` starts, and preserve what it changes in the run context.
 
         If ``start_step`` returns None, the function is called as handler code."""
         shared = self._contexts[id(wrapper.context)] = Shared.of(wrapper.context, (AgentBase,))
+        records_usage = not began_on_earlier_sdk(DETAIL_RULES)
 
         async def execute() -> bytes | Exception:
             async with loan.draft() as draft:
                 own = copy.copy(wrapper)
                 own.context = draft.value
+                used = private.lend_usage(own) if records_usage else list[Any]
                 try:
                     result = await draft.watch(function(own))
                 except AgentsException as error:
                     raise as_terminal(error) from error
-                return record(lambda: encode([result, draft.commit()], masks_secrets=masks_secrets))
+                return record(lambda: encode([result, draft.commit(), *used()], masks_secrets=masks_secrets))
 
-        with shared.lend("context", name) as loan, self.failures.watching():
+        with shared.lend("context", name) as loan, self.failures.watching(is_cleanup=is_cleanup):
             if (content := await start_step(execute)) is None:
                 return await function(wrapper)
-            result, changes = decode(content)
+            result, changes, *usages = decode(content)
             loan.apply(changes)
+        for usage in usages:
+            wrapper.usage.add(deserialize_usage(usage))
         return result
 
 

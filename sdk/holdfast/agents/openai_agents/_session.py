@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from inspect import signature
 from typing import Any, cast
 
 from agents import OpenAIConversationsSession, RunContextWrapper, Session
 
+import holdfast.agents.openai_agents._internals as private
 from holdfast import UsageError, last_progress, record_progress
-from holdfast.agents.openai_agents._run import AgentRun
+from holdfast.adapters import began_on_earlier_sdk
+from holdfast.agents._failures import ENDING_RULES
+from holdfast.agents.openai_agents._run import DETAIL_RULES, AgentRun
+from holdfast_proto.journal_commands import SAVE_STEP_NAME
 
 Wrapper = RunContextWrapper[Any] | None
 
 
 class StepSession:
-    """Implements the SDK's protocol ``Session`` with steps."""
+    """Implements the SDK's protocol ``Session`` with steps.
+
+    They also run after a failure or a cancellation, when the runner stores the calls that had finished.
+    """
 
     def __init__(self, session: Session, run: AgentRun) -> None:
         if isinstance(session, OpenAIConversationsSession):
@@ -26,14 +34,24 @@ class StepSession:
             raise UsageError("a durable agent can't use a session that compacts itself: pass the underlying session")
         self._session = session
         self._run = run
+        self._outlasts_run = not began_on_earlier_sdk(ENDING_RULES)
         self.session_id = session.session_id
         self.session_settings = getattr(session, "session_settings", None)
 
     async def get_items(self, limit: int | None = None, *, wrapper: Wrapper = None) -> list[Any]:
         async def execute(own: Wrapper) -> Any:
-            return await self._call("get_items", own, **({} if limit is None else {"limit": limit}))
+            if limit is not None:
+                return await self._call("get_items", own, limit=limit)
+            window = private.watch_window(self._session.get_items)
+            items = await self._call("get_items", own)
+            is_noted = window.limit is not None and not began_on_earlier_sdk(DETAIL_RULES)
+            return {"items": items, "window": window.limit} if is_noted else items
 
-        return cast("list[Any]", await self._step("read session", wrapper, execute))
+        read: list[Any] | dict[str, Any] = await self._step("read session", wrapper, execute)
+        if not isinstance(read, dict):
+            return read
+        private.report_window(read["window"])
+        return cast("list[Any]", read["items"])
 
     async def add_items(self, items: list[Any], *, wrapper: Wrapper = None) -> None:
         async def execute(own: Wrapper) -> None:
@@ -42,7 +60,8 @@ class StepSession:
             await record_progress(True)
             await self._call("add_items", own, items)
 
-        await self._step("add to session", wrapper, execute)
+        adding = self._step("add to session", wrapper, execute)
+        await (asyncio.shield(adding) if self._outlasts_run else adding)  # The SDK's stores finish a write too.
 
     async def pop_item(self, *, wrapper: Wrapper = None) -> Any:
         return await self._step("pop from session", wrapper, lambda own: self._call("pop_item", own))
@@ -52,8 +71,14 @@ class StepSession:
 
     async def _step(self, name: str, wrapper: Wrapper, execute: Callable[[Wrapper], Awaitable[Any]]) -> Any:
         run = self._run
+        if run.failures.is_terminal:
+            name = SAVE_STEP_NAME  # A reset would take any other step after the failure for an undo.
         return await run.call(
-            name, wrapper or RunContextWrapper(None), execute, lambda call: run.steps.other(name, call)
+            name,
+            wrapper or RunContextWrapper(None),
+            execute,
+            lambda call: run.steps.other(name, call),
+            is_cleanup=self._outlasts_run,
         )
 
     async def _call(self, name: str, wrapper: Wrapper, *args: Any, **kwargs: Any) -> Any:

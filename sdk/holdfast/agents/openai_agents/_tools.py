@@ -141,13 +141,7 @@ def _noted(tool: FunctionTool | agents.CustomTool, invoke: Invoker) -> Invoker:
 
 
 async def _invoke_function(tool: FunctionTool, run: AgentRun, context: ToolContext[Any], arguments: str) -> Any:
-    has_policy = tool_options(run.steps.options, tool.name).get("retry") is not None
-
-    def is_raised(error: Exception) -> bool:
-        """The SDK passes a tool's errors to the model. Holdfast's own errors and retry policies take precedence."""
-        is_transient = has_policy and not isinstance(error, agents.ModelBehaviorError)
-        return is_transient or _ends_run(error)
-
+    is_raised = partial(_is_raised, tool.name, run)
     supply_arguments = await validate_arguments(run, tool, context.tool_call_id, arguments)
 
     async def execute(own: ToolContext[Any]) -> Any:
@@ -179,18 +173,32 @@ async def _invoke_agent(tool: FunctionTool, run: AgentRun, context: ToolContext[
         IS_IN_TOOL.reset(token)
 
 
+def _is_raised(tool: str, run: AgentRun, error: Exception) -> bool:
+    """The SDK passes a tool's errors to the model. Holdfast's own errors and retry policies take precedence."""
+    has_policy = tool_options(run.steps.options, tool).get("retry") is not None
+    return (has_policy and not isinstance(error, agents.ModelBehaviorError)) or _ends_run(error)
+
+
 def _ends_run(error: Exception) -> bool:
     return isinstance(error, TerminalError | RetryableError | UsageError | NotDurable | agents.ToolTimeoutError)
 
 
 def _custom_tool(tool: agents.CustomTool, run: AgentRun) -> agents.CustomTool:
+    async def execute(text: str, own: ToolContext[Any]) -> Any:
+        try:
+            return await call_function(tool.on_invoke_tool, own, text)
+        except Exception as error:
+            if _is_raised(tool.name, run, error):
+                raise
+            return private.format_shell_error(error)
+
     async def invoke(context: ToolContext[Any], text: str) -> Any:
         if is_handler_code(run.steps.options, tool.name):
             with run.steps.delegating(call_identity(context.tool_call_id, tool.name, text)):
                 return await call_function(tool.on_invoke_tool, context, text)
         start = partial(run.steps.tool, tool.name, context.tool_call_id, text)
         with run.failures.watching(TerminalError):
-            return await run.call(tool.name, context, lambda own: call_function(tool.on_invoke_tool, own, text), start)
+            return await run.call(tool.name, context, partial(execute, text), start)
 
     twin = copy.copy(tool)
     twin.on_invoke_tool = _noted(tool, invoke)

@@ -44,7 +44,7 @@ from holdfast.agents._turn_arguments import TurnsWithArguments
 from holdfast.agents._unanswered import UnansweredTurn, lacks_results, note_result
 from holdfast.agents.pydantic_ai._capability import Durability
 from holdfast.agents.pydantic_ai._history import turn_result
-from holdfast.agents.pydantic_ai._internals import guard_models
+from holdfast.agents.pydantic_ai._internals import guard_error_hooks, guard_models
 from holdfast.agents.pydantic_ai._mcp import patch_toolsets
 from holdfast.agents.pydantic_ai._timestamps import stabilize
 
@@ -57,6 +57,7 @@ loop, which calls instructions and hooks inline in a handler, and gives a tool a
 
 guard_models()
 patch_toolsets()
+guard_error_hooks()
 
 
 def durable(

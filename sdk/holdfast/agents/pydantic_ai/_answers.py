@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any, TypeAlias
 
 from pydantic_ai.exceptions import ModelConnectionError, ModelEmptyResponseError
@@ -20,6 +22,9 @@ from holdfast.agents._inquiry import (
 from holdfast.agents._steps import replace_text
 
 Request: TypeAlias = Callable[[Any], Awaitable[Any]]
+
+_OBJECT_PROVIDERS = ("anthropic", "bedrock")
+"""The providers that send a call's arguments as an object in a whole answer, but as text in a stream."""
 
 
 async def complete_answer(model_name: str, params: Any, *, stream: Request, whole: Request) -> Any:
@@ -54,6 +59,17 @@ async def whole_answer(params: Any, whole: Request) -> ModelResponse:
 def response_of(result: Any) -> Any:
     """Unwrap the result of a streamed request, which may come with its output mode."""
     return getattr(result, "response", result)
+
+
+def as_whole(result: Any) -> ModelResponse:
+    """Return the result of a streamed request with the types that the answer would have had without a stream."""
+    response: ModelResponse = response_of(result)
+    for call in response.tool_calls if response.provider_name in _OBJECT_PROVIDERS else ():
+        with suppress(ValueError):  # Invalid arguments stay text, which the run then rejects.
+            arguments: Any = json.loads(_arguments_of(call) or "{}")
+            if arguments.__class__ is dict:
+                call.args = arguments
+    return response
 
 
 def _lacks_reason(response: ModelResponse) -> bool:

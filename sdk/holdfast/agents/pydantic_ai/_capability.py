@@ -33,6 +33,7 @@ from holdfast.agents._steps import AgentSteps, call_identity, emit_text
 from holdfast.agents._turn import ApprovalRequest, Decision
 from holdfast.agents._unanswered import note_call
 from holdfast.agents._validation import VALIDATION
+from holdfast.agents.pydantic_ai._error_hooks import ToolCall
 from holdfast.agents.pydantic_ai._internals import CapabilityWithoutOperations, with_outputs
 from holdfast.agents.pydantic_ai._operations import TOOL_CALL, StepBackend
 from holdfast.agents.pydantic_ai._outputs import StepOutput, output_tool_names
@@ -211,7 +212,7 @@ class Durability(CapabilityWithoutOperations):
         return output
 
     async def wrap_tool_execute(self, ctx: RunContext[Any], *, call: ToolCallPart, **arguments: Any) -> Any:
-        token = TOOL_CALL.set(call)
+        token = TOOL_CALL.set(ToolCall(call, arguments["tool_def"], arguments["args"]))
         noted = note_call(call.tool_name, call.tool_call_id, call.args_as_dict())
         try:
             if arguments["tool_def"].durable is False or is_handler_code(self._steps.options, call.tool_name):

@@ -1,4 +1,4 @@
-"""The private names of Pydantic AI that the adapter needs, and its one patch. No other module uses such a name."""
+"""The private names of Pydantic AI that the adapter needs, and its patches. No other module uses such a name."""
 
 # The copied objects are generic, and their type arguments are unknown.
 # pyright: reportUnknownArgumentType=false, reportUnknownLambdaType=false, reportUnknownMemberType=false
@@ -6,7 +6,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import wraps
 from typing import Any, cast
@@ -14,16 +14,27 @@ from typing import Any, cast
 from pydantic_ai import _output
 from pydantic_ai._function_schema import FunctionSchema
 from pydantic_ai.agent import AbstractAgent, Agent, WrapperAgent
+from pydantic_ai.capabilities import CombinedCapability
 from pydantic_ai.durable_exec import BaseDurabilityCapability
-from pydantic_ai.durable_exec._toolset import _ToolReturn, is_tool_return, unwrap_tool_call_result
+from pydantic_ai.durable_exec._toolset import (
+    _ToolReturn,
+    guard_run_context,
+    is_tool_return,
+    record_tool_call_result,
+    unwrap_tool_call_result,
+)
 from pydantic_ai.models import Model
 from pydantic_ai.models.fallback import FallbackModel
 
-from holdfast.adapters import current_context
+from holdfast import Cancelled
+from holdfast.adapters import began_on_earlier_sdk, current_context
+from holdfast.agents._failures import ENDING_RULES
 from holdfast_proto.frameworks import require_attributes, require_call, require_use
 
 Wrap = Callable[[Any], Any]
 Watch = Callable[[Any, Callable[..., Any], list[Any]], Callable[..., Any]]
+
+_ERROR_HOOKS = ("on_node_run_error", "on_model_request_error", "on_tool_execute_error", "on_output_process_error")
 
 
 def check_names() -> None:
@@ -39,6 +50,7 @@ def check_names() -> None:
     require_call(output.BaseObjectOutputProcessor.hook_validate, None, "data", run_context=None, allow_partial=False)
     require_attributes(output.UnionOutputProcessor, "processors")
     require_attributes(output.OutputValidator, "function", "validate")
+    require_attributes(CombinedCapability, *_ERROR_HOOKS)
     require_attributes(FunctionSchema, "function", "call")
 
 
@@ -90,11 +102,35 @@ def forget_connection(toolset: Any) -> None:
     vars(toolset).update(unconnected)
 
 
+def guard_error_hooks() -> None:
+    """Let an invocation's cancellation bypass the hooks that recover from errors, as asyncio's does. Call it once.
+
+    `Cancelled` is an Exception. A capability can't hold it back, because the next hook gets whatever a hook raises.
+    """
+
+    def guard(hook: Any) -> Any:
+        @wraps(hook)
+        async def guarded(*args: Any, error: Exception, **kwargs: Any) -> Any:
+            if isinstance(error, Cancelled) and not began_on_earlier_sdk(ENDING_RULES):
+                raise error
+            return await hook(*args, error=error, **kwargs)
+
+        return guarded
+
+    for name in _ERROR_HOOKS:
+        setattr(CombinedCapability, name, guard(getattr(CombinedCapability, name)))
+
+
 def split_tool_result(result: Any) -> tuple[Any, list[Any]]:
     """Return the result of a tool's operation without the tool's value, and a list that has the value if it has one."""
     if not is_tool_return(result):
         return result, []
     return _ToolReturn(None, side_effects=result.side_effects), [unwrap_tool_call_result(result)]
+
+
+async def as_tool_result(function: Callable[[Any], Awaitable[Any]], ctx: Any) -> Any:
+    """In a step: call a function of the run's context, and return its outcome as that of a tool's operation."""
+    return await record_tool_call_result(function(guard_run_context(ctx, unit_noun="step", container_noun="handler")))
 
 
 def with_tool_value(result: Any, value: Any) -> Any:

@@ -36,7 +36,7 @@ from pydantic_ai.durable_exec import (
     record_durable_unit,
 )
 from pydantic_ai.exceptions import ModelTimeoutError
-from pydantic_ai.messages import ModelMessage, ModelMessagesTypeAdapter, ModelResponse, ToolCallPart
+from pydantic_ai.messages import ModelMessage, ModelMessagesTypeAdapter, ModelResponse
 from pydantic_ai.models import Model
 from pydantic_ai.toolsets import AbstractToolset
 
@@ -48,14 +48,15 @@ from holdfast.agents._shared import Draft, Loan, Shared
 from holdfast.agents._steps import CHARACTERS_PER_TOKEN, AgentSteps, Call, note_request, record, report_usage
 from holdfast.agents._validation import schema_of, validate_once
 from holdfast.agents._values import AGENT_RULES, CLASSES_MAX, declaring, decode, encode, warn_once
-from holdfast.agents.pydantic_ai._answers import Request, complete_answer, response_of, whole_answer
+from holdfast.agents.pydantic_ai._answers import Request, as_whole, complete_answer, response_of, whole_answer
+from holdfast.agents.pydantic_ai._error_hooks import ToolCall, with_error_hooks
 from holdfast.agents.pydantic_ai._failures import MODEL_ERRORS, TOOL_ERRORS, prepared_failure
 from holdfast.agents.pydantic_ai._internals import split_tool_result, with_tool_value
 from holdfast.agents.pydantic_ai._mcp import RunToolsets
 from holdfast.agents.pydantic_ai._validation import Validator
 
-TOOL_CALL: ContextVar[ToolCallPart] = ContextVar("holdfast_tool_call")
-"""The call that is being executed, as the model made it. A toolset only knows the tool's name without its prefix."""
+TOOL_CALL: ContextVar[ToolCall] = ContextVar("holdfast_tool_call")
+"""The call that is being executed."""
 
 _NAMER = JournalOperationNamer("agent")
 _OPAQUE = (AbstractAgent, AbstractToolset, Model)
@@ -198,13 +199,13 @@ class _BoundOperation(BoundDurableOperation[Any, Any, Any]):
         if isinstance(identity, ModelRequestId):
             return "model"
         if isinstance(identity, ToolsetCallToolId):
-            return TOOL_CALL.get().tool_name
+            return TOOL_CALL.get().part.tool_name
         return _NAMER.operation_name(identity).removeprefix("agent__")
 
     async def _run_step(self, params: Any, call: Call) -> bytes:
         steps, identity = self._backend.steps, self._operation.operation_id
         if isinstance(identity, ToolsetCallToolId):
-            part = TOOL_CALL.get()
+            part = TOOL_CALL.get().part
             self._backend.toolsets.note_tool(identity.toolset_id, part.tool_name)
             return await steps.tool(part.tool_name, part.tool_call_id, part.args_as_dict(), call, raises=TOOL_ERRORS)
         if self._operation.config_role != "model":
@@ -237,7 +238,10 @@ class _BoundOperation(BoundDurableOperation[Any, Any, Any]):
         is_call = isinstance(operation.operation_id, ToolsetCallToolId)
         async with self._backend.toolsets.in_step(toolset_id, ctx, is_call=is_call), loan.draft() as deps:
             own = {"ctx" if is_tool else "run_context": replace(ctx, deps=deps.value, usage=usage)}
-            result = await deps.watch(operation.handler(replace(params, **own)))
+            work = operation.handler(replace(params, **own))
+            if is_call:
+                work = with_error_hooks(work, TOOL_CALL.get(), own["ctx"], self._backend.steps.options)
+            result = await deps.watch(work)
             outcome: dict[str, Any] = {}
             if is_tool and usage != usage_before:  # Pydantic AI itself records the usage of a capability's operation.
                 outcome["usage"] = JSON_CODEC.dump(RunUsage, usage - usage_before)
@@ -277,7 +281,7 @@ class _BoundOperation(BoundDurableOperation[Any, Any, Any]):
         identity, requests = self._operation.operation_id, self._backend.requests
         if isinstance(identity, ModelRequestId) and (identity.streaming or self._backend.steps.streams):
             streamed = await complete_answer(identity.model_name, params, stream=requests[True], whole=requests[False])
-            result = streamed if identity.streaming else response_of(streamed)
+            result = streamed if identity.streaming else as_whole(streamed)
         elif isinstance(identity, ModelRequestId):
             result = await whole_answer(params, requests[False])
         else:

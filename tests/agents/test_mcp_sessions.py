@@ -16,7 +16,7 @@ from pydantic_ai.toolsets import DynamicToolset
 
 from holdfast import Context, RetryableError, Service, TerminalError
 from holdfast.adapters import current_context
-from holdfast.agents._mcp import sessions
+from holdfast.agents._mcp import connection, sessions
 from holdfast.agents._mcp.patches import when_imported
 from holdfast.agents.langgraph import durable as durable_graph
 from holdfast.agents.openai_agents import durable as durable_openai
@@ -448,3 +448,23 @@ def test_a_module_is_patched_whether_it_is_imported_earlier_or_later(tmp_path, m
     importlib.import_module("optional_client")
     when_imported("optional_client", lambda module: module.patches.append("earlier"))
     assert sys.modules.pop("optional_client").patches == ["later", "earlier"]
+
+
+@pytest.mark.parametrize(("silent", "expected"), [({1}, (2, sessions.DIED)), ({1, 2}, (1, ""))])
+async def test_a_silent_server_is_replaced_only_if_a_new_one_answers(silent, expected, monkeypatch):
+    @dataclass
+    class Client:
+        number: int
+
+        async def send_ping(self):
+            if self.number in silent:
+                await asyncio.Event().wait()
+
+    monkeypatch.setattr(connection, "PING_SECONDS_MAX", 0)
+    clients = iter([Client(1), Client(2)])
+    server = connection.Server(name="shop", connect=lambda: nullcontext(next(clients)), sessions_of=lambda one: [one])
+    async with sessions.Sessions() as pool:
+        for _ in range(3):
+            async with pool.get("run").use(server, None) as (link, client):
+                link.has_calls = True
+        assert (client.number, link.loss) == expected

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import sys
-from collections.abc import Generator, Hashable
+from collections.abc import Callable, Coroutine, Generator, Hashable
 from contextlib import contextmanager
 from types import ModuleType
 from typing import Any, cast
@@ -14,14 +15,16 @@ from holdfast._handler.attempt.invocation import CURRENT, current
 from holdfast._handler.diagnostics.location import skip_paths
 from holdfast._handler.features.adapter_runs import AdapterRun
 from holdfast._handler.journal.rules import TASK_RULES
-from holdfast._handler.runners.loop import INLINE_EXECUTOR
+from holdfast._handler.runners.cleanups import Cleanups
+from holdfast._handler.runners.loop import INLINE_EXECUTOR, InvocationLoop
 from holdfast._handler.steps.items import retract
 from holdfast._handler.steps.progress import increment_limits, last_increments, record_increments
 from holdfast.context import Context
-from holdfast.errors import Suspended
+from holdfast.errors import Suspended, UsageError
 
 __all__ = [
     "AdapterRun",
+    "before_handler_ends",
     "began_on_earlier_sdk",
     "current_context",
     "current_step",
@@ -51,6 +54,18 @@ def current_context() -> Context | None:
     if context is None:
         raise Suspended("this attempt has ended: the handler is unwinding, and nothing more is recorded")
     return context
+
+
+def before_handler_ends(cleanup: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], bool]:
+    """Run ``cleanup`` as handler code once the ``async def`` handler has returned, failed for good or been cancelled.
+
+    Use it in an asynchronous generator, which is never closed if the handler drops it. The result withdraws the
+    cleanup, and returns False if that has already begun.
+    """
+    if not isinstance(loop := asyncio.get_running_loop(), InvocationLoop):
+        raise UsageError("before_handler_ends works only in an `async def` handler, outside of its steps")
+    loop.cleanups = loop.cleanups or Cleanups()
+    return loop.cleanups.add(cleanup)
 
 
 def current_step() -> Hashable | None:

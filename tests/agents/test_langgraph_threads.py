@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import Counter
-from contextlib import aclosing, suppress
+from contextlib import aclosing, nullcontext, suppress
 from typing import Annotated, TypedDict
 
 import pytest
@@ -102,6 +102,43 @@ async def test_nothing_is_saved_on_a_suspension_or_a_retried_error():
 
     done = await complete(body, [True])
     assert (ran["saved"], [name for name in done.steps if "save" in name]) == (0, ["save thread"])
+
+
+@pytest.mark.parametrize("way", ["break", "failure", "cancellation", "retry", "caught"])
+async def test_a_stream_that_the_handler_leaves_is_saved_when_the_handler_ends(way):
+    ran = Counter()
+    graph = chain(logging("a", ran), logging("b", ran), checkpointer=InMemorySaver())
+    agent, is_waiting = durable(graph), asyncio.Event()
+
+    async def notify():
+        is_waiting.set()
+
+    async def read(items):
+        async for _ in items:
+            ran["reads"] += 1
+            if way == "retry" and ran["reads"] == 1:
+                raise RetryableError("later")
+            if way in ("failure", "caught"):
+                raise TerminalError("no") if way == "failure" else ValueError
+            if way == "cancellation":
+                await current_context().run(notify)
+                await current_context().awakeable(bool)
+            break
+
+    async def body():
+        items = agent.astream({"log": []}, THREAD)
+        with suppress(ValueError):
+            async with aclosing(items) if way == "caught" else nullcontext():
+                await read(items)
+
+    async with started(body) as (engine, handle, _):
+        if way == "cancellation":
+            await is_waiting.wait()
+            await engine.cancel(handle.id)
+        with pytest.raises(TerminalError) if way in ("failure", "cancellation") else nullcontext():
+            await handle.result()
+    assert [state.values for state in graph.get_state_history(THREAD)] == [{"log": ["a"]}]
+    assert (ran["a"], ran["b"]) == (1, 0)
 
 
 async def test_a_run_that_the_handlers_timeout_ends_is_saved():

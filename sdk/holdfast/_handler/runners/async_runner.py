@@ -21,6 +21,7 @@ from holdfast._handler.attempt.newer_fields import checking_fields
 from holdfast._handler.diagnostics.location import await_location
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import TASK_RULES, VARIABLE_RULES
+from holdfast._handler.runners.cleanups import Cleanups
 from holdfast._handler.runners.clock import HandlerClock
 from holdfast._handler.runners.ending import as_cancelled, is_retried
 from holdfast._handler.runners.loop import BUSY_LOOP_SECONDS_MAX, BusyLoop, InvocationLoop, current_durable_task
@@ -242,6 +243,9 @@ class AsyncRunner:
         if self._loop.paused or (self.background is not None and self._awaits_background(self.background, outcome)):
             self._ending = outcome
             return False
+        if self._loop.cleanups is not None and self._awaits_cleanups(self._loop.cleanups, outcome):
+            self._ending = outcome
+            return False
         if journal.failure is None and (
             calls.calls or journal.cancels or outcome.error is not None or calls.blocks is not None
         ):
@@ -261,6 +265,16 @@ class AsyncRunner:
         if journal.failure is not None or is_retried(outcome, journal) or not background.is_busy():
             return False
         return journal.cancels == journal.cancel_requested and (bool(journal.notifications) or not self._is_stuck())
+
+    def _awaits_cleanups(self, cleanups: Cleanups, outcome: Outcome) -> bool:
+        """Start the cleanups of adapters, and return whether the end of the handler waits for one."""
+        journal, loop = self._journal, self._loop
+        if is_retried(outcome, journal):
+            return False
+        while journal.failure is None and not loop.paused and cleanups.start_next(loop):
+            loop.run()
+        is_waiting = cleanups.is_running and (bool(journal.notifications) or not self._is_stuck())
+        return journal.failure is None and (loop.paused or is_waiting)
 
     def _has_ended_work(self) -> bool:
         """Cancel the tasks and calls that must not outlive the handler, and return whether that is complete."""

@@ -28,6 +28,7 @@ import msgspec
 from holdfast._handler.diagnostics.location import await_location, caller, innermost_frame, is_user_code
 from holdfast._handler.journal.rules import TASK_RULES
 from holdfast._handler.runners.anyio_scopes import AnyioScopes
+from holdfast._handler.runners.cleanups import Cleanups
 from holdfast._handler.runners.clock import HandlerClock
 from holdfast._handler.runners.runner import Checks, SignalFuture
 from holdfast._handler.runners.tasks import NAMED_TASK, DurableTask, NamedTask, TaskCoroutine
@@ -123,6 +124,8 @@ class InvocationLoop(CustomLoop):
         self.anyio_scopes: AnyioScopes | None = None
         """None until anyio cancels a task."""
         self._generators: WeakKeyDictionary[AsyncGenerator[Any, Any], Context] | None = None
+        self.cleanups: Cleanups | None = None
+        """None until an adapter adds one."""
         self._thread = get_ident()
         self._closed = False
         self._reports_errors = True
@@ -210,6 +213,7 @@ class InvocationLoop(CustomLoop):
         self._tasks.clear()
         self.ready.clear()
         self.shields.clear()
+        self.cleanups = None
         if self.anyio_scopes is not None:
             self.anyio_scopes.close()
             self.anyio_scopes = None

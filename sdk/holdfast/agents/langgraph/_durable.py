@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
-from contextlib import aclosing, contextmanager
+from contextlib import AsyncExitStack, aclosing, contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Unpack, cast
 
@@ -24,7 +24,14 @@ from pydantic_core import to_jsonable_python
 
 import holdfast.agents.langgraph._internals as private
 from holdfast import Context, DefinitionError, InvalidValue, NotDurable, RetryableError, TerminalError, UsageError
-from holdfast.adapters import began_on_earlier_sdk, current_context, draw_id, inline_executor, skip_frames
+from holdfast.adapters import (
+    before_handler_ends,
+    began_on_earlier_sdk,
+    current_context,
+    draw_id,
+    inline_executor,
+    skip_frames,
+)
 from holdfast.agents._errors import terminal_errors
 from holdfast.agents._files import PDF, File, Message, base64_of
 from holdfast.agents._nesting import check_nesting
@@ -120,15 +127,22 @@ class DurableGraph:
                     yield item
             return
         call = _Call(self.graph, AgentSteps(ctx, self._options), input=input, config=config, kwargs=kwargs)
-        handled = sys.exception()
+        handled, stream = sys.exception(), AsyncExitStack()
+        item: Any = _END
         try:
-            with node_tasks(self._twin, call.config) as inner:
-                async with aclosing(self._twin.astream(call.input, inner, **call.kwargs)) as items:
-                    while (item := await call.next_item(items)) is not _END:
-                        try:
-                            yield item
-                        except GeneratorExit:
-                            break
+            async with stream:
+                inner = stream.enter_context(node_tasks(self._twin, call.config))
+                items = self._twin.astream(call.input, inner, **call.kwargs)
+                stream.push_async_callback(items.aclose)
+                while (item := await call.next_item(items)) is not _END:
+                    withdraw = call.end_with_handler(stream)  # The caller may drop this generator.
+                    try:
+                        yield item
+                    except GeneratorExit:
+                        break
+                    finally:
+                        if not withdraw():  # This task has outlived the handler.
+                            raise asyncio.CancelledError
             if item is _END:
                 call.run.failures.check()
         except _FINAL:
@@ -138,6 +152,8 @@ class DurableGraph:
             await call.finish()
         elif (cause := sys.exception()) is handled or isinstance(cause, (*_FINAL, GeneratorExit)):
             await call.end_early()  # The caller has closed the stream, and not because of an error that is retried.
+        else:
+            call.end_with_handler(stream)  # The handler may yet catch that error.
 
     def unanswered_items(self, turn: UnansweredTurn) -> list[Any]:
         """Return the messages that a conversation stores for a stopped or failed turn."""
@@ -261,6 +277,15 @@ class _Call:
             if item is not _END and self.kwargs.get("version") == "v2":
                 item["data"] = await validated(self.run, _OUTPUT, item["data"])
         return item
+
+    def end_with_handler(self, stream: AsyncExitStack) -> Callable[[], bool]:
+        """Close the stream and save its thread when the handler ends. The result is that of `before_handler_ends`."""
+
+        async def end() -> None:
+            await stream.aclose()
+            await self.end_early()
+
+        return before_handler_ends(end) if self._thread is not None and self._thread.keeps_unfinished else lambda: True
 
     async def end_early(self) -> None:
         """Complete a run that has failed for good, was cancelled, or whose stream was closed."""

@@ -135,7 +135,8 @@ class ThreadCheckpoints(BaseCheckpointSaver[Any]):
     async def save_unfinished(self) -> None:
         """Save a run that has ended early, with all that is needed to continue it. Its nodes must have ended."""
         unsaved, self._unsaved, self._of_tasks = self._of_tasks + self._unsaved, [], []
-        for config, checkpoint in self._heads.values():
+        heads, self._heads = self._heads, {}
+        for config, checkpoint in heads.values():
             if _outlives_run(config):
                 left = self._leftovers.dump(checkpoint["channel_values"])
                 unsaved.append(("put_writes", (config, [(LEFTOVERS, left)], str(uuid4()), "")))

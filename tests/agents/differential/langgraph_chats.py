@@ -173,7 +173,7 @@ async def fault_tolerance(stage):
 
 @before_model
 def forget(state, runtime):
-    kept = trim_messages(state["messages"], token_counter=len, max_tokens=7, start_on="human")
+    kept = trim_messages(state["messages"], token_counter=len, max_tokens=11, start_on="human")
     old = [each.model_copy(update={"content": f"({each.text})"}) if each.type == "tool" else each for each in kept[:-1]]
     return {"messages": [RemoveMessage(REMOVE_ALL_MESSAGES), *old, kept[-1]]}
 

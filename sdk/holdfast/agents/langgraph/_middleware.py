@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
+from functools import partial
 from typing import Any
 
 from holdfast import TerminalError
@@ -28,10 +29,8 @@ async def call_plain_hook(middleware: Any, hook: str, request: Any, handler: Cal
     blocking = _BlockingHandler(handler)
     thread = ThreadPoolExecutor(1, "holdfast-middleware")  # In a shared pool, hooks could starve the tools they await.
     try:
-        run = copy_context().run
-        return await asyncio.get_running_loop().run_in_executor(
-            thread, run, getattr(middleware, hook), request, blocking
-        )
+        call = partial(getattr(middleware, hook), request, blocking)
+        return await asyncio.get_running_loop().run_in_executor(thread, copy_context().run, call)
     finally:
         blocking.close()
         thread.shutdown(wait=False)

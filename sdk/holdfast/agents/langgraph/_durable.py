@@ -128,7 +128,7 @@ class DurableGraph:
             return
         call = _Call(self.graph, AgentSteps(ctx, self._options), input=input, config=config, kwargs=kwargs)
         handled, stream = sys.exception(), AsyncExitStack()
-        item: Any = _END
+        item = _END
         try:
             async with stream:
                 inner = stream.enter_context(node_tasks(self._twin, call.config))

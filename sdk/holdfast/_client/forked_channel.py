@@ -14,7 +14,8 @@ import asyncio
 import ssl
 from base64 import b64decode
 from collections import deque
-from collections.abc import AsyncIterable, Callable, Sequence
+from collections.abc import AsyncIterable, Callable, Generator, Sequence
+from functools import partial
 from typing import Any, Self
 
 import grpc
@@ -106,23 +107,10 @@ class ForkedChannel:
     def unary_unary(
         self, path: str, request_serializer: Any, response_deserializer: Any, _registered_method: bool = False
     ) -> Any:
-        async def call_method(request: Any, *, timeout: float | None = None, metadata: Metadata = ()) -> Any:
-            call = ForkedCall(
-                self,
-                path,
-                write=request_serializer,
-                read=response_deserializer,
-                requests=[request],
-                timeout=timeout,
-                metadata=metadata,
-            )
-            try:
-                answers = [answer async for answer in call]
-            finally:
-                call.cancel()
-            if len(answers) != 1:
-                raise _error(Code.INTERNAL, f"expected one response, got {len(answers)}")
-            return answers[0]
+        start = self.unary_stream(path, request_serializer, response_deserializer)
+
+        def call_method(request: Any, *, timeout: float | None = None, metadata: Metadata = ()) -> _UnaryCall:
+            return _UnaryCall(partial(start, request, timeout=timeout, metadata=metadata))
 
         return call_method
 
@@ -232,6 +220,32 @@ class ForkedChannel:
 
     def remove_call(self, call: ForkedCall) -> None:
         self._calls.discard(call)
+
+
+class _UnaryCall:
+    """An awaitable call with one response. It starts when it is awaited."""
+
+    def __init__(self, start: Callable[[], ForkedCall]) -> None:
+        self._start = start
+        self._trailers: Sequence[tuple[bytes, bytes]] = ()
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return self._response().__await__()
+
+    async def trailing_metadata(self) -> grpc.aio.Metadata:
+        """Call this after the response has arrived."""
+        return _metadata(self._trailers)
+
+    async def _response(self) -> Any:
+        call = self._start()
+        try:
+            answers = [answer async for answer in call]
+        finally:
+            call.cancel()
+            self._trailers = call.trailers
+        if len(answers) != 1:
+            raise _error(Code.INTERNAL, f"expected one response, got {len(answers)}")
+        return answers[0]
 
 
 class _Incoming(GrpcCall):
@@ -431,8 +445,11 @@ class ForkedCall:
 
 
 def _error(code: Code, details: str, trailers: Sequence[tuple[bytes, bytes]] = ()) -> grpc.aio.AioRpcError:
-    metadata = grpc.aio.Metadata(*((name.decode(), _value(name, value)) for name, value in trailers))
-    return grpc.aio.AioRpcError(_STATUS[code], grpc.aio.Metadata(), metadata, details)
+    return grpc.aio.AioRpcError(_STATUS[code], grpc.aio.Metadata(), _metadata(trailers), details)
+
+
+def _metadata(trailers: Sequence[tuple[bytes, bytes]]) -> grpc.aio.Metadata:
+    return grpc.aio.Metadata(*((name.decode(), _value(name, value)) for name, value in trailers))
 
 
 def _value(name: bytes, value: bytes) -> str | bytes:

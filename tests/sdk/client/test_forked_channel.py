@@ -35,6 +35,7 @@ class Server(grpc.GenericRpcHandler):
         return grpc.unary_unary_rpc_method_handler(getattr(self, name)) if hasattr(self, name) else None
 
     async def large(self, request: bytes, context: Any) -> bytes:
+        context.set_trailing_metadata((("x-size", str(len(request))),))
         return request * 2
 
     async def silent(self, request: bytes, context: Any) -> bytes:
@@ -84,6 +85,11 @@ async def test_messages_may_be_larger_than_the_window(channel: ForkedChannel) ->
     assert await channel.unary_unary("/test/large", bytes, bytes)(message) == message * 2
 
 
+async def test_a_response_has_trailing_metadata(channel: ForkedChannel) -> None:
+    await (call := channel.unary_unary("/test/large", bytes, bytes)(b"abc"))
+    assert (await call.trailing_metadata()).get("x-size") == "3"
+
+
 async def test_error_carries_code_details_and_trailing_metadata(channel: ForkedChannel) -> None:
     with pytest.raises(grpc.aio.AioRpcError) as refused:
         await channel.unary_unary("/test/refuse", bytes, bytes)(b"", metadata=(("who", "Ada"),))
@@ -97,7 +103,7 @@ async def test_error_carries_code_details_and_trailing_metadata(channel: ForkedC
 
 async def test_a_call_ends_at_its_deadline_or_with_its_caller(channel: ForkedChannel, server: Server) -> None:
     ask = channel.unary_unary("/test/silent", bytes, bytes)
-    caller = asyncio.create_task(ask(b""))
+    caller = asyncio.ensure_future(ask(b""))
     await server.entered.wait()
     caller.cancel()
     await asyncio.wait_for(server.cancelled.wait(), 30)

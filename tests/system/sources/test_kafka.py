@@ -48,9 +48,9 @@ def test_records_arrive_once_and_in_order_when_processes_are_killed(tmp_path: Pa
         options = {{ "auto.offset.reset" = "earliest", {SHORT_SESSION} }}
     """)
     endpoint = processes.app_process("tests.app", tmp_path, port)
-    everywhere = "ipv4:" + ",".join(cluster.grpc)
+    everywhere = [prefix + ",".join(cluster.grpc) for prefix in ("ipv4:", "")]  # Each has its own kind of channel.
     config = ("--config", str(tmp_path / "kafka.toml"))
-    sources = [kafka_process(tmp_path, everywhere, *config, name=f"kafka-{number}") for number in range(2)]
+    sources = [kafka_process(tmp_path, everywhere[number], *config, name=f"kafka-{number}") for number in range(2)]
 
     def arrived() -> int:
         return sum(len(items) for items in lines())
@@ -74,6 +74,7 @@ def test_records_arrive_once_and_in_order_when_processes_are_killed(tmp_path: Pa
                 cluster.nodes[victim].start()
                 cluster.wait_until_ready([victim])
             else:
+                sources[share % 2].check_alive()
                 sources[share % 2].kill()
                 sources[share % 2].start()
         eventually(lambda: arrived() >= RECORDS, "all records", SECONDS_MAX)

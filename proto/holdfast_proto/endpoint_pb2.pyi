@@ -585,6 +585,7 @@ class SessionFlush(_message.Message):
     SILENCE_MS_FIELD_NUMBER: _builtins.int
     CALL_TIMES_FIELD_NUMBER: _builtins.int
     MESSAGES_READ_FIELD_NUMBER: _builtins.int
+    AUTHORIZATION_FIELD_NUMBER: _builtins.int
     silence_ms: _builtins.int
     """Endpoint only: from now on, it may send nothing for this long after any message, because a step with that much of
     its timeout left may keep the process from running anything else. 0 ends that. Earlier releases ignore it.
@@ -592,6 +593,10 @@ class SessionFlush(_message.Message):
     messages_read: _builtins.int
     """To a worker that has asked for it, from the node that has received its call: how many of the worker's messages that
     node has read since it last set this field. Empty messages don't count. See Workers.Session.
+    """
+    authorization: _builtins.str
+    """From a worker, after its hello and as the only field of a message: its new value for the call's `authorization`
+    metadata. The node that has received the call neither relays nor counts that message. Earlier releases ignore it.
     """
     @_builtins.property
     def stream_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
@@ -614,10 +619,11 @@ class SessionFlush(_message.Message):
         silence_ms: _builtins.int | None = ...,
         call_times: _abc.Iterable[Global___CallTime] | None = ...,
         messages_read: _builtins.int = ...,
+        authorization: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_silence_ms", b"_silence_ms", "hello", b"hello", "silence_ms", b"silence_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_silence_ms", b"_silence_ms", "call_times", b"call_times", "frames", b"frames", "hello", b"hello", "messages_read", b"messages_read", "silence_ms", b"silence_ms", "stream_ids", b"stream_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_silence_ms", b"_silence_ms", "authorization", b"authorization", "call_times", b"call_times", "frames", b"frames", "hello", b"hello", "messages_read", b"messages_read", "silence_ms", b"silence_ms", "stream_ids", b"stream_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__silence_ms: _TypeAlias = _typing.Literal["silence_ms"]  # noqa: Y015
     _WhichOneofArgType__silence_ms: _TypeAlias = _typing.Literal["_silence_ms", b"_silence_ms"]  # noqa: Y015

@@ -12,8 +12,12 @@ from fastapi import FastAPI
 
 from examples.demo.processes import ROOT, free_ports
 from holdfast import Client, Credentials, DefinitionError, Endpoint, IngressError, WorkerRefused
+from holdfast._serving.worker.connector import TOKEN_POLL_SECONDS
 from holdfast._serving.worker.dialer import Dialer, parse_addresses
-from holdfast_proto import worker_pb2, worker_pb2_grpc
+from holdfast_cluster.admin.workers.grpc_api import TOKEN_CHECK_SECONDS
+from holdfast_cluster.admin.workers.session_token import SessionToken
+from holdfast_cluster.core.security.tokens import Tokens
+from holdfast_proto import endpoint_pb2, worker_pb2, worker_pb2_grpc
 from tests.cluster.real_node import start_node
 from tests.cluster.security.certificates import Authority
 from tests.cluster.workers.helpers import call, labelled, listed, refusal, soon, worker
@@ -185,6 +189,41 @@ async def test_revoking_a_token_disconnects_its_worker(guarded):
         guarded.file.with_suffix(".new").write_text(content[: content.index("[revoked]")])
         guarded.file.with_suffix(".new").replace(guarded.file)
         await soon(lambda: not listed(guarded.node, "revoked"), "the worker is disconnected")
+
+
+@pytest.mark.slow
+@pytest.mark.discards_work
+async def test_a_session_outlasts_its_token_only_if_the_worker_has_a_new_one_for_its_services(
+    guarded, tmp_path, caplog
+):
+    before, first = guarded.file.read_text(), guarded.token("first", "worker", "*")
+
+    def following(name):
+        (tmp_path / name).write_text(first.token)
+        variables = {"HOLDFAST_CA": guarded.files.ca, "HOLDFAST_TOKEN_FILE": str(tmp_path / name)}
+        return worker(guarded.node, name, labelled(name, "a"), credentials=Credentials.from_environment(variables))
+
+    await asyncio.sleep(2)  # A node reads its tokens file once a second.
+    async with following("shop.renewed"), following("foreign"):
+        for name in ("shop.renewed", "foreign"):
+            (tmp_path / name).write_text(guarded.shop.token)
+        for _ in range(3):  # These timers follow the workers' own, which run on the same loop.
+            await asyncio.sleep(TOKEN_POLL_SECONDS)
+        guarded.file.with_suffix(".new").write_text(before)
+        guarded.file.with_suffix(".new").replace(guarded.file)
+        await soon(lambda: not listed(guarded.node, "foreign"), "the worker without a fitting token is disconnected")
+        await asyncio.sleep(TOKEN_CHECK_SECONDS)
+        assert caplog.text.count("no session with") == 1
+
+
+async def test_a_new_token_replaces_the_old_one_only_once_it_is_valid():
+    valid = {"old"}
+    token = SessionToken(Tokens(None), "old", lambda given: None if given in valid else "refused")
+    offer = endpoint_pb2.SessionFlush(authorization="new").SerializeToString()
+    assert [token.take_offer(each) for each in (b"", offer[:-1], offer)] == [False, False, True]
+    for accepted, problem in [({"old"}, None), (set(), "refused"), ({"old", "new"}, None), ({"old"}, "refused")]:
+        valid = accepted
+        assert await token.problem() == problem
 
 
 @pytest.mark.parametrize("options", [("--role", "worker"), ("--role", "worker", "--service", "a,b")])

@@ -12,6 +12,7 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, NoReturn, Protocol
 
 import grpc
@@ -24,6 +25,7 @@ from holdfast_cluster.admin.leader_requests import EarlierRelease
 from holdfast_cluster.admin.node_core import NodeCore
 from holdfast_cluster.admin.node_methods import NodeMethod, as_protobuf
 from holdfast_cluster.admin.workers.relay import Relay, Tunnel
+from holdfast_cluster.admin.workers.session_token import SessionToken
 from holdfast_cluster.core.coordination.metadata import NodeState
 from holdfast_cluster.core.routing.admin_error import AdminError, InvalidRequest, NotUpgraded, Refused
 from holdfast_cluster.core.security.caller import ForbiddenNamespace
@@ -361,14 +363,17 @@ class WorkersServicer:
         session = await self._open_session(deployment, metadata, changed.set, context)
         self._sessions.add(session)
         services = [service.name for service in deployment.services]
+        token = SessionToken(
+            self._tokens, metadata.get("authorization"), partial(self._token_problem, services=services)
+        )
         loop = asyncio.get_running_loop()
         reads = ReadCounter() if metadata.get(workers.WINDOW_METADATA) == "1" else None
         writing = loop.create_task(_write(session, reads, changed, context))
-        reading = loop.create_task(_read(session, reads, changed, context))
+        reading = loop.create_task(_read(session, token, reads, changed, context))
         try:
             while session.ended is None:
                 await asyncio.wait((writing, reading), timeout=TOKEN_CHECK_SECONDS, return_when=asyncio.FIRST_COMPLETED)
-                if (problem := self._token_problem(metadata.get("authorization"), services)) is not None:
+                if (problem := await token.problem()) is not None:
                     session.end(problem)
             await asyncio.wait((writing,), timeout=LAST_WRITE_SECONDS_MAX)
             context.set_code(grpc.StatusCode.UNAVAILABLE)
@@ -426,9 +431,13 @@ def _offer(request: pb.RegisterRequest, manifest: Manifest, share: int) -> Worke
     )
 
 
-async def _read(session: _SessionEnd, reads: ReadCounter | None, changed: asyncio.Event, context: Context) -> None:
+async def _read(
+    session: _SessionEnd, token: SessionToken, reads: ReadCounter | None, changed: asyncio.Event, context: Context
+) -> None:
     async def read_all() -> None:
         while isinstance(message := await context.read(), bytes):
+            if token.take_offer(message):
+                continue
             session.receive(message)
             if reads is not None:
                 reads.on_read(message)

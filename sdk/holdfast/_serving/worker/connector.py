@@ -80,6 +80,7 @@ DIRECT_PAUSE_SECONDS_MAX = 20.0
 ACKNOWLEDGE_SECONDS_MAX = 2.0
 """How long a draining worker still accepts attempts from a node that has not acknowledged the drain."""
 ACKNOWLEDGE_POLL_SECONDS = 0.005
+TOKEN_POLL_SECONDS = 1.0
 
 
 class _Route(NamedTuple):
@@ -412,8 +413,21 @@ class Connector(SessionHost):
                 await asyncio.wait((self._started, ended), return_when=asyncio.FIRST_COMPLETED)
             if not ended.done():
                 attach_session(session, call, has_window=True)
-            await _exchange_heartbeats(session, call, ended)
+            renewing = self._spawn(self._send_new_tokens(call, dict(metadata).get(b"authorization")))
+            try:
+                await _exchange_heartbeats(session, call, ended)
+            finally:
+                renewing.cancel()
             return ended.result()
+
+    async def _send_new_tokens(self, call: GrpcCall, sent: bytes | None) -> None:
+        """Follow the token file, since the node ends a session whose token has expired or was revoked."""
+        while sent is not None:
+            await asyncio.sleep(TOKEN_POLL_SECONDS)
+            current = dict(self._dialer.metadata())[b"authorization"]
+            if current != sent and not call.stream.closed:
+                call.send(ep.SessionFlush(authorization=current.decode()).SerializeToString())
+                sent = current
 
 
 def _is_relayed(call: GrpcCall) -> bool:

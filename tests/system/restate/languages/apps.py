@@ -57,24 +57,33 @@ class Programs(NamedTuple):
 def programs(language: str) -> Programs:
     """Return the commands that start the two apps. Skips the test if the toolchain is missing."""
     if language.startswith("java"):
-        java = [tool(language.replace("java", "jdk-")), *QUICK_JVM, "-cp", _java_class_path()]
-        return Programs([*java, "example.App"], [*java, "example.Scenarios"])
+        java = [tool(language.replace("java", "jdk-")), *QUICK_JVM, "-cp"]
+        example, scenarios = _java_class_paths()
+        return Programs([*java, example, "example.App"], [*java, scenarios, "example.Scenarios"])
     folder = _go_binaries() if language == "go" else _rust_binaries()
     return Programs([str(folder / "greeter")], [str(folder / "scenarios")])
 
 
 @cache
-def _java_class_path() -> str:
+def _java_class_paths() -> tuple[str, str]:
+    """The example is built as it is, because a further dependency changes the versions that Maven chooses."""
     tool("javac")
-    with _project("java", "src/main/java/example/Scenarios.java") as folder:
+    with _project("java", "Scenarios.java") as folder:
+        (scenarios := folder / "src/main/java/example/Scenarios.java").unlink(missing_ok=True)
+        example = _compile_java(folder)
+        (folder / scenarios.name).rename(scenarios)
         _insert(folder / "pom.xml", JAVA_ADMIN_CLIENT, after="<dependencies>")
-        # Maven would keep the jars of earlier versions, and rewrite the classes that another pytest worker runs.
-        sources = b"".join(each.read_bytes() for each in [folder / "pom.xml", *sorted(folder.glob("src/**/*.java"))])
-        target = folder / f"built-{hashlib.sha256(sources).hexdigest()[:12]}"
-        if not target.exists():
-            options = " ".join((os.environ.get("MAVEN_OPTS", ""), *QUICK_JVM))
-            _run(folder, tool("mvn"), "--batch-mode", "--quiet", "compile", MAVEN_OPTS=options)
-            (folder / "target").rename(target)
+        return example, _compile_java(folder)
+
+
+def _compile_java(folder: Path) -> str:
+    # Maven would keep the jars of earlier versions, and rewrite the classes that another pytest worker runs.
+    sources = b"".join(each.read_bytes() for each in [folder / "pom.xml", *sorted(folder.glob("src/**/*.java"))])
+    target = folder / f"built-{hashlib.sha256(sources).hexdigest()[:12]}"
+    if not target.exists():
+        options = " ".join((os.environ.get("MAVEN_OPTS", ""), *QUICK_JVM))
+        _run(folder, tool("mvn"), "--batch-mode", "--quiet", "compile", MAVEN_OPTS=options)
+        (folder / "target").rename(target)
     return f"{target}/classes:{target}/dependency/*"
 
 

@@ -83,6 +83,8 @@ def show_detail(detail: admin_pb2.InvocationDetail) -> None:
     )
     if detail.stacktrace:
         click.echo(marked_lines(f"\n{detail.stacktrace.rstrip()}"))
+    elif "\n" in item.last_failure.strip():  # Go puts the trace of a step's panic there.
+        click.echo(marked_lines(f"\n{item.last_failure.rstrip()}"))
     click.echo()
     print_table(
         ["#>", "after>", "", "entry", "line", "name", "detail"],

@@ -108,6 +108,10 @@ func descend(depth int) string {
 
 func crash(restate.Context, restate.Void) (string, error) { return descend(150), nil }
 
+func crashInStep(ctx restate.Context, _ restate.Void) (string, error) {
+	return restate.Run(ctx, func(restate.RunContext) (string, error) { return descend(3), nil })
+}
+
 func add(ctx restate.ObjectContext, amount int) (int, error) {
 	before, err := balance(ctx, nothing)
 	if err != nil {
@@ -179,6 +183,7 @@ func main() {
 			Handler("ask", restate.NewServiceHandler(ask)).
 			Handler("nap", restate.NewServiceHandler(nap)).
 			Handler("relay", restate.NewServiceHandler(relay)).
+			Handler("crashInStep", restate.NewServiceHandler(crashInStep)).
 			Handler("crash", restate.NewServiceHandler(crash))).
 		Bind(restate.NewObject("Account").
 			Handler("add", restate.NewObjectHandler(add)).

@@ -178,6 +178,8 @@ def test_describe_shows_why_and_where_a_handler_failed(rig: Rig, request: pytest
     shown = rig.wait_for_failure(rig.site.send("/Shop/crash"), "out of stock")
     if request.node.callspec.params["rig"] != "rust":  # Rust's errors carry no stack.
         assert "explode" in shown
+    if request.node.callspec.params["rig"] == "go":
+        assert "main.crashInStep" in rig.wait_for_failure(rig.site.send("/Shop/crashInStep"), "out of stock")
 
 
 @each_language

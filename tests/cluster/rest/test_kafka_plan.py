@@ -77,6 +77,12 @@ def test_invalid_clusters_and_subscriptions_are_refused(ask, path, body, expecte
     assert expected in error["message"]
 
 
+def test_a_new_subscription_is_told_of_a_mistyped_option(ask):
+    created = ask("POST", "/subscriptions", {**ORDERS, "options": {"holdfast.refuse": "skip"}})[1]
+    assert ask("DELETE", f"/subscriptions/{created['id']}")[0] == 202
+    assert "holdfast.refused" in created["warnings"][0]
+
+
 def test_an_edit_keeps_the_id_the_group_and_the_other_options(real, ask):
     options = {"group.id": "ledger", "sasl.password": "secret", "client.id": "shop"}
     created = ask("POST", "/subscriptions", {**ORDERS, "options": options})[1]
@@ -88,6 +94,7 @@ def test_an_edit_keeps_the_id_the_group_and_the_other_options(real, ask):
         {"source": "kafka://shop/other"},
         {"sink": "service://nobody/greet"},
         {"options": {"oauth_cb": "a:b"}},
+        {"options": {"holdfast.refuse": "skip"}},
     ):
         assert ask("PATCH", path, wrong)[0] == 400
     assert ask("PATCH", path, {"holdfast.refused": "wait"})[0] == 422

@@ -10,13 +10,15 @@ import pytest
 pytest.importorskip("confluent_kafka", reason="installed by make install")
 from confluent_kafka import Consumer, KafkaError, Producer
 
+from holdfast_cluster.core.config.kafka_subscription import Handler
 from holdfast_cluster.core.metrics import catalog as m
 from holdfast_cluster.programs.sources.kafka import bookmarks as kafka_bookmarks
 from holdfast_cluster.programs.sources.kafka import broker as kafka_broker
 from holdfast_cluster.programs.sources.kafka import group as kafka_group
 from holdfast_cluster.programs.sources.kafka import reader as kafka
 from holdfast_cluster.programs.sources.kafka.broker import watermarks
-from holdfast_cluster.programs.sources.kafka.start_offset import is_bound
+from holdfast_cluster.programs.sources.kafka.route import Route, choose_route
+from holdfast_cluster.programs.sources.kafka.start_offset import Start, is_bound
 from holdfast_proto.admin_pb2 import KafkaBookmark, SyncKafkaBookmarksRequest
 from holdfast_proto.namespaces import qualify
 from tests.cluster.sources.kafka_mock import FETCH, LIST_OFFSETS, OFFSET_COMMIT, OFFSET_FETCH, TOPIC, MockKafka
@@ -468,6 +470,14 @@ async def test_a_schema_prefix_is_named_and_only_the_option_removes_it(brokers, 
         await until(lambda: len(cluster.records) == 3)
     calls = [(record.target.key.encode(), record.body) for record in cluster.records]
     assert calls == [(readable + b"ada", readable + b"5"), (b"ada", b"5"), (b"ada", b"5")]
+
+
+@pytest.mark.parametrize(("service", "strips_value"), [("ledger", True), ("other", False)])
+def test_a_handover_strips_values_as_its_handler_expects(service, strips_value):
+    earlier = Route(Handler("ledger", "book"), keyed=True, refused="wait", strips_key=False, strips_value=False)
+    wanted = Route(Handler(service, "book"), keyed=True, refused="wait", strips_key=True, strips_value=True)
+    route, _ = choose_route(wanted, Start(3, "a"), KafkaBookmark(sequence="a", route=earlier.encode()), end=9)
+    assert (route.placement, route.strips_value) == (earlier.placement, strips_value)
 
 
 async def test_the_groups_of_another_namespace_are_not_named(cluster):

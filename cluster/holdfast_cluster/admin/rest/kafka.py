@@ -18,7 +18,7 @@ import msgspec
 from holdfast_cluster.admin.rest.routes import Query, Reply, RestRequest, Routes
 from holdfast_cluster.admin.servicer import AdminServicer as Admin
 from holdfast_cluster.admin.sql.scan.values import time_text
-from holdfast_cluster.core.config.kafka_subscription import properties_of
+from holdfast_cluster.core.config.kafka_subscription import check_own_options, properties_of
 from holdfast_cluster.core.routing.admin_error import InvalidRequest, NotFound
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import new_subscription_id
@@ -137,6 +137,10 @@ async def edit_subscription(request: RestRequest, id: str, body: SubscriptionCha
     for name in _properties({name: "" for name, value in options.items() if value is None}):
         subscription.options.pop(name, None)
     given = _properties({name: value for name, value in options.items() if value is not None})
+    try:
+        check_own_options(given)
+    except Unreadable as error:
+        raise InvalidRequest(str(error)) from None
     subscription.options.update({name: value for name, value in given.items() if value != HIDDEN})
     return Reply(await _put_subscription(request, subscription, create=False))
 

@@ -11,7 +11,14 @@ from collections.abc import Callable, Iterator, Mapping
 from holdfast_cluster.admin.commands import submit_command
 from holdfast_cluster.admin.sources.kafka_bookmarks import other_groups
 from holdfast_cluster.core.config.kafka_groups import group_warnings
-from holdfast_cluster.core.config.kafka_subscription import COMMANDS, GROUP, Subscription, cluster_of, subscription_of
+from holdfast_cluster.core.config.kafka_subscription import (
+    COMMANDS,
+    GROUP,
+    Subscription,
+    check_own_options,
+    cluster_of,
+    subscription_of,
+)
 from holdfast_cluster.core.routing.admin_error import InvalidRequest, NotFound, Refused
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError
 from holdfast_partition_processor.leader.processor import PartitionProcessor
@@ -85,8 +92,12 @@ class KafkaAdmin:
             return pb.KafkaPlan()
 
     def _warnings(self, new: pb.KafkaSubscription, plan: pb.KafkaPlan) -> Iterator[str]:
-        """Yield the warnings about the consumer group of a subscription that is about to enter the plan."""
+        """Yield the warnings about a subscription that is about to enter the plan."""
         namespace, parsed, cluster = namespace_of(new.id), _parsed(new), _cluster_of(new)
+        try:
+            check_own_options(parsed.options)
+        except Unreadable as error:
+            yield f"readers will not start, because {error}"
         for stored in plan.subscriptions:
             group = stored.options.get(GROUP, local_name(stored.id))
             if stored.id == new.id:

@@ -148,6 +148,12 @@ def subscription_of(id: str, source: object, sink: object, options: object, name
     )
 
 
+def check_own_options(options: Mapping[str, str]) -> None:
+    """Raise `Unreadable` for a mistyped option of Holdfast's. Only a reader's librdkafka can check the others."""
+    own = {name: value for name, value in options.items() if name.lower().startswith("holdfast")}
+    _check_names(own, (REFUSED, STRIP_OPTION), "the subscription")
+
+
 def parse_refused(given: str) -> str | Handler:
     return given if given in (WAIT, SKIP) else parse_handler(REFUSED, given)
 

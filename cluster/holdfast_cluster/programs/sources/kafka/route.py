@@ -107,6 +107,8 @@ def choose_route(wanted: Route, start: Start, bookmark: admin_pb2.KafkaBookmark,
         return wanted, end
     sent_before = min(bookmark.sent_before, end) if bookmark.HasField("sent_before") else end
     earlier = Route.decode(bookmark.route)
+    if earlier.sink == wanted.sink:  # That handler expects the edited form of a value, which does not affect placement.
+        earlier = msgspec.structs.replace(earlier, strips_value=wanted.strips_value)
     needs_handover = earlier.placement != wanted.placement and start.offset < sent_before
     return earlier if needs_handover else wanted, sent_before
 

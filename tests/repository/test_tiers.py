@@ -105,7 +105,7 @@ def commands_of(*targets: str) -> str:
 
 def test_ci_and_test_all_run_each_check_once_before_the_whole_slow_tier() -> None:
     in_ci = re.findall(r"^make (\S+)", (ROOT / ".ci" / "run").read_text(), re.MULTILINE)
-    assert in_ci[:2] == ["tools", "test"]
+    assert in_ci[1:4] == ["toolbox", "install", "test"]
     for targets in (in_ci, ["test-all"]):
         commands = commands_of(*targets)
         assert re.findall(r"^.venv/bin/python .*--tier (\w+)", commands, re.MULTILINE) == ["quick", "lint", "slow"]

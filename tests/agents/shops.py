@@ -37,7 +37,7 @@ class Shop:
 
 
 class StdioShop(Shop):
-    def __init__(self, folder, keep_alive=None):
+    def __init__(self, folder, keep_alive=False):
         super().__init__(folder)
         self._pids, self._keep_alive = folder / "pids", keep_alive
         self._pids.touch()

@@ -36,7 +36,7 @@ async def mcp_entered_in_the_turn(stage):
 @chat(calling(ADD, ORDER))
 async def mcp_connected_by_the_application(stage):
     buyer = Buyer(stage)
-    with StdioShop(stage.folder, keep_alive=False) as shop:
+    with StdioShop(stage.folder) as shop:
         async with shop.adapter() as adapter:
             tools = await adapter.list_tools()
             yield Program(lambda prompt: buyer.say(tools, prompt), buyer.history)

@@ -45,8 +45,15 @@ async def mcp_in_a_dynamic_toolset(stage):
     def shops(ctx):
         return shop.toolset().prefixed("shop")
 
-    with StdioShop(stage.folder, keep_alive=False) as shop:
+    with StdioShop(stage.folder, keep_alive=stage.is_durable) as shop:  # A plain run would leak its process.
         yield program(stage.durable(agent).run)
+
+
+@chat(calling(ADD, ORDER))
+async def mcp_process_that_is_kept_alive(stage):
+    with StdioShop(stage.folder, keep_alive=None) as shop:
+        yield program(stage.durable(Agent(stage.model(), toolsets=[toolset := shop.toolset()])).run)
+        await toolset.client.transport.close()
 
 
 @chat(calling(ADD), ends=(End.MODEL_FAILS, End.CANCELLED_IN_MODEL, End.SUCCESS))

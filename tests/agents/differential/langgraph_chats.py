@@ -328,6 +328,21 @@ async def plain_middleware(stage):
         yield program if stage.is_durable else replace(program, say=say)
 
 
+@chat(calling([REFUND]), ends=(End.SUCCESS, End.MODEL_FAILS, End.SUCCESS))
+async def plain_middleware_in_an_inner_agent(stage):
+    def audit(request, handler):
+        stage.effect(type(request).__name__)
+        return handler(request)
+
+    inner = clerk(stage, middleware=[wrap_model_call(audit), wrap_tool_call(audit, name="tools")])
+
+    async def delegate(state):
+        return await (inner.ainvoke(state) if stage.is_durable else asyncio.to_thread(inner.invoke, state))
+
+    graph = StateGraph(MessagesState).add_node(delegate).add_edge(START, "delegate")
+    yield on_thread(stage, graph.compile(checkpointer=InMemorySaver()))
+
+
 class Receipt(BaseModel):
     order: str
 

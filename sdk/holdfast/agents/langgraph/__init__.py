@@ -17,10 +17,17 @@ from holdfast_proto.frameworks import checked_framework
 with checked_framework(__name__, "langgraph"):
     from holdfast.agents.langgraph._answers import install_answer_checks
     from holdfast.agents.langgraph._checkpoints import NestedCheckpoints
-    from holdfast.agents.langgraph._internals import check_names, install_sync_durability, install_tool_call_hook
+    from holdfast.agents.langgraph._internals import (
+        check_names,
+        install_plain_hooks,
+        install_sync_durability,
+        install_tool_call_hook,
+    )
+    from holdfast.agents.langgraph._middleware import call_plain_hook
 
     check_names()
     install_tool_call_hook()
+    install_plain_hooks(call_plain_hook)
     install_answer_checks()
     install_sync_durability(NestedCheckpoints)
 

@@ -40,6 +40,7 @@ from langgraph.pregel._read import PregelNode
 from langgraph.pregel._write import ChannelWrite, ChannelWriteTupleEntry
 from langgraph.types import _interrupt_id, interrupt
 
+from holdfast.adapters import is_in_step
 from holdfast_proto.frameworks import require_attributes, require_call, require_use
 
 __all__ = ["StreamMessagesHandler", "achannels_from_checkpoint", "ensure_message_ids", "recast_checkpoint_ns"]
@@ -245,6 +246,20 @@ def with_plain_hooks(runnable: Any, call: Callable[..., Awaitable[Any]]) -> Any:
     twin = copy.copy(runnable)
     setattr(twin, attribute, replacement)
     return twin
+
+
+def install_plain_hooks(call: Callable[..., Awaitable[Any]]) -> None:
+    """Apply `with_plain_hooks` to the agents that a step calls, which the adapter does not see beforehand."""
+
+    def completed(original: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
+        @wraps(original)
+        async def run(node: Any, *args: Any, **kwargs: Any) -> Any:
+            return await original(with_plain_hooks(node, call) if is_in_step() else node, *args, **kwargs)
+
+        return run
+
+    cast("Any", RunnableCallable).ainvoke = completed(RunnableCallable.ainvoke)
+    cast("Any", ToolNode)._arun_one = completed(ToolNode._arun_one)
 
 
 def graph_at(graph: Any, namespace: str) -> Any:

@@ -221,7 +221,7 @@ async def test_a_new_token_replaces_the_old_one_only_once_it_is_valid():
     token = SessionToken(Tokens(None), "old", lambda given: None if given in valid else "refused")
     offer = endpoint_pb2.SessionFlush(authorization="new").SerializeToString()
     assert [token.take_offer(each) for each in (b"", offer[:-1], offer)] == [False, False, True]
-    for accepted, problem in [({"old"}, None), (set(), "refused"), ({"old", "new"}, None), ({"old"}, "refused")]:
+    for accepted, problem in [(set(), "refused"), ({"old"}, None), ({"old", "new"}, None), ({"old"}, "refused")]:
         valid = accepted
         assert await token.problem() == problem
 

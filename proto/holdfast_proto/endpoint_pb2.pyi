@@ -579,6 +579,26 @@ class SessionFlush(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class AffinityEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.bool
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.bool = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     STREAM_IDS_FIELD_NUMBER: _builtins.int
     FRAMES_FIELD_NUMBER: _builtins.int
     HELLO_FIELD_NUMBER: _builtins.int
@@ -586,6 +606,7 @@ class SessionFlush(_message.Message):
     CALL_TIMES_FIELD_NUMBER: _builtins.int
     MESSAGES_READ_FIELD_NUMBER: _builtins.int
     AUTHORIZATION_FIELD_NUMBER: _builtins.int
+    AFFINITY_FIELD_NUMBER: _builtins.int
     silence_ms: _builtins.int
     """Endpoint only: from now on, it may send nothing for this long after any message, because a step with that much of
     its timeout left may keep the process from running anything else. 0 ends that. Earlier releases ignore it.
@@ -610,6 +631,12 @@ class SessionFlush(_message.Message):
     def call_times(self) -> _containers.RepeatedCompositeFieldContainer[Global___CallTime]:
         """worker only, optional; earlier releases ignore it"""
 
+    @_builtins.property
+    def affinity(self) -> _containers.ScalarMap[_builtins.str, _builtins.bool]:
+        """App only, by invocation id: whether the node should from now on prefer this process for that invocation's attempts,
+        because it keeps something for them. Each session starts without any. Earlier releases ignore it.
+        """
+
     def __init__(
         self,
         *,
@@ -620,10 +647,11 @@ class SessionFlush(_message.Message):
         call_times: _abc.Iterable[Global___CallTime] | None = ...,
         messages_read: _builtins.int = ...,
         authorization: _builtins.str = ...,
+        affinity: _abc.Mapping[_builtins.str, _builtins.bool] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_silence_ms", b"_silence_ms", "hello", b"hello", "silence_ms", b"silence_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_silence_ms", b"_silence_ms", "authorization", b"authorization", "call_times", b"call_times", "frames", b"frames", "hello", b"hello", "messages_read", b"messages_read", "silence_ms", b"silence_ms", "stream_ids", b"stream_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_silence_ms", b"_silence_ms", "affinity", b"affinity", "authorization", b"authorization", "call_times", b"call_times", "frames", b"frames", "hello", b"hello", "messages_read", b"messages_read", "silence_ms", b"silence_ms", "stream_ids", b"stream_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__silence_ms: _TypeAlias = _typing.Literal["silence_ms"]  # noqa: Y015
     _WhichOneofArgType__silence_ms: _TypeAlias = _typing.Literal["_silence_ms", b"_silence_ms"]  # noqa: Y015

@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Protocol
 
 import msgspec
@@ -73,6 +73,8 @@ HELD_UP_SECONDS_MIN = 2.0
 """An app that has announced a silence sends a message each second while it can, so it is held up after this long."""
 SILENCE_GRACE_SECONDS = 5.0
 """How much longer than announced a silence may last, so that the app can report the step's timeout itself."""
+AFFINITIES_MAX, AFFINITY_CHARACTERS_MAX = 10_000, 128
+"""Bounds on the invocation ids that a node keeps for one session. It ignores the others."""
 PROTOCOL_VIOLATION = 571
 UNKNOWN_STREAM = 404
 
@@ -376,6 +378,8 @@ class Session(Flow):
         """At a node: what the app has last reported."""
         self.peer_is_full = False
         """At a node: whether that report has no free capacity, and no stream has ended since."""
+        self.peer_affinity: set[str] = set()
+        """At a node: the ids of the invocations that the app has asked for; see `SessionFlush.affinity`."""
         self.is_stalled = False
         """Whether the peer has missed its heartbeats. The session's owner sets this."""
         self.piece_bytes_max = PIECE_BYTES_MAX
@@ -415,8 +419,23 @@ class Session(Flow):
         """The newest rules that all workers of the peer's version can replay; 0 unless the peer is a worker."""
         self._unexpected_logged = False
         self._own_silence_ms: int | None = None  # An announcement that waits for `take`.
+        self._own_affinity: dict[str, bool] | None = None  # The changes that wait for `take`.
         self._peer_silence_ms = 0  # The peer's latest announcement.
         self._silent_seconds = 0.0  # The time since the peer's last message, as far as `count_silence` has seen it.
+
+    # ------------------------------------------------------------ affinity
+
+    def announce_affinity(self, invocation_id: str, is_wanted: bool) -> None:
+        self._own_affinity = self._own_affinity or {}
+        self._own_affinity[invocation_id] = is_wanted
+        self.wake()
+
+    def _take_affinity(self, changes: Mapping[str, bool]) -> None:
+        for invocation_id, is_wanted in changes.items():
+            if not is_wanted:
+                self.peer_affinity.discard(invocation_id)
+            elif len(self.peer_affinity) < AFFINITIES_MAX and len(invocation_id) <= AFFINITY_CHARACTERS_MAX:
+                self.peer_affinity.add(invocation_id)
 
     # ------------------------------------------------------------ silence
 
@@ -539,10 +558,11 @@ class Session(Flow):
     def take(self) -> bytes | None:
         """Return the next message to send, or None if nothing is pending."""
         ids, frames, hello = self._ids, self._frames, self._hello
-        silence_ms = self._own_silence_ms
-        if not ids and hello is None and silence_ms is None:
+        silence_ms, affinity = self._own_silence_ms, self._own_affinity
+        has_only_frames = hello is None and silence_ms is None and affinity is None
+        if not ids and has_only_frames:
             return None
-        self._hello = self._own_silence_ms = None
+        self._hello = self._own_silence_ms = self._own_affinity = None
         size = sum(map(len, frames))
         if size > FLUSH_BYTES_MAX:
             size = count = 0
@@ -560,9 +580,11 @@ class Session(Flow):
             self._is_urgent = False
         # A large message carries no times, so that it is not copied.
         times = None if self.take_call_times is None or size > UNCOPIED_BYTES else self.take_call_times()
-        if hello is None and silence_ms is None and times is None and size > JOINED_PIECE_BYTES * len(ids):
+        if has_only_frames and times is None and size > JOINED_PIECE_BYTES * len(ids):
             return join_flush(ids, frames)
-        flush = ep.SessionFlush(stream_ids=ids, frames=frames, hello=hello, silence_ms=silence_ms, call_times=times)
+        flush = ep.SessionFlush(
+            stream_ids=ids, frames=frames, hello=hello, silence_ms=silence_ms, call_times=times, affinity=affinity
+        )
         return flush.SerializeToString()
 
     # ------------------------------------------------------------ incoming
@@ -583,6 +605,8 @@ class Session(Flow):
                 self._take_hello(flush)
             if flush.HasField("silence_ms"):
                 self._peer_silence_ms = flush.silence_ms
+            if flush.affinity:
+                self._take_affinity(flush.affinity)
             if self.on_call_times is not None and flush.call_times:
                 self.on_call_times(flush.call_times)
             if self.on_messages_read is not None and flush.messages_read:

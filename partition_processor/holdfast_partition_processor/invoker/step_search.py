@@ -20,6 +20,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
+from holdfast_partition_processor.invoker.affinity import open_with_affinity
 from holdfast_partition_processor.invoker.attempt import Attempt
 from holdfast_partition_processor.invoker.host import Sessions
 from holdfast_partition_processor.invoker.leader_term import LeaderTerm
@@ -76,7 +77,7 @@ class StepSearches:
 
     def _open_anywhere(self, address: str, attempt: Attempt) -> None:
         attempt.end_doubt(was_begun=False)
-        self._sessions.open(address, attempt)
+        open_with_affinity(self._sessions, address, attempt)
 
     def open_if_found(self, address: str, attempt: Attempt, otherwise: Callable[[Attempt], None]) -> None:
         """Open the attempt in the process that has its steps, or else call ``otherwise``."""

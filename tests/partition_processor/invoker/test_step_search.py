@@ -10,6 +10,7 @@ import pytest
 from holdfast_partition_processor.invoker import step_search
 from holdfast_partition_processor.invoker.leader_term import LeaderTerm
 from holdfast_proto.framing import MessageType, encode_frame
+from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.session import Limits, Session
 from tests.steady_loop import stall
 from tests.waiting import until
@@ -108,6 +109,30 @@ async def test_the_attempt_goes_to_any_process_if_none_can_take_its_steps_over(s
     await until(lambda: search.went_to)
     await asyncio.sleep(2 * step_search.POLL_SECONDS)
     assert (search.went_to, len(last.node.streams)) == (["any"], second == "is silent")
+
+
+@pytest.mark.parametrize("obstacle", [None, "withdrawn", "peer_is_draining", "is_stalled", "violations"])
+async def test_without_steps_the_attempt_goes_to_a_healthy_process_that_has_asked_for_it(obstacle):
+    search = Search(other := Process(), asking := Process())
+    other.announce_affinity("inv_another", is_wanted=True)
+    for is_wanted in (True, obstacle != "withdrawn"):
+        asking.announce_affinity(encode_invocation_id(search.invocation.id), is_wanted)
+        asking.exchange()
+    if obstacle not in (None, "withdrawn"):
+        setattr(asking.node, obstacle, True)
+    for process in search.processes:
+        process.answer(has_steps=False)
+    await until(lambda: search.went_to)
+    assert search.went_to == ["any" if obstacle else asking.node]
+
+
+def test_a_node_keeps_a_bounded_affinity(monkeypatch):
+    monkeypatch.setattr("holdfast_proto.session.AFFINITIES_MAX", 2)
+    process = Process()
+    for invocation_id in ("x" * 200, "a", "b", "c"):
+        process.announce_affinity(invocation_id, is_wanted=True)
+        process.exchange()
+    assert process.node.peer_affinity == {"a", "b"}
 
 
 async def test_a_process_that_connects_late_is_asked_too(monkeypatch):

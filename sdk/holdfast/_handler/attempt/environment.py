@@ -8,6 +8,7 @@ from contextvars import Context, copy_context
 from dataclasses import dataclass, field, replace
 from threading import get_ident
 
+from holdfast._handler.attempt.affinity import Affinity
 from holdfast._handler.attempt.held_commands import HeldCommands
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.capacity.capacity import Capacity
@@ -51,6 +52,7 @@ class AttemptEnvironment:
     """None if the process takes all work."""
     held: HeldCommands = field(init=False)
     slices: TimeSlices = field(init=False)
+    affinity: Affinity = field(default_factory=Affinity)
     failures: FailureLog = field(default_factory=FailureLog)
     context: Context = field(default_factory=copy_context)
     """The context variables that were set when the program started serving. Each handler gets a copy."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextvars
 from collections.abc import Callable, Hashable
+from functools import partial
 from typing import Any
 
 from holdfast._handler.attempt.core import Core
@@ -44,6 +45,14 @@ class AdapterRun:
     async def resource(self, provider: Provider) -> Any:
         """In a step: return the process's resource, as `needs` does."""
         return (await self._core.environment.steps.resources.of({"resource": provider}))["resource"]
+
+    def prefer_this_process(self) -> Callable[[], None]:
+        """In an async step: ask the nodes to send the invocation's later attempts here, while this process has room.
+
+        Call the result once, on the same event loop, to withdraw that."""
+        affinity = self._core.environment.affinity
+        affinity.add(self._invocation.id)
+        return partial(affinity.remove, self._invocation.id)
 
     def notify(self, provider: Provider, function: Callable[[Any], None]) -> None:
         """In the handler: pass a resource to a function on its own event loop.

@@ -51,6 +51,7 @@ class SessionHost(ABC):
         self._hung_drain = HungDrain(environment.steps, self._sessions.keys())
         _HOSTS.add(self)
         environment.steps.stalls.watch(self._announce_silence)
+        environment.affinity.on_change = self._announce_affinity
         environment.steps.isolation.flush = self._flush
         environment.steps.isolation.expedite = self._expedite
 
@@ -137,6 +138,11 @@ class SessionHost(ABC):
         for session in list(self._sessions):
             session.announce_silence(milliseconds)
 
+    def _announce_affinity(self, invocation_id: str, is_wanted: bool) -> None:
+        """Every node is told, since any of them may come to lead the invocation."""
+        for session in self._sessions:
+            session.announce_affinity(invocation_id, is_wanted)
+
     @abstractmethod
     def _end_call(self, call: GrpcCall, code: Code, details: str) -> None:
         """End a session's call from this side."""
@@ -149,6 +155,8 @@ class SessionHost(ABC):
         session = Session(self._handlers, self._environment, self._manifest.sdk, siblings=self._sessions.keys())
         session.draining = self._draining
         self._sessions[session] = call
+        for invocation_id in self._environment.affinity:
+            session.announce_affinity(invocation_id, is_wanted=True)
         session.on_invite = partial(self._invitations.answered, session)
         session.on_outcomes = partial(self._keep_report, session)
         session.on_waiting = lambda waiting: self._invitations.announced(

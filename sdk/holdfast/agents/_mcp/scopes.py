@@ -106,6 +106,7 @@ class Claim:
         session, number = await self.session(), _CALL_NUMBERS.get().get(self, 0)
         async with session.use(server, part) as (link, client):
             if is_call:
+                session.end_affinity = session.end_affinity or self.scope.run.prefer_this_process()
                 loss, link.loss, link.has_calls = link.loss, "", True
                 if loss:
                     self.scope.ctx.log.warning(

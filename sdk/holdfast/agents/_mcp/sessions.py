@@ -61,6 +61,8 @@ class Session:
         self.used_at = monotonic()
         self.losses: dict[int, str] = {}
         """By the number of a call, the loss that it has met. Each retry of its step shows that again."""
+        self.end_affinity: Callable[[], None] | None = None
+        """It is set from the first tool call until the session closes. Nodes send the run here meanwhile."""
         self._connect = connect
         self._links: dict[Hashable, Link] = {}
         self._calls: set[int] = set()
@@ -110,6 +112,9 @@ class Session:
             self.used_at = monotonic()
 
     def close(self, cause: str) -> None:
+        if self.end_affinity is not None:
+            self.end_affinity()
+            self.end_affinity = None
         for link in self._links.values():
             if link.preparing is not None:
                 link.preparing.cancel()

@@ -3,9 +3,11 @@
 import json
 import random
 import re
+import sqlite3
 import sys
 import time as time_module
-from collections import Counter, OrderedDict, defaultdict, deque
+from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
+from contextlib import closing
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -180,13 +182,33 @@ def test_a_field_that_only_its_serialiser_can_write_is_recorded_if_it_comes_back
         encode(Document(id="abcd"))
 
 
+def test_the_rows_of_queries_keep_the_names_of_their_columns():
+    with closing(sqlite3.connect(":memory:")) as connection:
+        connection.row_factory = sqlite3.Row
+        row = connection.execute('SELECT 1 AS "a"", 2", count(*)').fetchone()
+    assert dict(decode(encode(row))) == {'a", 2': 1, "count(*)": 1}
+    generated = namedtuple("Pandas", "Index cents")(0, Decimal(3))
+    twice = decode(encode(decode(encode(generated))))
+    assert (repr(twice), twice.cents) == (repr(generated), 3)
+
+
 def test_recorded_data_does_not_run_the_validators_of_a_class_without_serialisers():
     notes = {"restored": ["cents"], "json": '{"price": 1}'}
     with pytest.raises(InvalidValue, match="serialiser"):
         decode(json.dumps({"$": "object", "value": [f"{__name__}:Fare", [{}, [], None, None], notes]}).encode())
 
 
-@pytest.mark.parametrize("value", [range(3), memoryview(b"a"), NameEmail("Ada", "a@example.com"), Document(id="a")])
+@pytest.mark.parametrize(
+    "value",
+    [
+        time_module.gmtime(0),
+        namedtuple("Pandas", "a")(1),
+        range(3),
+        memoryview(b"a"),
+        NameEmail("Ada", "a@example.com"),
+        Document(id="a"),
+    ],
+)
 def test_under_earlier_rules_nothing_is_written_that_release_0_6_could_not_read(value, monkeypatch):
     assert decode(encode(value)) == value
     monkeypatch.setattr("holdfast.agents._values.began_on_earlier_sdk", lambda rules: rules > 4)
@@ -225,7 +247,7 @@ def test_values_that_a_replay_could_not_rebuild_are_refused():
         (cyclic, "contains itself"),
         (type("Scores", (dict,), {})(), "Scores.*top level"),
         (defaultdict(lambda: 1), "defaultdict with the factory.*lambda"),
-        (time_module.gmtime(), "struct_time"),
+        (sys.flags, "flags"),
         (10**5_000, "ValueError"),
     ]:
         with pytest.raises(InvalidValue, match=reason):

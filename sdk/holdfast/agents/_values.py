@@ -100,6 +100,8 @@ class _Writer(Writer):
         return state_of_row(row)
 
     def write_tagged(self, value: Any) -> Any:
+        if self.records is Records.AGENT and not self._is_exact and _is_generated_tuple(value.__class__):
+            return {TAG: "namedtuple", "value": self.write([value.__class__.__name__, value._asdict()])}
         row_count = len(self._rows)
         try:
             return super().write_tagged(value)
@@ -124,6 +126,13 @@ class _PlainWriter(_Writer):
         if not issubclass(kind, Enum):
             raise unrecordable(kind)
         return super().name_of(kind)
+
+
+def _is_generated_tuple(kind: Any) -> bool:
+    """Return whether a class is a named tuple that a replay could not find."""
+    if not (issubclass(kind, tuple) and hasattr(kind, "_asdict")):
+        return False
+    return kind not in (_DECLARED.get().get(name := full_name(kind)), find_class(name))
 
 
 def _lacks_record(field: Any) -> bool:

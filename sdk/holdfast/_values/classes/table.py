@@ -15,12 +15,14 @@ from functools import partial
 from importlib import import_module
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface, IPv6Network
 from pathlib import Path, PurePosixPath
+from time import struct_time
 from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
 from holdfast._values.classes.arrays import register_arrays
 from holdfast._values.classes.objects import factory_name, factory_named
+from holdfast._values.classes.query_rows import named_tuple, sqlalchemy_row, sqlite_row
 from holdfast._values.classes.stripe_objects import register_stripe
 from holdfast._values.classes.tags import Records, Tags
 from holdfast._values.placeholder import PLACEHOLDER_TAG, Placeholder
@@ -42,10 +44,6 @@ def _read_datetime(recorded: list[str]) -> datetime:
 
 def _items(value: dict[Any, Any]) -> list[list[Any]]:
     return [[key, each] for key, each in value.items()]
-
-
-def _query_row(parts: list[Any]) -> Any:
-    return import_module("sqlalchemy.engine").result_tuple(parts[0])(parts[1])
 
 
 TAGS = Tags()
@@ -81,18 +79,18 @@ TAGS.readers[PLACEHOLDER_TAG] = Placeholder  # Only `last_resort` writes it.
 TAGS.register(bytearray, "bytearray", bytes, lambda data: bytearray(memoryview(data)))
 TAGS.register(range, "range", lambda each: [each.start, each.stop, each.step], lambda parts: range(*parts))
 TAGS.register(Fraction, "Fraction", lambda each: list(each.as_integer_ratio()), lambda n: Fraction(n[0], n[1]))
-TAGS.register("sqlalchemy.Row", "Row", lambda row: [list(row._fields), list(row)], _query_row)
+TAGS.register("sqlalchemy.Row", "Row", lambda row: [list(row._fields), list(row)], sqlalchemy_row)
 TAGS.register(
     "sqlalchemy.RowMapping",
     "RowMapping",
     lambda row: [list(row), list(row.values())],
-    lambda parts: _query_row(parts)._mapping,
+    lambda parts: sqlalchemy_row(parts)._mapping,
 )
 TAGS.register("sqlalchemy.InstrumentedList", "list", list, list)
 for _name in ("quoted_name", "_truncated_label"):  # The names of columns.
     TAGS.register(f"sqlalchemy.{_name}", "str", str.__str__, str)
 
-# A step records these as JSON, which its annotation restores.
+# A step records these as JSON, which an annotation may restore.
 _annotated = partial(TAGS.register, records=Records.AGENT)
 for _text_class in (IPv4Interface, IPv6Interface, ZoneInfo):
     _annotated(_text_class, _text_class.__name__, str, _text_class)
@@ -101,3 +99,6 @@ for _url in ("AnyWebsocketUrl", "WebsocketUrl", "FileUrl", "FtpUrl"):
 _annotated("pydantic.NameEmail", "NameEmail", lambda to: [to.name, to.email], lambda to: _pydantic("NameEmail", *to))
 _annotated("re.Pattern", "Pattern", lambda each: [each.pattern, each.flags], lambda parts: re.compile(*parts))
 _annotated(memoryview, "memoryview", bytes, memoryview)
+_annotated(struct_time, "struct_time", lambda each: [*each, each.tm_zone, each.tm_gmtoff], struct_time)
+_annotated("sqlite3.Row", "sqlite3.Row", lambda row: [row.keys(), list(row)], sqlite_row)
+TAGS.readers["namedtuple"] = named_tuple  # Agents write it for a class that they can't name.

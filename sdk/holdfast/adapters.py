@@ -37,6 +37,7 @@ __all__ = [
     "record_increments",
     "retract",
     "skip_frames",
+    "was_cancelled",
 ]
 
 
@@ -90,6 +91,11 @@ def handler_module() -> str:
     """Return the name of the module that defines the running handler, or "" in a step and outside of handlers."""
     context: Any = current_context()
     return "" if context is None else str(context._definition.function.__module__)
+
+
+def was_cancelled(ctx: Context) -> bool:
+    """Return whether a cancellation of the invocation has reached the handler by now. That is the same on replay."""
+    return bool(cast("Any", ctx)._journal.cancels)
 
 
 def is_in_step() -> bool:

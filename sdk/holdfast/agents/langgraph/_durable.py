@@ -264,7 +264,7 @@ class _Call:
                     f"the graph {graph.name} has a checkpointer, so it needs a thread, as in "
                     '{"configurable": {"thread_id": ctx.id}}; a durable graph also works without a checkpointer'
                 )
-            self._thread = ThreadCheckpoints(graph, steps, input, self.run.leftovers)
+            self._thread = ThreadCheckpoints(graph, steps, input, self.run.leftovers, self.run.id)
             self.kwargs = kwargs | {"durability": "exit"}
         own = {RUN: self.run, private.CHECKPOINTER: self._thread}
         self.config: RunnableConfig = {**config, "configurable": configurable | own}

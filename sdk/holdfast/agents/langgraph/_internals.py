@@ -30,6 +30,7 @@ from langgraph._internal import _constants
 from langgraph._internal._config import recast_checkpoint_ns
 from langgraph._internal._runnable import RunnableCallable
 from langgraph._internal._scratchpad import PregelScratchpad
+from langgraph.checkpoint.serde.types import _DeltaSnapshot
 from langgraph.graph._branch import BranchSpec
 from langgraph.graph.state import _coerce_state
 from langgraph.prebuilt import ToolNode
@@ -46,6 +47,9 @@ from holdfast_proto.frameworks import require_attributes, require_call, require_
 __all__ = ["StreamMessagesHandler", "achannels_from_checkpoint", "ensure_message_ids", "recast_checkpoint_ns"]
 
 interrupt_id = _interrupt_id
+DeltaSnapshot = _DeltaSnapshot
+TranscriptWrite: Any = import_module("langgraph.pregel._checkpoint")._TranscriptWrite
+"""That module defines a substitute if the installed ``langgraph-checkpoint`` has no transcripts."""
 
 CALL = _constants.CONFIG_KEY_CALL
 CHECKPOINTER = _constants.CONFIG_KEY_CHECKPOINTER
@@ -62,6 +66,8 @@ NULL_TASK_ID = _constants.NULL_TASK_ID
 """The task of the pending writes that a run applies before its input."""
 PREVIOUS_CHANNEL = _constants.PREVIOUS
 """The channel that only the graph of an ``@entrypoint`` has."""
+SCHEDULING_PREFIXES = ("branch:", "join:", _constants.TASKS)
+"""Begin the names of the channels that say which nodes run next."""
 STATUS_CHANNELS = (_constants.RESUME, _constants.INTERRUPT, _constants.ERROR, _constants.ERROR_SOURCE_NODE)
 """The channels whose writes describe an unfinished task."""
 

@@ -16,6 +16,7 @@ from typing import Any
 
 from langchain_core.messages import AIMessage, ToolMessage
 from langgraph.channels import LastValue
+from langgraph.prebuilt import ToolNode
 
 from holdfast.agents._unanswered import MAY_HAVE_RUN, NotedCall
 from holdfast.agents.langgraph._execution import Work
@@ -35,6 +36,7 @@ class Leftovers:
         self._results: dict[str, ToolMessage] = {}
         self._unfinished: dict[str, Work] = {}
         self._nested: dict[str, bytes | None] = {}  # the inner graphs of earlier runs' steps; None if unknown
+        self._started: list[str] | None = None  # the calls that the earlier run has started; None if unknown
 
     def load(self, pending_writes: Iterable[tuple[str, str, Any]]) -> bool:
         """Return whether a run has ended early at this checkpoint, and take over what it has left."""
@@ -42,6 +44,7 @@ class Leftovers:
         if dumps:
             last = max(dumps, key=lambda each: each["number"])
             self._number, self._results, self._nested = last["number"], dict(last["results"]), dict(last["nested"])
+            self._started = last.get("started")
         return bool(dumps)
 
     def dump(self, saved: Mapping[str, Any]) -> dict[str, Any]:
@@ -52,7 +55,10 @@ class Leftovers:
             if call.awaits_approval:
                 results[key] = ToolMessage(NOT_APPROVED, tool_call_id=key, name=call.tool, status="error")
         nested = self._nested | {place: work.latest_nested() for place, work in self._unfinished.items()}
-        return {"number": self._number + 1, "results": results, "nested": nested}
+        # A node that was running may have executed calls itself. One that waits for an approval has only asked.
+        only_asks = bool(self._unfinished) and not any(w.is_in_step or w.nested for w in self._unfinished.values())
+        started = list(self._calls) if only_asks else None
+        return {"number": self._number + 1, "results": results, "nested": nested, "started": started}
 
     def start_call(self, call: NotedCall) -> None:
         self._calls[call.id] = call
@@ -74,20 +80,45 @@ class Leftovers:
     def finish_work(self, work: Work) -> None:
         self._unfinished.pop(work.place, None)
 
-    def close_calls(self, channels: Mapping[str, Any], input: Any, unique: str) -> list[tuple[str, Any]]:
+    def close_calls(self, graph: Any, channels: Mapping[str, Any], input: Any, unique: str) -> list[tuple[str, Any]]:
         """Return the writes that answer the open calls of the earlier run, unless the new ``input`` answers them."""
-        results, self._results, self._nested = self._results, {}, {}
         writes: list[tuple[str, Any]] = []
         for name, channel in channels.items():
-            if not (channel.is_available() and isinstance(messages := channel.get(), list)):
-                continue
-            closing: list[ToolMessage] = []
-            for number, call in enumerate(_open_calls(messages, _given_messages(input))):
-                unknown = ToolMessage(MAY_HAVE_RUN, tool_call_id=call["id"], name=call["name"], status="error")
-                closing.append(results.get(call["id"], unknown).model_copy(update={"id": f"{unique}-{number}"}))
-            if closing:
-                writes.append((name, messages + closing if isinstance(channel, LastValue) else closing))
+            if channel.is_available() and (closing := self.closing(graph, channel.get(), input, unique)):
+                writes.append((name, channel.get() + closing if isinstance(channel, LastValue) else closing))
+        self._results, self._nested = {}, {}
         return writes
+
+    def closing(self, graph: Any, value: Any, input: Any, unique: str) -> list[ToolMessage]:
+        """Return a result for each open call in a channel's value."""
+        closing: list[ToolMessage] = []
+        for number, call in enumerate(_open_calls(value, _given_messages(input)) if isinstance(value, list) else ()):
+            text = NOT_APPROVED if self._never_started(graph, call) else MAY_HAVE_RUN
+            unknown = ToolMessage(text, tool_call_id=call["id"], name=call["name"], status="error")
+            closing.append(self._results.get(call["id"], unknown).model_copy(update={"id": f"{unique}-{number}"}))
+        return closing
+
+    def _never_started(self, graph: Any, call: Any) -> bool:
+        """That is known only for the tools of a ``ToolNode``, whose calls pass through `start_call`."""
+        if self._started is None or call["id"] in self._started:
+            return False
+        nodes = [node.bound for node in graph.nodes.values()]
+        return any(isinstance(node, ToolNode) and call["name"] in node.tools_by_name for node in nodes)
+
+
+def with_closed_calls(
+    graph: Any, state: dict[str, Any], pending_writes: Iterable[tuple[str, str, Any]], unique: str
+) -> dict[str, Any]:
+    """Return the state of a checkpoint as new input would find it."""
+    leftovers = Leftovers()
+    leftovers.load(pending_writes)
+    closing = {name: leftovers.closing(graph, value, None, unique) for name, value in state.items()}
+    return state | {name: state[name] + results for name, results in closing.items() if results}
+
+
+def is_placeholder(result: ToolMessage) -> bool:
+    """Return whether a message only closes a call whose result was unknown."""
+    return result.content in (MAY_HAVE_RUN, NOT_APPROVED)
 
 
 def _given_messages(input: Any) -> list[Any]:

@@ -84,7 +84,7 @@ class GraphRun:
         self.leftovers = Leftovers()
         self.tasks: dict[asyncio.Task[Any], None] = {}
         """The tasks of the nodes that have not ended, including those of subgraphs."""
-        self._id = None if began_on_earlier_sdk() else draw_id(steps.ctx).bytes
+        self.id = None if began_on_earlier_sdk() else draw_id(steps.ctx).bytes
         self._places: Counter[str] = Counter()  # how many steps have had each place
 
     def is_handler_code(self, node: str) -> bool:
@@ -211,11 +211,11 @@ class GraphRun:
         """Derive the id from the step's place in the graph, because a random value would add an entry to the journal
         for each task. In a subgraph, the place does not tell parallel runs apart."""
         metadata = config.get("metadata", {})
-        if self._id is None or "|" in config.get("configurable", {})["checkpoint_ns"]:
+        if self.id is None or "|" in config.get("configurable", {})["checkpoint_ns"]:
             return str(draw_id(self.steps.ctx))
         place = ascii([metadata["langgraph_step"], metadata["langgraph_path"], name, identity])
         self._places[place] += 1
-        digest = sha1(self._id + f"{place} {self._places[place]}".encode(), usedforsecurity=False).digest()
+        digest = sha1(self.id + f"{place} {self._places[place]}".encode(), usedforsecurity=False).digest()
         return str(UUID(bytes=digest[:16], version=4))
 
     async def _complete(

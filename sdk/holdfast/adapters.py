@@ -19,7 +19,7 @@ from holdfast._handler.runners.cleanups import Cleanups
 from holdfast._handler.runners.loop import INLINE_EXECUTOR, InvocationLoop
 from holdfast._handler.steps.items import retract
 from holdfast._handler.steps.progress import increment_limits, last_increments, record_increments
-from holdfast.context import Context
+from holdfast.context import Context, Future
 from holdfast.errors import Suspended, UsageError
 
 __all__ = [
@@ -32,6 +32,7 @@ __all__ = [
     "handler_module",
     "increment_limits",
     "inline_executor",
+    "interrupt_step",
     "is_in_step",
     "last_increments",
     "record_increments",
@@ -96,6 +97,18 @@ def handler_module() -> str:
 def was_cancelled(ctx: Context) -> bool:
     """Return whether a cancellation of the invocation has reached the handler by now. That is the same on replay."""
     return bool(cast("Any", ctx)._journal.cancels)
+
+
+def interrupt_step(future: Future[Any]) -> None:
+    """Raise CancelledError in the ``async def`` step of a future that the handler has cancelled, which would run on.
+
+    Further steps wait for its end. This records nothing, and has no effect in a saga, or once the attempt has ended.
+    """
+    invocation, is_handler = current()
+    attempt = invocation.active_attempt if invocation is not None and is_handler else None
+    context: Any = None if attempt is None else attempt.context
+    if context is not None:
+        context._core.steps.interrupted += (future,)
 
 
 def is_in_step() -> bool:

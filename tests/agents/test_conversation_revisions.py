@@ -2,8 +2,8 @@
 
 import random
 from itertools import count
-from operator import itemgetter
-from typing import TypedDict
+from operator import add, itemgetter
+from typing import Annotated, TypedDict
 
 import msgspec
 import pytest
@@ -15,7 +15,10 @@ from pydantic_ai.capabilities import ProcessHistory
 from pydantic_ai.messages import ModelResponse
 
 from holdfast import TerminalError
+from holdfast._handler.journal import journal as sdk_journal
+from holdfast._handler.journal.rules import rules_field
 from holdfast.agents import Conversation, _conversation, langgraph, pydantic_ai
+from holdfast.agents._errors import as_terminal
 from holdfast.agents._revisions import History, RevisingResult, Revision
 from holdfast.testing import Engine
 from tests.agents.test_langgraph import chain
@@ -121,10 +124,57 @@ async def test_what_pydantic_ai_merges_or_adds_in_each_run_is_not_stored(rebuild
         return [ModelResponse(each.parts) if rebuilds and each.kind == "response" else each for each in messages]
 
     revisions = []
-    monkeypatch.setattr(_conversation, "_with_revision", lambda _, turn, revision: revisions.append(revision) or turn)
+    monkeypatch.setattr(
+        _conversation, "_with_revision", lambda _, turn, revision, **__: revisions.append(revision) or turn
+    )
     agent = Agent("test", system_prompt="Count.", output_type=int, capabilities=[ProcessHistory(rebuild)])
     chat = Conversation("chat", pydantic_ai.durable(agent), window=2)
     async with Engine([chat], replay="never") as engine:
         for text in "abcde":
             await engine.call(chat.say["ada"], text)
     assert revisions == [None] * 5
+
+
+def refusing(failures):
+    """Return a node that fails as a provider does, once for each of these texts."""
+
+    def ask(state):
+        if (text := state["messages"][-1].text) in failures:
+            failures.remove(text)
+            raise as_terminal(ValueError("refused"), 400)
+
+    return ask
+
+
+def report(state):
+    return {"messages": [AIMessage(f"{echo(state)['messages'][0].text} {state['turns']}")]}
+
+
+class Counted(MessagesState):
+    turns: Annotated[int, add]
+
+
+@pytest.mark.parametrize(("rules", "answer"), [(4, "a b 2"), (5, "(2) b 3")])
+async def test_a_failed_turn_keeps_its_state_and_its_summary_after_the_upgrade(rules, answer, monkeypatch):
+    monkeypatch.setattr(sdk_journal, "CURRENT_RULES", rules)
+    monkeypatch.setattr(sdk_journal, "RULES_FIELD", rules_field(rules))
+    graph = chain(("count", lambda _: {"turns": 1}), summarise, refusing(["sum"]), report, state=Counted)
+    chat = Conversation("chat", langgraph.durable(graph))
+    async with Engine([chat]) as engine:
+        await engine.call(chat.say["ada"], "a")
+        with pytest.raises(TerminalError, match="refused"):
+            await engine.call(chat.say["ada"], "sum")
+        assert await engine.call(chat.say["ada"], "b") == answer
+
+
+async def test_a_turn_that_is_reset_changes_the_state_and_the_history_once():
+    graph = chain(("count", lambda _: {"turns": 1}), summarise, refusing(["sum"]), report, state=Counted)
+    chat = Conversation("chat", langgraph.durable(graph))
+    async with Engine([chat]) as engine:
+        await engine.call(chat.say["ada"], "a")
+        turn = await engine.send(chat.say["ada"], "sum")
+        with pytest.raises(TerminalError, match="refused"):
+            await turn.result()
+        await turn.reset(force=True)
+        assert await turn.result() == "(2) sum 2"
+        assert await engine.call(chat.say["ada"], "c") == "(2) sum c 3"

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import accumulate
 from typing import Any, Literal, Unpack
@@ -22,7 +23,7 @@ from holdfast.agents._files import File, Message, MessageSerde, for_model, text_
 from holdfast.agents._items import ApprovalDecided, ApprovalPending
 from holdfast.agents._revisions import HISTORY_RULES, History, RevisingResult, Revision
 from holdfast.agents._turn import ApprovalRequest, Decision, TurnRunner
-from holdfast.agents._unanswered import NotedCall, describe_turn, noting_calls
+from holdfast.agents._unanswered import NotedCall, describe_turn, noting_calls, noting_progress
 from holdfast.errors import DefinitionError
 from holdfast.handler import HandlerOptions
 from holdfast_proto.framing import FRAME_BYTES_MAX, SIZE_GUIDE
@@ -41,7 +42,9 @@ STOPPED_CODE = Cancelled().code
 """The code with which a cancelled or killed invocation ends."""
 _TURNS, _RUNNING, _APPROVALS = "turns", "running", "approvals"
 _STATE = "agent state"
-"""A list of one item, because only the items of a list may differ on replay, as the encoding of a set does."""
+"""A list whose last item counts, because only the items of a list may differ on replay, as a set's encoding does."""
+STATES_MAX = 20
+"""Most states that unanswered turns leave in that list. A reset of such a turn needs the state that it has read."""
 
 
 class Turn(msgspec.Struct, frozen=True):
@@ -63,6 +66,8 @@ class _RevisingTurn(Turn, frozen=True):
     """A turn as the agent reads it. Clients, and SDKs before `HISTORY_RULES`, read the same record as a `Turn`."""
 
     revision: Revision | None = None
+    follows: str = ""
+    """The id of the last turn that it has read. After a reset, others lie in between, and its revision does not fit."""
 
 
 class TurnPage(msgspec.Struct, frozen=True):
@@ -189,36 +194,54 @@ async def _run_turn(ctx: ObjectContext, agent: TurnRunner, window: int | None, m
     """Run a turn. ``message`` is what the chat shows, and ``content`` what the agent receives."""
     ctx.set(_RUNNING, RunningTurn(ctx.id, message))
     calls: list[NotedCall] = []
+    progress: list[RevisingResult] = []
+    history, has_revisions, latest = History(), not began_on_earlier_sdk(HISTORY_RULES), ""
+
+    def revised(turn: Turn, result: RevisingResult) -> Turn:
+        history.add_turn(turn.items)
+        return _with_revision(ctx, turn, history.revision_to(result), follows=latest)
+
     try:
-        history, has_revisions = History(), not began_on_earlier_sdk(HISTORY_RULES)
         for earlier in await _earlier_turns(ctx, window):
-            history.add_turn(earlier.items, earlier.revision if has_revisions else None)
+            fits = has_revisions and latest in ("", earlier.follows)
+            history.add_turn(earlier.items, earlier.revision if fits else None)
+            latest = earlier.id
         kept: dict[str, bytes] = {}
         if getattr(agent, "keeps_state", False) and not began_on_earlier_sdk():
             kept["state"] = b"".join(await ctx.state_list(_STATE, bytes).last(1))
-        with noting_calls(calls):
+        with noting_calls(calls), noting_progress(progress):
             result = await agent.run_turn(ctx, history.items, content, partial(_approve, ctx, {}), **kept)
-        if kept and result.state is not None:
-            ctx.state_list(_STATE, bytes).append(result.state, may_differ=True)
-            ctx.state_list(_STATE, bytes).keep_last(1)
+        if kept:
+            _store_state(ctx, result.state, count_max=1)
         turn = Turn(ctx.id, message, "answered", result.output, items=list(result.items))
         if has_revisions and isinstance(result, RevisingResult):
-            history.add_turn(turn.items)
-            turn = _with_revision(ctx, turn, history.revision_to(result))
+            turn = revised(turn, result)
         _record(ctx, turn)
-    except Cancelled as error:
-        _record_unanswered(ctx, agent, Turn(ctx.id, message, "stopped", error=error.message), calls)
-        raise
     except TerminalError as error:
-        _record_unanswered(ctx, agent, Turn(ctx.id, message, "failed", error=error.message), calls)
+        turn = Turn(ctx.id, message, "stopped" if isinstance(error, Cancelled) else "failed", error=error.message)
+        turn = _with_calls(agent, turn, calls)
+        if progress and hasattr(agent, "unanswered_items"):  # A runner around an adapter may have formats of its own.
+            left = progress[-1]
+            turn = revised(turn, replace(left, items=turn.items, history=[*left.history, *turn.items]))
+            try:
+                _store_state(ctx, left.state, STATES_MAX)
+            except TerminalError as refusal:
+                ctx.log.warning("later turns get the state from before this turn: %s", refusal.message)
+        _record(ctx, turn)
         raise
     return result.output
 
 
-def _with_revision(ctx: ObjectContext, turn: Turn, revision: Revision | None) -> Turn:
+def _store_state(ctx: ObjectContext, state: bytes | None, count_max: int) -> None:
+    if state is not None:
+        ctx.state_list(_STATE, bytes).append(state, may_differ=True)
+        ctx.state_list(_STATE, bytes).keep_last(count_max)
+
+
+def _with_revision(ctx: ObjectContext, turn: Turn, revision: Revision | None, follows: str) -> Turn:
     if revision is None:
         return turn
-    revising = _RevisingTurn(**msgspec.structs.asdict(turn), revision=revision)
+    revising = _RevisingTurn(**msgspec.structs.asdict(turn), revision=revision, follows=follows)
     if len(_TURN.serialize(revising)) <= PAGE_BYTES_MAX:
         return revising
     ctx.log.warning("the agent's changes to the history are too large to store, so later turns get it unchanged")
@@ -275,12 +298,12 @@ def _record(ctx: ObjectContext, turn: Turn) -> None:
     ctx.clear(_APPROVALS)
 
 
-def _record_unanswered(ctx: ObjectContext, agent: TurnRunner, turn: Turn, calls: list[NotedCall] | None) -> None:
-    """Record a turn with its tool calls. Only the built-in adapters note those, and have ``unanswered_items``."""
+def _with_calls(agent: TurnRunner, turn: Turn, calls: list[NotedCall] | None) -> Turn:
+    """Add the tool calls of an unanswered turn. Only built-in adapters note those, and have ``unanswered_items``."""
     to_items = getattr(agent, "unanswered_items", None)
     if to_items is not None and (described := describe_turn(turn.id, turn.message, turn.status, calls)):
         turn = msgspec.structs.replace(turn, items=to_items(described))
-    _record(ctx, turn)
+    return turn
 
 
 async def _record_interrupted(ctx: ObjectContext, agent: TurnRunner) -> None:
@@ -295,7 +318,7 @@ async def _record_interrupted(ctx: ObjectContext, agent: TurnRunner) -> None:
     except TerminalError as error:
         failure = error
     status: Literal["failed", "stopped"] = "stopped" if failure.code == STOPPED_CODE else "failed"
-    _record_unanswered(ctx, agent, Turn(turn.id, turn.message, status, error=failure.message), calls=None)
+    _record(ctx, _with_calls(agent, Turn(turn.id, turn.message, status, error=failure.message), calls=None))
 
 
 async def _clear(ctx: ObjectContext) -> None:

@@ -8,6 +8,7 @@ result or the approval of another.
 
 from __future__ import annotations
 
+import asyncio
 import json
 import secrets
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
@@ -28,7 +29,7 @@ from holdfast import (
     settle_weight,
 )
 from holdfast._values.classes.handles import OWN_PACKAGES, retried_in_place
-from holdfast.adapters import began_on_earlier_sdk, current_step, handler_module, skip_frames
+from holdfast.adapters import began_on_earlier_sdk, current_step, handler_module, interrupt_step, skip_frames
 from holdfast.agents._approvals import ASKING_AGENT, request_approval
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
 from holdfast.agents._failures import ENDING_RULES
@@ -39,7 +40,7 @@ from holdfast.agents._model_errors import UnknownFailures, classify_provider_err
 from holdfast.agents._nesting import ENCLOSING_STEP, EnclosingStep, HandlerNeeded, needs_handler
 from holdfast.agents._options import AgentOptions, is_handler_code, tool_options
 from holdfast.agents._turn import ApprovalRequest, Approver, Decision
-from holdfast.context import StepOptions
+from holdfast.context import Future, StepOptions
 from holdfast.serde import BytesSerde
 from holdfast_proto.journal_commands import WAIT_STEP_PREFIX
 
@@ -236,11 +237,11 @@ class AgentSteps:
         options = cast("StepOptions", own | tool_options(self.options, tool))
         if not options.get("at_most_once"):
             options |= StepOptions(retry_if=_always if raises else None, retry_after=True)
-            return await self.ctx.step(**options)(_as_bytes(run))
+            return await _until_cancelled(self.ctx.step(**options)(_as_bytes(run)))
         if identity in self._spent and not began_on_earlier_sdk():
             raise repetition_refused(name)
         try:
-            return await self.ctx.step(**options)(_as_bytes(run))
+            return await _until_cancelled(self.ctx.step(**options)(_as_bytes(run)))
         except TerminalError:
             self._spent.add(identity)
             raise
@@ -296,6 +297,15 @@ class AgentSteps:
             return await (request_approval(self.ctx, request) if self._approver is None else self._approver(request))
         finally:
             ASKING_AGENT.reset(token)
+
+
+async def _until_cancelled(step: Future[bytes]) -> bytes:
+    """Pass the framework's cancellation on to the tool, which would otherwise have an effect that no history has."""
+    try:
+        return await step
+    except asyncio.CancelledError:
+        interrupt_step(step)
+        raise
 
 
 def repetition_refused(tool: str) -> TerminalError:

@@ -17,6 +17,8 @@ from dataclasses import dataclass
 from hashlib import sha256
 from typing import Any, cast
 
+from holdfast.agents._revisions import RevisingResult
+
 CALLS_MAX = 100
 """Most calls that later turns see. A turn that has looped until its context was full must not make them fail too."""
 CHARACTERS_MAX = 20_000
@@ -66,6 +68,7 @@ class UnansweredTurn:
 
 
 _CALLS: ContextVar[list[NotedCall]] = ContextVar("holdfast_noted_calls")
+_PROGRESS: ContextVar[list[RevisingResult]] = ContextVar("holdfast_noted_progress")
 
 
 @contextmanager
@@ -76,6 +79,25 @@ def noting_calls(calls: list[NotedCall]) -> Generator[None]:
         yield
     finally:
         _CALLS.reset(token)
+
+
+@contextmanager
+def noting_progress(progress: list[RevisingResult]) -> Generator[None]:
+    """Append what the block passes to `note_progress` to ``progress``."""
+    token = _PROGRESS.set(progress)
+    try:
+        yield
+    finally:
+        _PROGRESS.reset(token)
+
+
+def note_progress(progress: RevisingResult) -> None:
+    """Note the state that a stopped or failed turn leaves, and what it has made of the earlier turns' items."""
+    _PROGRESS.get([]).append(progress)
+
+
+def has_started_tools() -> bool:
+    return any(not call.awaits_approval for call in _CALLS.get(()))
 
 
 def note_call(tool: str, call_id: str, arguments: Any) -> NotedCall:
@@ -135,5 +157,8 @@ def _cut(value: Any, characters_max: int) -> str:
 
 def _text(value: Any) -> str:
     """Return a value as text that UTF-8 can encode."""
-    text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, default=str, skipkeys=True)
+    try:
+        text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, default=str, skipkeys=True)
+    except Exception:  # noqa: BLE001 - a result's ``__str__`` may raise anything, and the call must still be kept
+        text = NO_RESULT
     return text.encode(errors="replace").decode()

@@ -1,11 +1,14 @@
 """What the chats of Pydantic AI and of the OpenAI Agents SDK share."""
 
-from dataclasses import dataclass, field
+import asyncio
+from dataclasses import dataclass, field, replace
 from datetime import date
 from itertools import groupby
 
+import pytest
 from pydantic import BaseModel, field_validator
 
+from holdfast import TerminalError
 from holdfast.adapters import current_context
 from tests.agents.differential.chats import End, calling
 from tests.agents.differential.differences import Difference
@@ -47,6 +50,40 @@ def shop_tools(stage):
         return stage.effect(f"ship {order}")
 
     return refund, ship
+
+
+class Race:
+    """Two parallel tools. One fails while the other waits, which it does until the program has caught that failure."""
+
+    SCRIPT = calling([("decline", {}), ("credit", {})])
+
+    def __init__(self, stage):
+        self._stage = stage
+        self._has_begun, self._is_caught, self._has_ended = asyncio.Event(), asyncio.Event(), asyncio.Event()
+
+    async def decline(self) -> str:
+        await self._has_begun.wait()
+        raise TerminalError("declined")
+
+    async def credit(self) -> str:
+        self._has_begun.set()
+        try:
+            await self._is_caught.wait()
+            return self._stage.effect("credit")
+        finally:
+            self._has_ended.set()
+
+    def catching(self, program):
+        async def go_on():
+            self._is_caught.set()
+            await self._has_ended.wait()
+
+        async def say(prompt):
+            with pytest.raises(Exception, match="declined"):
+                await program.say(prompt)
+            await (go_on() if (ctx := current_context()) is None else ctx.run(go_on))
+
+        return replace(program, say=say)
 
 
 async def once(function, *arguments):

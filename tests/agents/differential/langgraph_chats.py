@@ -12,6 +12,7 @@ from langchain.agents.middleware import (
     AgentMiddleware,
     HumanInTheLoopMiddleware,
     SummarizationMiddleware,
+    ToolCallLimitMiddleware,
     before_model,
     wrap_model_call,
     wrap_tool_call,
@@ -34,6 +35,7 @@ from pydantic import BaseModel
 from holdfast.agents import Conversation
 from tests.agents.differential.chats import End, Program, calling, chat
 from tests.agents.differential.differences import STREAMING, Difference
+from tests.agents.differential.guides import CLOSED_TURNS, Race
 from tests.agents.providers.formats import Message
 
 THREAD = {"configurable": {"thread_id": "one"}}
@@ -186,6 +188,13 @@ async def trimming(stage):
 @chat(calling([REFUND]), ends=(End.SUCCESS,) * 4)
 async def trimming_in_a_conversation(stage):
     yield in_conversation(stage, clerk(stage, middleware=[forget]))
+
+
+@chat(calling([REFUND]), differences=(STREAMING, CLOSED_TURNS))
+async def call_limit_in_a_conversation(stage):
+    """The last turn is over the limit only if both the failed and the stopped turn count."""
+    limit = ToolCallLimitMiddleware(tool_name="refund", thread_limit=3)
+    yield in_conversation(stage, clerk(stage, middleware=[limit]))
 
 
 def summarising(request):
@@ -382,3 +391,10 @@ async def handoffs(stage):
     builder = StateGraph(MessagesState).add_node("triage", create_agent(stage.model(), [transfer]))
     builder.add_node("billing", clerk(stage, checkpointer=None)).add_edge(START, "triage")
     yield on_thread(stage, builder.compile(checkpointer=InMemorySaver()))
+
+
+@chat(Race.SCRIPT, ends=(End.SUCCESS,))
+async def caught_failure_beside_a_running_tool(stage):
+    race = Race(stage)
+    tools = [tool(each, description="Pay.") for each in (race.decline, race.credit)]
+    yield race.catching(on_thread(stage, create_agent(stage.model(), tools, checkpointer=InMemorySaver())))

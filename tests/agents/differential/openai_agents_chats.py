@@ -25,6 +25,7 @@ from tests.agents.differential.guides import (
     SHIP,
     WHOLE_ANSWERS,
     Customer,
+    Race,
     Receipt,
     delegating,
     once,
@@ -364,3 +365,11 @@ async def conversation(stage):
     agent = support(stage, instructions="Be brief.")
     with session_of(stage) as session:
         yield Program(Conversation("chat", stage.durable(agent)) if stage.is_durable else say, history)
+
+
+@chat(Race.SCRIPT, ends=(End.SUCCESS,))
+async def caught_failure_beside_a_running_tool(stage):
+    race = Race(stage)
+    tools = [function_tool(each, failure_error_function=None) for each in (race.decline, race.credit)]
+    with in_session(stage, support(stage, *tools)) as program:
+        yield race.catching(program)

@@ -37,6 +37,7 @@ from tests.agents.differential.guides import (
     SHIP,
     WHOLE_ANSWERS,
     Customer,
+    Race,
     Receipt,
     delegating,
     once,
@@ -343,3 +344,9 @@ async def conversation(stage):
         return []
 
     yield Program(Conversation("chat", stage.durable(agent)) if stage.is_durable else remembering(say).say, history)
+
+
+@chat(Race.SCRIPT, ends=(End.SUCCESS,))
+async def caught_failure_beside_a_running_tool(stage):
+    race = Race(stage)
+    yield race.catching(running(stage, Agent(stage.model(), tools=[race.decline, race.credit])))

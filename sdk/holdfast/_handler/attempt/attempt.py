@@ -663,8 +663,9 @@ class Attempt:
                 return
             if journal.readings is not None:
                 store_readings_first(journal, issuer.new_steps)
-            if journal.cancels and self._steps is not None and runner.outcome is None:  # An epilogue lets steps end.
-                self._steps.interrupt(journal.cancelled_from, issuer.new_steps)
+            # An epilogue, which runs once there is an outcome, lets steps end.
+            if (journal.cancels or issuer.interrupted) and self._steps is not None and runner.outcome is None:
+                self._steps.interrupt(journal.cancelled_from, issuer.interrupted, issuer.new_steps)
             steps: list[Step] = []
             failed = self._steps if self._steps is not None and self._steps.may_need_replay else None
             if issuer.new_steps and not (failed is not None and failed.is_replay_due):

@@ -315,14 +315,15 @@ class AttemptSteps:
                 self._owner.retract_items(step)
             self._start(step)
 
-    def interrupt(self, cancelled_from: int, issued: list[Step]) -> None:
+    def interrupt(self, cancelled_from: int, futures: Sequence[object], issued: list[Step]) -> None:
         """Interrupt the coroutines whose waiters a cancellation has ended, and let the ``issued`` steps wait for them.
 
-        Steps from ``cancelled_from`` on are the handler's cleanup."""
+        Steps from ``cancelled_from`` on are the handler's cleanup. An adapter has cancelled the ``futures``."""
+        given_up = set(map(id, () if self._owner.works_for_saga else futures))
         unwanted = [
             step
             for step in self.executing
-            if step.completion_id < cancelled_from
+            if (step.completion_id < cancelled_from or id(step.future) in given_up)
             and step.phase is RUNNING
             and step.is_settled
             and not step.thread_runs

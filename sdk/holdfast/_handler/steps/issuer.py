@@ -95,6 +95,8 @@ class StepIssuer(msgspec.Struct, eq=False):
     wrappers: list[StepWrapper] = []
     saga_waits: Sequence[tuple[Future[Any], Sequence[int]]] = ()
     """The futures of `note_saga_wait`, with the steps that they wait for."""
+    interrupted: tuple[Future[Any], ...] = ()
+    """The futures that were passed to `holdfast.adapters.interrupt_step`."""
     _counts: dict[tuple[int | bytes, str], int] = {}  # The latest `StepOrigin.number`, by item or task, and name.
 
     def wrap(self, wrapper: StepWrapper) -> None:

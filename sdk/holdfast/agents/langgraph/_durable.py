@@ -13,17 +13,32 @@ from contextlib import AsyncExitStack, aclosing, contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Unpack, cast
 
-from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage, messages_from_dict
+from langchain_core.messages import (
+    AIMessage,
+    BaseMessage,
+    HumanMessage,
+    ToolMessage,
+    convert_to_messages,
+    messages_from_dict,
+)
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import ensure_config, merge_configs
 from langgraph.channels import LastValue
 from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.pregel import Pregel
 from langgraph.types import Command, GraphOutput
-from pydantic_core import to_jsonable_python
 
 import holdfast.agents.langgraph._internals as private
-from holdfast import Context, DefinitionError, InvalidValue, NotDurable, RetryableError, TerminalError, UsageError
+from holdfast import (
+    Cancelled,
+    Context,
+    DefinitionError,
+    InvalidValue,
+    NotDurable,
+    RetryableError,
+    TerminalError,
+    UsageError,
+)
 from holdfast.adapters import (
     before_handler_ends,
     began_on_earlier_sdk,
@@ -34,13 +49,14 @@ from holdfast.adapters import (
 )
 from holdfast.agents._errors import terminal_errors
 from holdfast.agents._files import PDF, File, Message, base64_of
+from holdfast.agents._json_values import json_answer, json_value
 from holdfast.agents._nesting import check_nesting
 from holdfast.agents._options import check_tool_names
 from holdfast.agents._revisions import HISTORY_RULES, RevisingResult
 from holdfast.agents._steps import AgentSteps
 from holdfast.agents._turn import Approver, TurnResult, TurnRunner
 from holdfast.agents._turn_arguments import TurnsWithArguments
-from holdfast.agents._unanswered import UnansweredTurn
+from holdfast.agents._unanswered import UnansweredTurn, has_started_tools, note_progress
 from holdfast.agents._validation import VALIDATION
 from holdfast.agents.langgraph._checkpoints import NestedCheckpoints
 from holdfast.agents.langgraph._execution import breakpoints_refused
@@ -201,13 +217,20 @@ class DurableGraph:
         kept = None if state is None else TurnState(self.graph, state)
         if kept is not None:
             call.config, call.kwargs = kept.configure(call.config, call.kwargs)
-        final = await self._invoke(call)
-        known = {each.id for each in given}
-        added: list[BaseMessage] = [each for each in final["messages"] if each.id not in known]
-        output = final.get("structured_response")
-        if output is None:
-            output = str(added[-1].text) if added else ""
-        output, state = to_jsonable_python(output), None if kept is None else kept.dump(final)
+        final: dict[str, Any] = {}
+        try:
+            await self._follow_state(call, final)
+            known = {each.id for each in given}
+            added: list[BaseMessage] = [each for each in final["messages"] if each.id not in known]
+            output = final.get("structured_response")
+            if output is None:
+                output = str(added[-1].text) if added else ""
+            output = json_answer(output)
+        except TerminalError as error:
+            if final and not began_on_earlier_sdk(HISTORY_RULES):
+                _keep_progress(ctx, error, final, kept, history=history, question=question)
+            raise
+        state = None if kept is None else kept.dump(final)
         ids = [each.id for each in final["messages"]]
         # Without a reducer, a node that returns only its answer does not mean to remove the history.
         is_only_answer = question.id not in ids and isinstance(self.graph.channels["messages"], LastValue)
@@ -216,7 +239,17 @@ class DurableGraph:
         earlier = set(ids[: ids.index(question.id)] if question.id in ids else ())  # A summary is among those.
         items = [_history_item(each) for each in (question, *added) if each.id not in earlier]
         left = list(map(_history_item, final["messages"]))
-        return RevisingResult(output, items, state, history=left, identity=lambda item: item["data"].get("id"))
+        return RevisingResult(output, items, state, history=left, identity=_id_of)
+
+    async def _follow_state(self, call: _Call, state: dict[str, Any]) -> None:
+        """Run a graph without a thread. However it ends, ``state`` has the values of its last checkpoint."""
+        form = {"stream_mode": "values", "version": "v1", "subgraphs": False}
+        arguments = {"output_keys": self._twin.output_channels} | call.kwargs | form
+        with node_tasks(self._twin, call.config) as config, _in_handler():
+            async for values in self._twin.astream(call.input, config, **arguments):
+                state.clear()
+                state.update(values)
+        call.run.failures.check()
 
     def _check_nesting(self) -> None:
         """In a step of another graph, the finished nodes of this one are that step's progress."""
@@ -335,6 +368,36 @@ def _in_handler() -> Generator[None]:
                 raise
 
 
+def _keep_progress(
+    ctx: Context,
+    error: TerminalError,
+    values: dict[str, Any],
+    kept: TurnState | None,
+    history: Sequence[Any],
+    question: HumanMessage,
+) -> None:
+    """Give the conversation what the finished nodes of a stopped or failed turn have written."""
+    is_from_outside = isinstance(error, Cancelled) or "error" in error.metadata  # See `as_terminal`.
+    if not (is_from_outside or has_started_tools()):  # The node might reject this state in each later turn too.
+        if kept is not None:
+            ctx.log.warning("a node has failed before any tool ran, so later turns get the state from before this turn")
+        return
+    messages = values.get("messages", [])
+    ids = [getattr(each, "id", None) for each in messages]
+    if question.id in ids:  # Otherwise a summary has taken in this turn, and perhaps the cause of its failure.
+        history = list(map(_history_item, convert_to_messages(messages[: ids.index(question.id)])))
+    state = None
+    try:
+        state = None if kept is None else kept.dump(values)
+    except TerminalError as refusal:
+        ctx.log.warning("later turns get the state from before this turn: %s", refusal.message)
+    note_progress(RevisingResult(None, [], state, history=history, identity=_id_of))
+
+
+def _id_of(item: Any) -> Any:
+    return item["data"].get("id")
+
+
 def _content_block(part: str | File) -> dict[str, Any]:
     if isinstance(part, str):
         return {"type": "text", "text": part}
@@ -346,6 +409,9 @@ def _content_block(part: str | File) -> dict[str, Any]:
 
 def _history_item(message: BaseMessage) -> dict[str, Any]:
     """Return a message in the format of LangChain's ``message_to_dict``, without its empty fields."""
-    fields = message.model_dump(exclude_defaults=True) | {"content": message.content}
+    try:
+        fields = message.model_dump(exclude_defaults=True)
+    except (ValueError, TypeError):  # A table or an array can't be compared with a default.
+        fields = dict(message)
     kind = "ai" if isinstance(message, AIMessage) else message.type
-    return {"type": kind, "data": to_jsonable_python(fields, serialize_unknown=True, bytes_mode="base64")}
+    return {"type": kind, "data": json_value(fields | {"content": message.content})}

@@ -17,6 +17,7 @@ from holdfast import TerminalError
 from holdfast.adapters import began_on_earlier_sdk, is_in_step
 from holdfast.agents._data import copy_data
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
+from holdfast.agents._json_values import json_value
 from holdfast.agents._steps import AgentSteps
 from holdfast.agents._turn import ApprovalRequest, Decision
 from holdfast.agents.langgraph._checkpoints import STEP_NAMESPACE
@@ -142,7 +143,10 @@ class Answers:
 
 
 def _json(question: Any) -> Any:
-    return to_jsonable_python(question, fallback=_fields_or_text)
+    try:
+        return to_jsonable_python(question, fallback=_fields_or_text)
+    except (ValueError, TypeError):  # Pydantic takes some values for types that it knows, such as pandas' NaT.
+        return json_value(question)
 
 
 def _fields_or_text(value: Any) -> Any:

@@ -17,12 +17,12 @@ from agents import (
     TResponseInputItem,
 )
 from agents.run_config import RunOptions
-from pydantic_core import to_jsonable_python
 
 import holdfast.agents.openai_agents._internals as private
 from holdfast import Context, DefinitionError, UsageError
 from holdfast.adapters import current_context, skip_frames
 from holdfast.agents._files import PDF, File, Message, base64_of
+from holdfast.agents._json_values import json_answer, json_value
 from holdfast.agents._nesting import check_nesting
 from holdfast.agents._options import AgentOptions, check_options, check_tool_names
 from holdfast.agents._steps import AgentSteps
@@ -120,7 +120,7 @@ class DurableAgent(Generic[TContext]):
         question = {"role": "user", "content": content}
         result = await self._runner(ctx, approve).run(self.agent, [*history, question], **_checked(arguments))
         added = [item.to_input_item() for item in result.new_items if item.type != "tool_approval_item"]
-        return TurnResult(to_jsonable_python(result.final_output), to_jsonable_python([question, *added]))
+        return TurnResult(json_answer(result.final_output), json_value([question, *added]))
 
     def _runner(self, ctx: Context, approve: Approver | None) -> DurableRunner:
         return DurableRunner(AgentRun(AgentSteps(ctx, self._options, approve), self._provider))

@@ -43,6 +43,7 @@ from holdfast.agents._turn import Approver, TurnResult, TurnRunner
 from holdfast.agents._turn_arguments import TurnsWithArguments
 from holdfast.agents._unanswered import UnansweredTurn, lacks_results, note_result
 from holdfast.agents.pydantic_ai._capability import Durability
+from holdfast.agents.pydantic_ai._failures import unsendable_result
 from holdfast.agents.pydantic_ai._history import turn_result
 from holdfast.agents.pydantic_ai._internals import guard_error_hooks, guard_models
 from holdfast.agents.pydantic_ai._mcp import patch_toolsets
@@ -155,10 +156,12 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
             try:
                 async with agent.iter(*args, **kwargs) as started:
                     yield started
-            except Exception:
+            except Exception as error:
                 if started is not None:
                     stabilize(started.new_messages(), ctx)
                     _note_results(started)
+                    if (failure := unsendable_result(error, started.all_messages())) is not None:
+                        raise failure from error
                 raise
             _note_results(started)
             stabilize(started.new_messages() if started.result is None else started.result.new_messages(), ctx)

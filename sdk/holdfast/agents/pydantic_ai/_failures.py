@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from pydantic_ai import exceptions
@@ -14,9 +15,12 @@ from pydantic_ai.exceptions import (
     RunCancelled,
     UserError,
 )
+from pydantic_ai.messages import ModelMessage, ToolReturnPart
+from pydantic_core import PydanticSerializationError
 
 from holdfast import TerminalError
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE, as_terminal, status_of
+from holdfast.agents._json_values import has_json
 from holdfast.agents._model_errors import classify_provider_error
 
 _PUBLIC: list[Any] = [getattr(exceptions, name) for name in exceptions.__all__]
@@ -53,3 +57,18 @@ def prepared_failure(error: Exception, *, is_model: bool) -> Exception:
     if isinstance(error, ModelAPIError | exceptions.FallbackExceptionGroup):
         return classify_provider_error(error)
     return error
+
+
+def unsendable_result(error: Exception, messages: Sequence[ModelMessage]) -> TerminalError | None:
+    """Return the run's failure if the error comes from a tool's result that has no JSON. A retry would find it again.
+
+    The tool's step can't refuse such a result, because a hook may yet convert it."""
+    for message in reversed(messages) if isinstance(error, PydanticSerializationError) else ():
+        for part in message.parts:
+            if isinstance(part, ToolReturnPart) and not has_json(part.content):
+                return TerminalError(
+                    f"the result of {part.tool_name} can't be sent to the model: {error}. Convert it to JSON values, "
+                    "or put it into the metadata of a ToolReturn",
+                    error=type(error).__name__,
+                )
+    return None

@@ -1,26 +1,45 @@
-"""Tells a conversation what history processors and compaction have changed in a run's messages."""
+"""Writes a run's messages for a conversation, with what history processors and compaction have changed in them."""
 
 from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
+from copy import copy
 from typing import Any
 
-from pydantic_core import from_json, to_json, to_jsonable_python
+from pydantic_ai.messages import ModelMessage, ModelMessagesTypeAdapter
+from pydantic_core import PydanticSerializationError, from_json, to_json
 
+from holdfast.agents._json_values import json_answer, writable
 from holdfast.agents._revisions import RevisingResult
 
 
 def turn_result(given: Sequence[Any], result: Any) -> RevisingResult:
     """Describe a run that began with the items ``given``. What Pydantic AI does anew in each run is not a change."""
-    items = from_json(result.new_messages_json())
+    items = from_json(messages_json(result.new_messages()))
     known = {_content(each) for each in (*given, *items) if _is_merged(each)}
     history: list[Any] = []
-    for each in from_json(result.all_messages_json()):
+    for each in from_json(messages_json(result.all_messages())):
         history += _separated(each) if _is_merged(each) and _content(each) not in known else [each]
     if given and history and _has_gained_system_prompt(given[0], history[0]):
         history[0] = given[0]
-    output = to_jsonable_python(result.output)
+    output = json_answer(result.output)
     return RevisingResult(output, items, history=history, identity=_identity, content=_content)
+
+
+def messages_json(messages: list[ModelMessage]) -> bytes:
+    """A value that has no JSON, such as a table in a result's metadata, is written as its text."""
+    try:
+        return ModelMessagesTypeAdapter.dump_json(messages, warnings=False)
+    except PydanticSerializationError:
+        return ModelMessagesTypeAdapter.dump_json(list(map(_writable_copy, messages)))
+
+
+def _writable_copy(message_or_part: Any) -> Any:
+    twin = copy(message_or_part)
+    fields: dict[str, Any] = twin.__dict__
+    for name, value in fields.items():
+        fields[name] = list(map(_writable_copy, value)) if name == "parts" else writable(value)
+    return twin
 
 
 def _is_merged(message: Any) -> bool:

@@ -36,7 +36,7 @@ from pydantic_ai.durable_exec import (
     record_durable_unit,
 )
 from pydantic_ai.exceptions import ModelTimeoutError
-from pydantic_ai.messages import ModelMessage, ModelMessagesTypeAdapter, ModelResponse
+from pydantic_ai.messages import ModelMessage, ModelResponse
 from pydantic_ai.models import Model
 from pydantic_ai.toolsets import AbstractToolset
 
@@ -50,7 +50,8 @@ from holdfast.agents._validation import schema_of, validate_once
 from holdfast.agents._values import AGENT_RULES, CLASSES_MAX, declaring, decode, encode, warn_once
 from holdfast.agents.pydantic_ai._answers import Request, as_whole, complete_answer, response_of, whole_answer
 from holdfast.agents.pydantic_ai._error_hooks import ToolCall, with_error_hooks
-from holdfast.agents.pydantic_ai._failures import MODEL_ERRORS, TOOL_ERRORS, prepared_failure
+from holdfast.agents.pydantic_ai._failures import MODEL_ERRORS, TOOL_ERRORS, prepared_failure, unsendable_result
+from holdfast.agents.pydantic_ai._history import messages_json
 from holdfast.agents.pydantic_ai._internals import split_tool_result, with_tool_value
 from holdfast.agents.pydantic_ai._mcp import RunToolsets
 from holdfast.agents.pydantic_ai._validation import Validator
@@ -173,7 +174,8 @@ class _BoundOperation(BoundDurableOperation[Any, Any, Any]):
                 with durable_unit_scope():
                     return await self._execute(params, loan)
             except Exception as error:
-                failure = prepared_failure(error, is_model=self._operation.config_role == "model")
+                unsendable = unsendable_result(error, getattr(params, "messages", ()))
+                failure = unsendable or prepared_failure(error, is_model=self._operation.config_role == "model")
                 if failure is error:
                     raise
                 raise failure from error
@@ -322,9 +324,9 @@ def _characters(messages: list[ModelMessage]) -> int:
     for position in reversed(range(len(messages))):
         message = messages[position]
         if isinstance(message, ModelResponse) and message.usage.total_tokens:
-            later = ModelMessagesTypeAdapter.dump_json(messages[position + 1 :])
+            later = messages_json(messages[position + 1 :])
             return message.usage.total_tokens * CHARACTERS_PER_TOKEN + len(later)
-    return len(ModelMessagesTypeAdapter.dump_json(messages))
+    return len(messages_json(messages))
 
 
 def _run_context(params: Any) -> RunContext[Any]:

@@ -10,6 +10,8 @@ from typing import Any, TypeAlias
 
 import msgspec
 
+from holdfast.agents._json_values import json_value
+
 ARGUMENTS_BYTES_MAX = 512 * 1024
 """Largest arguments that an item shows. An item above 1 MiB would fail the invocation."""
 
@@ -63,5 +65,8 @@ AgentItem: TypeAlias = Text | ToolStarted | ToolEnded | ApprovalPending | Approv
 
 def shown_arguments(arguments: Any) -> Any:
     """Return a JSON value for an item, or a note on its size if it is too large."""
-    size = len(msgspec.json.encode(arguments))
+    try:
+        size = len(msgspec.json.encode(arguments))
+    except TypeError:  # A graph's node may make up a tool call with any values.
+        size = len(msgspec.json.encode(arguments := json_value(arguments)))
     return arguments if size <= ARGUMENTS_BYTES_MAX else f"({size:,} bytes, too large to show)"

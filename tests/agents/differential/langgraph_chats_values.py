@@ -1,6 +1,7 @@
 """LangChain's tools return artifacts."""
 
 from langchain.agents import create_agent
+from langchain.agents.middleware import after_model, before_model
 from langchain.tools import tool
 
 from tests.agents.differential.chats import Program, chat
@@ -13,7 +14,18 @@ async def artifacts(stage):
     def sales(day: str):
         return "two rows", query(stage, day)
 
-    agent, artifacts = stage.durable(create_agent(stage.model(), [sales])), {}
+    @after_model
+    def use_the_prompt(state, runtime):
+        answer = state["messages"][-1]
+        calls = [call | {"args": {"day": state["messages"][0].text}} for call in answer.tool_calls]
+        return {"messages": [answer.model_copy(update={"tool_calls": calls})]}
+
+    @before_model
+    def shorten(state, runtime):
+        if (result := state["messages"][-1]).type == "tool":
+            result.artifact = result.artifact | {"table": result.artifact["table"].head(1)}
+
+    agent, artifacts = stage.durable(create_agent(stage.model(), [sales], middleware=[use_the_prompt, shorten])), {}
 
     async def say(prompt):
         messages = (await agent.ainvoke({"messages": [("user", prompt)]}))["messages"]

@@ -115,19 +115,26 @@ class MessageEdits:
     def edited(self) -> list[BaseMessage]:
         if self._are_unchanged():
             return []
-        return [now for now, before in zip(self._messages, self._before, strict=True) if vars(now) != before]
+        return [now for now, before in zip(self._messages, self._before, strict=True) if _differ(vars(now), before)]
 
     def undo(self) -> None:
         """Restore the messages, so that only a recorded result changes them."""
         if self._are_unchanged():
             return
         for message, before in zip(self._messages, self._before, strict=True):
-            if vars(message) != before:
+            if _differ(vars(message), before):
                 vars(message).update(before)
 
     def _are_unchanged(self) -> bool:
         """Compare all messages in one loop that runs in C, because each step does so for the whole history."""
-        return list(map(vars, self._messages)) == self._before
+        return not _differ(list(map(vars, self._messages)), self._before)
+
+
+def _differ(now: object, before: object) -> bool:
+    try:
+        return now != before
+    except (ValueError, TypeError):  # A table has been replaced, and its comparison has no truth value.
+        return True
 
 
 def apply_edits(state: Any, edited: list[BaseMessage]) -> None:

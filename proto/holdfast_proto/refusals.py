@@ -26,5 +26,6 @@ class Reason(StrEnum):
     TAKES_NO_BODY = "takes-no-body"
     INVALID_INPUT = "invalid-input"  # The call would supersede another, and then fail for its input.
     NOTHING_CHANGED = "nothing-changed"  # An operation that is unavailable has certainly had no effect.
+    STOPPING = "stopping"  # The node stops, and another one can serve the request.
     UNKNOWN_METHOD = "unknown-method"  # The node that was asked runs an earlier release.
     UNKNOWN_COLUMNS = "unknown-columns"  # Likewise.

@@ -42,7 +42,7 @@ from holdfast_proto.events import Receipt
 from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.namespaces import DEFAULT, qualify
 from holdfast_proto.readings import accepted_shape
-from holdfast_proto.refusals import CAN_MOVE_METADATA, HOLD_METADATA, OFFSET_METADATA, REASON_METADATA
+from holdfast_proto.refusals import CAN_MOVE_METADATA, HOLD_METADATA, OFFSET_METADATA, REASON_METADATA, Reason
 from holdfast_proto.workflow_messages import START_HEADER
 
 logger = logging.getLogger(__name__)
@@ -553,7 +553,7 @@ async def _answer(
 
 
 def _stopping() -> IngressError:
-    return IngressError(503, "the node is stopping", retry_after_seconds=RETRY_SECONDS)
+    return IngressError(503, "the node is stopping", retry_after_seconds=RETRY_SECONDS, reason=Reason.STOPPING)
 
 
 def _suggested_key(ingress: Ingress, error: IngressError) -> bytes:

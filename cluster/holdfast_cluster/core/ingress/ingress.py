@@ -103,6 +103,7 @@ from holdfast_proto.identifiers import MalformedIdentifier, decode_awakeable_id,
 from holdfast_proto.namespaces import qualify
 from holdfast_proto.quantity import DURATION_MS_MAX
 from holdfast_proto.readings import shape_field
+from holdfast_proto.refusals import Reason
 from holdfast_proto.workflow_messages import START_HEADER
 
 LOCAL_REQUESTS_MAX = 512
@@ -221,7 +222,7 @@ class Ingress:
     def not_ready(self) -> IngressError:
         """Return the 503 error that explains why this node can't serve requests."""
         if self.requests.closing:
-            return IngressError(503, "the node is stopping", retry_after_seconds=RETRY_SECONDS)
+            return IngressError(503, "the node is stopping", retry_after_seconds=RETRY_SECONDS, reason=Reason.STOPPING)
         if reason := self._why_waiting():
             return IngressError(503, reason, retry_after_seconds=RETRY_SECONDS)
         return IngressError(

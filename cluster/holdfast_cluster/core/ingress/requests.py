@@ -32,7 +32,7 @@ from holdfast_log.types import LogError, LogFull, NotLeader
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome
 from holdfast_partition_processor.model.command import Failure
-from holdfast_proto.refusals import NOTHING_STARTED
+from holdfast_proto.refusals import NOTHING_STARTED, Reason
 
 SWEEP_SECONDS = 1.0
 """Interval at which the deadlines of all requests are checked."""
@@ -117,7 +117,7 @@ class OutstandingRequests:
         for request in list(self.waiting):
             request.refuse(IngressError(
                 503, "the node is stopping; the invocation continues", retry_after_seconds=RETRY_SECONDS,
-                invocation_id=request.id,
+                invocation_id=request.id, reason=Reason.STOPPING,
             ))  # fmt: skip
 
     def _sweep(self) -> None:

@@ -116,6 +116,7 @@ async def test_a_run_keeps_the_turn_that_was_saved_during_its_approval(saver, st
     both = turn("b", MAY_HAVE_RUN) + turn("a?", NOT_APPROVED) if ends_early else turn("b") + turn("a?")
     assert desk.texts() == turn("first") + both + turn("c")
     assert desk.graph.get_state(other.config).values == other.values
+    assert "neither has seen" in caplog.text
     assert ("both changed last in" in caplog.text, "same moment" in caplog.text) == (state is Counted, False)
 
 

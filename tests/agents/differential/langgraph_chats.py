@@ -69,6 +69,7 @@ def remove_second_request(turn):
 SECOND_REQUEST = Difference("A refused first request is sent twice", remove_second_request)
 CLOSED_CALLS = Difference("Open tool calls get a result", remove_closing_results)
 ONE_CHECKPOINT = Difference("A run adds one checkpoint", lambda turn: turn.history.pop("checkpoints"))
+UNSAVED_WAIT = Difference("A waiting run is not in its thread", lambda turn: turn.history.pop("while waiting"))
 RAW_METADATA = Difference("Answers have the metadata of a stream", remove_raw_metadata)
 
 
@@ -230,7 +231,7 @@ async def store(stage):
     yield replace(on_thread(stage, graph), history=history)
 
 
-@chat(calling([("pay", {"cents": 300})], [("pay", {"cents": 301})]))
+@chat(calling([("pay", {"cents": 300})], [("pay", {"cents": 301})]), differences=(STREAMING, UNSAVED_WAIT))
 async def interrupts(stage):
     @tool
     def pay(cents: int) -> str:
@@ -239,15 +240,24 @@ async def interrupts(stage):
 
     middleware = [HumanInTheLoopMiddleware({"pay": True})]
     graph = create_agent(stage.model(), [pay], middleware=middleware, checkpointer=InMemorySaver())
-    agent = stage.durable(graph)
+    waiting = []
+
+    async def look(_=None):
+        waiting.append((await state_of(graph))["next"])
+
+    async def history():
+        return await state_of(graph) | {"while waiting": waiting}
+
+    agent = stage.durable(graph, on_approval=look)
 
     async def say(prompt):
         state = await agent.ainvoke(question(prompt), THREAD)
         for decision in () if stage.is_durable else ({"type": "approve"}, {"type": "reject", "message": "too much"}):
+            await look()
             state = await agent.ainvoke(Command(resume={"decisions": [decision]}), THREAD)
         return plain(state)
 
-    yield Program(say, lambda: state_of(graph))
+    yield Program(say, history)
 
 
 @chat(calling([REFUND]), ends=IN_MODEL)

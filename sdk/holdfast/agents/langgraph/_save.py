@@ -116,6 +116,11 @@ class Save:
             state = with_closed_calls(self._graph, ours, pending, unique=self._id)
             self._log.warning("thread %s has changed during this run, so only a reset can continue it", self._thread)
         if has_others:
+            self._log.warning(
+                "another run or update_state has changed thread %s during this run. The changes are merged, but "
+                "neither has seen the other's, so check for a repeated effect; see "
+                "docs/integrations/agents.md#checkpointers-and-threads", self._thread,
+            )  # fmt: skip
             base = unmerged[0] if unmerged else _state(await self._channels(earlier or self._loaded))
             theirs = _state(await self._channels(head))
             theirs = with_closed_calls(self._graph, theirs, pending_writes(head), unique=head_id)

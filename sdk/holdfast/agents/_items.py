@@ -10,8 +10,6 @@ from typing import Any, TypeAlias
 
 import msgspec
 
-from holdfast.agents._json_values import json_value
-
 ARGUMENTS_BYTES_MAX = 512 * 1024
 """Largest arguments that an item shows. An item above 1 MiB would fail the invocation."""
 
@@ -68,5 +66,5 @@ def shown_arguments(arguments: Any) -> Any:
     try:
         size = len(msgspec.json.encode(arguments))
     except TypeError:  # A graph's node may make up a tool call with any values.
-        size = len(msgspec.json.encode(arguments := json_value(arguments)))
+        size = len(msgspec.json.encode(arguments := msgspec.to_builtins(arguments, enc_hook=str)))
     return arguments if size <= ARGUMENTS_BYTES_MAX else f"({size:,} bytes, too large to show)"

@@ -169,8 +169,13 @@ async def parallel_tools(stage):
 
 @chat(calling([("query", "PROMPT")]), api="responses")
 async def custom_tools(stage):
+    """Holdfast retries such a tool, so an outage in the durable run leaves no trace."""
+    outages = [ConnectionError("the database is down")] if stage.is_durable else []
+
     def query(ctx, text):
-        raise ValueError(stage.effect(f"{text} is no query"))
+        if outages:
+            raise outages.pop()
+        return stage.effect(f"query {text}")
 
     with in_session(stage, support(stage, agents.CustomTool("query", "Query.", query))) as program:
         yield program

@@ -33,7 +33,6 @@ from agents.memory.session import _current_history_window, _HistoryWindow
 from agents.models.chatcmpl_stream_handler import ChatCmplStreamHandler
 from agents.models.fake_id import FAKE_RESPONSES_ID
 from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_runner
-from agents.run_internal.tool_execution import format_shell_error
 from agents.tool import invoke_function_tool, maybe_invoke_function_tool_failure_error_function
 from agents.tool_context import ToolContext
 from agents.usage import _usage_delta, serialize_usage
@@ -44,7 +43,6 @@ from holdfast_proto.frameworks import require_attributes, require_call, require_
 __all__ = [
     "FAKE_RESPONSES_ID",
     "AgentRunner",
-    "format_shell_error",
     "get_default_agent_runner",
     "set_default_agent_runner",
 ]

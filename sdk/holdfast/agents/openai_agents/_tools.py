@@ -184,21 +184,13 @@ def _ends_run(error: Exception) -> bool:
 
 
 def _custom_tool(tool: agents.CustomTool, run: AgentRun) -> agents.CustomTool:
-    async def execute(text: str, own: ToolContext[Any]) -> Any:
-        try:
-            return await call_function(tool.on_invoke_tool, own, text)
-        except Exception as error:
-            if _is_raised(tool.name, run, error):
-                raise
-            return private.format_shell_error(error)
-
     async def invoke(context: ToolContext[Any], text: str) -> Any:
         if is_handler_code(run.steps.options, tool.name):
             with run.steps.delegating(call_identity(context.tool_call_id, tool.name, text)):
                 return await call_function(tool.on_invoke_tool, context, text)
         start = partial(run.steps.tool, tool.name, context.tool_call_id, text)
         with run.failures.watching(TerminalError):
-            return await run.call(tool.name, context, partial(execute, text), start)
+            return await run.call(tool.name, context, lambda own: call_function(tool.on_invoke_tool, own, text), start)
 
     twin = copy.copy(tool)
     twin.on_invoke_tool = _noted(tool, invoke)

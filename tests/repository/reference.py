@@ -411,10 +411,10 @@ def _docstring(versions: list[Function]) -> str:
 
 
 def _function(versions: list[Function], name: str, module: ModuleType) -> str:
-    """Return the distinct signatures of a function, followed by its docstring."""
+    """Return the distinct signatures of a function as one paragraph, followed by its docstring."""
     prefix = "async " if isinstance(versions[0], ast.AsyncFunctionDef) else ""
     signatures = " or ".join(f"**`{prefix}{name}{each}`**" for each in _signatures(versions, module))
-    return f"{signatures}\n{_markdown(_docstring(versions), GUIDES.get(name))}".rstrip() + "\n"
+    return f"{signatures}\n\n{_markdown(_docstring(versions), GUIDES.get(name))}".rstrip() + "\n"
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""The product's links into the manual lead somewhere, and the messages that the manual quotes exist."""
+"""Links into and within the manual lead somewhere, and the messages, files and names that it quotes exist."""
 
 from __future__ import annotations
 
@@ -9,13 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.repository.documents import blocks
+from tests.repository.documents import DOCUMENTS, blocks
 from tests.repository.sources import PACKAGES, ROOT, modules, tracked_files
 
 STATIC = PACKAGES["holdfast_cluster"] / "admin/ui/static"
 SUFFIXES = (".py", ".proto", ".js", ".md", ".toml", ".yaml", ".yml", ".json", ".txt", ".tpl", ".service", "Dockerfile")
 MENTION = re.compile(r"(?<![\w-])(?<!\w/)(docs/[\w/-]+\.md|deploy/README\.md)(?:#([\w-]+))?")
 """Matches a page's path from the repository's root, and its anchor."""
+GUIDES_TO_THE_CODE = (ROOT / "docs/ARCHITECTURE.md", ROOT / "CONTRIBUTING.md")
 BLANK = "…"
 """Stands for the part of a message that varies."""
 
@@ -34,6 +35,43 @@ def test_messages_docstrings_alerts_and_deployment_files_name_sections_that_exis
     assert (ROOT / "deploy/prometheus/alerts.yml", "docs/operations/runbook.md", "any-trouble") in links
     broken = [f"{file}: {page}#{anchor}" for file, page, anchor in links if not leads_somewhere(ROOT / page, anchor)]
     assert not broken, "\n".join(sorted(broken))
+
+
+@pytest.mark.slow
+def test_the_anchors_of_links_between_pages_exist() -> None:
+    pattern = re.compile(r"\]\(([^):#\s]*)#([^)\s]+)\)")
+    links = {(page, path or page.name, at) for page in DOCUMENTS for path, at in pattern.findall(page.read_text())}
+    assert (ROOT / "CONTRIBUTING.md", "docs/ARCHITECTURE.md", "folders") in links
+    assert [(page, path, at) for page, path, at in links if not leads_somewhere(page.parent / path, at)] == []
+
+
+def without_link_targets(page: Path) -> str:
+    return re.sub(r"\]\([^)]*\)", "]", page.read_text())
+
+
+@pytest.mark.parametrize("guide", GUIDES_TO_THE_CODE, ids=lambda guide: guide.name)
+def test_the_paths_and_modules_that_a_guide_mentions_exist(guide: Path) -> None:
+    """A mention need not be a link, and may leave out the first folders."""
+    text = without_link_targets(guide)
+    files = re.findall(r"[\w./-]+\.(?:md|py|proto|js|toml|ya?ml)\b", text)
+    folders = re.findall(r"(?<![\w/])(?:tests|docs|deploy|benchmarks|sdk|proto|_handler)/[\w/-]*\w(?![\w/.-])", text)
+    programs = [name.replace(".", "/") for name in re.findall(r"\btests(?:\.\w+)+", text)]
+    assert files
+    assert folders
+    known = "\n".join(f"{path}/ {path.with_suffix('')}/" for path in tracked_files(""))
+    assert [path for path in (*files, *folders, *programs) if f"/{path}/" not in known] == []
+
+
+@pytest.mark.slow
+def test_the_names_that_the_guides_put_in_backticks_exist() -> None:
+    """Only names with an underscore or in camel case are checked, since any plain word occurs somewhere."""
+    files = [*tracked_files(".py"), *tracked_files(".proto"), ROOT / "docs/reference/settings.md"]
+    known = {word for file in files for word in re.findall(r"\w+", f"{file} {file.read_text()}")}
+    quoted = [code for guide in GUIDES_TO_THE_CODE for code in re.findall(r"`([^`\n]+)`", without_link_targets(guide))]
+    words = {word for code in quoted for word in re.findall(r"(?<![\w>])\w+(?![\w*])", code)}
+    names = {word for word in words if re.search(r"_|[a-z][A-Z]", word)}
+    assert "AdminServicer" in names
+    assert names - known == set()
 
 
 def test_the_web_ui_links_to_sections_that_exist() -> None:

@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable
 
 import pytest
+from markdown_it import MarkdownIt
 
 from tests.repository.documents import blocks
 from tests.repository.reference import GUIDES, api_page, cli_page
@@ -31,6 +32,13 @@ def test_the_api_reference_describes_each_type_once() -> None:
     assert {"InvocationHandle", "FoundInvocation", "Step", *options} <= by_name.keys()
     assert "AgentItem = Text | ToolStarted" in by_name["AgentItem"]
     assert "StepLimit = Limit" in by_name["StepLimit"]
+
+
+def test_a_signature_is_rendered_apart_from_its_description() -> None:
+    html = MarkdownIt().render((ROOT / "docs/reference/api.md").read_text())
+    signature = r"<strong><code>[^<]+</code></strong>"
+    endings = re.findall(rf"<p>{signature}(?: or {signature})*(.*?)</p>", html, re.DOTALL)
+    assert set(endings) == {""}
 
 
 @pytest.mark.parametrize(("name", "guide"), GUIDES.items())

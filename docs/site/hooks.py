@@ -22,6 +22,7 @@ LOGO = ROOT / "cluster/holdfast_cluster/admin/ui/static/logo.svg"
 
 # Matches code as well, so that text in code that looks like a link is skipped.
 _CODE_OR_LINK = re.compile(r"^```.*?^```|`[^`\n]*`|\]\((?P<path>[^):#\s]+)(?=[#)])", re.MULTILINE | re.DOTALL)
+_CODE_OR_NUMBERED_ITEM = re.compile(r"^```(?s:.*?)^```|(?P<item>^\d\. .*(?:\n+   .*)+)", re.MULTILINE)
 _NOT_SEARCHED = "---\nsearch:\n  exclude: true\n---\n"
 SEARCH_WEIGHTS = {
     "handlers/": 1.15,
@@ -49,7 +50,7 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
             page.content_string = text
         else:
             files.append(File.generated(config, _site_path(path), content=text))
-        new = {target for target in targets - seen if DOCS not in target.parents}
+        new = {target for target in targets - seen if not _is_in_manual(target)}
         seen |= new
         pending += sorted(new)
     files.append(File.generated(config, "site/logo.svg", abs_src_path=str(LOGO)))
@@ -58,6 +59,20 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 
 def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, files: Files) -> str:
+    """Adapt the Markdown that MkDocs reads differently from a code host."""
+    return _indent_list_items(_unescape_bars(markdown))
+
+
+def _indent_list_items(markdown: str) -> str:
+    """Give a numbered item with several paragraphs the four spaces and the final blank line that MkDocs needs."""
+
+    def indent(match: re.Match[str]) -> str:
+        return match[0].replace("\n   ", "\n    ") + "\n" if match["item"] and "\n\n" in match[0] else match[0]
+
+    return _CODE_OR_NUMBERED_ITEM.sub(indent, markdown)
+
+
+def _unescape_bars(markdown: str) -> str:
     """Unescape vertical bars in the code of table cells: code hosts need the backslash, and MkDocs would show it."""
 
     def unescape(row: re.Match[str]) -> str:
@@ -80,10 +95,15 @@ def _replace_search_worker(files: Files) -> None:
     worker.content_bytes = lunr.read_bytes() + (DOCS / "site/search.js").read_bytes()
 
 
+def _is_in_manual(path: Path) -> bool:
+    """Return whether MkDocs publishes the path itself. It leaves out the site's own code."""
+    return DOCS in path.parents and DOCS / "site" not in path.parents
+
+
 def _site_path(path: Path) -> str:
     if path == ROOT / "README.md":
         return "index.md"
-    if DOCS in path.parents:
+    if _is_in_manual(path):
         return path.relative_to(DOCS).as_posix()
     # MkDocs ignores names that start with a dot, such as .ci.
     return "source/" + "/".join(part.lstrip(".") for part in path.relative_to(ROOT).parts) + ".md"

@@ -53,6 +53,24 @@ def test_the_links_of_llms_txt_and_of_its_pages_lead_to_markdown(built: Path) ->
         assert [target for target in targets if not (file.parent / target).is_file()] == [], file
 
 
+def article_of(page: Path) -> str:
+    return page.read_text().partition("<article")[2].partition("</article>")[0]
+
+
+def test_the_links_of_the_built_pages_lead_to_files(built: Path) -> None:
+    """Even a strict build accepts a link to a file that `exclude_docs` leaves out."""
+    pattern = re.compile(r'<a href="([^":#]+)["#]')
+    links = {(page, target) for page in built.rglob("*.html") for target in pattern.findall(article_of(page))}
+    assert (built / "ARCHITECTURE.html", "source/CONTRIBUTING.md.html") in links
+    assert [(page, target) for page, target in links if not (page.parent / target).is_file()] == []
+
+
+def test_a_numbered_list_goes_on_after_an_item_with_code(built: Path) -> None:
+    recipe = article_of(built / "source/CONTRIBUTING.md.html").partition('id="add-a-context-operation"')[2]
+    (items,) = re.findall(r"<ol>.*?</ol>", recipe.partition("<h2")[0], re.DOTALL)
+    assert "<li>" in items.partition("</pre>")[2]
+
+
 def test_the_search_ranks_topics_above_the_reference_and_the_internals(built: Path) -> None:
     entries = json.loads((built / "search/search_index.json").read_text())["docs"]
     weights = {entry["location"].partition(".html")[0]: entry["boost"] for entry in entries}

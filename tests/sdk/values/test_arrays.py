@@ -1,6 +1,9 @@
 """Steps return arrays and data frames. The packages are imported in the tests, because that takes seconds."""
 
+import json
+import struct
 import sys
+from base64 import b64decode, b64encode
 from datetime import date
 from decimal import Decimal
 
@@ -80,3 +83,47 @@ async def test_without_arrow_a_step_that_declares_a_frame_does_not_run(monkeypat
     with pytest.raises(TerminalError, match="pyarrow"):
         await replayed(function)
     assert function.runs == 0
+
+
+def tables_of(column):
+    import polars as pl
+
+    frame = pl.DataFrame({"column": column})
+    return [frame, frame.to_arrow(), frame.to_pandas()]
+
+
+def stream_in(content):
+    return b64decode(json.loads(content.removeprefix(b"classes:"))["value"]["arrow"]["value"])
+
+
+@pytest.mark.parametrize("kind", ["texts", "zeros"])
+def test_a_table_is_compressed_in_a_form_that_arrow_reads_by_itself(kind):
+    import pyarrow as pa
+
+    for table in tables_of([f"customer {n % 999}" if kind == "texts" else 0 for n in range(100_000)]):
+        content = recorded(table)
+        assert len(content) < 400_000
+        assert read(content).equals(table)
+        assert len(pa.ipc.open_stream(stream_in(content)).read_all()) == 100_000
+        assert read(recorded(table[3:9_000])).equals(table[3:9_000])
+
+
+def test_a_table_stays_plain_if_it_is_tiny_or_arrow_has_no_codec(monkeypatch):
+    import pyarrow as pa
+
+    for table in tables_of(["a" * 500]):
+        assert b"a" * 500 in stream_in(recorded(table))
+    monkeypatch.setattr(pa, "Codec", type("Codec", (), {"is_available": lambda _: False}))
+    assert b"a" * 50_000 in stream_in(recorded(pa.table({"column": ["a" * 50_000]})))
+
+
+def test_a_damaged_table_is_refused_before_its_memory_is_allocated():
+    import pyarrow as pa
+
+    numbers = list(range(10_000))
+    for table in [*tables_of(numbers), pa.table({"column": pa.array(numbers).dictionary_encode()})]:
+        stream = stream_in(content := recorded(table))
+        inflated = stream.replace(struct.pack("<q", 80_000), struct.pack("<q", 1 << 40))
+        for damaged, problem in [(inflated, "would expand"), (stream[:14], "damaged")]:
+            with pytest.raises(InvalidValue, match=problem):
+                read(content.replace(b64encode(stream), b64encode(damaged)))

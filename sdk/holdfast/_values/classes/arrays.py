@@ -16,6 +16,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
 
+from holdfast._values.classes.arrow_streams import checked_stream, compressed_stream
 from holdfast._values.classes.tags import Tags, library_name
 from holdfast.errors import InvalidValue
 
@@ -68,13 +69,19 @@ def _read_array(record: _Record) -> Any:
 
 def _to_stream(table: Any) -> bytes:
     arrow = _arrow()
-    with arrow.ipc.new_stream(sink := arrow.BufferOutputStream(), table.schema) as stream:
-        stream.write_table(table)
-    return bytes(sink.getvalue())
+
+    def write(codec: str | None) -> bytes:
+        options = arrow.ipc.IpcWriteOptions(compression=codec, use_threads=False) if codec else None
+        with arrow.ipc.new_stream(sink := arrow.BufferOutputStream(), table.schema, options=options) as stream:
+            stream.write_table(table)
+        return bytes(sink.getvalue())
+
+    return compressed_stream(write, table.get_total_buffer_size(), arrow.Codec.is_available)
 
 
 def _from_stream(data: bytes) -> Any:
-    table = _arrow().ipc.open_stream(data).read_all()
+    ipc = _arrow().ipc
+    table = ipc.open_stream(checked_stream(data), options=ipc.IpcReadOptions(use_threads=False)).read_all()
     table.validate(full=True)
     return table
 
@@ -153,11 +160,15 @@ def _write_pandas_scalar(value: Any) -> _Record:
 def _write_polars(frame: Any) -> _Record:
     if import_module("polars").Object in frame.dtypes:  # Polars would write their addresses.
         raise InvalidValue("a Polars column of type Object can't be recorded: convert it to another type")
-    return {"names": frame.columns, "rows": len(frame), "arrow": frame.write_ipc_stream(None).getvalue()}
+
+    def write(codec: str | None) -> bytes:
+        return bytes(frame.write_ipc_stream(None, compression=codec or "uncompressed").getvalue())
+
+    return {"names": frame.columns, "rows": len(frame), "arrow": compressed_stream(write, frame.estimated_size())}
 
 
 def _read_polars(record: _Record) -> Any:
-    return import_module("polars").read_ipc_stream(bytes.__bytes__(record["arrow"]))  # A string would name a file.
+    return import_module("polars").read_ipc_stream(checked_stream(record["arrow"]))
 
 
 def register_arrays(tags: Tags) -> None:

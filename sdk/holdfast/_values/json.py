@@ -21,6 +21,7 @@ import msgspec
 
 from holdfast._values.annotations import annotations_of
 from holdfast.errors import InvalidValue
+from holdfast_proto.schema_names import DEFINITIONS, POINTER, DefinitionNames
 
 JSON = "application/json"
 OCTETS = "application/octet-stream"
@@ -85,53 +86,49 @@ def _not_finite(value: Any, place: str) -> Iterator[tuple[float, str]]:
             yield from _not_finite(member, f"{place}[{number}]")
 
 
-DEFINITIONS = "$defs"
 REFERENCE = "$ref"
-POINTER = f"#/{DEFINITIONS}/"
 _KEYWORDS_WITH_DATA = frozenset({"const", "default", "enum", "examples"})
 
 
 def hoist_definitions(schema: dict[str, Any]) -> dict[str, Any]:
     """Return a copy of the schema with all nested definitions moved to its root."""
     definitions: dict[str, Any] = {}
-    moved: dict[str, Any] = _hoist(schema, {}, definitions, {})
+    taken = DefinitionNames(compares_text=True)  # Merging more than earlier releases would change apps' versions.
+    moved: dict[str, Any] = _hoist(schema, {}, definitions, taken)
     return {**moved, DEFINITIONS: definitions} if definitions else moved
 
 
-def _hoist(node: Any, names: Mapping[str, str], definitions: dict[str, Any], sources: dict[str, Any]) -> Any:
+def _hoist(node: Any, names: Mapping[str, str], definitions: dict[str, Any], taken: DefinitionNames) -> Any:
     """Copy ``node``, moving its definitions into ``definitions`` and rewriting its references.
 
-    ``names`` maps the definition names used in ``node`` to their names at the root. ``sources`` holds the original
-    definitions by root name.
+    ``names`` maps the definition names used in ``node`` to their names at the root.
     """
     if isinstance(node, list):
         items: list[Any] = node  # pyright: ignore[reportUnknownVariableType]
-        return [_hoist(item, names, definitions, sources) for item in items]
+        return [_hoist(item, names, definitions, taken) for item in items]
     if not isinstance(node, dict):
         return node
     members: dict[str, Any] = {**node}
     own: dict[str, Any] = members.pop(DEFINITIONS, {})
-    names = {**names, **{name: _unique_name(name, definition, sources) for name, definition in own.items()}}
+    names = {**names, **taken.assign(own)}
     for name, definition in own.items():
         if names[name] not in definitions:
-            definitions[names[name]] = _hoist(definition, names, definitions, sources)
+            definitions[names[name]] = _hoist(definition, names, definitions, taken)
     moved = dict(members)
     for key, value in members.items():
         if key == "properties" and value.__class__ is dict:  # Its keys are the names of fields, not keywords.
-            moved[key] = {name: _hoist(each, names, definitions, sources) for name, each in value.items()}
+            moved[key] = {name: _hoist(each, names, definitions, taken) for name, each in value.items()}
         elif key not in _KEYWORDS_WITH_DATA:
-            moved[key] = _hoist(value, names, definitions, sources)
-    reference = members.get(REFERENCE)
-    if isinstance(reference, str) and reference.startswith(POINTER):
-        name = reference.removeprefix(POINTER)
-        moved[REFERENCE] = f"{POINTER}{names.get(name, name)}"
+            moved[key] = _hoist(value, names, definitions, taken)
+    if REFERENCE in members:
+        moved[REFERENCE] = _renamed(members[REFERENCE], names)
+    if "propertyName" in members and members.get("mapping").__class__ is dict:  # This is a union's discriminator.
+        moved["mapping"] = {tag: _renamed(each, names) for tag, each in moved["mapping"].items()}
     return moved
 
 
-def _unique_name(wanted: str, definition: Any, sources: dict[str, Any]) -> str:
-    """Return a root name for a definition, with a number appended if a different type has the same name."""
-    name, number = wanted, 1
-    while sources.setdefault(name, definition) != definition:
-        number += 1
-        name = f"{wanted}{number}"
-    return name
+def _renamed(reference: Any, names: Mapping[str, str]) -> Any:
+    if not isinstance(reference, str) or not reference.startswith(POINTER):
+        return reference
+    name = reference.removeprefix(POINTER)
+    return f"{POINTER}{names.get(name, name)}"

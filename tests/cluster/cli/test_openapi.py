@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
+import pytest
 from jsonschema import Draft202012Validator  # type: ignore[import-untyped]  # it has no types
+from pydantic import BaseModel, Field
 
 from holdfast import Context, ObjectContext, Service, VirtualObject, Workflow, WorkflowContext
 from holdfast.discovery import manifest
@@ -159,3 +161,44 @@ def test_private_handlers_are_omitted(real: RealNode) -> None:
     assert "/greeter/secret" not in found["paths"]
     assert "/publish/{key}/run" in json.loads(real.done("services", "openapi"))["paths"]
     assert real.cli("services", "openapi", "nothing").code == 3
+
+
+def basket_of(amount: type) -> type:
+    """Return a recursive model whose text does not depend on ``amount``, which is three models away."""
+
+    class Price(BaseModel):
+        value: amount
+
+    class Line(BaseModel):
+        kind: Literal["line"]
+        price: Price
+
+    class Gift(BaseModel):
+        kind: Literal["gift"]
+
+    class Basket(BaseModel):
+        entry: Line | Gift = Field(discriminator="kind")
+        inner: Basket | None = None
+
+    return Basket
+
+
+@pytest.mark.parametrize("handlers", [["a", "b", "c"], ["abc"], ["ab", "c"]])
+def test_models_of_one_name_are_merged_only_if_their_nested_models_are_equal(handlers: list[str]) -> None:
+    values = {"a": 1, "b": "one", "c": "two"}
+    service = Service("s")
+    for names in handlers:
+
+        async def take(ctx: Context, baskets: Any) -> None: ...
+
+        take.__name__ = names
+        take.__annotations__["baskets"] = tuple[*(basket_of(type(values[name])) for name in names)]
+        service.handler(take)
+    spec = openapi_of(service)
+    for names in handlers:
+        inner = [{"entry": {"kind": "line", "price": {"value": values[name]}}} for name in names]
+        body = [{"entry": {"kind": "gift"}, "inner": each} for each in inner]
+        Draft202012Validator(body_schema(spec, f"/s/{names}")).validate(body)
+    schemas = spec["components"]["schemas"]
+    assert set(schemas) == {"Error", "Accepted", "Gift", "Basket", "Basket2", "Line", "Line2", "Price", "Price2"}
+    assert schemas["Basket2"]["properties"]["entry"]["discriminator"]["mapping"]["line"].endswith("/Line2")

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from holdfast_cluster.admin.documents import parse_json
+from holdfast_proto.schema_names import DEFINITIONS, POINTER, DefinitionNames
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2, endpoint_pb2
@@ -17,7 +18,6 @@ if TYPE_CHECKING:
 Json = dict[str, Any]
 
 JSON_TYPE = "application/json"
-DEFINITION = "#/$defs/"
 ERROR: Json = {
     "type": "object",
     "required": ["code", "message", "source"],
@@ -84,31 +84,24 @@ class _Schemas:
 
     def __init__(self) -> None:
         self.named: Json = {"Error": ERROR, "Accepted": ACCEPTED}
+        self._names = DefinitionNames()
+        self._names.assign(self.named)
 
     def add(self, text: str) -> Json:
         """Move a schema's definitions to the shared ones, and return the schema with its references rewritten."""
         schema: Json = parse_json(text) if text else {}
-        definitions: Json = schema.pop("$defs", {})
-        names = {name: self._name(name, definition) for name, definition in definitions.items()}
+        definitions: Json = schema.pop(DEFINITIONS, {})
+        names = self._names.assign(definitions)
         for name, definition in definitions.items():
-            self.named[names[name]] = _rewrite_references(definition, names)
+            self.named.setdefault(names[name], _rewrite_references(definition, names))
         rewritten: Json = _rewrite_references(schema, names)
         return rewritten
-
-    def _name(self, wanted: str, definition: Json) -> str:
-        """Choose a definition's name. Equal definitions share it; a different one with the same name gets a number."""
-        name, number = wanted, 1
-        while name in self.named and self.named[name] != _rewrite_references(definition, {wanted: name}):
-            number += 1
-            name = f"{wanted}{number}"
-        self.named.setdefault(name, {})
-        return name
 
 
 def _rewrite_references(schema: Any, names: dict[str, str]) -> Any:
     """Rewrite a schema's references to point into the document, including those in a discriminator's mapping."""
-    if isinstance(schema, str) and schema.startswith(DEFINITION):
-        name = schema.removeprefix(DEFINITION)
+    if isinstance(schema, str) and schema.startswith(POINTER):
+        name = schema.removeprefix(POINTER)
         return f"#/components/schemas/{names.get(name, name)}"
     if isinstance(schema, list):
         return [_rewrite_references(item, names) for item in schema]

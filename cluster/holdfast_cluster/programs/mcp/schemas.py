@@ -14,7 +14,8 @@ from jsonschema.validators import validator_for
 from referencing import Registry
 from referencing.exceptions import Unresolvable
 
-from holdfast._values.json import DEFINITIONS, POINTER, REFERENCE
+from holdfast._values.json import REFERENCE
+from holdfast_proto.schema_names import DEFINITIONS, POINTER
 
 Schema = dict[str, Any]
 

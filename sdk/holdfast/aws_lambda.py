@@ -25,7 +25,7 @@ from holdfast._serving.runtime import HANDLER_THREADS_MAX, STEP_THREADS_MAX
 from holdfast.codec import Codec
 from holdfast.interceptor import Interceptor
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import SIZE_GUIDE, MessageType, decode_frames, encode_frame
+from holdfast_proto.framing import SIZE_ADVICE, MessageType, decode_frames, encode_frame
 from holdfast_proto.http_binding import INVOCATION_TYPE
 
 __all__ = ["handler"]
@@ -146,7 +146,7 @@ class _Response:
         if len(data) > free and self.headers[b"content-type"] == INVOCATION_TYPE:
             fitting = max((end for _, _, _, end in decode_frames(data) if end <= free), default=0)
             problem = f"the attempt produced more than {BODY_BYTES_MAX:,} bytes, which is all that Lambda can return"
-            error = pb.ErrorMessage(code=413, message=f"{problem}; {SIZE_GUIDE}")
+            error = pb.ErrorMessage(code=413, message=f"{problem}; {SIZE_ADVICE}")
             data = data[:fitting] + encode_frame(MessageType.ERROR, error.SerializeToString())
             self._is_full = True
             self._on_full()

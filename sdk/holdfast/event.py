@@ -26,7 +26,7 @@ from holdfast.errors import DefinitionError, InvalidValue, TerminalError
 from holdfast.retry_policy import Duration, to_ms
 from holdfast.serde import Serde, as_serde, type_name
 from holdfast_proto import events
-from holdfast_proto.framing import SIZE_GUIDE
+from holdfast_proto.framing import SIZE_ADVICE
 
 T = TypeVar("T")
 
@@ -96,7 +96,7 @@ class KeyedEvent(Generic[T]):
         try:
             events.check_size(self.event.name, len(content))
         except events.BadEvent as error:
-            raise InvalidValue(f"{error}; {SIZE_GUIDE}") from None
+            raise InvalidValue(f"{error}; {SIZE_ADVICE}") from None
         return content
 
 

@@ -15,6 +15,7 @@ from holdfast_partition_processor.model.command import HandlerType, Missed, Over
 from holdfast_partition_processor.model.schedule import DUE, SCHEDULE_NAME_BYTES_MAX, recurrence_of
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import SIZE_ADVICE
 from holdfast_proto.namespaces import local_name
 from holdfast_proto.quantity import DURATION_MS_MAX, format_size
 from holdfast_proto.readings import shape_field
@@ -45,7 +46,8 @@ def read_schedule(given: ep.Schedule, service: str, type: HandlerType, in_code: 
         )
     if len(given.input) > INPUT_BYTES_MAX:
         raise ScheduleRefused(
-            f"{where}: its input has {len(given.input):,} bytes, the limit is {format_size(INPUT_BYTES_MAX)}"
+            f"{where}: its input has {len(given.input):,} bytes, the limit is {format_size(INPUT_BYTES_MAX)}; "
+            f"{SIZE_ADVICE}"
         )
     _check_numbers(where, given)
     try:

@@ -26,7 +26,7 @@ from holdfast_partition_processor.model.command import (
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import SIZE_GUIDE
+from holdfast_proto.framing import SIZE_ADVICE
 from holdfast_proto.stack_traces import shorten_trace
 
 ABORT_TIMED_OUT = 504
@@ -134,12 +134,12 @@ def from_long_journal(journal_bytes: int, limit: int) -> Failed:
     """
     what = f"its journal has {journal_bytes:,} bytes, the limit is {limit:,} (invoker.journal_max)"
     advice = "pass references to large values, start a new journal with ctx.checkpoint, or move work to other handlers"
-    return Failed(Failure(413, f"{what}; {advice}; {SIZE_GUIDE}"), then=Pause())
+    return Failed(Failure(413, f"{what}; {advice}; {SIZE_ADVICE}"), then=Pause())
 
 
 def from_large_request(failure: Failure) -> Failed:
     """Describe a request that is too large for its endpoint. It pauses the invocation, since journals only grow."""
-    return Failed(replace(failure, message=f"{failure.message}; {SIZE_GUIDE}"), then=Pause())
+    return Failed(replace(failure, message=f"{failure.message}; {SIZE_ADVICE}"), then=Pause())
 
 
 def from_inactivity(quiet_ms: int, settings: Settings) -> Failed:

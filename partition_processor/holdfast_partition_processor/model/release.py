@@ -25,7 +25,7 @@ from holdfast_partition_processor.model.flow import Grant
 from holdfast_partition_processor.model.job import AddJobItems, AdvanceJobPart, DeleteJob, PutJob
 from holdfast_partition_processor.model.namespace import CloseNamespace, DeleteContent, PutNamespace, ReopenNamespace
 from holdfast_partition_processor.model.spill import RecallInvocation, SpillAttempt
-from holdfast_proto.framing import SIZE_GUIDE
+from holdfast_proto.framing import SIZE_ADVICE, SIZE_GUIDE
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.version import FINISH_UPGRADE, PREVIOUS_VERSION
 
@@ -182,6 +182,8 @@ INCREMENTS_FORMAT = 6
 """Introduced the increments of a step's progress; see `journal.step_records`."""
 READINGS_FORMAT = 6
 """From this format on, the shape of an input and its generated values go along with it; see `journal.readings`."""
+SIZE_ADVICE_FORMAT = 7
+"""From this format on, size errors name ``Blob``."""
 HELD_PAUSES_FORMAT = 7
 """From this format on, pausing a paused invocation holds it. Introduced `RunJobItem.statuses`."""
 
@@ -199,6 +201,7 @@ SDK_RULES_BY_FORMAT = {6: 4, 7: 5}
 WAITING_CHANGES = (
     "Pausing an invocation that an error has paused holds it, so that remedies leave it alone.",
     "A step whose result can't be recorded returns a placeholder instead of failing.",
+    "The errors that a handler gets for too large a value name Blob.",
     "An agent's tools and nodes may return whatever a step may, such as a DataFrame.",
     "A LangGraph run that fails or is cancelled saves its thread.",
     "A conversation keeps what its agent has removed from the history or summarised.",
@@ -229,7 +232,8 @@ def required_format(command: c.Command) -> int:
 
 def size_failure(problem: str, format: int) -> c.Failure:
     """Return the failure for a value that is too large, with the text that all replicas of this format store."""
-    return c.Failure(413, f"{problem}; {SIZE_GUIDE}" if format >= SIZES_FORMAT else problem)
+    advice = SIZE_ADVICE if format >= SIZE_ADVICE_FORMAT else SIZE_GUIDE
+    return c.Failure(413, f"{problem}; {advice}" if format >= SIZES_FORMAT else problem)
 
 
 class UpgradeIncomplete(LogError):

@@ -17,9 +17,9 @@ logger = SdkLogger()
 class ScriptJournal(Journal):
     __slots__ = ("_warned_places",)
 
-    def __init__(self, warned_places: set[str], invocation_id: str, frame_bytes_max: int) -> None:
+    def __init__(self, warned_places: set[str], invocation_id: str, frame_bytes_max: int, handler: str) -> None:
         """The journals of one block share ``warned_places``."""
-        super().__init__(invocation_id, frame_bytes_max)
+        super().__init__(invocation_id, frame_bytes_max, handler)
         self._warned_places = warned_places
 
     def _check_mark(self, position: int, recorded: bytes | None, body: bytes, mark: bytes) -> None:

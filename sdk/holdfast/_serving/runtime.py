@@ -66,7 +66,7 @@ def _warn_if_above_frame_limit(bytes_max: object) -> None:
     if isinstance(bytes_max, int | float) and bytes_max > FRAME_BYTES_MAX:
         logger.warning(
             "step_result_bytes_max=%s has no effect: it can only lower the limit of %d MiB. Store larger results "
-            "elsewhere, and return a reference",
+            "elsewhere, and return a reference, such as a Blob",
             bytes_max,
             FRAME_BYTES_MAX // 2**20,
         )

@@ -26,7 +26,7 @@ from holdfast.agents._turn import ApprovalRequest, Decision, TurnRunner
 from holdfast.agents._unanswered import NotedCall, describe_turn, noting_calls, noting_progress
 from holdfast.errors import DefinitionError
 from holdfast.handler import HandlerOptions
-from holdfast_proto.framing import FRAME_BYTES_MAX, SIZE_GUIDE
+from holdfast_proto.framing import FRAME_BYTES_MAX, SIZE_ADVICE, SIZE_GUIDE
 
 PAGE_TURNS_MAX = 200
 PAGE_BYTES_MAX = FRAME_BYTES_MAX - 4_096
@@ -35,6 +35,8 @@ HISTORY_PAGE_BYTES_MAX = 8 * 1024 * 1024
 """Most bytes of history that a turn asks for at once, because the node buffers them until the app has read them."""
 SIZE_RULES = 4
 """The SDK's rules from which the history is read in pages."""
+SIZE_ADVICE_RULES = 5
+"""The first rules under which an error about size names ``Blob``."""
 TOO_LARGE = 413
 STREAM_RETENTION = "10m"
 """The default for turns. The stream of an answer is ten times its size, and `messages` has the answer afterwards."""
@@ -262,9 +264,10 @@ async def _earlier_turns(ctx: ObjectContext, window: int | None) -> list[_Revisi
     except TerminalError as error:
         if error.code != TOO_LARGE:
             raise
+        advice = SIZE_GUIDE if began_on_earlier_sdk(SIZE_ADVICE_RULES) else SIZE_ADVICE
         raise TerminalError(
             f"the history is too large for one turn, which could read only the latest {len(found)} of its {total} "
-            f"turns: give the Conversation a window of fewer turns, or call clear; {SIZE_GUIDE}",
+            f"turns: give the Conversation a window of fewer turns, or call clear; {advice}",
             code=TOO_LARGE,
         ) from error
     return found

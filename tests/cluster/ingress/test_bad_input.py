@@ -217,7 +217,7 @@ async def test_a_body_over_the_limit_is_refused_with_the_limit(real: RealNode) -
     assert (answer.status, answer.json["code"]) == (413, 413)
     assert answer.json["message"] == (
         "body of 33554433 bytes or more, the limit is 33554432 (ingress.body_max); "
-        "see docs/handlers/types.md#large-payloads-and-files"
+        "see docs/handlers/types.md#large-payloads-and-files on passing large data as a Blob"
     )
     nearly = await ask(real.http, "POST", "/greeter/echo", bytes(32 * MIB), **headers)
     assert nearly.status == 413, "with its headers it fits into no frame"

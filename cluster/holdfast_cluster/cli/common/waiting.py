@@ -16,6 +16,7 @@ from holdfast_cluster.cli.common.connection import Connection, Metadata, failure
 from holdfast_cluster.cli.common.durations import format_span
 from holdfast_cluster.cli.common.failure import FAILED, INVOCATION_ID_METADATA, UNAVAILABLE, CommandFailed
 from holdfast_cluster.cli.common.output import advice, one_line, print_json, print_value, printable
+from holdfast_proto.stack_traces import split_trace
 from holdfast_proto.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
@@ -142,7 +143,7 @@ def _failure_line(event: admin_pb2.InvocationEvent, detail: admin_pb2.Invocation
 
 def user_code_location(stacktrace: str) -> str:
     """Return the innermost frame in the user's own code, like "shop.py:12, in charge", or "" if there is none."""
-    frames = [found for found in _FRAME.findall(stacktrace) if not _LIBRARY_PATH.search(found[0])]
+    frames = [found for found in _FRAME.findall(split_trace(stacktrace)[1]) if not _LIBRARY_PATH.search(found[0])]
     if not frames:
         return ""
     file, line, function = frames[-1]

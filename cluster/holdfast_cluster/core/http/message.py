@@ -13,7 +13,7 @@ from http import HTTPStatus
 
 import msgspec
 
-from holdfast_proto.framing import SIZE_GUIDE
+from holdfast_proto.framing import SIZE_ADVICE
 
 MIB = 1024 * 1024
 ANONYMOUS_BODY_BYTES_MAX = 64 * 1024
@@ -64,7 +64,7 @@ class HttpLimits(msgspec.Struct, frozen=True):
 
     def body_too_large(self, size: int) -> str:
         limit = f"{self.body_bytes_max}{self.setting('body_bytes_max')}"
-        return f"body of {size} bytes or more, the limit is {limit}; {SIZE_GUIDE}"
+        return f"body of {size} bytes or more, the limit is {limit}; {SIZE_ADVICE}"
 
     def anonymous_body_too_large(self) -> str:
         return f"the limit for the body of a request that needs no token is {ANONYMOUS_BODY_BYTES_MAX} bytes"

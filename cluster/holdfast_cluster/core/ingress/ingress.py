@@ -98,7 +98,7 @@ from holdfast_partition_processor.model.ids import (
     workflow_id,
 )
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import FRAME_BYTES_MAX, SIZE_GUIDE, value_prefix
+from holdfast_proto.framing import FRAME_BYTES_MAX, SIZE_ADVICE, value_prefix
 from holdfast_proto.identifiers import MalformedIdentifier, decode_awakeable_id, decode_invocation_id
 from holdfast_proto.namespaces import qualify
 from holdfast_proto.quantity import DURATION_MS_MAX
@@ -579,7 +579,7 @@ class Ingress:
         """Raise IngressError 413 if the body or its frame is too large. ``what`` names the rest of the frame."""
         if frame_bytes > FRAME_BYTES_MAX or body_bytes > self.options.body_bytes_max:
             limit = f"{self.options.body_bytes_max} (ingress.body_max), with {what} {FRAME_BYTES_MAX}"
-            raise IngressError(413, f"body of {body_bytes} bytes, the limit is {limit}; {SIZE_GUIDE}")
+            raise IngressError(413, f"body of {body_bytes} bytes, the limit is {limit}; {SIZE_ADVICE}")
 
     def _call_weights(self) -> dict[int, float]:
         """Return the weights for `PartitionRotation`. A light load stays on this node, which saves a hop."""
@@ -719,7 +719,7 @@ class Ingress:
             if what is not None:
                 raise self.forbid(caller, caller.needs_all_services(what), callee.call.target.service)
         if flow is not None and flow.gather is not None and flow.gather.batch and len(body) > flow.gather.batch_bytes:
-            raise IngressError(413, f"{oversized_item(flow.gather, len(body))}; {SIZE_GUIDE}")
+            raise IngressError(413, f"{oversized_item(flow.gather, len(body))}; {SIZE_ADVICE}")
         return flow
 
 

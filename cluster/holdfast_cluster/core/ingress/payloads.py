@@ -18,7 +18,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.bodies import DIGEST_BYTES
 from holdfast_proto.constraints import misfit_of_input
 from holdfast_proto.events import CODED_HEADER
-from holdfast_proto.framing import SIZE_GUIDE
+from holdfast_proto.framing import SIZE_ADVICE
 from holdfast_proto.identifiers import PATH_HEADER
 from holdfast_proto.passed_headers import PASSED_HEADER
 from holdfast_proto.refusals import Reason
@@ -217,7 +217,7 @@ def _decompress(encoding: str, body: bytes, bytes_max: int) -> bytes:
         raise bad_request(f"the body is not valid {encoding} data") from None
     if len(unpacked) > bytes_max:
         problem = f"unpacked, the body has more than {bytes_max} bytes, the limit (ingress.body_max)"
-        raise IngressError(413, f"{problem}; {SIZE_GUIDE}")
+        raise IngressError(413, f"{problem}; {SIZE_ADVICE}")
     if not stream.eof:
         raise bad_request(f"the body is truncated {encoding} data")
     return unpacked

@@ -24,7 +24,7 @@ from holdfast_partition_processor.model.ids import event_id, topic_id
 from holdfast_proto import events
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.bodies import digest_of
-from holdfast_proto.framing import SIZE_GUIDE
+from holdfast_proto.framing import SIZE_ADVICE
 from holdfast_proto.namespaces import qualify
 
 TOKEN_BYTES_MAX = 64
@@ -58,7 +58,7 @@ class Event(msgspec.Struct, frozen=True):
         try:
             events.check_size(self.name, len(self.value), may_be_encoded=self.is_encoded)
         except events.BadEvent as error:
-            raise IngressError(413, f"{error}; {SIZE_GUIDE}") from None
+            raise IngressError(413, f"{error}; {SIZE_ADVICE}") from None
         if self.idempotency_key is not None and not 0 < len(self.idempotency_key.encode()) <= IDEMPOTENCY_KEY_BYTES_MAX:
             raise bad_request(f"an idempotency key has 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes")
         if len(self.token) > TOKEN_BYTES_MAX:

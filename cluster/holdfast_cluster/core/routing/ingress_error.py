@@ -24,6 +24,7 @@ from __future__ import annotations
 from holdfast_cluster.core.http.message import STATUS_NOT_READY
 from holdfast_log.types import LogError, Overloaded, PayloadTooLarge
 from holdfast_partition_processor.catalog.catalog import CatalogError, InvalidInput, UnknownHandler, UnknownService
+from holdfast_proto.framing import SIZE_ADVICE
 from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.namespaces import without_prefixes
 from holdfast_proto.refusals import NOTHING_STARTED, Reason
@@ -90,7 +91,7 @@ def from_catalog(error: CatalogError) -> IngressError:
 def from_log(error: LogError) -> IngressError:
     """Return the error for a command that the log refused, so that nothing was started."""
     if isinstance(error, PayloadTooLarge):
-        return IngressError(413, str(error))
+        return IngressError(413, f"{error}; {SIZE_ADVICE}")
     code = 429 if isinstance(error, Overloaded) else 503
     return IngressError(code, f"{error}{NOTHING_STARTED}", retry_after_seconds=RETRY_SECONDS)
 

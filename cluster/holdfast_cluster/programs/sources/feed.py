@@ -28,7 +28,7 @@ from holdfast._client.records import RESTORED, Window
 from holdfast.ingress_errors import IngressError, Unavailable
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto.back_off import BackOff
-from holdfast_proto.framing import FRAME_BYTES_MAX, SIZE_GUIDE
+from holdfast_proto.framing import FRAME_BYTES_MAX, SIZE_ADVICE
 from holdfast_proto.legacy_refusals import refused_offset
 from holdfast_proto.text import one_line
 
@@ -194,7 +194,7 @@ class Feed:
         if size <= FRAME_BYTES_MAX:
             size += sum(len(name) + len(value.encode()) for name, value in record.headers.items())
         if size > FRAME_BYTES_MAX:
-            message = f"it has {size:,} bytes, the limit is {FRAME_BYTES_MAX:,}; {SIZE_GUIDE}"
+            message = f"it has {size:,} bytes, the limit is {FRAME_BYTES_MAX:,}; {SIZE_ADVICE}"
             self._invalid[record.offset] = IngressError(message, TOO_LARGE)
 
     def _refuse_invalid(self) -> str:

@@ -55,7 +55,12 @@ from holdfast._handler.diagnostics import sentry_scope
 from holdfast._handler.diagnostics.failure import error_message, is_group_failure, with_advice
 from holdfast._handler.journal.journal import CheckpointTaken, ProtocolError, ReplayNeeded, StateNeeded
 from holdfast._handler.journal.rules import CONVERSION_RULES, VARIABLE_RULES
-from holdfast._handler.journal.size import WARNING_DIVISOR, warn_of_large_journal
+from holdfast._handler.journal.size import (
+    LARGE_VALUE_BYTES,
+    WARNING_DIVISOR,
+    warn_of_large_journal,
+    warn_of_large_value,
+)
 from holdfast._handler.runners.async_runner import AsyncRunner
 from holdfast._handler.runners.clock import HandlerClock
 from holdfast._handler.runners.ending import is_retried
@@ -198,7 +203,7 @@ class Attempt:
         self._stream = stream
         self._environment = environment
         invocation_id, is_queued = opening.invocation_id, opening.predecessor != 0
-        self._journal = journal = environment.journal(invocation_id, frame_bytes_max)
+        self._journal = journal = environment.journal(invocation_id, frame_bytes_max, definition.path)
         if opening.rules < journal.rules:
             journal.limit_rules(opening.rules or UNANNOUNCED_RULES)
         # The `Journal.size` above which the app is warned. The input's size is subtracted when that arrives.
@@ -208,7 +213,7 @@ class Attempt:
             log_level = 0  # Log lines could reveal values that the codec hides.
         self._invocation = Invocation(
             definition.service, definition.name, opening.key, invocation_id, opening.attempt, journal,
-            opening.created_at_ms, log_level,
+            opening.created_at_ms, log_level, self._payloads is not None,
         )  # fmt: skip
         self._known: KnownEntries | None = KnownEntries(opening, self._invocation, journal, environment.telemetry)
         self._replayed = 0  # notifications that had been replayed at the last heartbeat
@@ -257,7 +262,9 @@ class Attempt:
                 assert self._known is not None
                 if self._known.load(code, body):
                     self.phase = RUNNING
-                    self._warning_bytes -= len(self._invocation.body)
+                    self._warning_bytes -= (size := len(self._invocation.body))
+                    if size > LARGE_VALUE_BYTES:
+                        warn_of_large_value(self._definition.path, "its input", size, self._journal.command_bytes_max)
             elif self.phase is FAILING:
                 self._receive_while_failing(code, body)
         elif code == _STEP_ACK:

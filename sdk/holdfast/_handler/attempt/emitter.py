@@ -24,7 +24,7 @@ from holdfast._values.mode import Mode, in_mode
 from holdfast.errors import TerminalError
 from holdfast.serde import Serde, serde_of
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import SIZE_GUIDE, MessageType, encode_frame
+from holdfast_proto.framing import SIZE_ADVICE, MessageType, encode_frame
 
 FLUSH_INTERVAL_SECONDS = 0.01
 """Shortest time between two flushes, which caps a fast token stream at 100 frames a second."""
@@ -189,6 +189,6 @@ def serialize_item(item: Any, serde: Serde[Any] | None, rules: int = CURRENT_RUL
         content = wire.write_value(chosen, item, "an emitted item")
     if len(content) > ITEM_BYTES_MAX:
         message = f"an emitted item has {len(content):,} bytes, the limit is {ITEM_BYTES_MAX:,}"
-        message += f": store it elsewhere, and emit a reference; {SIZE_GUIDE}"
+        message += f": store it elsewhere, and emit a reference; {SIZE_ADVICE}"
         raise TerminalError(worded_for(message, rules), code=413)
     return content

@@ -36,7 +36,7 @@ class AttemptEnvironment:
     """Called for each non-terminal failure, with the error and the step that raised it, if any."""
     codec: Codec | None = None
     telemetry: Telemetry | None = None
-    journal: Callable[[str, int], Journal] = Journal
+    journal: Callable[[str, int, str], Journal] = Journal
     monotonic_ms: Callable[[], int] = monotonic_ms
     suspends_eagerly: bool = False
     """Suspend on request even if a step's result is about to arrive. Tests use this to replay at every await."""

@@ -9,6 +9,7 @@ from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.attempt.newer_fields import ForeignValue
 from holdfast._handler.diagnostics import sentry_scope
 from holdfast._handler.diagnostics.failure import NEXT_ACTIONS, describe_next_action, error_message, log_stop
+from holdfast._handler.diagnostics.subprocess_output import after_message, error_output
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.steps.step import Step
 from holdfast._sdk_logger import SdkLogger
@@ -30,7 +31,8 @@ class FailureReports(msgspec.Struct, frozen=True):
     def describe(self, error: BaseException, step: Step | None, retry_ms: int | None) -> pb.ErrorMessage:
         """Log a failure, and return its message for the node."""
         invocation, definition = self._invocation, self._definition
-        message = error_message(error, step, retry_ms, pauses=definition.on_max_attempts == "pause")
+        output = error_output(error, invocation)
+        message = error_message(error, step, retry_ms, pauses=definition.on_max_attempts == "pause", output=output)
         is_embedded = self._environment.is_embedded
         if is_embedded and self._needs_other_code(error, message, step):
             message.behavior = pb.PAUSE
@@ -40,13 +42,13 @@ class FailureReports(msgspec.Struct, frozen=True):
             self.report_giving_up(step, error)
         elif (ending := self._ending(message, step)) is None or (isinstance(error, RetryableError) and error.pause):
             action, repeats = describe_next_action(message), ending is not None or not is_embedded
-            self._environment.failures.report(where, f"{what} ({invocation.id})", error, action, repeats)
+            self._environment.failures.report(where, f"{what} ({invocation.id})", error, action, repeats, output)
         elif invocation.has_logged_stop:  # Steps that run at once fail together.
-            self._environment.failures.report(where, f"{what} ({invocation.id})", error, ending)
+            self._environment.failures.report(where, f"{what} ({invocation.id})", error, ending, output=output)
         else:
             invocation.has_logged_stop = True
             with sentry_scope.reporting(invocation, error):
-                log_stop(f"{what} ({invocation.id})", error, ending)
+                log_stop(f"{what} ({invocation.id})", error, ending, output=output)
         is_raised_later = self._opening is not None and self._opening.on_max_attempts == ep.FAIL
         if isinstance(error, JournalMismatch) or not is_raised_later:
             self._environment.on_failure(invocation, error, step)
@@ -78,9 +80,15 @@ class FailureReports(msgspec.Struct, frozen=True):
 
     def report_giving_up(self, step: Step, error: BaseException) -> None:
         invocation = self._invocation
+        output = after_message(error_output(error, invocation))
         with sentry_scope.reporting(invocation, error):
             logger.error(
-                "step %s of %s (%s) failed and gives up", step.name, invocation.path, invocation.id, exc_info=error
+                "step %s of %s (%s) failed and gives up%s",
+                step.name,
+                invocation.path,
+                invocation.id,
+                output,
+                exc_info=error,
             )
 
     def uses_up_attempts(self, step: Step, policy: int, failures: int) -> bool:

@@ -17,6 +17,7 @@ from holdfast._handler.attempt.newer_fields import DroppedField, ForeignValue, c
 from holdfast._handler.attempt.node_features import NAMED_REFERENCE_FEATURES
 from holdfast._handler.attempt.received import OtherShape, read_arguments, stable
 from holdfast._handler.diagnostics.failure import final_cause, raised_at
+from holdfast._handler.diagnostics.subprocess_output import error_output
 from holdfast._handler.journal import commands
 from holdfast._handler.journal.rules import TASK_RULES, VALUE_RULES
 from holdfast._handler.runners.runner import Outcome
@@ -209,8 +210,9 @@ def _write_as_before(serde: Serde[Any], value: Any, what: str) -> bytes:
 def _issue_failure(core: Core, terminal: TerminalError, raised: BaseException) -> str:
     failure = wire.to_failure(terminal)
     cause = pb.IssuedAt(cause=core.invocation.error_origins.cause_of(raised)).SerializeToString()
+    place = raised_at(raised, error_output(raised, core.invocation))
     # Without the field, the node would infer standing work from the failure's wording, as it must for earlier SDKs.
-    _issue(core, pb.OutputCommandMessage(failure=failure, standing_work=0), raised_at(raised) + cause)
+    _issue(core, pb.OutputCommandMessage(failure=failure, standing_work=0), place + cause)
     return failure.message
 
 

@@ -73,6 +73,7 @@ class Invocation(msgspec.Struct, eq=False):
     created_ms: int
     log_level: int
     """The lowest level of the log lines that are sent to the node; 0 sends none."""
+    has_codec: bool = False
     logged: deque[ep.LogLine] | None = None
     """Log lines that wait to be sent to the node; None until the first one."""
     emitted: dict[int, EmittedItems] | None = None

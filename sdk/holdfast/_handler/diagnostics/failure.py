@@ -19,6 +19,7 @@ from holdfast._calls.wire import cause_of_group, format_error, terminal_cause, u
 from holdfast._handler.attempt.interception import NO_LOOP_IN_THREAD
 from holdfast._handler.attempt.newer_fields import ForeignValue
 from holdfast._handler.diagnostics.location import raise_location, raised_by_sdk
+from holdfast._handler.diagnostics.subprocess_output import after_message
 from holdfast._handler.journal.rules import TASK_RULES
 from holdfast._handler.runners.loop import BusyLoop
 from holdfast._handler.runners.runner import DurableFuture
@@ -172,12 +173,18 @@ def _with_public_names(error: BaseException, text: str) -> str:
 
 
 def error_message(
-    error: BaseException, step: Step | None = None, retry_ms: int | None = None, *, pauses: bool = True
+    error: BaseException,
+    step: Step | None = None,
+    retry_ms: int | None = None,
+    *,
+    pauses: bool = True,
+    output: str = "",
 ) -> pb.ErrorMessage:
     """Build the Error message that ends an attempt.
 
     ``step`` is the failed step, if the handler itself did not fail. ``retry_ms`` overrides the node's back-off.
-    ``pauses`` is whether a programming error pauses the invocation, rather than failing it.
+    ``pauses`` is whether a programming error pauses the invocation, rather than failing it. ``output`` is the
+    error's `error_output`.
     """
     if isinstance(error, JournalMismatch):
         return pb.ErrorMessage(
@@ -190,7 +197,7 @@ def error_message(
     message = pb.ErrorMessage(
         code=NEWER_FIELD if isinstance(error, ForeignValue) else FAILED,
         message=utf8_safe(summarize_error(error)[:MESSAGE_CHARACTERS_MAX]),
-        stacktrace=stored_traceback(error),
+        stacktrace=stored_traceback(error, output),
         next_retry_delay=retry_ms,
     )
     if isinstance(error, RetryableError) and error.after_ms is not None:
@@ -213,14 +220,15 @@ def error_message(
     return message
 
 
-def raised_at(error: BaseException) -> bytes:
+def raised_at(error: BaseException, output: str) -> bytes:
     """Encode the location and traceback that are appended to a failed Output, for inspection of the journal."""
-    return pb.IssuedAt(place=utf8_safe(raise_location(error)), stacktrace=stored_traceback(error)).SerializeToString()
+    place = utf8_safe(raise_location(error))
+    return pb.IssuedAt(place=place, stacktrace=stored_traceback(error, output)).SerializeToString()
 
 
-def stored_traceback(error: BaseException) -> str:
-    """Return a traceback in the form that a node stores."""
-    return utf8_safe(shorten_trace(format_traceback(error), text_of(error)))
+def stored_traceback(error: BaseException, output: str) -> str:
+    """Return a traceback in the form that a node stores, below the error's `error_output`."""
+    return output + utf8_safe(shorten_trace(format_traceback(error), text_of(error)))
 
 
 def format_traceback(error: BaseException) -> str:
@@ -274,7 +282,9 @@ class FailureLog:
             self._warnings.add((message, handler))
             logger.warning(message, handler)
 
-    def report(self, where: str, what: str, error: BaseException, next_action: str, repeats: bool = True) -> None:
+    def report(
+        self, where: str, what: str, error: BaseException, next_action: str, repeats: bool = True, output: str = ""
+    ) -> None:
         """Log a failure. ``where`` names the handler or step and groups repetitions; ``what`` names the invocation.
 
         Without ``repeats``, a repetition is not logged."""
@@ -293,19 +303,22 @@ class FailureLog:
         self._logged_at[failure] = now
         text = text_of(error)
         if len(text) > MESSAGE_CHARACTERS_MAX:  # for example a whole HTTP response
-            shown = f"{text[:SHOWN_CHARACTERS_MAX]}..."
+            shown = f"{text[:SHOWN_CHARACTERS_MAX]}...{after_message(output)}"
             logger.warning(
                 "%s failed and %s, in %s: %s: %s", what, next_action, raise_location(error), type(error).__name__, shown
             )
             return
-        cause = _likely_cause(error)
-        logger.warning("%s failed and %s%s", what, next_action, f" ({cause})" if cause else "", exc_info=error)
+        logger.warning("%s failed and %s%s", what, next_action, _explanation(error, output), exc_info=error)
 
 
-def log_stop(what: str, error: BaseException, next_action: str) -> None:
+def log_stop(what: str, error: BaseException, next_action: str, output: str) -> None:
     """Log the failure after which an invocation is not tried again. Error trackers report such records."""
+    logger.error("%s failed and %s%s", what, next_action, _explanation(error, output), exc_info=error)
+
+
+def _explanation(error: BaseException, output: str) -> str:
     cause = _likely_cause(error)
-    logger.error("%s failed and %s%s", what, next_action, f" ({cause})" if cause else "", exc_info=error)
+    return (f" ({cause})" if cause else "") + after_message(output)
 
 
 def describe_next_action(message: pb.ErrorMessage) -> str:

@@ -48,7 +48,7 @@ from holdfast._handler.journal.places import issued_at
 from holdfast._handler.journal.readings import READINGS_MARKER, Readings
 from holdfast._handler.journal.rules import CURRENT_RULES, RULES_FIELD, TASK_RULES, rules_field, rules_of
 from holdfast._handler.journal.signals import Signals
-from holdfast._handler.journal.size import worded_for
+from holdfast._handler.journal.size import LARGE_VALUE_BYTES, warn_of_large_value, worded_for
 from holdfast._handler.journal.waiter import AnswerWaiter, SignalWaiter, Waiter
 from holdfast._handler.sameness.marks import MovedSteps
 from holdfast._sdk_logger import SdkLogger
@@ -59,7 +59,7 @@ from holdfast_proto.framing import (
     FRAME_BYTES_MAX,
     SIGNAL_CANCEL,
     SIGNAL_FIRST_AWAKEABLE,
-    SIZE_GUIDE,
+    SIZE_ADVICE,
     MessageType,
     is_command,
     pack_header,
@@ -170,6 +170,7 @@ class Journal:
         "commands_left",
         "delivered",
         "failure",
+        "handler",
         "has_commands",
         "has_stray_draws",
         "invocation_id",
@@ -188,8 +189,10 @@ class Journal:
         "urgent",
     )
 
-    def __init__(self, invocation_id: str, command_bytes_max: int = FRAME_BYTES_MAX) -> None:
+    def __init__(self, invocation_id: str, command_bytes_max: int = FRAME_BYTES_MAX, handler: str = "") -> None:
         self.invocation_id = invocation_id
+        self.handler = handler
+        """The path of the handler, for warnings."""
         self.command_bytes_max = command_bytes_max
         self.rules = CURRENT_RULES
         """The rules under which the invocation began; see `rules`. Valid once the known entries are loaded."""
@@ -429,7 +432,9 @@ class Journal:
         size = len(place) + len(body)
         if size > self.command_bytes_max:
             problem = f"{describe(code, b'')} holds {size} bytes, the limit is {self.command_bytes_max}"
-            raise TerminalError(worded_for(f"{problem}; {SIZE_GUIDE}", self.rules), code=413)
+            raise TerminalError(worded_for(f"{problem}; {SIZE_ADVICE}", self.rules), code=413)
+        if size > LARGE_VALUE_BYTES:
+            warn_of_large_value(self.handler, f"its command `{describe(code, body)}`", size, self.command_bytes_max)
         if self.readings is not None and self.readings.unsent:
             place += self.readings.take_field(position + 1, self.command_bytes_max - size)
             size = len(place) + len(body)

@@ -51,6 +51,8 @@ INCREMENT_RULES = 4
 """An interrupt records what has changed in nested graphs. `agents.langgraph._nested_progress` has this number too."""
 PLACEHOLDER_RULES = 5
 """A part of a step's result that can't be recorded is replaced with a placeholder, instead of failing the step."""
+SIZE_ADVICE_RULES = 5
+"""Errors about size name ``Blob``. `agents._conversation` has this number too."""
 TABLE_RULES = 5
 """Agents record tables, arrays and whatever else a step may return. `agents._values` has this number too."""
 HISTORY_RULES = 5

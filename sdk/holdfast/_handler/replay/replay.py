@@ -78,7 +78,7 @@ class Replay:
             threads,
             on_failure=lambda invocation, error, step: setattr(self, "error", error),
             codec=environment.codec,
-            journal=lambda invocation_id, command_bytes_max: self.journal,
+            journal=lambda invocation_id, command_bytes_max, handler: self.journal,
             is_strict=True,
             failures=_NoFailureLog(),
             context=environment.context,
@@ -276,7 +276,9 @@ class _NoSteps(StepExecutor):
 class _NoFailureLog(FailureLog):
     """A replay's failure is its outcome. A log line would announce a retry that does not happen."""
 
-    def report(self, where: str, what: str, error: BaseException, next_action: str, repeats: bool = True) -> None:
+    def report(
+        self, where: str, what: str, error: BaseException, next_action: str, repeats: bool = True, output: str = ""
+    ) -> None:
         pass
 
 

@@ -16,6 +16,7 @@ from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.attempt.node_features import UNTIL_UPGRADED
 from holdfast._handler.diagnostics.failure import is_programming_error, with_advice
 from holdfast._handler.journal import commands
+from holdfast._handler.journal.size import LARGE_VALUE_BYTES, warn_of_large_value
 from holdfast._handler.sameness.detached import is_same_step
 from holdfast._handler.sameness.fingerprint import Fingerprints
 from holdfast._handler.steps import at_most_once, final_failures, proposals, retry_arguments
@@ -784,8 +785,11 @@ class AttemptSteps:
         except Exception as error:  # noqa: BLE001 - serdes, validators, lazy fields and codecs may raise anything
             self._propose_failure(step, proposals.report_unstorable(step, error))
             return
+        if (size := len(content)) > LARGE_VALUE_BYTES:
+            what = f"the result of step {step.name!r}"
+            warn_of_large_value(self._owner.definition.path, what, size, self.value_bytes_max, step.name)
         if self._keep_result is not None:
-            self._keep_result(step.completion_id, decoded, len(content))
+            self._keep_result(step.completion_id, decoded, size)
         self._propose(step, proposal)
 
     def _failed(self, step: Step, error: BaseException) -> None:

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from holdfast._calls import wire
 from holdfast._handler.diagnostics.failure import stored_traceback
+from holdfast._handler.diagnostics.subprocess_output import error_output
 from holdfast._handler.steps import at_most_once
 from holdfast._handler.steps.owner import StepOwner
 from holdfast._handler.steps.retry_rules import is_final, may_retry
@@ -26,11 +27,11 @@ def unless_retried(
 ) -> FinalFailure | None:
     """Count an execution's failure, and return None if the step is retried. Raises UsageError."""
     if (terminal := wire.terminal_cause(error)) is not None:
-        return FinalFailure(terminal, error)
+        return _expected(step, terminal, error)
     step.count_failure()
     if not step.is_last_attempt:
         if is_final(step, error):
-            return FinalFailure(_failed_with(step, error), error)
+            return _expected(step, _failed_with(step, error), error)
         if not owner.uses_up_attempts(step, ep.FAIL, step.failures) and may_retry(
             step, step.total_elapsed_ms(now_ms())
         ):
@@ -46,8 +47,14 @@ def after_only_execution(step: Step, error: BaseException, owner: StepOwner) -> 
     terminal = wire.terminal_cause(error)
     failure = terminal or _failed_with(step, error)
     if terminal is not None or (step.policy.raises is not None and error in step.policy.raises):
-        return FinalFailure(failure, error)
+        return _expected(step, failure, error)
     return _give_up(step, failure, error, owner)
+
+
+def _expected(step: Step, failure: TerminalError, raised: BaseException) -> FinalFailure:
+    """Return a failure that the program has foreseen. Its traceback is kept only for the output of a subprocess."""
+    output = error_output(raised, step.invocation)
+    return FinalFailure(failure, raised, stored_traceback(raised, output) if output else "")
 
 
 def _give_up(step: Step, failure: TerminalError, raised: BaseException, owner: StepOwner) -> FinalFailure:
@@ -55,7 +62,7 @@ def _give_up(step: Step, failure: TerminalError, raised: BaseException, owner: S
     owner.report_giving_up(step, raised)
     if not step.has_timed_out and (step.policy.raises is None or raised not in step.policy.raises):
         failure = at_most_once.unknown_if_commit(step, failure)  # Perhaps only the reply was lost.
-    return FinalFailure(failure, raised, stored_traceback(raised))
+    return FinalFailure(failure, raised, stored_traceback(raised, error_output(raised, step.invocation)))
 
 
 def _failed_with(step: Step, error: BaseException) -> TerminalError:

@@ -17,7 +17,7 @@ from holdfast._handler.steps.reporting import notes_of, running_step
 from holdfast._values.type_form import TypeForm
 from holdfast.errors import RetryableError, TerminalError
 from holdfast.serde import Serde, as_serde, serde_of
-from holdfast_proto.framing import SIZE_GUIDE, STEP_INCREMENTS_MAX
+from holdfast_proto.framing import SIZE_ADVICE, STEP_INCREMENTS_MAX
 
 T = TypeVar("T")
 D = TypeVar("D")
@@ -91,7 +91,7 @@ def last_increments() -> tuple[bytes, ...]:
 
 def _too_large(size: int, bytes_max: int) -> TerminalError:
     message = f"the progress of a step has {size:,} bytes, the limit is {bytes_max:,}"
-    return TerminalError(f"{message}: store it elsewhere, and record a reference; {SIZE_GUIDE}", code=413)
+    return TerminalError(f"{message}: store it elsewhere, and record a reference; {SIZE_ADVICE}", code=413)
 
 
 def _report(invocation: Invocation, step: int, content: bytes | tuple[bytes, ...]) -> Awaitable[None]:

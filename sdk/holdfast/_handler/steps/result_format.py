@@ -29,7 +29,7 @@ from holdfast._values.unset_fields import serialize_with_unset
 from holdfast.errors import DefinitionError, InvalidValue
 from holdfast.serde import BytesSerde, Serde, as_serde, serde_for, type_name, write_scalar
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import SIZE_GUIDE
+from holdfast_proto.framing import SIZE_ADVICE
 
 logger = SdkLogger()
 _MARK_START = CLASSES_MARK[0]
@@ -43,7 +43,7 @@ class Oversized(Exception):
     def __init__(self, size: int, bytes_max: int) -> None:
         super().__init__(
             f"has {size:,} bytes, the limit is {bytes_max:,} (step_result_bytes_max of the endpoint): store it "
-            f"elsewhere, and return a reference; {SIZE_GUIDE}"
+            f"elsewhere, and return a reference; {SIZE_ADVICE}"
         )
 
 

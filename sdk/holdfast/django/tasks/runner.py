@@ -25,6 +25,8 @@ from django.db import close_old_connections
 from django.utils import timezone
 
 from holdfast._calls.wire import format_error
+from holdfast._handler.attempt.invocation import current
+from holdfast._handler.diagnostics.subprocess_output import after_message, error_output
 from holdfast._handler.steps.execution import is_thread_abandoned
 from holdfast._handler.steps.progress import last_progress, record_progress
 from holdfast._handler.steps.references import STEP_DRAWS
@@ -249,7 +251,9 @@ class TaskRunner:
         except StepStopped:  # The invocation pauses or the step runs again, so the task has not ended.
             raise
         except BaseException as error:
-            logger.warning("task %s (%s) raised an exception", record.task_path, result_id, exc_info=error)
+            invocation, _ = current()
+            output = "" if invocation is None else after_message(error_output(error, invocation))
+            logger.warning("task %s (%s) raised an exception%s", record.task_path, result_id, output, exc_info=error)
             outcome = Outcome.of_error(error)
             if not is_thread_abandoned():  # Nothing would take it.
                 self._exceptions.keep(result_id, outcome, error)

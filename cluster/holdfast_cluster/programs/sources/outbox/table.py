@@ -31,7 +31,7 @@ from holdfast_cluster.programs.sources.outbox.numbering import Lease
 from holdfast_cluster.programs.sources.outbox.row import InvalidRow, record_of
 from holdfast_cluster.programs.sources.outbox.sqlite import SqliteDatabase
 from holdfast_proto import ingress_pb2 as pb
-from holdfast_proto.framing import FRAME_BYTES_MAX, SIZE_GUIDE
+from holdfast_proto.framing import FRAME_BYTES_MAX, SIZE_ADVICE
 from holdfast_proto.text import Unreadable, file_path, one_line, strip_input
 
 LEASE_SECONDS = 10.0
@@ -335,7 +335,7 @@ class Table:
         loaded = self.database.load(ids) if ids else {}
         for row_id, size in sizes.items():
             if size > FRAME_BYTES_MAX:
-                yield row_id, InvalidRow(f"it has {size:,} bytes, the limit is {FRAME_BYTES_MAX:,}; {SIZE_GUIDE}")
+                yield row_id, InvalidRow(f"it has {size:,} bytes, the limit is {FRAME_BYTES_MAX:,}; {SIZE_ADVICE}")
             else:
                 yield row_id, _decode(loaded[row_id])
 

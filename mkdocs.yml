@@ -67,6 +67,7 @@ nav:
       - handlers/schedules.md
       - handlers/limits.md
       - handlers/types.md
+      - handlers/files.md
       - handlers/versions.md
       - handlers/testing.md
       - handlers/interceptors.md

@@ -6421,6 +6421,98 @@ class GoneInvocation(_message.Message):
 Global___GoneInvocation: _TypeAlias = GoneInvocation  # noqa: Y015
 
 @_typing.final
+class FindScratchClaimsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FOLDERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def folders(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """At most 1,000."""
+
+    def __init__(
+        self,
+        *,
+        folders: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["folders", b"folders"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FindScratchClaimsRequest: _TypeAlias = FindScratchClaimsRequest  # noqa: Y015
+
+@_typing.final
+class FindScratchClaimsResponse(_message.Message):
+    """A folder is in neither `unclaimed` nor `claimants` if claims were moving during the request."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class ClaimantsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    UNCLAIMED_FIELD_NUMBER: _builtins.int
+    CLAIMANTS_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    HISTORIES_FIELD_NUMBER: _builtins.int
+    NOW_MS_FIELD_NUMBER: _builtins.int
+    HORIZON_MS_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    cluster_id: _builtins.int
+    """As in the endpoint protocol's Open; 0 before the first deployment."""
+    now_ms: _builtins.int
+    """The node's time after it had the answers."""
+    horizon_ms: _builtins.int
+    """No restore goes back to an earlier time; 0 while that is unknown."""
+    namespace: _builtins.str
+    """If not empty, the caller may ask only about the folders of this namespace."""
+    @_builtins.property
+    def unclaimed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def claimants(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """For each claimed folder, the id of one invocation that claims it."""
+
+    @_builtins.property
+    def histories(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The different values of the partitions' history_start_ms, in ascending order."""
+
+    def __init__(
+        self,
+        *,
+        unclaimed: _abc.Iterable[_builtins.str] | None = ...,
+        claimants: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        cluster_id: _builtins.int = ...,
+        histories: _abc.Iterable[_builtins.int] | None = ...,
+        now_ms: _builtins.int = ...,
+        horizon_ms: _builtins.int = ...,
+        namespace: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimants", b"claimants", "cluster_id", b"cluster_id", "histories", b"histories", "horizon_ms", b"horizon_ms", "namespace", b"namespace", "now_ms", b"now_ms", "unclaimed", b"unclaimed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FindScratchClaimsResponse: _TypeAlias = FindScratchClaimsResponse  # noqa: Y015
+
+@_typing.final
 class FlushBackupRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -434,6 +434,11 @@ class AdminStub(object):
                 request_serializer=holdfast__proto_dot_admin__pb2.FindGoneInvocationsRequest.SerializeToString,
                 response_deserializer=holdfast__proto_dot_admin__pb2.FindGoneInvocationsResponse.FromString,
                 _registered_method=True)
+        self.FindScratchClaims = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/FindScratchClaims',
+                request_serializer=holdfast__proto_dot_admin__pb2.FindScratchClaimsRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.FindScratchClaimsResponse.FromString,
+                _registered_method=True)
 
 
 class AdminServicer(object):
@@ -983,6 +988,13 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def FindScratchClaims(self, request, context):
+        """Tells a sweep which scratch folders no invocation claims. It fails unless all partitions can tell.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -1385,6 +1397,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.FindGoneInvocations,
                     request_deserializer=holdfast__proto_dot_admin__pb2.FindGoneInvocationsRequest.FromString,
                     response_serializer=holdfast__proto_dot_admin__pb2.FindGoneInvocationsResponse.SerializeToString,
+            ),
+            'FindScratchClaims': grpc.unary_unary_rpc_method_handler(
+                    servicer.FindScratchClaims,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.FindScratchClaimsRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.FindScratchClaimsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -3547,6 +3564,33 @@ class Admin(object):
             '/holdfast.admin.v1.Admin/FindGoneInvocations',
             holdfast__proto_dot_admin__pb2.FindGoneInvocationsRequest.SerializeToString,
             holdfast__proto_dot_admin__pb2.FindGoneInvocationsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FindScratchClaims(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/FindScratchClaims',
+            holdfast__proto_dot_admin__pb2.FindScratchClaimsRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.FindScratchClaimsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -186,6 +186,8 @@ class AdminStub:
     """Lets the cluster go on without the data of the backup beside which it started empty. Deletes nothing."""
     FindGoneInvocations: _grpc.UnaryUnaryMultiCallable[_admin_pb2.FindGoneInvocationsRequest, _admin_pb2.FindGoneInvocationsResponse]
     """Which of these invocations the cluster no longer has, in any namespace; for pruning the rows of transaction steps."""
+    FindScratchClaims: _grpc.UnaryUnaryMultiCallable[_admin_pb2.FindScratchClaimsRequest, _admin_pb2.FindScratchClaimsResponse]
+    """Tells a sweep which scratch folders no invocation claims. It fails unless all partitions can tell."""
 
 @_typing.type_check_only
 class AdminAsyncStub(AdminStub):
@@ -341,6 +343,8 @@ class AdminAsyncStub(AdminStub):
     """Lets the cluster go on without the data of the backup beside which it started empty. Deletes nothing."""
     FindGoneInvocations: _aio.UnaryUnaryMultiCallable[_admin_pb2.FindGoneInvocationsRequest, _admin_pb2.FindGoneInvocationsResponse]  # type: ignore[assignment]
     """Which of these invocations the cluster no longer has, in any namespace; for pruning the rows of transaction steps."""
+    FindScratchClaims: _aio.UnaryUnaryMultiCallable[_admin_pb2.FindScratchClaimsRequest, _admin_pb2.FindScratchClaimsResponse]  # type: ignore[assignment]
+    """Tells a sweep which scratch folders no invocation claims. It fails unless all partitions can tell."""
 
 class AdminServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -973,5 +977,13 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.FindGoneInvocationsResponse, _abc.Awaitable[_admin_pb2.FindGoneInvocationsResponse]]:
         """Which of these invocations the cluster no longer has, in any namespace; for pruning the rows of transaction steps."""
+
+    @_abc_1.abstractmethod
+    def FindScratchClaims(
+        self,
+        request: _admin_pb2.FindScratchClaimsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.FindScratchClaimsResponse, _abc.Awaitable[_admin_pb2.FindScratchClaimsResponse]]:
+        """Tells a sweep which scratch folders no invocation claims. It fails unless all partitions can tell."""
 
 def add_AdminServicer_to_server(servicer: AdminServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

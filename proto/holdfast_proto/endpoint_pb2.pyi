@@ -838,6 +838,8 @@ class Open(_message.Message):
     HISTORY_START_MS_FIELD_NUMBER: _builtins.int
     JOURNAL_BYTES_MAX_FIELD_NUMBER: _builtins.int
     RULES_FIELD_NUMBER: _builtins.int
+    SCRATCH_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     handler: _builtins.str
     key: _builtins.str
@@ -920,6 +922,10 @@ class Open(_message.Message):
     are those of the previous release, so that apps can go back. All connected workers of the version can replay them.
     Releases before 0.7.0 send 0, which stands for 4.
     """
+    scratch: _builtins.str
+    """the folder that the invocation has claimed or inherited; see UseScratchCommandMessage"""
+    namespace: _builtins.str
+    """empty for the default one"""
     @_builtins.property
     def absent_state(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """names of eager_state that have no value"""
@@ -1007,10 +1013,12 @@ class Open(_message.Message):
         history_start_ms: _builtins.int = ...,
         journal_bytes_max: _builtins.int = ...,
         rules: _builtins.int = ...,
+        scratch: _builtins.str = ...,
+        namespace: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["state_fetching", b"state_fetching"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "cluster_id", b"cluster_id", "continued", b"continued", "counted_failures", b"counted_failures", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "foreign_input", b"foreign_input", "handler", b"handler", "history_start_ms", b"history_start_ms", "invited", b"invited", "invocation_id", b"invocation_id", "is_batch", b"is_batch", "items", b"items", "journal_bytes_max", b"journal_bytes_max", "key", b"key", "log", b"log", "max_attempts", b"max_attempts", "name_seed", b"name_seed", "newer_fields", b"newer_fields", "node_time_ms", b"node_time_ms", "on_max_attempts", b"on_max_attempts", "other_inputs", b"other_inputs", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "resets", b"resets", "rules", b"rules", "service", b"service", "state_fetching", b"state_fetching", "step_increments", b"step_increments", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "stores_increments", b"stores_increments", "term", b"term", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "cluster_id", b"cluster_id", "continued", b"continued", "counted_failures", b"counted_failures", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "foreign_input", b"foreign_input", "handler", b"handler", "history_start_ms", b"history_start_ms", "invited", b"invited", "invocation_id", b"invocation_id", "is_batch", b"is_batch", "items", b"items", "journal_bytes_max", b"journal_bytes_max", "key", b"key", "log", b"log", "max_attempts", b"max_attempts", "name_seed", b"name_seed", "namespace", b"namespace", "newer_fields", b"newer_fields", "node_time_ms", b"node_time_ms", "on_max_attempts", b"on_max_attempts", "other_inputs", b"other_inputs", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "resets", b"resets", "rules", b"rules", "scratch", b"scratch", "service", b"service", "state_fetching", b"state_fetching", "step_increments", b"step_increments", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "stores_increments", b"stores_increments", "term", b"term", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -57,6 +57,7 @@ COMMAND_MESSAGES: Mapping[int, type[Message]] = {
     M.PUBLISH_EVENT: pb.PublishEventCommandMessage,
     M.AWAIT_EVENT: pb.AwaitEventCommandMessage,
     M.WITHDRAW_EVENT_WAIT: pb.WithdrawEventWaitCommandMessage,
+    M.USE_SCRATCH: pb.UseScratchCommandMessage,
 }
 assert COMMAND_MESSAGES.keys() == set(filter(is_command, M)), "every command code has a message"
 

@@ -1558,6 +1558,33 @@ class SetAttributesCommandMessage(_message.Message):
 Global___SetAttributesCommandMessage: _TypeAlias = SetAttributesCommandMessage  # noqa: Y015
 
 @_typing.final
+class UseScratchCommandMessage(_message.Message):
+    """Claims a folder for temporary blobs, unless the invocation has a claim. It needs Open.rules of 5 or more.
+    0x7F70
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FOLDER_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    folder: _builtins.str
+    """see scratch.py"""
+    name: _builtins.str
+    def __init__(
+        self,
+        *,
+        folder: _builtins.str = ...,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["folder", b"folder", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UseScratchCommandMessage: _TypeAlias = UseScratchCommandMessage  # noqa: Y015
+
+@_typing.final
 class AppendListCommandMessage(_message.Message):
     """A list is state of an object or workflow whose items are appended, and read in ranges. Lists and values have separate
     names. ClearAllState removes the items of all lists too.

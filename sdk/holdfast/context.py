@@ -346,6 +346,14 @@ class Context(ABC):
         numbers and booleans. `ask` needs two of them. No codec encodes attributes.
         """
 
+    @abstractmethod
+    def use_scratch(self) -> None:
+        """Claim a folder for temporary blobs, which steps create with ``Blob.put(...)``.
+
+        The calls and sends that follow share the folder, and it is kept for as long as any of them is retained. So call
+        this first in the outermost handler that needs the blobs. It does nothing if the invocation has a folder.
+        """
+
     # ---------------------------------------------------------------- values that stay the same on replay
 
     @property

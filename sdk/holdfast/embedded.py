@@ -17,6 +17,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
+from holdfast._blobs import location
+from holdfast._blobs.stores import Store
 from holdfast._client.forks import Origin
 from holdfast._client.loop_thread import LoopThread
 from holdfast._embedded.advice import describe_retry, describe_work_left, with_server_hint
@@ -76,7 +78,7 @@ class Embedded:
 
     Unfinished invocations continue in the next block on that folder, with the code that it has. Those that back off, or
     that a failure has paused, are resumed at once. At the end of a block, running steps get ``shutdown_deadline`` to
-    finish. No HOLDFAST_ variable applies.
+    finish. No HOLDFAST_ variable applies, except HOLDFAST_BLOBS.
 
     A wait for a result or a stream raises InvocationPaused if a failure has paused the work that it waits for.
 
@@ -186,6 +188,7 @@ class _OwnEndpoint(Endpoint):
 
     _variables: Mapping[str, str] = {}
     _ctrl_c: CtrlCWatch | None = None  # Set when it starts.
+    blobs: Store | None = None  # Set before it starts.
 
     async def stop(self) -> None:
         try:
@@ -199,7 +202,9 @@ class _OwnEndpoint(Endpoint):
 
     def _environment_of(self, runtime: Runtime) -> AttemptEnvironment:
         runtime.steps.watch = self._ctrl_c = CtrlCWatch(runtime.steps)
-        return replace(runtime.environment, is_embedded=True, journal=partial(ScriptJournal, set[str]()))
+        return replace(
+            runtime.environment, is_embedded=True, blobs=self.blobs, journal=partial(ScriptJournal, set[str]())
+        )
 
 
 class _Run:
@@ -207,7 +212,7 @@ class _Run:
 
     def __init__(
         self,
-        endpoint: Endpoint,
+        endpoint: _OwnEndpoint,
         folder: str | os.PathLike[str],
         settings: Mapping[str, str | int | float | bool],
         has_ui: bool,
@@ -231,6 +236,9 @@ class _Run:
             folder = await embedding.Folder.acquire(self._path)
             self._folder, self._began_ms = folder, wall_clock_ms()
             self._cleanup.callback(folder.close)
+            self._endpoint.blobs = blobs = location.default_store(folder.path)
+            location.DEFAULTS.append(blobs)
+            self._cleanup.callback(location.DEFAULTS.remove, blobs)
             node = embedding.NodeProcess(
                 folder, self._settings, has_ui=self._has_ui, on_notice=partial(_show, folder.path)
             )

@@ -67,6 +67,7 @@ from holdfast_cluster.admin.erasure.tracker import ErasureTracker
 from holdfast_cluster.admin.invocations.gone import FIND_GONE, answer_gone, find_gone, gone_among
 from holdfast_cluster.admin.invocations.listing import first_partition, list_invocations
 from holdfast_cluster.admin.invocations.resetting import reset, restart_as_reset
+from holdfast_cluster.admin.invocations.scratch_claims import SURVEY_CLAIMS, answer_survey, find_claims
 from holdfast_cluster.admin.invocations.steering import (
     COMMANDS,
     decode_id,
@@ -220,6 +221,7 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
         super().__init__(node, job_parts, self._query_as, wall_clock_ms, config.jobs.retention_ms)
         node.methods.serve(COUNT_INVOCATIONS, partial(answer_count, node))
         node.methods.serve(FIND_GONE, partial(answer_gone, node))
+        node.methods.serve(SURVEY_CLAIMS, partial(answer_survey, node))
         node.methods.serve(ASK_ABOUT_WAITS, partial(serve_question, node))
         node.methods.serve(SAMPLE_WAITS, partial(serve_question, node))
         node.methods.serve(STATUS_OF_NODE, self._serve_status)
@@ -656,6 +658,14 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
     async def FindGoneInvocations(self, request: pb.FindGoneInvocationsRequest) -> pb.FindGoneInvocationsResponse:
         """Tell which of these invocations the cluster no longer has."""
         return await find_gone(self._node, request, self._backup_retention_ms)
+
+    @operation(OPERATE, namespace_rule=namespace_rules.by_name, audit=Audit.NONE)
+    async def FindScratchClaims(
+        self, request: pb.FindScratchClaimsRequest, caller: Caller
+    ) -> pb.FindScratchClaimsResponse:
+        """Tell which of these scratch folders no invocation claims."""
+        backup = await self.backups.status()
+        return await find_claims(self._node, list(request.folders), caller, backup, self._backup_retention_ms)
 
     # ------------------------------------------------------------ running operations
 

@@ -61,6 +61,7 @@ GROUPS = {
         "kafka": Entry("sources.readers", "Start an invocation for each Kafka record."),
         "outbox": Entry("sources.readers", "Start an invocation for each outbox row in an app's database."),
         "sources": Entry("sources.status", "Show the status of Kafka subscriptions and outbox tables."),
+        "blobs": Entry("data.blobs", "Delete the temporary blobs that no invocation needs any more."),
         "transactions": Entry("sources.transactions", "Maintain the table of transaction steps in an app's database."),
         "mcp": Entry("invocations.mcp", "Serve handlers as tools for MCP clients."),
     },

@@ -47,6 +47,7 @@ from holdfast_cluster.node.node import Node
 from holdfast_cluster.node.processes.layout import needs_supervisor
 from holdfast_cluster.node.server import environment_warnings, tune_interpreter
 from holdfast_cluster.node.start_failure import describe_start_failure
+from holdfast_cluster.programs.blobs.in_node import sweeping
 from holdfast_log.types import DirectoryInUse, LogError
 from holdfast_partition_processor.model.command import ResumeInvocation
 from holdfast_partition_processor.tables.errors import StoreError
@@ -120,10 +121,11 @@ async def _run(
         respond(node)
         return EXIT_REFUSED
     node.fatal.add_done_callback(_exit_after_failure)
-    if start.site is None:
-        await _run_for_script(node, start.has_ui, began_ms, next_request, respond)
-    else:
-        await _run_for_site(node, start.site, next_request, respond)
+    async with sweeping(node):
+        if start.site is None:
+            await _run_for_script(node, start.has_ui, began_ms, next_request, respond)
+        else:
+            await _run_for_site(node, start.site, next_request, respond)
     await node.stop()
     return EXIT_OK
 

@@ -41,7 +41,7 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import FEATURES, PROTOCOL_VERSION, MessageType, decode_frames, pack_header
 from holdfast_proto.identifiers import encode_invocation_id, seed_of
-from holdfast_proto.namespaces import local_name
+from holdfast_proto.namespaces import local_name, namespace_of
 from holdfast_proto.workers import NEWER_FIELD, version_at
 
 PROGRESS_BYTES_MAX = 8 * 1024 * 1024
@@ -209,7 +209,7 @@ def _handler_fields(
         service=local_name(service), handler=handler, protocol_version=PROTOCOL_VERSION, step_reports=True
     )
     opening.cluster_id, opening.history_start_ms = cluster_id, term.history_start_ms
-    opening.journal_bytes_max = journal_bytes_max
+    opening.journal_bytes_max, opening.namespace = journal_bytes_max, namespace_of(service)
     if term.number:
         opening.log, opening.term = term.log_at(deployment_id), term.number
     opening.max_attempts, opening.stores_increments = max_attempts, True
@@ -279,7 +279,7 @@ def _open_message(row: Invocation, text_id: str, key: str, state: EagerState, no
     if row.awakeables:
         opening.awakeables = row.awakeables
     if row.extras is not None:
-        opening.name_seed = row.name_seed
+        opening.name_seed, opening.scratch = row.name_seed, row.scratch
         opening.resets.extend(reset_points(row))
     if state.absent:
         opening.absent_state.extend(state.absent)

@@ -80,6 +80,7 @@ _FRAMES_BY_FORMAT: dict[int, tuple[M, ...]] = {
         M.PUBLISH_EVENT, M.AWAIT_EVENT, M.WITHDRAW_EVENT_WAIT,
         M.ANSWER_UPDATE, M.SIGNAL_WORKFLOW,
     ),
+    7: (M.USE_SCRATCH,),
 }  # fmt: skip
 FRAME_FORMATS: dict[int, int] = {code: number for number, codes in _FRAMES_BY_FORMAT.items() for code in codes}
 """The format that introduced each type of frame that `apply` accepts in Effects."""
@@ -195,6 +196,8 @@ CALLEE_REMEDIES_FORMAT = 7
 RESERVED_STARTS_FORMAT = 7
 """From this format on, a rate's grants are renewed and refunded; see `machine.limits.reservations`. Introduced
 `TakeLimit.since_ms`."""
+SCRATCH_FORMAT = 7
+"""Introduced `Invoke.scratch`."""
 
 SDK_RULES_BY_FORMAT = {6: 4, 7: 5}
 """The newest rules under which an app may begin a journal, for each format that leaders write; see `Open.rules`."""
@@ -210,6 +213,7 @@ WAITING_CHANGES = (
     "A rate counts starts as apps see them: a busy app saves up none, and an absent app uses up none.",
     "Calls and steps that wait for a limit keep their order while their app is busy or absent.",
     "A remedy tells apart the steps of a called handler, and respects that call's version and cancellation.",
+    "Handlers can call ctx.use_scratch(), and pass temporary blobs between their steps.",
 )
 """What operators are told about the features and fixes that need the newest format, or its rules."""
 
@@ -221,6 +225,8 @@ def required_format(command: c.Command) -> int:
             return max([c.PEER_FORMAT_MIN, *(FRAME_FORMATS.get(frame.type, c.FIRST_FORMAT) for frame in frames)])
         case c.Ingest(message=message):
             return required_format(message)
+        case c.Invoke(scratch=folder) | c.NotifySignal(start=c.Invoke(scratch=folder)):
+            return SCRATCH_FORMAT if folder else c.PEER_FORMAT_MIN
         case c.RunJobItem(action=action) if action is not None:
             return required_format(action)
         case c.TakeLimit(earlier_round=int()) | c.LimitTaken(grant=Grant()):

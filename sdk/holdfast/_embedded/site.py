@@ -18,10 +18,12 @@ from collections.abc import Coroutine, Iterable
 from contextlib import ExitStack
 from pathlib import Path
 
+from holdfast._blobs import location
 from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import DefinitionError, FolderInUse
 from holdfast_proto.installation import require_server
 from holdfast_proto.namespaces import NAMESPACE_VARIABLE
+from holdfast_proto.scratch import DEFAULT_STORE
 
 logger = SdkLogger()
 
@@ -65,6 +67,7 @@ class Site:
 
         self._path = path
         self._outboxes = outboxes
+        location.DEFAULTS.append(location.default_store(path))
         until_exit = ExitStack()
         atexit.register(until_exit.close)
         self.address = node_address_in(path, until_exit)
@@ -80,6 +83,7 @@ class Site:
             try:
                 folder = await embedding.Folder.acquire(self._path)
                 cleanup.callback(folder.close)
+                (folder.path / DEFAULT_STORE).mkdir(exist_ok=True)  # Web processes may use it before any step does.
                 options = embedding.SiteOptions(self._outboxes, os.getcwd())
                 node = embedding.NodeProcess(folder, {}, has_ui=False, on_notice=lambda _: None, site=options)
                 cleanup.callback(node.kill)

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from importlib import import_module
 from weakref import WeakSet
 
+from holdfast._blobs.local_copies import remove_abandoned
 from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._handler.capacity.capacity import Capacity
 from holdfast._handler.capacity.threads import WorkerThreads
@@ -106,6 +107,7 @@ class Runtime:
         step_threads = WorkerThreads(loop, "holdfast-step", options.step_threads)
         self._threads = (handler_threads, step_threads)
         _OPEN.add(self)
+        remove_abandoned()
         self.steps = StepExecutor(
             loop, step_threads, result_bytes_max=options.step_result_bytes_max, serves_one_request=serves_one_request
         )

@@ -64,7 +64,6 @@ from holdfast._transactions.turns import Turns
 from holdfast.codec import MARK, Codec, CodecFailed, decode, encode
 from holdfast.errors import InvalidValue, RetryableError, UsageError
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.asyncio_internals import running_loop
 
 logger = SdkLogger()
 
@@ -77,8 +76,6 @@ TRIES_BESIDE_CHANGES = 3
 FIRST_DELAY_SECONDS, DELAY_SECONDS_MAX = 0.002, 0.25
 CONFLICT_SECONDS_MAX = 10.0
 """No further transaction begins after this time, because a single conflict can take as long as a lock's timeout."""
-CODEC_WAIT_SECONDS_MAX = 60.0
-"""How long a thread keeps its transaction open for an event loop that may have stopped."""
 
 _FENCED: Any = object()
 """Stands in for the result of a step that no execution has committed."""
@@ -429,18 +426,11 @@ class Transaction:
 
     def _through_codec(self, convert: Callable[[Codec, bytes], bytes], data: bytes) -> bytes:
         """Codecs are called only on the event loop, so they need not be safe for threads. Raises CodecFailed."""
-        codec, loop = self._rules.codec, self._rules.loop
-        if codec is None:
+        if self._rules.codec is None:
             if data.startswith(MARK) and convert is decode:
                 raise CodecFailed(f"the stored result of step {self._name!r} is encoded, but the app has no codec")
             return data
-        if running_loop() is loop:
-            return convert(codec, data)
-
-        async def on_loop() -> bytes:
-            return convert(codec, data)
-
-        return asyncio.run_coroutine_threadsafe(on_loop(), loop).result(CODEC_WAIT_SECONDS_MAX)
+        return self._rules.convert(convert, data)
 
     def _report_after_commit(self, error: Exception, is_fence: bool) -> None:
         """Raising the error would fail a step whose writes stand, and a retry would not run its hooks again."""

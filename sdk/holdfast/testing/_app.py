@@ -14,6 +14,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from holdfast._blobs.stores import MemoryStore
 from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.capacity.threads import WorkerThreads
@@ -83,6 +84,7 @@ class EngineApp:
             wake=wake,
         )
         telemetry = self.steps.watch = Telemetry.installed()
+        self.blobs = MemoryStore()
         self._environment = AttemptEnvironment(
             loop,
             steps=self.steps,
@@ -95,6 +97,7 @@ class EngineApp:
             suspends_eagerly=replays,
             replays_always=replays,
             is_strict=True,
+            blobs=self.blobs,
         )
         self._wake = wake
         self._crash_rate = crash_rate

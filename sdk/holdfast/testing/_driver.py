@@ -22,6 +22,7 @@ from typing import Any, TypeVar
 
 from google.protobuf.message import Message
 
+from holdfast._blobs import location
 from holdfast._client.connection import Connection, next_offset
 from holdfast._client.ingress import admin_code, check_size, ingress_error
 from holdfast._handler.attempt.invocation import Invocation
@@ -112,6 +113,7 @@ class EngineDriver:
         self._open = True
         self._start_node()
         self.deploy(services)
+        location.DEFAULTS.append(self.app.blobs)
 
     def _start_node(self) -> None:
         self.node = InMemoryNode(
@@ -299,6 +301,7 @@ class EngineDriver:
     def close(self) -> None:
         if self._open:
             self._open = False
+            location.DEFAULTS.remove(self.app.blobs)
             self._cancel_idle_timeout()
             self._fail_waiters(Unavailable("the engine was closed"))
             self.app.close()

@@ -301,7 +301,7 @@ def test_a_new_admin_operation_is_audited_unless_it_only_reads():
     exempt = {name for name, each in OPERATIONS.items() if each.audit is Audit.NONE}
     reading = {name for name, each in OPERATIONS.items() if each.permission is Permission.READ}
     of_sources = {"GetKafkaPlan", "SyncKafkaBookmarks", "ReportSources"}
-    assert exempt - reading == {*of_sources, "PreviewNamespaceDeletion", "FindGoneInvocations"}
+    assert exempt - reading == {*of_sources, "PreviewNamespaceDeletion", "FindGoneInvocations", "FindScratchClaims"}
 
 
 def test_a_route_that_needs_more_than_reading_runs_an_audited_operation():

@@ -172,6 +172,7 @@ def test_every_admin_rpc_answers_an_empty_request_with_a_status_and_a_message(ch
         "VerifyPartition": (S.OK, ""),
         "GetBackupStatus": (S.OK, ""),
         "FindGoneInvocations": (S.OK, ""),
+        "FindScratchClaims": (S.OK, ""),
         "AcceptFreshStart": (S.FAILED_PRECONDITION, "backup.url"),
         "FlushBackup": (S.FAILED_PRECONDITION, "backup.url"),
     }

@@ -21,6 +21,7 @@ from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
 from holdfast_proto.journal_commands import COMMAND_MESSAGES
 from holdfast_proto.namespaces import local_name
+from holdfast_proto.scratch import folder_name
 
 Names = Callable[[str], str]
 """Maps a name in the script to the id that a handler would pass."""
@@ -190,6 +191,12 @@ def _attributes(a: Arguments, o: Options, names: Names) -> Message:
     return pb.SetAttributesCommandMessage(attributes=to_attributes({**dict.fromkeys(a), **o}))
 
 
+def _use_scratch(a: Arguments, o: Options, names: Names) -> Message:
+    """Build UseScratch for the folder that the named invocation would derive."""
+    folder = folder_name(cluster_id=1, history=0, namespace=o.get("namespace", ""), invocation_id=names(a[0]), run="")
+    return pb.UseScratchCommandMessage(folder=folder)
+
+
 def _log(a: Arguments, o: Options, names: Names) -> Message:
     return ep.LogLines(lines=[ep.LogLine(level=20, logger="shop", text=text * int(o.get("times", 1))) for text in a])
 
@@ -292,6 +299,7 @@ FRAMES: Mapping[str, tuple[int, Build]] = {
         ),
     ),
     "attributes": (M.SET_ATTRIBUTES, _attributes),
+    "use-scratch": (M.USE_SCRATCH, _use_scratch),
     "log": (M.LOG, _log),
     "start": (M.STEP_START, lambda a, o, n: ep.StepStart(step=int(a[0]), token=int(a[1]))),
     "progress": (M.STEP_PROGRESS, lambda a, o, n: ep.StepProgress(step=int(a[0]), value=a[1].encode())),

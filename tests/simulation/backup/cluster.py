@@ -67,7 +67,7 @@ class Backups:
         """Replace the backup's library, threads and random tokens while the simulation and its restores run."""
         replaced = (
             (cloud_store, "obstore", self.store),
-            (cloud_store, "_new_client", lambda url, **options: url),
+            (cloud_store, "new_client", lambda url, **options: url),
             (threads, "threading", SimpleNamespace(Thread=self._new_thread)),
             (snapshot_sources, "secrets", SimpleNamespace(token_hex=lambda size: self._rng.randbytes(size).hex())),
         )

@@ -51,7 +51,7 @@ _DECLARED: Mapping[Text, str] = {
         StateEntry.name StateListSummary.name ReadListRequest.name EditStateRequest.version clear clear_lists
         JournalEntry.name LogLine.text content_type cron time_zone Awaited.question answer_schema ServiceExport.to
         process SourceReport.problem topic sequence KafkaSubscription.source sink calling_token
-        calling_service KafkaRoute.refused KafkaGroup.source
+        calling_service KafkaRoute.refused KafkaGroup.source folders
     """,
     Text.SENTENCE: "Deployment.address Trouble.address",
 }

@@ -69,6 +69,7 @@ _VISIBLE: Mapping[str, str] = {
     "Call": "state",
     "QueryResponse": "columns rows",  # `sql.visibility` hides payloads before the statement sees them.
     "MissingPartition": "reason",
+    "FindScratchClaimsResponse": "unclaimed claimants namespace",
     # jobs
     "ListJobsResponse": "",
     "Job": "id deleted_namespace deployment from_step rate problem created_by services cancelled_by",

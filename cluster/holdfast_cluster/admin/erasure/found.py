@@ -60,6 +60,7 @@ class Found(msgspec.Struct, frozen=True, array_like=True):
     recipients: tuple[bytes, ...] = ()  # Of its signals, and of its answers to awakeables.
     receiver: bytes = b""  # Set if it has awaited events; see `model.event`.
     has_journal: bool = True
+    scratch: str = ""  # The folder that it claims.
 
 
 def owner_of(service: str, key: str) -> bytes:
@@ -107,6 +108,7 @@ def describe(storage: t.TableReader, search: Search, row: Invocation) -> Found:
         recipients=tuple(sent.recipients),
         receiver=receiver_of(row, cancels=False) if row.awaits_events else b"",
         has_journal=not row.journal_purged,
+        scratch=row.scratch,
     )
 
 

@@ -16,8 +16,11 @@ from holdfast_cluster.admin.erasure.extent import NAMED_MAX, Extent
 from holdfast_cluster.admin.erasure.found import Found, owner_of
 from holdfast_proto.identifiers import encode_invocation_id
 
+FOLDERS_MAX = 1_000
+"""The scratch folders that a response names."""
 NOT_SEARCHED = (
     "your databases, with the results of transaction steps in holdfast_transactions, and the outbox",
+    "named blobs, and the temporary blobs of invocations that have expired or were purged",
     "apps' logs, nodes' own log output, traces, public logs and sources' topics",
     "work that nothing links to the key, such as a client's call of a service, or a handler that has signalled the key",
     "work whose link to the key has expired or was purged before an erasure has seen it",
@@ -83,7 +86,12 @@ def places_of(extent: Extent) -> list[Place]:
         place.calls += take_calls(id)
     orphans = Place(_GONE, calls=[id for source in sorted(extent.followed) for id in take_calls(source)])
     unfollowed = Place(_UNFOLLOWED, sorted(extent.unfollowed & extent.staying.keys()))
-    texts = [*extent.surveyed, *_untraceable(extent), *([] if extent.is_current else [OUTDATED])]
+    texts = [
+        *extent.surveyed,
+        *_scratch_folders(extent),
+        *_untraceable(extent),
+        *([] if extent.is_current else [OUTDATED]),
+    ]
     further = [each for each in (orphans, unfollowed) if each.invocations or each.calls]
     return [*places.values(), *further, *map(Place, dict.fromkeys(texts))]
 
@@ -98,6 +106,13 @@ def remembered_of(extent: Extent) -> Remembered:
     callers = sorted(sources | may_call | extent.unfollowed)
     has_others = max(len(ids), len(callers)) > LEFT_IDS_MAX or bool(_untraceable(extent))
     return Remembered(tuple(ids[:LEFT_IDS_MAX]), tuple(callers[:LEFT_IDS_MAX]), has_others)
+
+
+def _scratch_folders(extent: Extent) -> list[str]:
+    folders = sorted({each.scratch for each in extent.invocations if each.scratch})
+    more = [f"{len(folders) - FOLDERS_MAX:,} more folders of temporary blobs, until the daily sweep deletes them"]
+    texts = [f"temporary blobs, until `holdfast blobs sweep --now {each}` or a daily sweep" for each in folders]
+    return texts if len(texts) <= FOLDERS_MAX else texts[:FOLDERS_MAX] + more
 
 
 def _untraceable(extent: Extent) -> list[str]:

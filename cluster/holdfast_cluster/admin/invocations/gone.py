@@ -53,10 +53,9 @@ async def gone_among(node: NodeCore, ids: list[bytes]) -> set[bytes]:
     return gone
 
 
-async def answer_gone(node: NodeCore, request: pb.FindGoneInvocationsRequest) -> pb.FindGoneInvocationsResponse:
-    """Answer as a partition's leader, once its tables have all that was acknowledged. Raises AdminError."""
-    ids = {text: decode_id(text) for text in request.ids}
-    processor = node.processors[node.router.partition_of(next(iter(ids.values())))]
+async def confirmed_storage(node: NodeCore, partition: int) -> t.TableReader:
+    """Return the tables of a partition that this node leads, once they have all that was acknowledged."""
+    processor = node.processors[partition]
     confirmed: asyncio.Future[LogError | None] = asyncio.get_running_loop().create_future()
     try:
         processor.confirm(lambda error: None if confirmed.done() else confirmed.set_result(error))
@@ -64,7 +63,13 @@ async def answer_gone(node: NodeCore, request: pb.FindGoneInvocationsRequest) ->
             raise problem
     except LogError as error:
         raise Unavailable(f"partition {processor.partition} can't be read now: {error}") from None
-    storage = processor.storage
+    return processor.storage
+
+
+async def answer_gone(node: NodeCore, request: pb.FindGoneInvocationsRequest) -> pb.FindGoneInvocationsResponse:
+    """Answer as a partition's leader. Raises AdminError."""
+    ids = {text: decode_id(text) for text in request.ids}
+    storage = await confirmed_storage(node, node.router.partition_of(next(iter(ids.values()))))
     history_start_ms = storage.get(t.META, b"", HISTORY_START) or 0
     return pb.FindGoneInvocationsResponse(
         gone=[

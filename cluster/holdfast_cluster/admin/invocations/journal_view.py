@@ -340,6 +340,7 @@ _COMMANDS: Mapping[int, _Formatter] = {
     M.ANSWER_UPDATE: lambda m: f"{encode_invocation_id(m.update_id)}{' is rejected' * m.rejected}: {_result(m)}",
     M.SIGNAL_WORKFLOW: lambda m: f"{m.service_name}/{m.key}: {_result(m)}",
     M.SET_ATTRIBUTES: _attributes,
+    M.USE_SCRATCH: lambda m: m.folder,
     M.APPEND_LIST: _append_list,
     M.ACQUIRE_PERMIT: _acquire_permit,
     M.RELEASE_PERMIT: lambda m: "",
@@ -374,6 +375,7 @@ WITHOUT_PAYLOAD = frozenset(
         M.AWAIT_EVENT,
         M.WITHDRAW_EVENT_WAIT,
         M.SET_ATTRIBUTES,
+        M.USE_SCRATCH,
         M.ACQUIRE_PERMIT,
         M.ACQUIRE_PERMIT_COMPLETION,
     }

@@ -34,6 +34,7 @@ from holdfast_cluster.core.config.config import GRPC_PORT, Config
 from holdfast_cluster.core.routing.admin_error import AdminError
 from holdfast_cluster.node.node import Node
 from holdfast_cluster.node.start_failure import describe_start_failure
+from holdfast_cluster.programs.blobs.in_node import sweeping
 from holdfast_log.types import LogError
 from holdfast_partition_processor.model.command import AttemptFailed, Deployment, Pause, Retry
 from holdfast_partition_processor.model.invocation import Invocation
@@ -42,6 +43,7 @@ from holdfast_proto.back_off import BackOff
 from holdfast_proto.child_processes import describe_exit
 from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.namespaces import NAMESPACE_HEADER, local_text
+from holdfast_proto.scratch import DEFAULT_STORE, STORE_VARIABLE
 from holdfast_proto.text import with_namespace_option
 from holdfast_proto.wall_clock import wall_clock_ms
 
@@ -263,6 +265,7 @@ async def run_dev(config: Config, target: AppTarget, report: Callable[[str], Non
     except (LogError, StoreError, OSError) as error:
         raise CommandFailed(f"the node can't start: {describe_start_failure(error, config)}", FAILED) from error
     _keep_out_of_git(Path(config.node.data_dir))
+    _offer_blob_store(Path(config.node.data_dir))
     _report_addresses(node, report)
     session = DevSession(node, target, _socket_path(Path(config.node.data_dir)), report)
     for number in (signal.SIGINT, signal.SIGTERM):
@@ -270,7 +273,8 @@ async def run_dev(config: Config, target: AppTarget, report: Callable[[str], Non
     if stop.is_set():
         session.post(Stop())
     try:
-        await session.run()
+        async with sweeping(node):
+            await session.run()
     finally:
         if not node.fatal.done():
             await node.stop()
@@ -298,6 +302,13 @@ def _keep_out_of_git(data_dir: Path) -> None:
     ignored = data_dir / ".gitignore"
     if not ignored.exists():
         ignored.write_text("*\n")
+
+
+def _offer_blob_store(data_dir: Path) -> None:
+    """Give the app a folder for its blobs, unless it has a store."""
+    if not os.environ.get(STORE_VARIABLE):
+        (folder := data_dir.resolve() / DEFAULT_STORE).mkdir(exist_ok=True)
+        os.environ[STORE_VARIABLE] = folder.as_uri()
 
 
 def _socket_path(data_dir: Path) -> Path:

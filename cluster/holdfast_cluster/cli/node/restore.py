@@ -30,12 +30,12 @@ from holdfast_cluster.core.backup.record import read_contents
 from holdfast_cluster.core.backup.repartition import count_problem
 from holdfast_cluster.core.backup.restore import Restored
 from holdfast_cluster.core.backup.restore import restore as restore_archive
-from holdfast_cluster.core.config.backup_url import tidy_backup_url
 from holdfast_cluster.core.config.config import Config, LogConfig, NodeConfig
 from holdfast_cluster.core.config.rules import parse_members
 from holdfast_log.node.founding import check_empty
 from holdfast_log.types import LogError, group_name
 from holdfast_partition_processor.tables.errors import StoreError
+from holdfast_proto.store_url import tidy_store_url
 from holdfast_proto.text import Unreadable
 from holdfast_proto.wall_clock import wall_clock_ms
 
@@ -172,7 +172,7 @@ def reporting_errors() -> Iterator[None]:
 def find_archive(text: str) -> Archive:
     """Return the archive at a URL, or the only one directly below it. Raises CommandFailed or BackupError."""
     try:
-        url = tidy_backup_url(text)
+        url = tidy_store_url(text)
     except Unreadable as error:
         raise CommandFailed(f"URL: {error}", USAGE) from None
     store = open_store(url)

@@ -123,7 +123,7 @@ class Snapshot(msgspec.Struct, frozen=True):
 
 
 def open_store(url: str) -> ObjectStore:
-    """Return the store at a URL that `tidy_backup_url` has validated. Contacts no server. Raises BackupError."""
+    """Return the store at a URL that `tidy_store_url` has validated. Contacts no server. Raises BackupError."""
     if url.startswith("file://"):
         return FolderStore(url, Path(unquote(url.removeprefix("file://"))))
     try:

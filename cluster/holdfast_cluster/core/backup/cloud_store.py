@@ -2,47 +2,25 @@
 
 from __future__ import annotations
 
-import os
 import re
 import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from datetime import UTC, datetime, timedelta
-from pathlib import Path
-from typing import Any
 
-import botocore.exceptions
-import botocore.session
 import obstore
-from obstore.exceptions import AlreadyExistsError, BaseError, NotFoundError
+from obstore.exceptions import AlreadyExistsError, BaseError
 from obstore.store import ObjectStore as Client
-from obstore.store import from_url
 
 from holdfast_cluster.core.backup.object_store import BadObject, Listed, StoreUnavailable
-from holdfast_proto.text import one_line
+from holdfast_proto.buckets import CLIENT_SECONDS_MAX, ERRORS, NOT_FOUND, RETRIES_MAX, describe_error, new_client
 
-REQUEST_TIMEOUT = timedelta(seconds=60)
-RETRIES_MAX = 2
-"""Retries within one request. A node repeats a failed request anyway, and reports the failure meanwhile."""
 CONFLICT_RETRY_SECONDS = 0.1
-CLIENT_SECONDS_MAX = 600.0
-"""Age at which a client is replaced, so that a rotated key comes into use before the old one is revoked."""
 CLIENT_SECONDS_MIN = 1.0
 """Age from which a client is replaced after a failure. It bounds the requests for credentials during an outage."""
-CREDENTIALS_CACHED = timedelta(minutes=10)
 LISTED_AT_ONCE = 1_000
-MESSAGE_CHARACTERS_MAX = 400
 
-_NOT_FOUND = (FileNotFoundError, NotFoundError)
 _CHECKSUM_UNSUPPORTED = re.compile(r"501 Not Implemented|unsupported|not supported", re.IGNORECASE)
-_CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
-_CERTIFICATE_REFUSED = re.compile(r"InvalidCertificate\(\s*(\w+)")
-_ENDPOINT_VARIABLES = {
-    "s3": ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"),
-    "gs": ("GOOGLE_BASE_URL",),
-    "az": ("AZURE_STORAGE_ENDPOINT", "AZURE_ENDPOINT"),
-}
 
 
 class CloudStore:
@@ -70,7 +48,7 @@ class CloudStore:
                 try:
                     self._put(key, content)
                 except AlreadyExistsError:
-                    with suppress(*_NOT_FOUND):
+                    with suppress(*NOT_FOUND):
                         obstore.get(self._client(), key)  # The body is not downloaded unless it is read.
                         return False
                     time.sleep(CONFLICT_RETRY_SECONDS)
@@ -84,7 +62,7 @@ class CloudStore:
         with self._translating_errors():
             try:
                 response = obstore.get(self._client(), key)
-            except _NOT_FOUND:
+            except NOT_FOUND:
                 raise BadObject(f"{self.url}/{key}", "is missing") from None
             if (size := response.meta["size"]) > bytes_max:
                 raise BadObject(f"{self.url}/{key}", f"has {size:,} bytes, the limit is {bytes_max:,}")
@@ -120,9 +98,9 @@ class CloudStore:
         ):
             try:
                 obstore.delete(self._client(), list(keys))
-            except _NOT_FOUND:  # Google and Azure stop at an object that is already deleted.
+            except NOT_FOUND:  # Google and Azure stop at an object that is already deleted.
                 for key in keys:
-                    with suppress(*_NOT_FOUND):
+                    with suppress(*NOT_FOUND):
                         obstore.delete(self._client(), key)
 
     def _list(self, folder: str, after: str) -> Iterator[Listed]:
@@ -144,7 +122,7 @@ class CloudStore:
             return self._current if time.monotonic() < self._expires else self._open(checksums=True)
 
     def _open(self, *, checksums: bool) -> Client:
-        self._current = _new_client(self.url, checksums=checksums)
+        self._current = new_client(self.url, checksums=checksums)
         self._opened = time.monotonic()
         self._expires = self._opened + CLIENT_SECONDS_MAX
         return self._current
@@ -153,66 +131,6 @@ class CloudStore:
     def _translating_errors(self, context: str = "") -> Iterator[None]:
         try:
             yield
-        except (BaseError, OSError, ValueError, botocore.exceptions.BotoCoreError) as error:
+        except ERRORS as error:
             self._expires = self._opened + CLIENT_SECONDS_MIN
-            message, _, details = str(error).partition("\n\nDebug source")
-            if refused := _CERTIFICATE_REFUSED.search(details):
-                variable = "AWS_CA_BUNDLE" if self.url.startswith("s3:") else "SSL_CERT_FILE"
-                context = f"the server's certificate is refused ({refused[1]}; {variable} names other authorities): "
-            raise StoreUnavailable(f"{self.url}: {context}{one_line(message, MESSAGE_CHARACTERS_MAX)}") from error
-
-
-def _new_client(url: str, *, checksums: bool) -> Client:
-    """Configure a client from the environment, and from the files that it names."""
-    scheme = url.partition(":")[0]
-    endpoint = next(filter(None, map(os.environ.get, _ENDPOINT_VARIABLES[scheme])), "")
-    options: dict[str, Any] = {}
-    http: Any = {"timeout": REQUEST_TIMEOUT}
-    if scheme == "s3":
-        session = botocore.session.get_session()
-        endpoint = endpoint or session.get_scoped_config().get("endpoint_url", "")
-        options = _s3_options(session, endpoint, checksums=checksums)
-        bundle = session.get_config_variable("ca_bundle") or os.environ.get("REQUESTS_CA_BUNDLE")
-        if bundle and not endpoint.startswith("http:"):
-            http["root_certificate"] = _read_authorities(bundle)
-    http["allow_http"] = endpoint.startswith("http:")
-    return from_url(
-        url, client_options=http, retry_config={"max_retries": RETRIES_MAX, "retry_timeout": REQUEST_TIMEOUT}, **options
-    )
-
-
-def _read_authorities(path: str) -> bytes:
-    """Return the certificates in a PEM file, without the text around them. Raises ValueError."""
-    name = f"the CA bundle {path} (AWS_CA_BUNDLE, ca_bundle in the profile, or REQUESTS_CA_BUNDLE)"
-    try:
-        certificates = _CERTIFICATE.findall(Path(path).expanduser().read_bytes())
-    except OSError as error:
-        raise ValueError(f"{name} can't be read: {error.strerror}") from error
-    if not certificates:
-        raise ValueError(f"{name} has no certificate in PEM format")
-    return b"\n".join(certificates)
-
-
-def _s3_options(session: botocore.session.Session, endpoint: str, *, checksums: bool) -> dict[str, Any]:
-    """Find credentials, region and endpoint as the AWS CLI does; obstore reads neither profiles nor ``~/.aws``."""
-
-    def credentials() -> dict[str, Any]:
-        found = session.get_credentials()
-        if found is None:
-            raise botocore.exceptions.NoCredentialsError
-        frozen = found.get_frozen_credentials()
-        return {
-            "access_key_id": frozen.access_key,
-            "secret_access_key": frozen.secret_key,
-            "token": frozen.token,
-            "expires_at": datetime.now(UTC) + CREDENTIALS_CACHED,
-        }
-
-    options = {
-        "credential_provider": credentials,
-        "conditional_put": "etag",
-        "region": os.environ.get("AWS_REGION") or session.get_config_variable("region"),
-        "endpoint": endpoint,
-        "checksum_algorithm": "SHA256" if checksums else "",
-    }
-    return {name: value for name, value in options.items() if value}
+            raise StoreUnavailable(f"{self.url}: {describe_error(self.url, error, context)}") from error

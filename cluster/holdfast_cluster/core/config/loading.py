@@ -15,12 +15,12 @@ from typing import Any, get_args, get_type_hints
 
 import msgspec
 
-from holdfast_cluster.core.config.backup_url import tidy_backup_url
 from holdfast_cluster.core.config.config import Config, Section
 from holdfast_cluster.core.config.origins import normalize_origins
 from holdfast_cluster.core.config.rules import checked_webhook_url, normalize_members, refused
 from holdfast_proto import text
 from holdfast_proto.quantity import BadQuantity, format_duration, format_size, parse_duration, parse_size, plain_digits
+from holdfast_proto.store_url import tidy_store_url
 
 ENVIRONMENT_PREFIX = "HOLDFAST_"
 MISSPELT_RATIO = 0.9
@@ -219,7 +219,7 @@ _FORMS = {
     "address": text.host_port,
     "members": normalize_members,
     "origins": normalize_origins,
-    "backup url": tidy_backup_url,
+    "backup url": tidy_store_url,
     "webhook url": checked_webhook_url,
 }
 

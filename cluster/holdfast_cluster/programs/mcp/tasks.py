@@ -51,7 +51,7 @@ OUTAGE_SECONDS_MAX = 600.0
 CONFLICT = 409
 DECLINED = "the user declined"
 IDLE_ENTRIES_MAX = 32
-_IDLE_ENTRIES = frozenset({MessageType.INPUT, MessageType.SET_ATTRIBUTES, MessageType.SLEEP})
+_IDLE_ENTRIES = frozenset({MessageType.INPUT, MessageType.SET_ATTRIBUTES, MessageType.USE_SCRATCH, MessageType.SLEEP})
 """The journal entries of a handler that has only waited. A journal of more than `IDLE_ENTRIES_MAX` counts as work."""
 IDLE_CHECKS_MAX, IDLE_CHECK_SECONDS = 50, 0.1
 """How often, and at which interval, a running handler is asked about until it has either worked or begun to wait."""

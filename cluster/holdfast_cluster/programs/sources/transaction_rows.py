@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from holdfast._transactions.table import TABLE
+from holdfast_cluster.core.backup.horizon import restore_horizon_ms
 from holdfast_cluster.programs.sources.outbox.database import Database
 from holdfast_proto import admin_pb2 as pb
 
@@ -58,9 +59,7 @@ def prune(
     for rows in _pages(database):
         answer = find_gone(sorted({row.invocation for row in rows}))
         histories = {each.id: each.history_start_ms for each in answer.gone}
-        horizon_ms = answer.now_ms - max(answer.backup_retention_ms, keep_ms)
-        if backup.enabled:  # The oldest snapshot is older than the retention, and is 0 while it is unknown.
-            horizon_ms = min(horizon_ms, backup.oldest_snapshot_ms)
+        horizon_ms = restore_horizon_ms(answer.now_ms, max(answer.backup_retention_ms, keep_ms), backup)
         returned, newly_gone, expired = list[str](), list[str](), list[str]()
         for row in rows:
             history = histories.get(row.invocation)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from holdfast_partition_processor.catalog.flow_rules import CALL_OPTION_HEADERS, current_uses
 from holdfast_partition_processor.catalog.flow_templates import CallFlowOptions
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.invocation import cleanup, owners
+from holdfast_partition_processor.machine.invocation import cleanup, owners, scratch
 from holdfast_partition_processor.machine.journal import readings
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Failure, HandlerType, Invoke, InvokedBy, Target
@@ -71,6 +71,7 @@ def call(context: ApplyContext, row: Invocation, handler: FailureHandler, failur
             by_id=row.id,
             caller=row.target.service,
             started_for=owners.passed_on(context, row),
+            scratch=scratch.passed_on(row, target),
             journal_retention_ms=handler.journal_retention_ms,
             flow=_flow(context, row, handler, target, entry),
         )

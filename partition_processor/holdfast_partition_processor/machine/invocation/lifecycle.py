@@ -23,6 +23,7 @@ from holdfast_partition_processor.machine.invocation import (
     left_calls,
     references,
     retention,
+    scratch,
     sharing,
     spills,
     standing_work,
@@ -158,6 +159,8 @@ def create(context: ApplyContext, command: Invoke, status: Status = _INVOKED, re
         row = row.with_extras(started_for=command.started_for)
     if run > FIRST_RUN:
         row = references.as_later_run(row, run).with_extras(rerun_index=rerun_index)
+    if command.scratch:
+        row = scratch.claiming(context, row, command.scratch)
     if command.attributes:
         add_to_index(context, row)
     if status is _LIMITED:

@@ -32,6 +32,7 @@ from holdfast_partition_processor.machine.invocation import (
     late_results,
     original_input,
     references,
+    scratch,
 )
 from holdfast_partition_processor.machine.invocation.attributes import remove_from_index
 from holdfast_partition_processor.machine.invocation.queries import result_value
@@ -269,6 +270,7 @@ def remove(context: ApplyContext, update: InvocationUpdate) -> None:
         references.count_run(context, update.id)
     if update.row.extras is not None:
         release_failure(context, update)
+        scratch.release(context, update.row)
     if update.row.attributes:
         remove_from_index(context, update.row)
     if not update.row.journal_purged:

@@ -21,6 +21,7 @@ from holdfast_partition_processor.machine.invocation import (
     key_expiry,
     owners,
     references,
+    scratch,
     step_failures,
     workflow_updates,
 )
@@ -306,6 +307,7 @@ def call(
         reruns_failed=resolved.reruns_failed,
         caller=update.row.target.service if context.format >= NAMESPACES_FORMAT else "",
         started_for=owners.passed_on(context, update.row),
+        scratch=scratch.passed_on(update.row, resolved.target),
     )
     if command.idempotency_key is not None or resolved.target.type is _WORKFLOW_RUN:
         key_expiry.note_call(context, update, callee, resolved.completion_retention_ms)
@@ -335,6 +337,7 @@ def _start(
         flow=run.flow,
         caller=caller.row.target.service,
         started_for=owners.passed_on(context, caller.row),
+        scratch=scratch.passed_on(caller.row, run.target),
     )
 
 

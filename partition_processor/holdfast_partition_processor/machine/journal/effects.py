@@ -18,6 +18,7 @@ from holdfast_partition_processor.machine.invocation import (
     attributes,
     checkpoint,
     lifecycle,
+    scratch,
     step_failures,
     stopping,
     suspects,
@@ -170,6 +171,7 @@ _FRAMES: dict[int, Callable[[ApplyContext, InvocationUpdate, c.StoredFrame, Any]
     MessageType.AWAIT_EVENT: waits.await_event,
     MessageType.SIGNAL_WORKFLOW: signal_workflow,
     MessageType.SET_ATTRIBUTES: _attributes,
+    MessageType.USE_SCRATCH: scratch.use,
     MessageType.STEP_REPORT: lambda context, update, _, report: step_failures.apply_step_report(
         context, update, report
     ),

@@ -19,7 +19,7 @@ from typing import Any, TypeAlias
 import msgspec
 from google.protobuf.message import DecodeError, Message
 
-from holdfast_partition_processor.machine.invocation import attributes, suspension
+from holdfast_partition_processor.machine.invocation import attributes, scratch, suspension
 from holdfast_partition_processor.machine.journal import plain_commands, step_results
 from holdfast_partition_processor.machine.journal.plain_commands import PlainCommand
 from holdfast_partition_processor.machine.journal.step_results import StepResult
@@ -293,6 +293,7 @@ _COMMAND_CHECKS: Mapping[int, tuple[_Check | None, tuple[frozenset[HandlerType],
     M.ANSWER_UPDATE: (_check_result, _RUN),
     M.SIGNAL_WORKFLOW: (_check_signal_workflow, _EVERY_HANDLER),
     M.SET_ATTRIBUTES: (attributes.check, _EVERY_HANDLER),
+    M.USE_SCRATCH: (scratch.check, _EVERY_HANDLER),
     M.APPEND_LIST: (_check_append, _WRITERS),
     M.TRIM_LIST: (_check_trim, _WRITERS),
     M.READ_LIST: (_check_state_key, _KEYED),

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.gathering import members
-from holdfast_partition_processor.machine.invocation import kept_failures, retention
+from holdfast_partition_processor.machine.invocation import kept_failures, retention, scratch
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import StallChanged
@@ -104,7 +104,7 @@ def _store_copy(context: ApplyContext, row: Invocation) -> bytes:
         sleeps=0,
         has_step_records=False,
     )
-    storage.put_invocation(sub, copy)
+    storage.put_invocation(sub, scratch.claiming(context, copy, row.scratch))
     is_input_only = bool(row.failure_retention_ms) and row.journal_length == 1
     limits: dict[str, int] = {t.JOURNAL.name: 1, t.COMPLETED_COMMANDS.name: 0} if is_input_only else {}
     for table in _COPIED:

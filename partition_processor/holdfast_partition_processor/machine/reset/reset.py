@@ -307,6 +307,7 @@ def _new_row(context: ApplyContext, row: Invocation, record: Reset, deployment: 
         was_sent=row.was_sent,
         started_for=row.started_for,
         is_shared=row.is_shared,
+        scratch=row.scratch,
         departed=row.departed if row.status is Status.PAUSED else (),
     )
     return references.after_reset(row, new)

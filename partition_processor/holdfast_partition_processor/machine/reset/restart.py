@@ -31,6 +31,7 @@ from holdfast_partition_processor.machine.invocation import (
     lifecycle,
     owners,
     references,
+    scratch,
     standing_work,
     unconsumed,
 )
@@ -173,6 +174,7 @@ def _copy(context: ApplyContext, old: InvocationUpdate, command: c.RestartInvoca
     )
     new = load(context, command.new_id)
     assert new is not None, "its row was just stored"
+    new.row = scratch.claiming(context, new.row, row.scratch)
     add_to_index(context, new.row)
     input_frame = readings.input_for_new_run(context, old.sub, command.keep_through + 1, INPUT)
     context.storage.put(t.JOURNAL, new.sub, _INDEX_0, input_frame)

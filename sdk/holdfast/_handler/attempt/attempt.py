@@ -755,7 +755,7 @@ class Attempt:
             keep_result = journal.keep_result if is_acknowledged else None
             self._steps = AttemptSteps(self, executor, self._invocation, journal.command_bytes_max, keep_result)
             self._invocation.result_rules = ResultRules(
-                self._steps.value_bytes_max, self._environment.codec, executor.loop
+                self._steps.value_bytes_max, self._environment.codec, executor.loop, self._environment.blobs
             )
             if self._opening is not None and self._opening.request_response:
                 self._steps.postpones = self._opening.features >= HAND_BACK_FEATURES

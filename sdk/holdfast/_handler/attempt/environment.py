@@ -8,6 +8,7 @@ from contextvars import Context, copy_context
 from dataclasses import dataclass, field, replace
 from threading import get_ident
 
+from holdfast._blobs.stores import Store
 from holdfast._handler.attempt.affinity import Affinity
 from holdfast._handler.attempt.held_commands import HeldCommands
 from holdfast._handler.attempt.invocation import Invocation
@@ -50,6 +51,8 @@ class AttemptEnvironment:
     """Called when an attempt in a session has run its invocation to the end."""
     capacity: Capacity | None = None
     """None if the process takes all work."""
+    blobs: Store | None = None
+    """The store for blobs, unless HOLDFAST_BLOBS names one."""
     held: HeldCommands = field(init=False)
     slices: TimeSlices = field(init=False)
     affinity: Affinity = field(default_factory=Affinity)

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from asyncio import AbstractEventLoop
+from asyncio import AbstractEventLoop, run_coroutine_threadsafe
 from collections import deque
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from contextvars import ContextVar
 from typing import Protocol
 
 import msgspec
 
+from holdfast._blobs.stores import Store
 from holdfast._handler.attempt.emitter import Emitter
 from holdfast._handler.attempt.error_origins import ErrorOrigins
 from holdfast._handler.diagnostics.trace import Trace
@@ -26,6 +27,8 @@ from holdfast_proto.asyncio_internals import running_loop
 from holdfast_proto.endings import StandingWork
 from holdfast_proto.passed_headers import SAGA_HEADER
 
+CODEC_WAIT_SECONDS_MAX = 60.0
+"""How long a step's thread waits for an event loop that may have stopped."""
 LINES_MAX = 200
 """Most log lines that wait to be sent; the latest are kept."""
 LOGGED_BYTES_MAX = 48 * 1024
@@ -59,6 +62,19 @@ class ResultRules(msgspec.Struct, frozen=True):
     bytes_max: int
     codec: Codec | None
     loop: AbstractEventLoop  # on which the codec is called
+    blobs: Store | None  # see `AttemptEnvironment.blobs`
+
+    def convert(self, function: Callable[[Codec, bytes], bytes], data: bytes) -> bytes:
+        """Encode or decode from any thread, with the codec that the attempt has. Raises CodecFailed."""
+        codec = self.codec
+        assert codec is not None
+        if running_loop() is self.loop:
+            return function(codec, data)
+
+        async def on_loop() -> bytes:
+            return function(codec, data)
+
+        return run_coroutine_threadsafe(on_loop(), self.loop).result(CODEC_WAIT_SECONDS_MAX)
 
 
 class Invocation(msgspec.Struct, eq=False):

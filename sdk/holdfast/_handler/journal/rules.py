@@ -62,6 +62,8 @@ ENDING_RULES = 5
 """A failed agent keeps its finished calls, and its error hooks get no cancellation; see `agents._failures`."""
 DETAIL_RULES = 5
 """The OpenAI Agents SDK gets a tool's usage, a session's window, and all events; see `agents.openai_agents._run`."""
+SCRATCH_RULES = 5
+"""A node that allows these rules records claims on scratch folders, also in journals with earlier rules."""
 CURRENT_RULES = 5
 
 

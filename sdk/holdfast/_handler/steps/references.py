@@ -32,7 +32,7 @@ Invariants, which handler/test_references.py and testing/test_step_references.py
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from hashlib import blake2b
 from itertools import count
@@ -158,6 +158,8 @@ class StepDraws(msgspec.Struct, eq=False):
     origin: StepOrigin
     function: Any  # The step's function. A transaction learns from it whether it is the step, or is called by it.
     result: ResultFormat
+    args: Sequence[Any] = ()  # With `kwargs`, what the function was called with. A blob finds its annotation by them.
+    kwargs: Mapping[str, Any] | None = None
     part: bytes = b""  # Identifies the transaction that draws, or is empty for the step itself; see `for_part`.
     retries_earlier_steps: bool = False  # The invocation's earlier steps with this name were tries of the same work.
     seen_calls: dict[str, Any] = {}  # By purpose, what `Placement` knows about this execution's transactions.
@@ -183,7 +185,7 @@ class StepDraws(msgspec.Struct, eq=False):
 
     def for_part(self, part: bytes) -> StepDraws:
         """Return separate draws for a transaction. A retry may skip it, which must not shift the step's other draws."""
-        return StepDraws(self.origin, self.function, self.result, part)
+        return StepDraws(self.origin, self.function, self.result, self.args, self.kwargs, part)
 
 
 STEP_DRAWS: ContextVar[StepDraws | None] = ContextVar("holdfast_step_draws", default=None)

@@ -361,7 +361,8 @@ class Step(msgspec.Struct, eq=False):
 
     def new_draws(self) -> StepDraws | None:
         """Return the value of `STEP_DRAWS` for one call of its function."""
-        return None if self.origin is None else StepDraws(self.origin, self.function, self.kind.result)
+        origin = self.origin
+        return None if origin is None else StepDraws(origin, self.function, self.kind.result, self.args, self.kwargs)
 
     def total_elapsed_ms(self, now_ms: int) -> int:
         """Return the time since its first execution, in any attempt."""

@@ -40,7 +40,7 @@ def check_installed(kind: Any) -> None:
         raise InvalidValue(_NEEDS_ARROW)
 
 
-def _arrow() -> Any:
+def import_arrow() -> Any:
     if find_spec("pyarrow") is None or int(import_module("pyarrow").__version__.split(".")[0]) < ARROW_VERSION_MIN:
         raise InvalidValue(_NEEDS_ARROW)
     return import_module("pyarrow")
@@ -68,7 +68,7 @@ def _read_array(record: _Record) -> Any:
 
 
 def _to_stream(table: Any) -> bytes:
-    arrow = _arrow()
+    arrow = import_arrow()
 
     def write(codec: str | None) -> bytes:
         options = arrow.ipc.IpcWriteOptions(compression=codec, use_threads=False) if codec else None
@@ -80,7 +80,7 @@ def _to_stream(table: Any) -> bytes:
 
 
 def _from_stream(data: bytes) -> Any:
-    ipc = _arrow().ipc
+    ipc = import_arrow().ipc
     table = ipc.open_stream(checked_stream(data), options=ipc.IpcReadOptions(use_threads=False)).read_all()
     table.validate(full=True)
     return table
@@ -101,7 +101,7 @@ def _write_columns(columns: list[Any]) -> _Record:
             objects[str(position)] = column.array
         else:
             typed[str(position)] = column.array
-    table = _arrow().Table.from_pandas(import_module("pandas").DataFrame(typed), preserve_index=False, nthreads=1)
+    table = import_arrow().Table.from_pandas(import_module("pandas").DataFrame(typed), preserve_index=False, nthreads=1)
     return {"objects": objects, "arrow": _to_stream(table)}
 
 

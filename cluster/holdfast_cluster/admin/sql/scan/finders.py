@@ -21,6 +21,7 @@ from holdfast_cluster.admin.sql.scan.table import (
     SqlTable,
 )
 from holdfast_cluster.admin.sql.scan.values import time_text
+from holdfast_partition_processor.machine.invocation import scratch
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.flow import SCOPE, LimitState
 from holdfast_partition_processor.model.invocation import Invocation, Status
@@ -100,7 +101,8 @@ def find_attributes(
     part: PartitionView, lookup: Lookup, start: Position | None, columns: frozenset[str]
 ) -> Iterator[tuple[Position, tuple[str, str, bytes, Any]]]:
     """Yield each attribute as (name, value, the invocation's sub, row)."""
-    return by_object(t.ATTRIBUTES)(part, Lookup(ids=None, service=lookup.attribute, key=lookup.value), start, columns)
+    rows = by_object(t.ATTRIBUTES, scratch.INDEX_NAME)
+    return rows(part, Lookup(ids=None, service=lookup.attribute, key=lookup.value), start, columns)
 
 
 def find_logs(
@@ -114,7 +116,7 @@ def find_logs(
                 yield (group, number.to_bytes(4, "big")), (invocation_id, line)
 
 
-def by_object(table: t.Table[Any]) -> Callable[..., Iterator[tuple[Position, Any]]]:
+def by_object(table: t.Table[Any], hidden_service: str | None = None) -> Callable[..., Iterator[tuple[Position, Any]]]:
     def find(
         part: PartitionView, lookup: Lookup, start: Position | None, columns: frozenset[str]
     ) -> Iterator[tuple[Position, tuple[str, str, bytes, Any]]]:
@@ -128,6 +130,10 @@ def by_object(table: t.Table[Any]) -> Callable[..., Iterator[tuple[Position, Any
             groups = part.view.scan_groups(table, prefix, first_group)
         for group in groups:
             service, key = _object_of(group)
+            if service == hidden_service:
+                if lookup.service is None:  # Skip its groups in one step, since a page must not read without bound.
+                    yield from find(part, lookup, (t.service_prefix(service) + b"\xff", b""), columns)
+                return
             first = start[1] if start is not None and group == start[0] else b""
             for sub, row in part.view.scan(table, group, first):
                 yield (group, sub), (service, key, sub, row)

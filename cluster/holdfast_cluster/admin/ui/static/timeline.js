@@ -50,7 +50,8 @@ export function lanesOf(row, { journal, size, events, awaiting }, known, inner, 
 			next: Date.parse(row.next_retry_at) || null
 		});
 	for (const entry of journal) {
-		if (!/^Command: (?!Input$|SetAttributes$)/.test(entry.entry_type)) continue;
+		const hasBar = /^Command: (?!(Input|SetAttributes|UseScratch)$)/;
+		if (!hasBar.test(entry.entry_type)) continue;
 		const kind = entry.entry_type.slice(9),
 			[shape, word] = KINDS[entry.cancels ? "CancelOn" : kind] ?? [
 				"state",

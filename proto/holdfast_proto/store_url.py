@@ -1,4 +1,4 @@
-"""Validates the URL of a backup store."""
+"""Validates the URL of a store for backups or blobs."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _BUCKET = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9._-]*")
 _SEGMENT = re.compile(r"[a-zA-Z0-9._=+-]+")
 
 
-def tidy_backup_url(text: str) -> str:
+def tidy_store_url(text: str) -> str:
     """Return the URL with a lower-case scheme and no trailing slash. Raises Unreadable, without quoting the URL."""
     scheme, separator, rest = strip_input(text).partition("://")
     scheme = scheme.lower()

@@ -1,0 +1,1 @@
+"""Deletes the temporary blobs that no invocation can need."""

@@ -1,0 +1,1 @@
+"""The stores and file formats behind `holdfast.Blob`."""

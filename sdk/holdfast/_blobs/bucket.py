@@ -1,0 +1,130 @@
+"""The blob store for S3, Google Cloud Storage and Azure. Importing it needs the extra ``blobs``.
+
+obstore can't make an upload in parts conditional. So a large file that must not replace another goes to `INCOMING`
+first, from where the service copies it if the name is still free. A check before the upload would let a worker that
+wakes from a freeze replace the file of its successor.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from functools import lru_cache
+from itertools import chain, islice
+
+import obstore
+from obstore.exceptions import AlreadyExistsError, PreconditionError
+from obstore.store import ObjectStore
+
+from holdfast._blobs.stores import PIECE_BYTES, Missing, incoming_name
+from holdfast.errors import UsageError
+from holdfast_proto.buckets import CLIENT_SECONDS_MAX, ERRORS, NOT_FOUND, describe_error, new_client
+from holdfast_proto.scratch import STORE_VARIABLE
+
+PART_BYTES_MIN = 8 * 1024 * 1024
+PARTS_MAX = 9_000
+"""S3 allows 10,000. The rest is room for what a codec adds."""
+PARTS_AT_ONCE = 4
+"""Bounds the memory of an upload."""
+S3_COPY_BYTES_MAX = 5 * 1024**3
+TRANSFER_TIMEOUT = timedelta(hours=6)
+"""A download is one request. A server that falls silent is given up on much sooner."""
+COPY_SECONDS_MAX = 3_600
+
+
+@lru_cache(maxsize=8)
+def _cached_client(url: str, process: int, period: float) -> ObjectStore:
+    return new_client(url, checksums=False, timeout=TRANSFER_TIMEOUT)
+
+
+class BucketStore:
+    """Its client is replaced after a failure, and periodically, because that reads keys and certificates only once."""
+
+    def __init__(self, url: str) -> None:
+        self.url = url
+
+    def write(self, name: str, pieces: Iterable[bytes], *, size: int = 0, replaces: bool = True) -> bool:
+        rest = iter(pieces)
+        start = list(islice(rest, 2))
+        if len(start) < 2:
+            with self._request() as client, suppress(AlreadyExistsError):
+                mode: obstore.PutMode = "overwrite" if replaces else "create"
+                obstore.put(client, name, b"".join(start), mode=mode, use_multipart=False)
+                return True
+            return False
+        if replaces:
+            self._upload(name, chain(start, rest), size)
+            return True
+        self._check_copy(name, size)
+        size = self._upload(incoming := incoming_name(), chain(start, rest), size)
+        try:
+            self._check_copy(name, size)
+            return self._copy_if_free(incoming, name, size)
+        finally:
+            self.delete([incoming])
+
+    def _upload(self, name: str, pieces: Iterable[bytes], expected_size: int) -> int:
+        """Return the size. The errors of ``pieces`` pass unchanged, and leave the upload incomplete."""
+        with self._request() as client:
+            part_bytes = max(PART_BYTES_MIN, expected_size // PARTS_MAX)
+            writer = obstore.open_writer(client, name, buffer_size=part_bytes, max_concurrency=PARTS_AT_ONCE)
+        size = 0
+        for piece in pieces:
+            with self._request():
+                writer.write(piece)
+            size += len(piece)
+        with self._request():
+            writer.close()
+        return size
+
+    def _check_copy(self, name: str, size: int) -> None:
+        if size > S3_COPY_BYTES_MAX and self.url.startswith("s3:"):
+            raise UsageError(
+                f"the blob {name} has more than 5 GiB, for which S3 can't be asked to keep an existing file; choose a "
+                "name that nothing else uses, and pass overwrite=True"
+            )
+
+    def _copy_if_free(self, source: str, name: str, size: int) -> bool:
+        with self._request() as client, suppress(AlreadyExistsError, PreconditionError):
+            obstore.copy(client, source, name, overwrite=False)
+            for _ in range(COPY_SECONDS_MAX):  # Azure may answer first, and shows an empty file until it has finished.
+                if obstore.head(client, name)["size"] or not size:
+                    return True
+                time.sleep(1)
+            raise OSError(f"the copy to {name} has not finished")
+        return False
+
+    def read(self, name: str) -> Iterator[bytes]:
+        with self._request() as client:
+            try:
+                response = obstore.get(client, name)
+            except NOT_FOUND:
+                obstore.list_with_delimiter(client, name)  # This fails if it is the bucket that is missing.
+                raise Missing from None
+            yield from response.stream(min_chunk_size=PIECE_BYTES)
+
+    def files(self, folder: str) -> Iterator[tuple[str, int]]:
+        with self._request() as client:
+            for page in obstore.list(client, folder, chunk_size=1_000):
+                yield from ((each["path"], each["size"]) for each in page)
+
+    def delete(self, names: Sequence[str]) -> None:
+        with self._request() as client:
+            try:
+                obstore.delete(client, list(names))
+            except NOT_FOUND:  # Google and Azure stop at an object that is already deleted.
+                for name in names:
+                    with suppress(*NOT_FOUND):
+                        obstore.delete(client, name)
+
+    @contextmanager
+    def _request(self) -> Generator[ObjectStore]:
+        try:
+            yield _cached_client(self.url, os.getpid(), time.monotonic() // CLIENT_SECONDS_MAX)
+        except ERRORS as error:
+            _cached_client.cache_clear()
+            problem = describe_error(self.url, error)
+            raise OSError(f"the blob store {self.url} ({STORE_VARIABLE}) can't be used: {problem}") from None

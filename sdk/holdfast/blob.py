@@ -1,0 +1,300 @@
+"""`Blob`, a handle to a file or a large value in the app's own bucket or folder."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import io
+import os
+import tempfile
+from collections.abc import AsyncGenerator, Generator, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass
+from functools import cache, partial
+from pathlib import Path
+from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, get_args, overload
+
+from holdfast import codec
+from holdfast._blobs.local_copies import local_folder
+from holdfast._blobs.location import find_store
+from holdfast._blobs.stores import PIECE_BYTES, explaining_full_disk
+from holdfast._blobs.transfer import NAME_BYTES_MAX, VALUE, Access, Handle, check_name, has_mark, is_temporary
+from holdfast._blobs.values import read_value, write_value
+from holdfast._handler.attempt.invocation import ResultRules, current
+from holdfast._handler.diagnostics.location import caller
+from holdfast._handler.steps.references import STEP_DRAWS
+from holdfast._values.annotations import plain_function
+from holdfast._values.json import format_type, hints_of
+from holdfast._values.parts import parts_of
+from holdfast.errors import InvalidValue, NotDurable, RetryableError, TerminalError, UsageError
+
+if TYPE_CHECKING:
+    import typing_extensions
+
+    T = typing_extensions.TypeVar("T", default=Any)
+else:
+    T = TypeVar("T")
+V = TypeVar("V")
+_File = os.PathLike[str] | IO[bytes] | bytes | bytearray | memoryview
+
+
+class _Typed:
+    """Holds the type of a handle's content, outside of its fields, so that nothing serialises it."""
+
+    __slots__ = ("_content_type",)
+
+
+@dataclass(frozen=True)
+class Blob(_Typed, Generic[T]):
+    """A handle to a file or a large value in the app's own bucket or folder, which HOLDFAST_BLOBS names::
+
+        def clean(orders: Blob[DataFrame]) -> Blob[DataFrame]:
+            return Blob.put(orders.read().dropna())
+
+    Only the handle passes through the cluster. ``Blob("uploads/7.wav")`` names a file that is already in the store.
+    If a handle has a size or a SHA-256, each read checks them. The methods are for steps and clients.
+    """
+
+    name: str
+    size: int | None = None
+    sha256: str | None = None
+
+    def __post_init__(self) -> None:
+        check_name(self.name)
+        if type(kind := self.__class__) is _Alias:
+            object.__setattr__(self, "__class__", Blob)
+            _typed(self, vars(kind)["content_type"])
+
+    if not TYPE_CHECKING:
+
+        def __class_getitem__(cls, content_type):
+            is_open = content_type is Any or isinstance(content_type, TypeVar | str)
+            return cls if is_open else _alias(content_type)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _restore, (self._handle, self._own_type)
+
+    @property
+    def _handle(self) -> Handle:
+        return Handle(self.name, self.size, self.sha256)
+
+    @property
+    def _own_type(self) -> Any:
+        return getattr(self, "_content_type", None)
+
+    @overload
+    @staticmethod
+    def put(content: _File, /, name: str | None = None, *, overwrite: bool = False) -> Blob[Any]: ...
+    @overload
+    @staticmethod
+    def put(content: V, /, name: str | None = None, *, overwrite: bool = False) -> Blob[V]: ...
+    @staticmethod
+    def put(content: Any, /, name: str | None = None, *, overwrite: bool = False) -> Blob[Any]:
+        """Store a `pathlib.Path`, a binary file, bytes, or any value that a step may return.
+
+        Without a ``name`` the blob is temporary, which needs `Context.use_scratch`. A named blob is never deleted.
+        If that exists with other content, and ``overwrite`` is not set, this raises TerminalError with the code 409.
+        """
+        access = _access("put")
+        if overwrite and name is None:
+            raise UsageError(f"Blob.put takes overwrite=True only with a name, in {caller()}")
+        with ExitStack() as stack:
+            file, content_type = _open(content, stack)
+            pieces, size = _pieces(file), _size(file)
+            if name is not None:
+                return _restore(access.write_named(name, pieces, size, overwrite=overwrite), content_type)
+            file_name, is_value = str(getattr(file, "name", "")), content_type is not None
+            return _restore(access.write_temporary(pieces, size, file_name=file_name, is_value=is_value), content_type)
+
+    @overload
+    def read(self, /) -> T: ...
+    @overload
+    def read(self, type: type[V], /) -> V: ...
+    def read(self, type: Any = None, /) -> Any:
+        """Return the content as ``type``, or as the ``T`` of the annotation ``Blob[T]``, or else as bytes.
+
+        A missing named blob raises TerminalError with the code 404. A changed one pauses the invocation.
+        """
+        data = b"".join(_access("read").read(self._handle))
+        hint = type or _declared_by_step(self) or self._own_type
+        if hint is None and has_mark(self.name, VALUE):
+            raise UsageError(
+                f"the blob holds a value, whose type the code must name: annotate it as Blob[TYPE], or call "
+                f"read(TYPE), in {caller()}"
+            )
+        if hint is None or hint is bytes:
+            return data
+        try:
+            return read_value(data, hint, is_trusted=has_mark(self.name, VALUE))
+        except (MemoryError, ImportError):
+            raise
+        except Exception as error:  # Each library has errors of its own for a malformed file.
+            problem = f"the blob {self.name} can't be read as {format_type(hint)}: {error}"
+            raise (UsageError(problem) if is_temporary(self.name) else TerminalError(problem, code=422)) from error
+
+    @contextmanager
+    def path(self) -> Generator[Path]:
+        """Download the blob into a new temporary folder, which is removed with all its files when the block ends."""
+        access = _access("path")
+        with ExitStack() as stack:
+            yield self._download(access, _local_folder(stack))
+
+    def keep(self, name: str, *, overwrite: bool = False) -> Blob[T]:
+        """Copy the blob to a name, as in ``await ctx.run(mp3.keep, "public/7.mp3")``. No codec encodes the copy."""
+        access = _access("keep")
+        kept = access.write_named(name, access.read(self._handle), self.size or 0, overwrite=overwrite)
+        return _restore(kept, self._own_type)
+
+    @staticmethod
+    async def aput(content: Any, /, name: str | None = None, *, overwrite: bool = False) -> Blob[Any]:
+        """`put`, for ``async def`` steps and clients."""
+        _access("aput")
+        return await asyncio.to_thread(lambda: Blob.put(content, name, overwrite=overwrite))
+
+    @overload
+    async def aread(self, /) -> T: ...
+    @overload
+    async def aread(self, type: type[V], /) -> V: ...
+    async def aread(self, type: Any = None, /) -> Any:
+        """`read`, for ``async def`` steps and clients."""
+        _access("aread")
+        return await asyncio.to_thread(lambda: self.read(type))
+
+    @asynccontextmanager
+    async def apath(self) -> AsyncGenerator[Path]:
+        """`path`, for ``async with``."""
+        access, stack = _access("apath"), ExitStack()
+        try:
+            yield await asyncio.to_thread(self._download, access, _local_folder(stack))
+        finally:
+            await asyncio.shield(asyncio.to_thread(stack.close))
+
+    async def akeep(self, name: str, *, overwrite: bool = False) -> Blob[T]:
+        """`keep`, for ``async def`` steps and clients."""
+        _access("akeep")
+        return await asyncio.to_thread(self.keep, name, overwrite=overwrite)
+
+    def _download(self, access: Access, folder: Path) -> Path:
+        path = folder / self.name.rpartition("/")[2]
+        with explaining_full_disk(_local_place()), path.open("xb") as file:
+            file.writelines(access.read(self._handle))
+        return path
+
+
+# Under ``Any``, the step ``ctx.run(blob.read)`` would turn bytes into text. Without an annotation, they come back.
+del Blob.read.__annotations__["return"], Blob.aread.__annotations__["return"]
+
+
+# ---------------------------------------------------------------- the type of the content
+
+
+class _Alias(type):
+    """The class of ``Blob[T]``. Decoders drop the argument of an ordinary generic type, so this one is a subclass.
+
+    Its instances become plain blobs that know their type. So all handles compare and serialise alike.
+    """
+
+    def __instancecheck__(cls, instance: Any) -> bool:
+        return isinstance(instance, Blob)
+
+
+@cache
+def _alias(content_type: Any) -> type:
+    members = {"content_type": content_type, "__module__": __name__, "__slots__": ()}
+    return dataclass(frozen=True)(_Alias(f"Blob[{format_type(content_type)}]", (Blob,), members))
+
+
+def _typed(blob: Blob[Any], content_type: Any) -> Blob[Any]:
+    if content_type is not None:
+        object.__setattr__(blob, "_content_type", content_type)
+    return blob
+
+
+def _restore(handle: tuple[Any, ...], content_type: Any) -> Blob[Any]:
+    return _typed(Blob(*handle), content_type)
+
+
+def _declared_by_step(blob: Blob[Any]) -> Any:
+    """Return the ``T`` of the parameter through which the running step has got a handle, since no serde reads that."""
+    if (draws := STEP_DRAWS.get()) is None:
+        return None
+    call = partial(draws.function, *draws.args, **(draws.kwargs or {}))  # This flattens a partial.
+    with suppress(TypeError, ValueError, NameError):  # It has no signature, or its types are only for type checkers.
+        for name, value in inspect.signature(call.func).bind_partial(*call.args, **call.keywords).arguments.items():
+            if any(part is blob for part in parts_of(value)):
+                hints = [hints_of(plain_function(call.func), (name,)).get(name)]
+                for hint in hints:  # The list grows.
+                    hints += get_args(hint)
+                found = {each for each in hints if each is Blob or type(each) is _Alias}
+                return vars(found.pop()).get("content_type") if len(found) == 1 else None
+    return None
+
+
+# ---------------------------------------------------------------- the caller and its content
+
+
+def _access(method: str) -> Access:
+    invocation, is_handler = current()
+    if is_handler:
+        raise NotDurable(f"each replay would repeat Blob.{method}: move it into a function for ctx.run, in {caller()}")
+    draws, rules = STEP_DRAWS.get(), None if invocation is None else invocation.result_rules
+    if draws is None or rules is None:
+        return Access(find_store(None))
+    store, folder = find_store(rules.blobs), draws.origin.opening.scratch
+    if rules.codec is None:
+        return Access(store, folder)
+    return Access(store, folder, partial(rules.convert, codec.encode), partial(_decode, rules))
+
+
+def _decode(rules: ResultRules, piece: bytes) -> bytes:
+    try:
+        return rules.convert(codec.decode, piece)
+    except codec.CodecFailed as error:
+        raise RetryableError(f"a temporary blob has changed, or {error}", pause=True) from error
+
+
+def _open(content: Any, stack: ExitStack) -> tuple[Any, Any]:
+    """Return the content as a binary file, and its type if it is a value."""
+    kind: Any = content.__class__
+    if issubclass(kind, os.PathLike):
+        return stack.enter_context(open(content, "rb")), None
+    if issubclass(kind, bytes | bytearray | memoryview):
+        return io.BytesIO(content), None
+    if issubclass(kind, Blob):
+        raise UsageError(f"Blob.put got a Blob; copy one with blob.keep(NAME), in {caller()}")
+    if callable(read := getattr(content, "read", None)):
+        if inspect.iscoroutinefunction(read):
+            raise UsageError(f"Blob.put needs a blocking file, such as the .file of an upload, in {caller()}")
+        if getattr(content, "seekable", bool)():
+            content.seek(0)  # A file that has just been written is at its end.
+        return content, None
+    if issubclass(kind, str) and len(content) < NAME_BYTES_MAX and os.path.isfile(content):
+        raise UsageError(
+            f"Blob.put got a string that names a file: pass Path(...) for the file, or .encode() for the text, "
+            f"in {caller()}"
+        )
+    try:
+        return io.BytesIO(write_value(content)), kind
+    except (InvalidValue, UnicodeError) as error:
+        raise UsageError(f"Blob.put can't store this value: {error}, in {caller()}") from error
+
+
+def _pieces(file: Any) -> Iterator[bytes]:
+    while (piece := file.read(PIECE_BYTES)) != b"":
+        if not isinstance(piece, bytes):
+            raise UsageError(f"Blob.put needs a blocking file in binary mode, in {caller()}")
+        yield piece
+
+
+def _size(file: Any) -> int:
+    """Return 0 if it is unknown."""
+    return os.fstat(file.fileno()).st_size if isinstance(getattr(file, "raw", None), io.FileIO) else 0
+
+
+def _local_place() -> str:
+    return f"{tempfile.gettempdir()} (TMPDIR chooses another directory)"
+
+
+def _local_folder(stack: ExitStack) -> Path:
+    with explaining_full_disk(_local_place()):
+        return stack.enter_context(local_folder())

@@ -1,0 +1,221 @@
+"""Blobs as handlers, steps and clients use them."""
+
+import copy
+import json
+import pickle
+import threading
+import zlib
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+import pydantic
+import pytest
+
+from holdfast import Blob, Context, Service, TerminalError, UsageError, Workflow, WorkflowContext
+from holdfast._blobs import location
+from holdfast._blobs.stores import PIECE_BYTES
+from holdfast.serde import schema_of, serde_for
+from holdfast.testing import Engine, HandlerFailed
+
+
+@dataclass
+class Line:
+    sku: str
+
+
+class Report(pydantic.BaseModel):
+    lines: Blob[list[Line]] | None
+    other: Blob | None = None
+
+
+@pytest.fixture(autouse=True)
+def no_store(monkeypatch):
+    monkeypatch.delenv("HOLDFAST_BLOBS", raising=False)
+    monkeypatch.setattr(location, "DEFAULTS", [])
+
+
+async def outcome(body, *services, **options):
+    service = Service("main")
+
+    @service.handler
+    async def main(ctx: Context) -> object:
+        return await body(ctx)
+
+    async with Engine([service, *services], **options) as engine:
+        return await engine.call(main)
+
+
+def shout(source: Blob) -> Blob:
+    with source.path() as text:
+        (loud := text.with_suffix(".loud")).write_bytes(text.read_bytes().upper())
+        return Blob.put(loud)
+
+
+helpers = Service("helpers")
+
+
+@helpers.handler
+def suffix(ctx: Context, blob: Blob) -> str:
+    ctx.use_scratch()
+
+    async def look() -> str:
+        async with blob.apath() as path:
+            return path.suffix
+
+    return ctx.run(look).result()
+
+
+@helpers.handler
+async def make(ctx: Context) -> Blob:
+    ctx.use_scratch()
+    return await ctx.run(Blob.put, b"made")
+
+
+@pytest.mark.parametrize("options", [{"crash_rate": 0.4}, {"replay": "never"}])
+async def test_a_file_passes_from_a_client_through_steps_and_calls_and_back(options, caplog):
+    episode = Workflow("episode")
+
+    @episode.main
+    async def run(ctx: WorkflowContext, upload: Blob) -> Blob:
+        ctx.use_scratch()
+        loud = await ctx.run(shout, upload)
+        await ctx.sleep("30d")
+        assert await ctx.run((await ctx.call(make)).aread) == b"made"
+        return await ctx.run(loud.keep, f"public/{ctx.key}{await ctx.call(suffix, loud)}")
+
+    async with Engine([episode, helpers], **options) as engine:
+        kept = await engine.call(run["7"], await Blob.aput(b"talk", name="uploads/7.txt"))
+        assert (kept.name, kept.size, kept.read()) == ("public/7.loud", 4, b"TALK")
+    assert "crash_rate" in options or not caplog.records
+    with pytest.raises(UsageError, match="HOLDFAST_BLOBS"):
+        kept.read()
+
+
+@pytest.mark.parametrize("claims_later", [False, True])
+async def test_a_caller_that_has_not_shared_its_folder_cannot_read_its_callees_blob(claims_later):
+    async def body(ctx):
+        blob = await ctx.call(make)
+        if claims_later:
+            ctx.use_scratch()
+        await ctx.run(blob.read)
+
+    with pytest.raises(HandlerFailed, match=r"blob\.keep.*outermost handler"):
+        await outcome(body, helpers)
+
+
+async def test_a_client_can_neither_read_nor_write_temporary_blobs():
+    async with Engine([helpers]) as engine:
+        blob = await engine.call(make)
+        for use in (blob.read, lambda: blob.keep("mine"), Blob(blob.name.capitalize()).read, lambda: Blob.put(b"")):
+            with pytest.raises(UsageError, match="outside a step"):
+                use()
+        with pytest.raises(TerminalError, match="only for temporary"):
+            Blob.put(b"forged", blob.name, overwrite=True)
+
+
+async def test_a_temporary_blob_needs_a_claim():
+    with pytest.raises(HandlerFailed, match="use_scratch"):
+        await outcome(lambda ctx: ctx.run(Blob.put, b""))
+
+
+@pytest.mark.parametrize("use", [Blob.read, Blob.aread, lambda blob: blob.akeep("b"), lambda _: Blob.put(b"", "b")])
+async def test_handler_code_cannot_transfer_bytes(use):
+    with pytest.raises(HandlerFailed, match="each replay would repeat"):
+        await outcome(lambda ctx: use(Blob("a")))
+
+
+async def test_the_type_comes_from_the_nearest_annotation(caplog):
+    def report() -> Report:
+        return Report(lines=Blob.put([Line("tea")]), other=Blob.put("text"))
+
+    def by_parameter(parts: list[Blob[list[Line]]], *, text: Blob[str] | None) -> list[str]:
+        return [parts[0].read()[0].sku, text.read()]
+
+    async def body(ctx):
+        ctx.use_scratch()
+        made, untyped = await ctx.run(report), await ctx.run(lambda: Blob.put([{"sku": "jam"}]))
+        by_result = await ctx.run(lambda: made.lines.read()[0].sku)
+        return [by_result, *await ctx.run(by_parameter, [untyped], text=made.other)]
+
+    assert await outcome(body) == ["tea", "jam", "text"]
+    assert not caplog.records
+
+
+async def test_a_value_is_not_read_as_bytes_by_accident():
+    async def body(ctx):
+        ctx.use_scratch()
+        await ctx.run((await ctx.run(Blob.put, [1])).read)
+
+    with pytest.raises(HandlerFailed, match=r"Blob\[TYPE\]"):
+        await outcome(body)
+
+
+def test_a_handle_is_ordinary_data():
+    typed, fields = Blob[list[Line]]("a", 1), {"name": "a", "size": 1, "sha256": None}
+    assert {typed, copy.deepcopy(typed), pickle.loads(pickle.dumps(typed))} == {Blob("a", 1)}  # noqa: S301
+    assert asdict(typed) == vars(typed) == json.loads(serde_for(Blob).serialize(typed)) == fields
+    assert serde_for(Blob[str]).deserialize(b'{"name": "a"}') == Blob("a")
+    assert all(schema_of(serde_for(hint)) for hint in (Report, tuple[Blob, Blob[str], Blob[list[Line]]]))
+
+
+@pytest.mark.parametrize(
+    "name", ["", "/etc/passwd", "../a", "a/../../b", "a//b", "a/", "./a", "a\\b", "a\0", "a" * 256]
+)
+def test_a_name_stays_inside_the_store(name, tmp_path, monkeypatch):
+    monkeypatch.setenv("HOLDFAST_BLOBS", str(tmp_path))
+    for use in (Blob, Blob[str], lambda name: Blob.put(b"", name)):
+        with pytest.raises(TerminalError) as raised:
+            use(name)
+        assert raised.value.code == 400
+    for hint, body in ((Blob, {"name": name}), (Report, {"lines": {"name": name}})):
+        with pytest.raises(ValueError, match="the blob name"):
+            serde_for(hint).deserialize(json.dumps(body).encode())
+
+
+class Compressed:
+    def encode(self, data):
+        assert threading.current_thread() is threading.main_thread()
+        assert len(data) <= PIECE_BYTES
+        return zlib.compress(data, 1)
+
+    def decode(self, data):
+        return zlib.decompress(data)
+
+
+async def test_a_codec_encodes_temporary_blobs_only(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOLDFAST_BLOBS", tmp_path.as_uri())
+    content = b"secret" * (PIECE_BYTES // 4)
+
+    async def body(ctx):
+        ctx.use_scratch()
+        blob = await ctx.run(lambda: Blob.put(content))
+        assert (await ctx.run(blob.akeep, "kept")).sha256 == blob.sha256
+        return blob.name
+
+    stored = tmp_path / await outcome(body, codec=Compressed())
+    assert b"secretsecret" not in stored.read_bytes()
+    assert (tmp_path / "kept").read_bytes() == content
+
+
+@pytest.mark.parametrize("codec", [None, Compressed()])
+@pytest.mark.parametrize(
+    "damage",
+    [
+        Path.unlink,
+        lambda path: path.write_bytes(path.read_bytes()[:-1]),
+        lambda path: path.write_bytes(path.read_bytes()[:-1] + b"!"),
+        lambda path: path.write_bytes(path.read_bytes() + b"!"),
+    ],
+)
+async def test_a_changed_or_missing_file_pauses_its_reader_and_is_not_kept(damage, codec, tmp_path, monkeypatch):
+    monkeypatch.setenv("HOLDFAST_BLOBS", str(tmp_path))
+
+    async def body(ctx):
+        ctx.use_scratch()
+        blob = await ctx.run(Blob.put, b"content")
+        await ctx.run(lambda: damage(tmp_path / blob.name))
+        await ctx.run(blob.keep, "kept")
+
+    with pytest.raises(HandlerFailed, match="paused.*" + ("is not in" if damage is Path.unlink else "has changed")):
+        await outcome(body, codec=codec)
+    assert not (tmp_path / "kept").exists()

@@ -61,14 +61,13 @@ from holdfast_proto.framing import (
     unpack_header,
 )
 from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal_commands import commands_where
 from holdfast_proto.namespaces import local_name, namespace_of, qualify, without_prefixes
 from holdfast_proto.session import PROTOCOL_VIOLATION
 from holdfast_proto.workflow_messages import START_HEADER
 
 BAD_CALL, UNKNOWN_TARGET = 400, 404
-_ONLY_IN_SESSIONS = frozenset(map(int, (M.APPEND_LIST, M.TRIM_LIST, M.READ_LIST, M.ACQUIRE_PERMIT, M.RELEASE_PERMIT)))
-_ONLY_IN_SESSIONS |= frozenset(map(int, (M.PUBLISH_EVENT, M.AWAIT_EVENT, M.WITHDRAW_EVENT_WAIT)))
-_ONLY_IN_SESSIONS |= frozenset(map(int, (M.ANSWER_UPDATE, M.SIGNAL_WORKFLOW)))
+_ONLY_IN_SESSIONS = commands_where(lambda traits: traits.needs_own_sdk)
 _COMPLETION_FIELDS = {int(code): rule.completions for code, rule in RULES.items() if rule.completions}
 _SIGNAL, _LOG, _AWAITING_ON = int(M.SIGNAL), int(M.LOG), int(M.AWAITING_ON)
 _RUN, _PROPOSAL, _ACK = int(M.RUN), int(M.PROPOSE_RUN_COMPLETION), int(M.PROPOSE_RUN_COMPLETION_ACK)

@@ -12,12 +12,12 @@ from collections.abc import Callable
 
 from holdfast_partition_processor.invoker.attempt import Attempt
 from holdfast_partition_processor.invoker.frame_reader import Received
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal_commands import Delay, commands_where
 
 HELD_FRAMES_MAX = 16
 HELD_BYTES_MAX = 16 * 1024
 """Held frames get no credit, so they must stay far below any window."""
-_HOLDABLE = frozenset(map(int, (M.RUN, M.SET_STATE, M.CLEAR_STATE, M.GET_EAGER_STATE)))
+_HOLDABLE = commands_where(lambda traits: traits.delay is Delay.IN_APP_AND_NODE)
 
 
 class HeldRuns:

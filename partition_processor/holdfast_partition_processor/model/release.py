@@ -27,6 +27,7 @@ from holdfast_partition_processor.model.namespace import CloseNamespace, DeleteC
 from holdfast_partition_processor.model.spill import RecallInvocation, SpillAttempt
 from holdfast_proto.framing import SIZE_ADVICE, SIZE_GUIDE
 from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal_commands import HANDLER_COMMANDS, TRAITS
 from holdfast_proto.version import FINISH_UPGRADE, PREVIOUS_VERSION
 
 STABLE_REFERENCES_FORMAT = 4
@@ -67,22 +68,15 @@ COMMAND_FORMATS: dict[type, int] = {kind: number for number, kinds in _COMMANDS_
 assert set(COMMAND_FORMATS) == set(get_args(c.Command)), "every command declares the format that introduced it"
 
 _FRAMES_BY_FORMAT: dict[int, tuple[M, ...]] = {
-    1: (
-        M.END, M.SUSPENSION, M.PROPOSE_RUN_COMPLETION, M.OUTPUT, M.GET_LAZY_STATE, M.SET_STATE, M.CLEAR_STATE,
-        M.CLEAR_ALL_STATE, M.GET_LAZY_STATE_KEYS, M.GET_EAGER_STATE, M.GET_EAGER_STATE_KEYS, M.GET_PROMISE,
-        M.PEEK_PROMISE, M.COMPLETE_PROMISE, M.SLEEP, M.CALL, M.ONE_WAY_CALL, M.SEND_SIGNAL, M.RUN, M.ATTACH_INVOCATION,
-        M.GET_INVOCATION_OUTPUT, M.COMPLETE_AWAKEABLE,
-    ),
-    2: (M.SET_ATTRIBUTES, M.LOG, M.ITEMS, M.CHECKPOINT, M.STEP_LIMIT),
-    3: (M.STEP_REPORT, M.APPEND_LIST, M.TRIM_LIST, M.READ_LIST, M.STEP_START, M.STEP_PROGRESS, M.STEP_SETTLEMENT,),
-    4: (
-        M.ACQUIRE_PERMIT, M.RELEASE_PERMIT,
-        M.PUBLISH_EVENT, M.AWAIT_EVENT, M.WITHDRAW_EVENT_WAIT,
-        M.ANSWER_UPDATE, M.SIGNAL_WORKFLOW,
-    ),
-    7: (M.USE_SCRATCH,),
-}  # fmt: skip
-FRAME_FORMATS: dict[int, int] = {code: number for number, codes in _FRAMES_BY_FORMAT.items() for code in codes}
+    1: (M.END, M.SUSPENSION, M.PROPOSE_RUN_COMPLETION),
+    2: (M.LOG, M.ITEMS, M.CHECKPOINT, M.STEP_LIMIT),
+    3: (M.STEP_REPORT, M.STEP_START, M.STEP_PROGRESS, M.STEP_SETTLEMENT),
+}
+"""The frames that are not journal commands."""
+FRAME_FORMATS: dict[int, int] = {
+    **{code: number for number, codes in _FRAMES_BY_FORMAT.items() for code in codes},
+    **{code: TRAITS[code].format for code in HANDLER_COMMANDS},
+}
 """The format that introduced each type of frame that `apply` accepts in Effects."""
 
 LARGE_READS_FORMAT = 2

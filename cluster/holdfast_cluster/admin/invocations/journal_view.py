@@ -36,7 +36,7 @@ from holdfast_proto.framing import (
     is_notification,
 )
 from holdfast_proto.identifiers import encode_awakeable_id, encode_invocation_id
-from holdfast_proto.journal_commands import COMMAND_MESSAGES
+from holdfast_proto.journal_commands import COMMAND_MESSAGES, Visible, commands_where
 from holdfast_proto.quantity import format_duration
 from holdfast_proto.text import attribute_text
 
@@ -361,25 +361,13 @@ _SUBJECTS: Mapping[int, _Formatter] = {
     M.CLEAR_ALL_STATE: _COMMANDS[M.CLEAR_ALL_STATE],
 }
 
-PAYLOAD_FOLLOWS_SUBJECT = frozenset({M.CALL, M.ONE_WAY_CALL, M.PUBLISH_EVENT})
-WITHOUT_PAYLOAD = frozenset(
-    {
-        M.SLEEP,
-        M.SLEEP_COMPLETION,
-        M.CALL_INVOCATION_ID_COMPLETION,
-        M.GET_PROMISE,
-        M.PEEK_PROMISE,
-        M.ATTACH_INVOCATION,
-        M.GET_INVOCATION_OUTPUT,
-        M.PUBLISH_EVENT_COMPLETION,
-        M.AWAIT_EVENT,
-        M.WITHDRAW_EVENT_WAIT,
-        M.SET_ATTRIBUTES,
-        M.USE_SCRATCH,
-        M.ACQUIRE_PERMIT,
-        M.ACQUIRE_PERMIT_COMPLETION,
-    }
-)
+PAYLOAD_FOLLOWS_SUBJECT = commands_where(lambda traits: traits.visible is Visible.SUBJECT)
+WITHOUT_PAYLOAD = commands_where(lambda traits: traits.visible is Visible.ALL) | {
+    M.SLEEP_COMPLETION,
+    M.CALL_INVOCATION_ID_COMPLETION,
+    M.PUBLISH_EVENT_COMPLETION,
+    M.ACQUIRE_PERMIT_COMPLETION,
+}
 """The types of the journal entries whose whole summary is visible."""
 
 LOOK_BACK_FRAMES_MAX = 2_000

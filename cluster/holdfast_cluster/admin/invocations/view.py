@@ -51,6 +51,7 @@ from holdfast_proto.framing import (
     MessageType,
 )
 from holdfast_proto.identifiers import encode_awakeable_id, encode_invocation_id, seed_of
+from holdfast_proto.journal_commands import TRAITS
 from holdfast_proto.text import attribute_text
 from holdfast_proto.workflow_messages import UPDATE_SIGNAL
 
@@ -71,17 +72,7 @@ _INVOKED_BY = {
     InvokedBy.SCHEDULE: "schedule",
 }
 
-_VERBS: dict[int, str] = {
-    MessageType.SLEEP: "sleep",
-    MessageType.CALL: "call of",
-    MessageType.RUN: "step",
-    MessageType.ACQUIRE_PERMIT: "a permit of the limit",
-    MessageType.GET_PROMISE: "promise",
-    MessageType.AWAIT_EVENT: "event",
-    MessageType.PUBLISH_EVENT: "receipt of the event",
-    MessageType.ATTACH_INVOCATION: "result of",
-    MessageType.ONE_WAY_CALL: "id of the call of",
-}
+_VERBS = {code: traits.awaited_as for code, traits in TRAITS.items() if traits.awaited_as}
 
 
 class Wait(NamedTuple):

@@ -34,6 +34,7 @@ from holdfast_proto import ingress_pb2 as ingress
 from holdfast_proto.endings import CANCELLED_MESSAGE, KILLED_MESSAGE
 from holdfast_proto.framing import MessageType
 from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
+from holdfast_proto.journal_commands import commands_where
 from holdfast_proto.questions import Question
 
 T = TypeVar("T")
@@ -51,7 +52,7 @@ OUTAGE_SECONDS_MAX = 600.0
 CONFLICT = 409
 DECLINED = "the user declined"
 IDLE_ENTRIES_MAX = 32
-_IDLE_ENTRIES = frozenset({MessageType.INPUT, MessageType.SET_ATTRIBUTES, MessageType.USE_SCRATCH, MessageType.SLEEP})
+_IDLE_ENTRIES = commands_where(lambda traits: traits.is_idle)
 """The journal entries of a handler that has only waited. A journal of more than `IDLE_ENTRIES_MAX` counts as work."""
 IDLE_CHECKS_MAX, IDLE_CHECK_SECONDS = 50, 0.1
 """How often, and at which interval, a running handler is asked about until it has either worked or begun to wait."""

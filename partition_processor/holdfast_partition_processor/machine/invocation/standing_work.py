@@ -21,8 +21,9 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.endings import ALL_STANDING_WORK, StandingWork, noted_in, reasons_for
 from holdfast_proto.framing import HEADER, HEADER_BYTES
 from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal_commands import Reach, commands_where
 
-WITH_EFFECT = frozenset({M.CALL, M.ONE_WAY_CALL, M.RUN, M.PUBLISH_EVENT})
+WITH_EFFECT = commands_where(lambda traits: traits.reach is Reach.WORK)
 """The commands that act on the world."""
 
 

@@ -80,7 +80,6 @@ from holdfast_proto.namespaces import SEPARATOR, reference_to, resolve_reference
 from holdfast_proto.readings import shape_field
 from holdfast_proto.workflow_messages import split_start
 
-CALLS = frozenset({int(M.CALL), int(M.ONE_WAY_CALL)})
 _CALLEE_COMPLETION, _CALL_COMPLETION = int(M.CALL_INVOCATION_ID_COMPLETION), int(M.CALL_COMPLETION)
 _WORKFLOW_RUN, _BY_SERVICE = HandlerType.WORKFLOW_RUN, InvokedBy.SERVICE  # Enum members are slow to read.
 _IS_INHERITED = Mark(pb.IssuedAt(is_inherited=True))

@@ -28,7 +28,6 @@ from holdfast_partition_processor.machine.invocation import (
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.journal import log_lines, plain_commands, step_records, streams
 from holdfast_partition_processor.machine.journal.commands import (
-    CALLS,
     COMMAND_EFFECTS,
     apply_call,
     apply_proposal,
@@ -53,6 +52,7 @@ from holdfast_partition_processor.model.release import ENDINGS_FORMAT, FRAME_FOR
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER_BYTES, MessageType
+from holdfast_proto.journal_commands import CALLS
 
 PROTOCOL_VIOLATION = 571
 _LOG = int(MessageType.LOG)

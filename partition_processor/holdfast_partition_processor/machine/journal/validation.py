@@ -1,14 +1,4 @@
-"""Validates the frames that an endpoint sends. `RULES` and `PARSERS` have an entry for each type of frame.
-
-Some commands are allowed only in certain handlers:
-
-=============  ==================================================================
-state reads    handlers of virtual objects and workflows
-state writes   exclusive handlers of virtual objects, and a workflow's run
-promises       all handlers of workflows
-the rest       every handler
-=============  ==================================================================
-"""
+"""Validates the frames that an endpoint sends. `RULES` and `PARSERS` have an entry for each type of frame."""
 
 from __future__ import annotations
 
@@ -44,7 +34,14 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import APPENDED_ITEMS_MAX, SIGNAL_FIRST_AWAKEABLE
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import MalformedIdentifier, decode_awakeable_id, decode_invocation_id
-from holdfast_proto.journal_commands import COMMAND_MESSAGES, command_name, completion_fields
+from holdfast_proto.journal_commands import (
+    COMMAND_MESSAGES,
+    HANDLER_COMMANDS,
+    TRAITS,
+    Access,
+    command_name,
+    completion_fields,
+)
 from holdfast_proto.namespaces import DEFAULT, resolve_reference
 from holdfast_proto.workflow_messages import START_HEADER, split_start
 
@@ -261,50 +258,56 @@ class Rule(msgspec.Struct, frozen=True):
     """Returns the value that takes the place of the checked message."""
 
 
-_KEYED = (frozenset(HandlerType) - {HandlerType.SERVICE}, "a service without keys has no state")
-_WRITERS = (
-    frozenset({HandlerType.EXCLUSIVE, HandlerType.WORKFLOW_RUN}),
-    "state is written by exclusive handlers of virtual objects and by a workflow's run only",
-)
-_WORKFLOW = (frozenset({HandlerType.WORKFLOW_RUN, HandlerType.WORKFLOW_SHARED}), "only workflows have promises")
-_RUN = (frozenset({HandlerType.WORKFLOW_RUN}), "only a workflow's run answers updates")
-_EVERY_HANDLER = (frozenset(HandlerType), "")
-
-_COMMAND_CHECKS: Mapping[int, tuple[_Check | None, tuple[frozenset[HandlerType], str]]] = {
-    M.OUTPUT: (_check_result, _EVERY_HANDLER),
-    M.GET_LAZY_STATE: (_check_state_key, _KEYED),
-    M.SET_STATE: (_check_state_key, _WRITERS),
-    M.CLEAR_STATE: (_check_state_key, _WRITERS),
-    M.CLEAR_ALL_STATE: (None, _WRITERS),
-    M.GET_LAZY_STATE_KEYS: (None, _KEYED),
-    M.GET_EAGER_STATE: (_check_state_key, _KEYED),
-    M.GET_EAGER_STATE_KEYS: (None, _KEYED),
-    M.GET_PROMISE: (_check_promise_name, _WORKFLOW),
-    M.PEEK_PROMISE: (_check_promise_name, _WORKFLOW),
-    M.COMPLETE_PROMISE: (_check_complete_promise, _WORKFLOW),
-    M.SLEEP: (None, _EVERY_HANDLER),
-    M.CALL: (_check_call, _EVERY_HANDLER),
-    M.ONE_WAY_CALL: (_check_call, _EVERY_HANDLER),
-    M.SEND_SIGNAL: (_check_send_signal, _EVERY_HANDLER),
-    M.RUN: (None, _EVERY_HANDLER),
-    M.ATTACH_INVOCATION: (_check_attach, _EVERY_HANDLER),
-    M.GET_INVOCATION_OUTPUT: (_check_attach, _EVERY_HANDLER),
-    M.COMPLETE_AWAKEABLE: (_check_complete_awakeable, _EVERY_HANDLER),
-    M.ANSWER_UPDATE: (_check_result, _RUN),
-    M.SIGNAL_WORKFLOW: (_check_signal_workflow, _EVERY_HANDLER),
-    M.SET_ATTRIBUTES: (attributes.check, _EVERY_HANDLER),
-    M.USE_SCRATCH: (scratch.check, _EVERY_HANDLER),
-    M.APPEND_LIST: (_check_append, _WRITERS),
-    M.TRIM_LIST: (_check_trim, _WRITERS),
-    M.READ_LIST: (_check_state_key, _KEYED),
-    M.ACQUIRE_PERMIT: (None, _EVERY_HANDLER),
-    M.RELEASE_PERMIT: (None, _EVERY_HANDLER),
-    M.PUBLISH_EVENT: (_check_event, _EVERY_HANDLER),
-    M.AWAIT_EVENT: (_check_event, _EVERY_HANDLER),
-    M.WITHDRAW_EVENT_WAIT: (_check_event, _EVERY_HANDLER),
+_ALLOWED: Mapping[Access, tuple[frozenset[HandlerType], str]] = {
+    Access.NONE: (frozenset(HandlerType), ""),
+    Access.READS_STATE: (frozenset(HandlerType) - {HandlerType.SERVICE}, "a service without keys has no state"),
+    Access.WRITES_STATE: (
+        frozenset({HandlerType.EXCLUSIVE, HandlerType.WORKFLOW_RUN}),
+        "state is written by exclusive handlers of virtual objects and by a workflow's run only",
+    ),
+    Access.PROMISES: (
+        frozenset({HandlerType.WORKFLOW_RUN, HandlerType.WORKFLOW_SHARED}),
+        "only workflows have promises",
+    ),
+    Access.UPDATES: (frozenset({HandlerType.WORKFLOW_RUN}), "only a workflow's run answers updates"),
 }
-"""For each journal command, the check of its message and the handlers that may send it."""
-assert {*_COMMAND_CHECKS, M.INPUT} == COMMAND_MESSAGES.keys(), "every command of a handler is validated"
+"""The handlers that have each kind of access, and the refusal that the others get."""
+
+_COMMAND_CHECKS: Mapping[int, _Check | None] = {
+    M.OUTPUT: _check_result,
+    M.GET_LAZY_STATE: _check_state_key,
+    M.SET_STATE: _check_state_key,
+    M.CLEAR_STATE: _check_state_key,
+    M.CLEAR_ALL_STATE: None,
+    M.GET_LAZY_STATE_KEYS: None,
+    M.GET_EAGER_STATE: _check_state_key,
+    M.GET_EAGER_STATE_KEYS: None,
+    M.GET_PROMISE: _check_promise_name,
+    M.PEEK_PROMISE: _check_promise_name,
+    M.COMPLETE_PROMISE: _check_complete_promise,
+    M.SLEEP: None,
+    M.CALL: _check_call,
+    M.ONE_WAY_CALL: _check_call,
+    M.SEND_SIGNAL: _check_send_signal,
+    M.RUN: None,
+    M.ATTACH_INVOCATION: _check_attach,
+    M.GET_INVOCATION_OUTPUT: _check_attach,
+    M.COMPLETE_AWAKEABLE: _check_complete_awakeable,
+    M.ANSWER_UPDATE: _check_result,
+    M.SIGNAL_WORKFLOW: _check_signal_workflow,
+    M.SET_ATTRIBUTES: attributes.check,
+    M.USE_SCRATCH: scratch.check,
+    M.APPEND_LIST: _check_append,
+    M.TRIM_LIST: _check_trim,
+    M.READ_LIST: _check_state_key,
+    M.ACQUIRE_PERMIT: None,
+    M.RELEASE_PERMIT: None,
+    M.PUBLISH_EVENT: _check_event,
+    M.AWAIT_EVENT: _check_event,
+    M.WITHDRAW_EVENT_WAIT: _check_event,
+}
+"""For each journal command, the check of its message."""
+assert _COMMAND_CHECKS.keys() == HANDLER_COMMANDS, "every command of a handler is validated"
 
 _CONVERSIONS: Mapping[int, _Conversion] = {
     M.SET_STATE: plain_commands.state_write,
@@ -316,9 +319,14 @@ _CONVERSIONS: Mapping[int, _Conversion] = {
 RULES: Mapping[int, Rule] = {
     **{
         code: Rule(
-            command_name(code), COMMAND_MESSAGES[code], check, completion_fields(code), *allowed, _CONVERSIONS.get(code)
+            command_name(code),
+            COMMAND_MESSAGES[code],
+            check,
+            completion_fields(code),
+            *_ALLOWED[TRAITS[code].access],
+            _CONVERSIONS.get(code),
         )
-        for code, (check, allowed) in _COMMAND_CHECKS.items()
+        for code, check in _COMMAND_CHECKS.items()
     },
     M.END: Rule("End", pb.EndMessage),
     M.ITEMS: Rule("Items", ep.Items, _check_items),

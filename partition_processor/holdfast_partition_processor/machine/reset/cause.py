@@ -19,8 +19,9 @@ from holdfast_partition_processor.model.failures import CANCELLED, KILLED, PERMI
 from holdfast_partition_processor.model.release import FAILURE_CAUSES_FORMAT
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal_commands import OnReset, commands_where
 
-RETRIED = frozenset({M.RUN, M.CALL, M.ATTACH_INVOCATION, M.AWAIT_EVENT})
+RETRIED = commands_where(lambda traits: traits.reset is OnReset.RETRIES)
 """The commands whose failure a reset can take back."""
 
 

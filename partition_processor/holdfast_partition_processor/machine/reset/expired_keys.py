@@ -6,12 +6,13 @@ from collections.abc import Iterator
 from hashlib import blake2b
 
 from holdfast_partition_processor.machine.invocation import key_expiry
-from holdfast_partition_processor.machine.reset.recorded_run import CALLS, Entry, RecordedRun, listed
+from holdfast_partition_processor.machine.reset.recorded_run import Entry, RecordedRun, listed
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.failed_work import DEFAULT_RETENTION_MS
 from holdfast_proto import events
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import decode_invocation_id
+from holdfast_proto.journal_commands import CALLS
 
 REPLAY_MS = 10_000
 """What the new run is allowed for reaching a call, in addition to the sleeps and steps before it."""

@@ -38,7 +38,7 @@ from holdfast_partition_processor.machine.reset import (
 from holdfast_partition_processor.machine.reset.aftermath import Aftermath
 from holdfast_partition_processor.machine.reset.cause import RETRIED, Cause, find_cause
 from holdfast_partition_processor.machine.reset.earlier_runs import ENTRIES_MAX
-from holdfast_partition_processor.machine.reset.recorded_run import CALLS, Entry, RecordedRun, listed, undoes_before
+from holdfast_partition_processor.machine.reset.recorded_run import Entry, RecordedRun, listed, undoes_before
 from holdfast_partition_processor.machine.reset.state import StatePlan, plan_state
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
@@ -54,6 +54,7 @@ from holdfast_partition_processor.model.release import (
 from holdfast_proto.endings import StandingWork, reasons_for
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
+from holdfast_proto.journal_commands import CALLS
 from holdfast_proto.remedy import Notation
 
 RESETS_MAX = 100

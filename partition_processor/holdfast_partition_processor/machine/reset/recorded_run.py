@@ -20,17 +20,19 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL, is_notification
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import encode_invocation_id, step_key
-from holdfast_proto.journal_commands import SAVE_STEP_NAME, SAVE_STEP_RULES, WAIT_STEP_PREFIX
+from holdfast_proto.journal_commands import (
+    CALLS,
+    HANDLER_COMMANDS,
+    SAVE_STEP_NAME,
+    SAVE_STEP_RULES,
+    WAIT_STEP_PREFIX,
+    Reach,
+    commands_where,
+)
 from holdfast_proto.namespaces import resolve_reference
 
-CALLS = frozenset({M.CALL, M.ONE_WAY_CALL})
-_UNDO_NOTHING = frozenset({
-    M.OUTPUT, M.SLEEP, M.SET_ATTRIBUTES, M.ATTACH_INVOCATION, M.GET_INVOCATION_OUTPUT, M.GET_PROMISE, M.PEEK_PROMISE,
-    M.GET_LAZY_STATE, M.GET_LAZY_STATE_KEYS, M.GET_EAGER_STATE, M.GET_EAGER_STATE_KEYS, M.READ_LIST,
-    M.ACQUIRE_PERMIT, M.RELEASE_PERMIT, M.AWAIT_EVENT, M.WITHDRAW_EVENT_WAIT, M.USE_SCRATCH,
-    M.SET_STATE, M.CLEAR_STATE, M.CLEAR_ALL_STATE, M.APPEND_LIST, M.TRIM_LIST, M.ANSWER_UPDATE,
-})  # fmt: skip
-"""The commands that can't undo work elsewhere. `state` and `kept_updates` judge the last line. Any other one may."""
+_UNDO_NOTHING = commands_where(lambda traits: traits.reach is Reach.OWN) & HANDLER_COMMANDS
+"""The commands that can't undo work elsewhere. `state` and `kept_updates` judge writes and answers to updates."""
 NAME_CHARACTERS_MAX = 100
 TAIL_ENTRIES = 1_000
 

@@ -51,7 +51,7 @@ from holdfast_partition_processor.machine.objects.state_expiry import store_with
 from holdfast_partition_processor.machine.reset import earlier_runs, expired_keys, kept_updates
 from holdfast_partition_processor.machine.reset.journal_copy import append_entries
 from holdfast_partition_processor.machine.reset.plan import Planner, ResetPlan, ResetRefused
-from holdfast_partition_processor.machine.reset.recorded_run import CALLS, Entry
+from holdfast_partition_processor.machine.reset.recorded_run import Entry
 from holdfast_partition_processor.machine.reset.refusal import check_plan
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
@@ -61,6 +61,7 @@ from holdfast_partition_processor.model.invocation import Invocation, Reset, Sta
 from holdfast_partition_processor.model.release import CALLEE_REMEDIES_FORMAT, GONE_CALLEES_FORMAT, KEPT_FAILURES_FORMAT
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id, seed_of
+from holdfast_proto.journal_commands import CALLS, OnReset, commands_where
 
 _INDEX_0 = t.number_key(0)
 
@@ -411,4 +412,4 @@ def _await_results(context: ApplyContext, new: InvocationUpdate, plan: ResetPlan
             effect(context, new, command.message)
 
 
-_AWAITED_AGAIN = frozenset({M.SLEEP, M.GET_PROMISE, M.GET_INVOCATION_OUTPUT})
+_AWAITED_AGAIN = commands_where(lambda traits: traits.reset is OnReset.AWAITS_AGAIN)

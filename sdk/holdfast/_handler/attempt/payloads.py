@@ -21,29 +21,16 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType, encode_frame, is_notification
 from holdfast_proto.gathering import Item, pack, unpack_items, unpack_results
 from holdfast_proto.identifiers import SCHEDULE_HEADER
-from holdfast_proto.journal_commands import COMMAND_MESSAGES
+from holdfast_proto.journal_commands import COMMAND_MESSAGES, TRAITS, WITH_HEADERS
 from holdfast_proto.readings import READINGS_TAG
 from holdfast_proto.workflow_messages import START_HEADER, start_body, start_text
 
 _VALUE = "value"
 _PAYLOADS: dict[int, str] = {
-    MessageType.INPUT: _VALUE,
-    MessageType.OUTPUT: _VALUE,
-    MessageType.SET_STATE: _VALUE,
-    MessageType.APPEND_LIST: "items",
-    MessageType.GET_EAGER_STATE: _VALUE,
-    MessageType.COMPLETE_PROMISE: "completion_value",
-    MessageType.COMPLETE_AWAKEABLE: _VALUE,
+    **{code: traits.payload_field for code, traits in TRAITS.items() if traits.payload_field},
     MessageType.PROPOSE_RUN_COMPLETION: _VALUE,
-    MessageType.SEND_SIGNAL: _VALUE,
-    MessageType.PUBLISH_EVENT: _VALUE,
-    MessageType.ANSWER_UPDATE: _VALUE,
-    MessageType.SIGNAL_WORKFLOW: _VALUE,
-    MessageType.CALL: "parameter",
-    MessageType.ONE_WAY_CALL: "parameter",
 }
 """By frame type, the field that carries the user's data, as a `Value`, as bytes or as repeated bytes."""
-_CALLS = (MessageType.CALL, MessageType.ONE_WAY_CALL, MessageType.PUBLISH_EVENT, MessageType.SIGNAL_WORKFLOW)
 
 Convert = Callable[[Codec, bytes], bytes]
 
@@ -98,7 +85,7 @@ class AttemptPayloads:
         _convert(message, _PAYLOADS[code], codec, decode)
         if self._is_batch:
             self._decode_batch(message)
-        if code in (*_CALLS, MessageType.INPUT):
+        if code in WITH_HEADERS or code == MessageType.INPUT:
             _convert_start(message, codec, decode)
             coded = _take_header(message)
             self._encodes_output |= code == MessageType.INPUT and (coded or _is_scheduled(message))
@@ -152,7 +139,7 @@ class AttemptPayloads:
             return frame
         if not (isinstance(message, pb.OutputCommandMessage) and self._convert_results(message, encode)):
             _convert(message, _PAYLOADS[code], self._codec, encode)
-        if code in _CALLS:
+        if code in WITH_HEADERS:
             _convert_start(message, self._codec, encode)
             headers: Any = getattr(message, "headers")  # noqa: B009 - a field of only some messages
             headers.add(key=CODED_HEADER, value="1")

@@ -64,18 +64,13 @@ from holdfast_proto.framing import (
     is_command,
     pack_header,
 )
+from holdfast_proto.journal_commands import Delay, commands_where
 from holdfast_proto.protocol_pb2 import IssuedAt
 from holdfast_proto.readings import READINGS_TAG
 
 logger = SdkLogger()
 
-_DEFERRABLE = frozenset(
-    (
-        *(MessageType.RUN, MessageType.SET_STATE, MessageType.CLEAR_STATE, MessageType.CLEAR_ALL_STATE),
-        *(MessageType.GET_EAGER_STATE, MessageType.GET_EAGER_STATE_KEYS, MessageType.SET_ATTRIBUTES),
-        *(MessageType.APPEND_LIST, MessageType.TRIM_LIST),
-    )
-)
+_DEFERRABLE = commands_where(lambda traits: traits.delay is not Delay.NONE)
 """Commands that affect only this invocation, so that they may be held for a step's result."""
 _IN_EXCEPT = IssuedAt(in_except=True).SerializeToString()
 _RUN_COMPLETION, _SLEEP = MessageType.RUN_COMPLETION, MessageType.SLEEP

@@ -16,60 +16,14 @@ from holdfast.errors import TERMINAL_CODE, TerminalError
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.endings import DEADLINE_HEADER
 from holdfast_proto.framing import MessageType as M
-from holdfast_proto.journal_commands import COMMAND_MESSAGES
+from holdfast_proto.journal_commands import COMMAND_MESSAGES, HANDLER_COMMANDS, TRAITS
 from holdfast_proto.passed_headers import PASSED_HEADER, SAGA_HEADER
 from holdfast_proto.workflow_messages import START_HEADER, start_body
 
-_NAMES = {
-    M.OUTPUT: "the result",
-    M.GET_LAZY_STATE: "read state",
-    M.SET_STATE: "set state",
-    M.CLEAR_STATE: "clear state",
-    M.CLEAR_ALL_STATE: "clear all state",
-    M.GET_LAZY_STATE_KEYS: "list state",
-    M.GET_EAGER_STATE: "read state",
-    M.GET_EAGER_STATE_KEYS: "list state",
-    M.GET_PROMISE: "await promise",
-    M.PEEK_PROMISE: "peek promise",
-    M.COMPLETE_PROMISE: "complete promise",
-    M.SLEEP: "sleep",
-    M.CALL: "call",
-    M.ONE_WAY_CALL: "send",
-    M.SEND_SIGNAL: "signal",
-    M.RUN: "run",
-    M.ATTACH_INVOCATION: "attach",
-    M.GET_INVOCATION_OUTPUT: "get output",
-    M.COMPLETE_AWAKEABLE: "complete awakeable",
-    M.ANSWER_UPDATE: "answer update",
-    M.SIGNAL_WORKFLOW: "signal",
-    M.SET_ATTRIBUTES: "set attributes",
-    M.USE_SCRATCH: "use scratch",
-    M.APPEND_LIST: "append to list",
-    M.TRIM_LIST: "trim list",
-    M.READ_LIST: "read list",
-    M.ACQUIRE_PERMIT: "hold",
-    M.RELEASE_PERMIT: "release",
-    M.PUBLISH_EVENT: "publish",
-    M.AWAIT_EVENT: "event",
-    M.WITHDRAW_EVENT_WAIT: "stop waiting for event",
-}
-assert {*_NAMES, M.INPUT} == COMMAND_MESSAGES.keys(), "every command of a handler has a name"
+_NAMES = {code: TRAITS[code].issued_as for code in HANDLER_COMMANDS}
 PATCHED = "patched "
 """The name prefix of the sleeps that serve as patch markers, see `Journal.patched`."""
-_IGNORED_FIELDS = {
-    M.OUTPUT: ("standing_work",),
-    M.SLEEP: ("wake_up_time",),
-    M.CALL: ("held", "acquisitions", "may_be_refused"),
-    M.ONE_WAY_CALL: ("invoke_time",),
-    M.SET_ATTRIBUTES: ("attributes",),
-    M.USE_SCRATCH: ("folder",),
-    M.PUBLISH_EVENT: ("retention_ms",),
-    M.AWAIT_EVENT: ("timeout_ms", "until_ms", "since_ms"),
-    M.ACQUIRE_PERMIT: ("limit", "timeout_ms", "indexes"),
-    M.RELEASE_PERMIT: ("steps", "awaited", "calls"),
-    M.ANSWER_UPDATE: ("failure",),
-}
-"""Fields that may differ on replay: absolute times, purely informational attributes, and what only the node reads."""
+_IGNORED_FIELDS = {code: traits.ignored_fields for code, traits in TRAITS.items() if traits.ignored_fields}
 _WITH_HEADERS = (
     pb.CallCommandMessage,
     pb.OneWayCallCommandMessage,

@@ -20,6 +20,7 @@ from holdfast_partition_processor.model.invocation import Status
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType, is_command
 from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.journal_commands import Access, commands_where
 from holdfast_proto.namespaces import DEFAULT, namespace_of
 
 
@@ -84,7 +85,7 @@ def _promise(code: int, body: bytes) -> str | None:
     return pb.GetPromiseCommandMessage.FromString(body).key if code in _PROMISES else None
 
 
-_PROMISES = {MessageType.GET_PROMISE, MessageType.PEEK_PROMISE, MessageType.COMPLETE_PROMISE}
+_PROMISES = commands_where(lambda traits: traits.access is Access.PROMISES)
 
 JOURNAL_COLUMNS: dict[str, Read] = {
     OWNER: lambda part, row: service_of(part, row[0]),

@@ -59,6 +59,15 @@ restore: # While url is set, a Job restores that backup into a new volume, and n
   url: ""
   args: [] # Options of `holdfast restore`, such as [--until=2026-03-01T12:00:00Z].
 
+blobs: # Files that pass between steps: docs/handlers/files.md
+  url: "" # Such as s3://media/holdfast, for all workers. Give the credentials in workerDefaults.envFrom or .serviceAccountName.
+  sweep: # While url is set, a CronJob deletes the temporary blobs that no run can need.
+    enabled: true
+    schedule: "" # By default daily, "17 3 * * *".
+    args: [] # Options of `holdfast blobs sweep`, such as [--keep=30d].
+    tokenHolder: "" # The holder in `tokens` whose token it uses; by default operator.
+    # Also activeDeadlineSeconds (six hours), resources, and the values of a pod, which start from workerDefaults: deploy/README.md
+
 alerts:
   label: "" # Names this cluster in the webhook's messages. The default is NAMESPACE/RELEASE.
   webhookSecret: "" # A secret of yours whose key `url` names a webhook, such as Slack's, for troubles: docs/operations/monitoring.md

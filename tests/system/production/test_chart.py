@@ -20,7 +20,7 @@ from holdfast import SyncClient
 from holdfast_cluster.core.security.tokens import digest
 from holdfast_proto.version import VERSION
 from tests.repository.documents import blocks
-from tests.system.production import orders
+from tests.system.production import orders, receipts
 from tests.system.production.api_server import ApiServer, api_server
 from tests.system.production.chart import APP, CHART, COMPANY, template
 from tests.system.production.pod import Manifest
@@ -284,10 +284,30 @@ def test_the_plain_manifests_apply_over_those_of_the_previous_release(api: ApiSe
     api.run("kubectl", "apply", "--namespace=plain", "--filename", "deploy/kubernetes")
 
 
-def stored_shape(api: ApiServer, directory: Path) -> ProductionShape:
-    stored = api.get("services,statefulsets,deployments,secrets", "default")
+def stored_shape(api: ApiServer, directory: Path, namespace: str = "default") -> ProductionShape:
+    stored = api.get("services,statefulsets,deployments,secrets", namespace)
     manifests = [each for each in stored if each["metadata"]["name"] != "kubernetes"]  # the API server's own Service
     return ProductionShape(directory, manifests=manifests)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_workers_use_the_blob_store_and_the_cron_job_sweeps_it(api: ApiServer, tmp_path: Path) -> None:
+    blobs = {"url": "file:///shared/blobs", "sweep": {"args": ["--keep=30d", "--history=7", "--json"]}}
+    install(api, "media", {"workers": {"orders": APP}, "blobs": blobs})
+    api.run("kubectl", "create", "job", "sweep-now", "--from=cronjob/holdfast-sweep", "--namespace=media")
+    [job] = api.get("jobs", "media")
+    with stored_shape(api, tmp_path, "media") as shape:
+        (shape.shared / "blobs/scratch/incoming").mkdir(parents=True)
+        (abandoned := shape.shared / f"blobs/scratch/incoming/1-{'0' * 24}").touch()
+        shape.start()
+        shape.start_workers("v1", program=Path(receipts.__file__), count=1)
+        with SyncClient(shape.grpc_address, credentials=shape.credentials()) as client:
+            assert client.call(receipts.print_receipt, "paid", idempotency_key="1", timeout=READY_SECONDS_MAX) == "paid"
+        pod = shape.run_job(job)
+        assert pod.exit_codes == [0]
+        assert json.loads(pod.log.read_text())["totals"]["claimed"] == {"folders": 1, "bytes": 4}
+        assert not abandoned.exists()
 
 
 def create_claims(api: ApiServer) -> None:

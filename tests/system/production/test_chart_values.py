@@ -24,6 +24,7 @@ Objects = dict[tuple[str, str], Manifest]
 MIB = 2**20
 AUTOSCALED = APP | {"concurrency": 4, "autoscaling": {"enabled": True}}
 RESTORE = {"restore": {"url": "s3://backups/holdfast"}}
+BLOBS = {"blobs": {"url": "s3://media/holdfast"}}
 NO_SECRETS = {"tls": {"source": "existing"}, "tokens": {"source": "existing"}}
 """Generating keys takes most of a rendering's time."""
 
@@ -161,7 +162,7 @@ def test_the_monitor_scrapes_each_node_once_with_secrets_that_exist() -> None:
 
 def test_what_is_not_enabled_is_not_rendered(company: Objects, parent: Path) -> None:
     assert ("Deployment", "retired") not in company
-    everything = COMPANY | {"tls": {}, "tokens": {}, "serviceMonitor": {"enabled": True}}
+    everything = COMPANY | BLOBS | {"tls": {}, "tokens": {}, "serviceMonitor": {"enabled": True}}
     assert render(everything | {"enabled": False}) == {}
     assert render({"holdfast": {"enabled": False}}, chart=parent) == {}
 
@@ -211,6 +212,28 @@ def test_the_service_account_is_for_the_nodes_and_their_restore(account: Manifes
     assert created == ([{"name": name, "annotations": account["annotations"]}] if "create" in account else [])
 
 
+def test_the_sweep_reaches_the_store_as_the_workers_do_and_can_end() -> None:
+    access = {"envFrom": [{"secretRef": {"name": "media"}}], "serviceAccountName": "apps"}
+    defaults = access | {"args": ["app.py"], "sidecars": [{"name": "proxy", "image": "proxy:1"}]}
+    blobs = BLOBS["blobs"] | {"sweep": {"serviceAccountName": "sweeper"}}
+    objects = render({"blobs": blobs, "workerDefaults": defaults, "workers": {"orders": APP}})
+    cron = objects["CronJob", "holdfast-sweep"]["spec"]
+    job = cron["jobTemplate"]["spec"]
+    [sweep] = job["template"]["spec"]["containers"]
+    assert (cron["concurrencyPolicy"], job["activeDeadlineSeconds"]) == ("Forbid", 6 * 3600)
+    assert (sweep.get("args"), job["template"]["spec"]["serviceAccountName"]) == (None, "sweeper")
+    assert job["template"]["metadata"]["labels"] == {"app.kubernetes.io/name": "holdfast-sweep"}
+    for container in (sweep, pod_of(objects, "orders")["containers"][0]):
+        assert {"name": "HOLDFAST_BLOBS", "value": blobs["url"]} in container["env"]
+        assert container["envFrom"] == access["envFrom"]
+    assert "media" not in json.dumps(pod_of(objects, "holdfast"))
+
+
+@pytest.mark.parametrize("values", [{}, BLOBS | RESTORE, {"blobs": {"url": "/mnt/blobs", "sweep": {"enabled": False}}}])
+def test_nothing_is_swept_without_a_store_during_a_restore_or_if_turned_off(values: Manifest) -> None:
+    assert "CronJob" not in {kind for kind, _ in render(values)}
+
+
 def test_images_are_pinned_and_pulled_as_given() -> None:
     image = {"tag": "1", "digest": "sha256:" + "a" * 64, "pullPolicy": "Always"}
     objects = render({"image": image, "workers": {"orders": APP, "local": APP | {"imagePullPolicy": "Never"}}})
@@ -225,6 +248,9 @@ def test_images_are_pinned_and_pulled_as_given() -> None:
         ({"workers": {"orders": AUTOSCALED | {"replicas": 30}}}, "autoscaling.replicasMax"),
         ({"workers": {"orders": APP | {"volumes": [{"name": "token"}]}}}, "workers.orders.volumes"),
         ({"nodes": {"volumeMounts": [{"name": "ours", "mountPath": "/data"}]}}, "nodes.volumeMounts"),
+        (BLOBS | {"tokens": {"holders": {"operator": None}}}, "tokens.holders.operator"),
+        (BLOBS | {"tokens": {"holders": {"operator": {"services": ["orders"]}}}}, "blobs.sweep.tokenHolder"),
+        ({"blobs": {"sweep": {"args": ["--keep=30d"]}}}, "blobs.url"),
         ({"service": {"nodePorts": {"http": 30080}}}, "service.nodePorts"),
         ({"service": {"type": "NodePort", "loadBalancerClass": "ours"}}, "service.loadBalancerClass"),
         ({"commonLabels": {"app.kubernetes.io/name": "shop"}}, "app.kubernetes.io/name"),

@@ -51,6 +51,7 @@ spec:
               "HOLDFAST_CONCURRENCY" $app.concurrency
               "HOLDFAST_MEMORY_MAX" (include "holdfast.memoryMax" (list $app $path))
               "HOLDFAST_HEALTH_FILE" "/health/worker"
+              "HOLDFAST_BLOBS" ($.Values.blobs).url
             }}
             {{- include "holdfast.env" (list $settings (dict) $app.env) | trim | nindent 12 }}
           startupProbe:

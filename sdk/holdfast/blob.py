@@ -116,7 +116,7 @@ class Blob(_Typed, Generic[T]):
         A missing named blob raises TerminalError with the code 404. A changed one pauses the invocation.
         """
         data = b"".join(_access("read").read(self._handle))
-        hint = type or _declared_by_step(self) or self._own_type
+        hint = type or _declared_type(self, self._own_type)
         if hint is None and has_mark(self.name, VALUE):
             raise UsageError(
                 f"the blob holds a value, whose type the code must name: annotate it as Blob[TYPE], or call "
@@ -214,20 +214,31 @@ def _restore(handle: tuple[Any, ...], content_type: Any) -> Blob[Any]:
     return _typed(Blob(*handle), content_type)
 
 
-def _declared_by_step(blob: Blob[Any]) -> Any:
-    """Return the ``T`` of the parameter through which the running step has got a handle, since no serde reads that."""
+def _declared_type(blob: Blob[Any], own_type: Any) -> Any:
+    """Prefer the ``T`` of the parameter through which the running step has got a handle. No serde has read that."""
     if (draws := STEP_DRAWS.get()) is None:
-        return None
+        return own_type
     call = partial(draws.function, *draws.args, **(draws.kwargs or {}))  # This flattens a partial.
-    with suppress(TypeError, ValueError, NameError):  # It has no signature, or its types are only for type checkers.
-        for name, value in inspect.signature(call.func).bind_partial(*call.args, **call.keywords).arguments.items():
-            if any(part is blob for part in parts_of(value)):
-                hints = [hints_of(plain_function(call.func), (name,)).get(name)]
-                for hint in hints:  # The list grows.
-                    hints += get_args(hint)
-                found = {each for each in hints if each is Blob or type(each) is _Alias}
-                return vars(found.pop()).get("content_type") if len(found) == 1 else None
-    return None
+    try:
+        arguments = inspect.signature(call.func).bind_partial(*call.args, **call.keywords).arguments
+    except (TypeError, ValueError):  # A built-in function has no signature, and a decorator may have changed it.
+        return own_type
+    for name, value in arguments.items():
+        declared = _content_type_of_parameter(call.func, name)
+        if declared not in (None, own_type) and any(part is blob for part in parts_of(value)):
+            return declared
+    return own_type
+
+
+def _content_type_of_parameter(function: Any, name: str) -> Any:
+    """Return None unless all blobs in the parameter's annotation have one ``T``."""
+    hints: list[Any] = []
+    with suppress(TypeError, NameError):  # Its type may be imported only for type checkers.
+        hints += hints_of(plain_function(function), (name,)).values()
+    for hint in hints:  # The list grows.
+        hints += get_args(hint)
+    found: set[Any] = {each for each in hints if each is Blob or type(each) is _Alias}
+    return getattr(found.pop(), "content_type", None) if len(found) == 1 else None
 
 
 # ---------------------------------------------------------------- the caller and its content

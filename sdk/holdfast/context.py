@@ -346,8 +346,7 @@ class Context(ABC):
         numbers and booleans. `ask` needs two of them. No codec encodes attributes.
         """
 
-    @abstractmethod
-    def use_scratch(self) -> None:
+    def use_scratch(self) -> None:  # noqa: B027 - users' fake contexts lack it, and need no folder
         """Claim a folder for temporary blobs, which steps create with ``Blob.put(...)``.
 
         The calls and sends that follow share the folder, and it is kept for as long as any of them is retained. So call

@@ -58,6 +58,14 @@ async def reminder(ctx: Context, key: str) -> str:
     return "reminded"
 
 
+@jobs.handler
+async def with_scratch(ctx: Context, key: str) -> str:
+    """Only this release's SDK can run it."""
+    ctx.use_scratch()
+    await ctx.call(queued, key)
+    return key
+
+
 @orders.main
 async def order(ctx: WorkflowContext) -> dict[str, bool]:
     """Sleep in the middle of a saga until a client decides, and return which of this release's features it had."""

@@ -272,6 +272,8 @@ def test_a_single_server_reports_its_period_which_a_restore_and_a_recovery_begin
     assert all(each in shown.out for each in (PREVIOUS_VERSION, *status["waiting_changes"]))
     eventually(lambda: status["summary"] in log_of_this_release(node), "the node logs the period")
     assert shop.reset_cancelled("early") == "reminded"
+    claimant = shop.request("/jobs/with_scratch/send", "claim", "claim")["invocationId"]
+    eventually(lambda: "finish-upgrade" in str(shop.ask("invocations", "describe", claimant)), "the claim waits")
     shop.ask("backup", "now")
     node.stop()
     shutil.copytree(cluster.data(0), tmp_path / "survivor")
@@ -303,6 +305,7 @@ def test_a_single_server_reports_its_period_which_a_restore_and_a_recovery_begin
     assert not shop.ask("cluster", "finish-upgrade")["changed"]
     assert shop.end("open-0") == {False}
     assert shop.reset_cancelled("late") == "cancelled"
+    assert shop.request(f"/restate/invocation/{claimant}/attach", method="GET") == "claim"
 
 
 @pytest.mark.slow

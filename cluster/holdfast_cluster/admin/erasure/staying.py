@@ -16,8 +16,6 @@ from holdfast_cluster.admin.erasure.extent import NAMED_MAX, Extent
 from holdfast_cluster.admin.erasure.found import Found, owner_of
 from holdfast_proto.identifiers import encode_invocation_id
 
-FOLDERS_MAX = 1_000
-"""The scratch folders that a response names."""
 NOT_SEARCHED = (
     "your databases, with the results of transaction steps in holdfast_transactions, and the outbox",
     "named blobs, and the temporary blobs of invocations that have expired or were purged",
@@ -86,12 +84,8 @@ def places_of(extent: Extent) -> list[Place]:
         place.calls += take_calls(id)
     orphans = Place(_GONE, calls=[id for source in sorted(extent.followed) for id in take_calls(source)])
     unfollowed = Place(_UNFOLLOWED, sorted(extent.unfollowed & extent.staying.keys()))
-    texts = [
-        *extent.surveyed,
-        *_scratch_folders(extent),
-        *_untraceable(extent),
-        *([] if extent.is_current else [OUTDATED]),
-    ]
+    texts = [*extent.surveyed, *_untraceable(extent), *([] if extent.is_current else [OUTDATED])]
+    texts += _scratch_folders(extent)
     further = [each for each in (orphans, unfollowed) if each.invocations or each.calls]
     return [*places.values(), *further, *map(Place, dict.fromkeys(texts))]
 
@@ -104,15 +98,13 @@ def remembered_of(extent: Extent) -> Remembered:
     sources = {source for source, id in extent.passed_on if id in extent.staying}
     may_call = {each.id for each in followed if not each.is_completed and extent.is_near(each)}
     callers = sorted(sources | may_call | extent.unfollowed)
-    has_others = max(len(ids), len(callers)) > LEFT_IDS_MAX or bool(_untraceable(extent))
+    has_others = max(len(ids), len(callers)) > LEFT_IDS_MAX or bool(_untraceable(extent) or _scratch_folders(extent))
     return Remembered(tuple(ids[:LEFT_IDS_MAX]), tuple(callers[:LEFT_IDS_MAX]), has_others)
 
 
 def _scratch_folders(extent: Extent) -> list[str]:
     folders = sorted({each.scratch for each in extent.invocations if each.scratch})
-    more = [f"{len(folders) - FOLDERS_MAX:,} more folders of temporary blobs, until the daily sweep deletes them"]
-    texts = [f"temporary blobs, until `holdfast blobs sweep --now {each}` or a daily sweep" for each in folders]
-    return texts if len(texts) <= FOLDERS_MAX else texts[:FOLDERS_MAX] + more
+    return [f"temporary blobs, until a sweep deletes them: `holdfast blobs sweep --now {each}`" for each in folders]
 
 
 def _untraceable(extent: Extent) -> list[str]:

@@ -297,7 +297,7 @@ TRAITS: Mapping[int, Traits] = {
         issued_as="stop waiting for event", awaited_as=None, visible=Visible.ALL,
     ),
     M.USE_SCRATCH: Traits(
-        message=pb.UseScratchCommandMessage, format=7, access=Access.NONE, needs_own_sdk=False,
+        message=pb.UseScratchCommandMessage, format=7, access=Access.NONE, needs_own_sdk=True,
         reach=Reach.OWN, reset=OnReset.KEEPS, delay=Delay.NONE, is_idle=True,
         payload_field=None, ignored_fields=("folder",),
         issued_as="use scratch", awaited_as=None, visible=Visible.ALL,

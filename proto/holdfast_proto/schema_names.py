@@ -6,12 +6,16 @@ ones. So definitions share a name only if all that they refer to is equal too.
 
 from __future__ import annotations
 
+import json
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from string import digits
 from typing import Any, cast
 
 DEFINITIONS = "$defs"
 POINTER = f"#/{DEFINITIONS}/"
+_REFERENCE = re.compile(rf'{re.escape(POINTER)}([^"]+)')
 
 
 @dataclass(eq=False)
@@ -60,6 +64,22 @@ class DefinitionNames:
             pending += zip(left.targets, right.targets, strict=True)
         self._equal |= compared
         return True
+
+
+def with_merged_namesakes(schema: str) -> str:
+    """Return a schema in which the first of several models of one name stands for all of them.
+
+    SDKs before 0.7.0 merged some such models, and their workers share versions with later ones.
+    """
+    try:
+        document = json.loads(schema)
+        definitions: dict[str, Any] = document[DEFINITIONS]
+        firsts = {name: name.rstrip(digits) for name in definitions}
+        numbered = {name: first for name, first in firsts.items() if definitions[name].get("title") == first != name}
+        document[DEFINITIONS] = {name: each for name, each in definitions.items() if name not in numbered}
+        return _REFERENCE.sub(lambda found: POINTER + numbered.get(found[1], found[1]), json.dumps(document))
+    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):  # It has no such definitions.
+        return schema
 
 
 def _shape(node: object, scope: Mapping[str, _Definition], targets: list[_Definition]) -> object:

@@ -14,7 +14,6 @@ from functools import cache, partial
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, get_args, overload
 
-from holdfast import codec
 from holdfast._blobs.local_copies import local_folder
 from holdfast._blobs.location import find_store
 from holdfast._blobs.stores import PIECE_BYTES, explaining_full_disk
@@ -26,6 +25,7 @@ from holdfast._handler.steps.references import STEP_DRAWS
 from holdfast._values.annotations import plain_function
 from holdfast._values.json import format_type, hints_of
 from holdfast._values.parts import parts_of
+from holdfast.codec import CodecFailed, decode, encode
 from holdfast.errors import InvalidValue, NotDurable, RetryableError, TerminalError, UsageError
 
 if TYPE_CHECKING:
@@ -201,7 +201,8 @@ class _Alias(type):
 @cache
 def _alias(content_type: Any) -> type:
     members = {"content_type": content_type, "__module__": __name__, "__slots__": ()}
-    return dataclass(frozen=True)(_Alias(f"Blob[{format_type(content_type)}]", (Blob,), members))
+    alias: type[Any] = _Alias(f"Blob[{format_type(content_type)}]", (Blob,), members)
+    return dataclass(frozen=True)(alias)
 
 
 def _typed(blob: Blob[Any], content_type: Any) -> Blob[Any]:
@@ -254,13 +255,13 @@ def _access(method: str) -> Access:
     store, folder = find_store(rules.blobs), draws.origin.opening.scratch
     if rules.codec is None:
         return Access(store, folder)
-    return Access(store, folder, partial(rules.convert, codec.encode), partial(_decode, rules))
+    return Access(store, folder, partial(rules.convert, encode), partial(_decode, rules))
 
 
 def _decode(rules: ResultRules, piece: bytes) -> bytes:
     try:
-        return rules.convert(codec.decode, piece)
-    except codec.CodecFailed as error:
+        return rules.convert(decode, piece)
+    except CodecFailed as error:
         raise RetryableError(f"a temporary blob has changed, or {error}", pause=True) from error
 
 

@@ -26,8 +26,8 @@ FOLDERS = {
         "http routing coordination config security metrics troubles "
         "public_log placement backup recovery tracing ingress"
     ),
-    "holdfast_cluster.programs": "sources mcp bench",
-    "holdfast": "_values _calls _handler _transactions _client _serving _embedded _log agents django testing",
+    "holdfast_cluster.programs": "sources mcp bench blobs",
+    "holdfast": "_values _calls _blobs _handler _transactions _client _serving _embedded _log agents django testing",
     "holdfast._serving": "process sessions worker http",
 }
 
@@ -102,6 +102,7 @@ def test_a_package_imports_only_those_below_it():
 def test_only_the_client_programs_import_the_sdk():
     users = {m.title for m in modules() if m.package == "holdfast_cluster" and "holdfast" in map(top, imports(m.path))}
     commands = {
+        "holdfast_cluster.cli.data.blobs",
         "holdfast_cluster.cli.sources.readers",
         "holdfast_cluster.cli.sources.transactions",
         "holdfast_cluster.cli.invocations.mcp",

@@ -38,6 +38,7 @@ from holdfast_partition_processor.model.command import (
     VersionUse,
 )
 from holdfast_proto.mcp_tools import PARAMETER_METADATA
+from holdfast_proto.schema_names import with_merged_namesakes
 from holdfast_proto.workers import FULL_SHARE, address_of_version, comparable_schema, version_at
 
 DIFFERENCES_SHOWN_MAX = 5
@@ -243,7 +244,10 @@ def _differences(known: Deployment, manifest: Manifest) -> Iterator[str]:
 
 
 def _comparable(handler: Handler) -> Handler:
-    rules = [replace(rule, json_schema=comparable_schema(rule.json_schema)) for rule in (handler.input, handler.output)]
+    rules = [
+        replace(rule, json_schema=comparable_schema(with_merged_namesakes(rule.json_schema)))
+        for rule in (handler.input, handler.output)
+    ]
     # Only newer SDKs report the parameter's name and `enforces`, so a version may have workers with and without them.
     metadata = tuple(pair for pair in handler.metadata if pair[0] != PARAMETER_METADATA)
     return replace(

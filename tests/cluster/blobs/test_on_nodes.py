@@ -11,7 +11,7 @@ from examples.demo.processes import Process
 from holdfast import Blob, Embedded
 from holdfast_cluster.core.security.tokens import make_token
 from tests.cluster.blobs.app import notes, write
-from tests.cluster.real_node import start_node
+from tests.cluster.real_node import run_cli, start_node
 from tests.cluster.security.tenants import entry
 from tests.waiting import eventually
 
@@ -28,19 +28,25 @@ def backdate_marks(store):
 def test_an_operator_sweeps_and_erases_beside_other_runs_and_teams(tmp_path):
     (store := tmp_path / "store").mkdir()
     tokens = {name: make_token(name) for name in ("root", "team", "narrow")}
-    entries = [entry(tokens["root"], "admin", more='namespaces = ["*"]'), entry(tokens["narrow"], "operator", ["notes"])]
+    entries = [
+        entry(tokens["root"], "admin", more='namespaces = ["*"]'),
+        entry(tokens["narrow"], "operator", ["notes"]),
+    ]
     entries.append(entry(tokens["team"], "admin", more='namespaces = ["team"]'))
     (tmp_path / "tokens.toml").write_text("".join(entries))
     with ExitStack() as stack:
         node = start_node(tmp_path, "--set", f"security.tokens={tmp_path}/tokens.toml", "--set", "node.partitions=3")
         stack.callback(node.process.kill)
         root, team, narrow = (
-            replace(node, environment={"HOLDFAST_TOKEN": each, "HOLDFAST_BLOBS": str(store)}) for each in tokens.values()
+            replace(node, environment={"HOLDFAST_TOKEN": each, "HOLDFAST_BLOBS": str(store)})
+            for each in tokens.values()
         )
         files = {}
         for name, user in (("root", root), ("team", team)):
             environment = user.environment | {"HOLDFAST_CONNECT": node.address}
-            worker = Process(name, [sys.executable, "-m", "tests.cluster.blobs.app"], tmp_path / f"{name}.log", environment)
+            worker = Process(
+                name, [sys.executable, "-m", "tests.cluster.blobs.app"], tmp_path / f"{name}.log", environment
+            )
             worker.start()
             stack.callback(worker.kill)
             eventually(lambda user=user: "notes" in user.cli("services", "list").out, "it is registered", 60, worker)
@@ -54,14 +60,14 @@ def test_an_operator_sweeps_and_erases_beside_other_runs_and_teams(tmp_path):
         def delete_now(user, *key):
             return user.cli("blobs", "sweep", "--now", files[key].rpartition("/")[0])
 
-        attributes = root.done("sql", "select * from sys_attribute")
+        attributes = root.done("sql", "select * from sys_attributes")
         assert [each in attributes for each in ("first", "long_name", "scratch")] == [True, True, False]
         assert "is claimed by inv_" in delete_now(root, "root", "retained").err
         assert "namespace team" in delete_now(team, "root", "swept").err
         assert narrow.cli("blobs", "sweep").code
         assert [root.done("blobs", "sweep").count("claimed by inv_"), backdate_marks(store), gone()] == [4, 2, set()]
 
-        root.done("cluster", "pause", "--yes")
+        root.done("cluster", "pause")
         assert "is paused" in root.cli("blobs", "sweep").err
         assert "is paused" in delete_now(root, "root", "swept").err
         root.done("cluster", "resume")
@@ -82,11 +88,13 @@ def test_a_script_needs_no_store_and_sweeps_only_its_own_folder(tmp_path, monkey
     store, shared = tmp_path / "data/blobs", tmp_path / "shared"
 
     def script():
-        return Embedded([notes], store.parent, settings={"services.workflow_retention": 0, "services.journal_retention": 0})
+        return Embedded([notes], store.parent)
 
     with script() as client:
         draft = client.call(write["a"]).name
         assert Blob("kept").read() == b"draft"
+        erased = run_cli("erase", "notes", "a", "--yes", "--address", f"unix:{store.parent}/sockets/node.sock")
+        assert erased.code == 0, erased
     with script():
         pass
     assert backdate_marks(store) == 1

@@ -12,7 +12,11 @@ from msgspec.structs import replace
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.input_changes import changed_at_ms
 from holdfast_partition_processor.catalog.presence import Presence
-from holdfast_partition_processor.catalog.registration import _is_same, number_revisions_of_return
+from holdfast_partition_processor.catalog.registration import (
+    IncompatibleDeployment,
+    _is_same,
+    number_revisions_of_return,
+)
 from holdfast_partition_processor.catalog.worker_versions import WorkerOffer, _service_differences, plan_version
 from holdfast_partition_processor.invoker.attempt_opening import handler_of
 from holdfast_partition_processor.machine.deployments import schedules_of
@@ -137,6 +141,22 @@ def test_a_release_does_not_restart_the_interval_of_a_schedule_that_starts_now(s
     )
     planned = plan_version(catalog, WorkerOffer("2", manifest), "2", 86_400_000)
     assert planned.deployment.services[0].schedules[0].start_ms == stored_ms
+
+
+def test_a_worker_whose_sdk_tells_namesakes_apart_joins_the_version_of_one_that_has_merged_them():
+    def offer(second, **titles):
+        definitions = {name: {"title": title} for name, title in titles.items()}
+        schema = {"prefixItems": [{"$ref": f"#/$defs/{name}"} for name in ("Order", second)], "$defs": definitions}
+        handler = replace(service().handlers[0], input=c.PayloadRule(json_schema=json.dumps(schema)))
+        protocols = {"min_protocol_version": PROTOCOL_VERSION, "max_protocol_version": PROTOCOL_VERSION}
+        services = (replace(service(), handlers=(handler,)),)
+        return WorkerOffer("v1", SimpleNamespace(sdk="", http=None, services=services, **protocols))
+
+    row = plan_version(Catalog.of([]), offer("Order", Order="Order"), "1", 1).deployment
+    catalog = Catalog.of([replace(row, revisions=(1,))])
+    assert plan_version(catalog, offer("Order2", Order="Order", Order2="Order"), "2", 2).deployment.id == "1"
+    with pytest.raises(IncompatibleDeployment):
+        plan_version(catalog, offer("Order2", Order="Order", Order2="Order2"), "2", 2)
 
 
 class Fleet:

@@ -60,6 +60,7 @@ GOOD = {
     "await-event": ["await-event", "paid", "o-1", "1"],
     "withdraw-wait": ["withdraw-wait", "paid", "o-1", "1"],
     "attributes": ["attributes", "customer=c-7"],
+    "use-scratch": ["use-scratch", INVOCATION_ID],
     "start": ["start", "1", "7"],
     "progress": ["progress", "1", "v"],
     "suspend": ["suspend", "1"],

@@ -45,6 +45,8 @@ async def _sweep_until(stop: asyncio.Event, node: Node) -> None:
             await asyncio.to_thread(_sweep, root, node, asyncio.get_running_loop())
         except (AdminError, OSError) as error:
             logger.warning("the temporary blobs in %s were not swept: %s", root, error)
+        except Exception:  # A failed sweep only leaves files, so it must not keep the node from stopping cleanly.
+            logger.exception("the temporary blobs in %s were not swept", root)
         with suppress(TimeoutError):
             await asyncio.wait_for(stop.wait(), INTERVAL_SECONDS)
 
@@ -56,7 +58,8 @@ def _sweep(root: Path, node: Node, loop: asyncio.AbstractEventLoop) -> None:
     from holdfast_cluster.programs.blobs.sweep import Sweep
 
     def find_claims(folders: Sequence[str]) -> pb.FindScratchClaimsResponse:
-        look = node.administration.servicer.FindScratchClaims(pb.FindScratchClaimsRequest(folders=folders), ANYONE)
+        servicer = node.administration.servicer
+        look = servicer.execute(servicer.FindScratchClaims, pb.FindScratchClaimsRequest(folders=folders), ANYONE)
         return asyncio.run_coroutine_threadsafe(look, loop).result(LOOK_SECONDS_MAX)
 
     Sweep(FolderStore(root), find_claims).all_folders()

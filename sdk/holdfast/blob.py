@@ -268,7 +268,7 @@ def _decode(rules: ResultRules, piece: bytes) -> bytes:
 def _open(content: Any, stack: ExitStack) -> tuple[Any, Any]:
     """Return the content as a binary file, and its type if it is a value."""
     kind: Any = content.__class__
-    if issubclass(kind, os.PathLike):
+    if hasattr(kind, "__fspath__"):
         return stack.enter_context(open(content, "rb")), None
     if issubclass(kind, bytes | bytearray | memoryview):
         return io.BytesIO(content), None

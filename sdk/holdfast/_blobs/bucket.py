@@ -5,6 +5,9 @@ first, from where the service copies it if the name is still free. A check befor
 wakes from a freeze replace the file of its successor.
 """
 
+# obstore's listings have overloads for a package that is not installed.
+# pyright: reportUnknownMemberType=false
+
 from __future__ import annotations
 
 import os

@@ -59,6 +59,6 @@ def _has_merged_streams(failure: _Failure) -> bool:
     Any other standard output is the program's data, and may be a secret.
     """
     return any(
-        frame.f_globals is vars(subprocess) and frame.f_locals.get("kwargs", {}).get("stderr") == subprocess.STDOUT
+        frame.f_globals is subprocess.__dict__ and frame.f_locals.get("kwargs", {}).get("stderr") == subprocess.STDOUT
         for frame, _ in walk_tb(failure.__traceback__)
     )

@@ -13,6 +13,7 @@ from typing import Annotated, Any, Literal, NotRequired, TypedDict
 
 import msgspec
 
+from holdfast_cluster.admin.blob_handles import describe_blobs
 from holdfast_cluster.admin.invocations.journal_view import describe
 from holdfast_cluster.admin.rest.routes import Query, Reply, RestRequest, Routes
 from holdfast_cluster.admin.servicer import AdminServicer as Admin
@@ -45,6 +46,7 @@ class JournalEntry(TypedDict):
     failed: NotRequired[bool]
     cancels: NotRequired[bool]
     details: NotRequired[dict[str, str]]
+    blobs: NotRequired[list[str]]
     progress: NotRequired[str]
     progress_at: NotRequired[str | None]
 
@@ -82,6 +84,7 @@ class JournalPage(TypedDict):
     awaiting: list[Awaited]
     stacktrace: str | None
     output: str | None
+    output_blobs: NotRequired[list[str]]
     omitted_output_bytes: int
     calling_service: str | None
     calling_token: str | None
@@ -154,6 +157,8 @@ async def get_journal(
         calling_service=detail.calling_service or None,
         calling_token=detail.calling_token or None,
     )
+    if blobs := describe_blobs(detail.output):
+        page["output_blobs"] = blobs
     return Reply(page)
 
 
@@ -191,6 +196,8 @@ def _entry(entry: pb.JournalEntry) -> JournalEntry:
         document["cancels"] = True
     if entry.details:
         document["details"] = dict(sorted(entry.details.items()))
+    if blobs := describe_blobs(entry.raw):
+        document["blobs"] = blobs
     if entry.progress_at_ms:
         document["progress"], document["progress_at"] = entry.progress, time_text(entry.progress_at_ms)
     return document

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from holdfast_cluster.admin.blob_handles import describe_blobs
 from holdfast_cluster.cli.common.connection import Connection
 from holdfast_cluster.cli.common.durations import format_span, local_time
 from holdfast_cluster.cli.common.output import Progress, format_value, one_line, print_fields, print_table, printable
@@ -54,6 +55,7 @@ def show_detail(detail: admin_pb2.InvocationDetail) -> None:
             ("status", status_name(item)),
             ("waits for", "; ".join(item.waiting_for)),
             ("result", _result(detail)),
+            *(("result blob", each) for each in describe_blobs(detail.output)),
             ("in detail", item.detailed_status.replace("_", " ")),
             ("work stands", item.standing_work),
             ("last failure", _last_failure(item)),
@@ -114,6 +116,7 @@ def _rows(detail: admin_pb2.InvocationDetail) -> Iterator[list[str]]:
         while events and events[0].journal_size <= entry.index:
             yield _event_row(events.popleft(), created_at_ms)
         yield _row(entry, created_at_ms)
+        yield from (["", "", "", "", "", "blob", each] for each in describe_blobs(entry.raw))
     yield from (_event_row(event, created_at_ms) for event in events)
 
 

@@ -10,7 +10,7 @@ import { ago, copy, facts, grid, hiddenPayloads, icon, link, may, part, quiet, s
 import { awaited, sendSignal } from "./signals.js";
 import { ACTIONS, allows, actionLabel, perform, resetFrom, restartFrom } from "./steering.js";
 import { lanesOf, timeline } from "./timeline.js";
-import { valueSection } from "./values.js";
+import { blobList, valueSection } from "./values.js";
 
 const PART = 200;
 const ITEMS = 100;
@@ -113,11 +113,11 @@ export default function invocation({ parts: [id], draw, load, go }) {
 				lanes.length <= SHORT_TIMELINE_LANES && calls.view(),
 				h(
 					"div.pair",
-					valueSection(row, "input", input?.detail),
+					valueSection(row, "input", input?.detail, input?.blobs),
 					row.completed_at &&
 						(row.completion_failure
 							? h("section", h("h2", "Failure"), h("pre.bad", row.completion_failure), journal.stacktrace && h("pre", trace(journal.stacktrace)))
-							: valueSection(row, "output", journal.omitted_output_bytes ? `(${number(journal.omitted_output_bytes)} bytes)` : journal.output))
+							: valueSection(row, "output", journal.omitted_output_bytes ? `(${number(journal.omitted_output_bytes)} bytes)` : journal.output, journal.output_blobs))
 				),
 				!seesPayloads(row.target_service_name) && hiddenPayloads("The input, the result, the log and the stream are"),
 				hasExpired && part("Stream", warning("The stream has expired, and its items were removed: it is retained for stream_retention after completion.")),
@@ -198,7 +198,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 				["Meant for", toInvocation(row.recipient_id, h("code", row.recipient_id))]
 			]),
 			warning(`This ${row.unconsumed} was accepted, but no handler has used it. If it still matters, send its value again where it belongs.`),
-			h("div.pair", valueSection(row, "input", input?.detail, "Value"), h("section", h("h2", "Reason"), h("pre.bad", row.completion_failure))),
+			h("div.pair", valueSection(row, "input", input?.detail, input?.blobs, "Value"), h("section", h("h2", "Reason"), h("pre.bad", row.completion_failure))),
 			!seesPayloads() && hiddenPayloads("The value is")
 		];
 	}
@@ -300,7 +300,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 						[entry.entry_type.startsWith("Notification") && quiet("↳ "), entry.cancels ? "CancelOn" : entry.entry_type.split(": ")[1]],
 						entry.name,
 						h("code", entry.issued_at.split(",")[0]),
-						h("code.detail", { title: entry.detail }, entry.detail)
+						[h("code.detail", { title: entry.detail }, entry.detail), blobList(entry.blobs)]
 					])
 				)
 		);

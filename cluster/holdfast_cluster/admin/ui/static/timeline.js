@@ -3,6 +3,7 @@
 import { h } from "./dom.js";
 import { duration, number, pretty } from "./format.js";
 import { choice, icon, quiet, state, stateOf, toInvocation } from "./parts.js";
+import { blobList } from "./values.js";
 
 const KINDS = {
 	Output: ["completed", "ends"],
@@ -87,7 +88,9 @@ export function lanesOf(row, { journal, size, events, awaiting }, known, inner, 
 			end: result ? at(result) : (calleeEnd ?? (entry.cancels || INSTANT_COMMAND.test(kind) || (entry.completed && entry.completion_id) ? at(entry) : null)),
 			isEndUnknown: isResultUnloaded && !calleeEnd,
 			argument: called ? entry.detail.slice(called.length + 1) : kind === "Sleep" || /State|List|Output|Event/.test(kind) ? entry.detail : "",
+			argumentBlobs: entry.blobs,
 			result: result?.detail,
+			resultBlobs: result?.blobs,
 			failed: entry.failed || awaitsRetry || isRetried || result?.failed || (kind === "Call" && of?.completion_result === "failure"),
 			details: Object.entries(result?.details ?? {}).map(([name, value]) => `${name}: ${value}`),
 			isRetried,
@@ -248,8 +251,8 @@ export function timeline({ lanes, createdAt, now, row, scale: mode, gap, rescale
 					lane.progress != null && [h("dt", "Progress"), h("dd", h("pre", pretty(lane.progress)))],
 					h("dt", "Started"),
 					h("dd", `+${duration(lane.start - first)}`),
-					lane.argument && [h("dt", lane.callee ? "Input" : "Details"), h("dd", h("pre", pretty(lane.argument)))],
-					lane.result != null && lane.result !== "done" && [h("dt", lane.failed ? "Failure" : "Result"), h("dd", h(lane.failed ? "pre.bad" : "pre", pretty(lane.result)))],
+					lane.argument && [h("dt", lane.callee ? "Input" : "Details"), h("dd", blobList(lane.argumentBlobs), h("pre", pretty(lane.argument)))],
+					lane.result != null && lane.result !== "done" && [h("dt", lane.failed ? "Failure" : "Result"), h("dd", blobList(lane.resultBlobs), h(lane.failed ? "pre.bad" : "pre", pretty(lane.result)))],
 					lane.callee && [h("dt", "Invocation"), h("dd", toInvocation(lane.callee, lane.callee))]
 				),
 				again && lane.index && !lane.depth && h("button", { onclick: () => again.from(lane) }, `${again.word} from here…`)

@@ -16,8 +16,11 @@ export function download(name, content) {
 	URL.revokeObjectURL(href);
 }
 
+/** Renders the names and sizes of the blobs that the node has found in a payload. */
+export const blobList = blobs => blobs && h("pre.blobs", blobs.map(blob => h("div", quiet("blob "), blob)));
+
 /** Renders the "input" or "output" of the invocation `row`. `preview` is what the journal shows of it, if it exists. */
-export function valueSection(row, which, preview, title = which === "input" ? "Input" : "Result") {
+export function valueSection(row, which, preview, blobs, title = which === "input" ? "Input" : "Result") {
 	if (preview == null || !seesPayloads(row.target_service_name)) return null;
 	const isCut = preview.length > PREVIEW_CHARACTERS,
 		shown = isCut ? `${preview.slice(0, PREVIEW_CHARACTERS)}…` : pretty(preview) || "(empty)";
@@ -38,6 +41,7 @@ export function valueSection(row, which, preview, title = which === "input" ? "I
 		"section.value",
 		{ key: which },
 		h("div.row", h("h2", title), h("span.grow"), shown !== "(empty)" && [button("Show all", showAll), button("Download", save)]),
+		h("div", blobList(blobs)),
 		// A refresh leaves the content alone, unless it is another value.
 		h("div", { "data-own": true, key: `${row.created_at} ${row.resets} ${shown}` }, h("pre", shown))
 	);

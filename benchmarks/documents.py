@@ -6,7 +6,7 @@ duration      from the call to its result, which the example's rate limit bounds
 requests      to the model, including those that a kill has made the app repeat
 node memory   the highest peak of resident memory of any node's process, including mapped files
 
-It fails if the two runs leave different files.
+It fails if the two runs publish different files.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ SETTINGS = ["services.retry_max_interval=1s"]
 class Outcome:
     progress: Progress
     files: dict[str, str]
-    """The digest of each file that the run has left."""
+    """The digest of each file that the run has published."""
     requests: int
     seconds: float
     node_mib: float
@@ -65,7 +65,7 @@ def run(directory: Path, megabytes: int, nodes: int, kills: int) -> Outcome:
     allowance.touch()
     share = megabytes * 1_000_000 // BATCH_CHARACTERS // (kills + 2)
     processes = serving(
-        "benchmarks.apps.documents", directory, [Machine()] * nodes, settings=SETTINGS, LIBRARY=str(library)
+        "benchmarks.apps.documents", directory, [Machine()] * nodes, settings=SETTINGS, HOLDFAST_BLOBS=str(library)
     )
     with processes as (cluster, app), SyncClient("ipv4:" + ",".join(cluster.grpc), timeout=WAIT_SECONDS_MAX) as client:
         started, handle = time.monotonic(), client.send(index["all"])
@@ -82,7 +82,8 @@ def run(directory: Path, megabytes: int, nodes: int, kills: int) -> Outcome:
         os.truncate(allowance, megabytes * 1_000)
         progress, seconds = handle.result(), time.monotonic() - started
         peaks += [peak_mib(node.pid) for node in cluster.nodes]
-    shutil.rmtree(library / "documents")
+    for folder in ("documents", "scratch"):
+        shutil.rmtree(library / folder)
     left = [file for file in library.glob("*/**/*") if file.is_file()]
     files = {str(file.relative_to(library)): hashlib.sha256(file.read_bytes()).hexdigest() for file in left}
     outcome = Outcome(progress, files, requests=requests.stat().st_size, seconds=seconds, node_mib=max(peaks))

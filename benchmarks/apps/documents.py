@@ -15,7 +15,7 @@ _embed = model.embed
 
 def counted(passages: list[str]) -> list[list[float]]:
     """The sizes of the files ``requests`` and ``allowance`` are the two numbers."""
-    library = Path(os.environ["LIBRARY"])
+    library = Path(os.environ["HOLDFAST_BLOBS"])
     while (library / "requests").stat().st_size >= (library / "allowance").stat().st_size:
         time.sleep(0.02)
     with (library / "requests").open("ab") as requests:

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from examples.documents import steps
-from holdfast import Context, Limit, Service, TerminalError, Workflow, WorkflowContext, WorkflowSharedContext, saga
+from holdfast import Blob, Context, Limit, Service, TerminalError, Workflow, WorkflowContext, WorkflowSharedContext
 
 library = Workflow("library")
 documents = Service("documents")
@@ -18,7 +18,7 @@ documents = Service("documents")
 PROVIDER = Limit(8, "embeddings", rate="3000/m")
 """The provider's quota, which all runs and all processes share."""
 OPEN_DOCUMENTS_MAX = 8
-"""Most documents on which one run works at once. That bounds its scratch files."""
+"""Most documents on which one run works at once."""
 ROUND_DOCUMENTS_MAX = 1_000
 """Most documents in one journal of the run."""
 
@@ -61,20 +61,21 @@ async def progress(ctx: WorkflowSharedContext) -> Progress:
 @documents.handler
 async def index_one(ctx: Context, name: str) -> int | None:
     """Store the vectors of a document and return their number, or return None if it can't be read."""
-    scratch, passages = f"scratch/{ctx.uuid('scratch')}", 0
+    ctx.use_scratch()  # Each document has its own folder, so the sweep need not wait for the whole library.
     try:
-        async with saga(ctx) as work:  # Unlike `finally`, an undo waits for a step that is still writing.
-            work.undo(steps.delete_scratch, scratch)
-            batches = await ctx.run(steps.split, name, scratch)
-            for number in range(batches):
-                passages += await ctx.step(limit=PROVIDER, retry_after=True)(steps.embed, scratch, number)
-            await ctx.run(steps.publish, name, scratch, batches)
-            await ctx.run(steps.delete_scratch, scratch)
+        batches = await ctx.run(steps.split, name)
     except TerminalError as error:
         if error.code != steps.UNREADABLE:
             raise
         await ctx.run(steps.reject, name, error.message)
         return None
+    parts: list[Blob] = []
+    passages = 0
+    for batch in batches:
+        vectors, count = await ctx.step(limit=PROVIDER, retry_after=True)(steps.embed, batch)
+        parts.append(vectors)
+        passages += count
+    await ctx.run(steps.publish, name, parts)
     return passages
 
 

@@ -1,40 +1,35 @@
-"""The pipeline's steps. Each writes whole files under fixed names, so it does no harm if it runs again.
+"""The pipeline's steps. Passages and their vectors are temporary blobs, so no step has to clean up.
 
 ::
 
-    documents/NAME ─ split ─▶ scratch/ID/N.json ─ embed ─▶ scratch/ID/N.f32 ─ publish ─▶ vectors/NAME.f32
+    documents/NAME ─ split ─▶ batches of passages ─ embed ─▶ their vectors ─ publish ─▶ vectors/NAME.f32
                        └─ reject ─▶ rejected/NAME.txt
 """
 
 from __future__ import annotations
 
-import codecs
 import heapq
-import json
 import os
-import shutil
 import struct
-from collections.abc import AsyncGenerator, Iterable, Iterator
+from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
-from pathlib import Path
 from tempfile import TemporaryFile
 
 from obstore.store import LocalStore, ObjectStore, from_url
 
 from examples.documents import model
-from holdfast import TerminalError, needs
+from holdfast import Blob, TerminalError, needs
 
 PASSAGE_CHARACTERS = 1_000
 BATCH_CHARACTERS = 100 * PASSAGE_CHARACTERS
 """The text of one request to the model."""
-READ_BYTES = 1024 * 1024
 UNREADABLE = 422
 
 
 @asynccontextmanager
 async def open_store() -> AsyncGenerator[ObjectStore]:
-    """Open the folder, or the URL of a bucket, in the variable ``LIBRARY``."""
-    place = os.environ.get("LIBRARY", "library")
+    """Open the blob store with its own client, since `Blob` neither lists nor deletes files."""
+    place = os.environ.get("HOLDFAST_BLOBS") or ".holdfast/blobs"  # The default of `holdfast dev`.
     yield from_url(place) if "://" in place else LocalStore(place, mkdir=True)
 
 
@@ -44,31 +39,32 @@ def list_documents(after: str, count: int, store: ObjectStore = needs(open_store
     return heapq.nsmallest(count, (file["path"].removeprefix("documents/") for page in pages for file in page))
 
 
-def split(name: str, scratch: str, store: ObjectStore = needs(open_store)) -> int:
-    """Cut a document into batches of passages, and return their number. Later steps don't see if it is replaced."""
-    count = 0
-    for text in _batches(_read_text(store, name)):
-        passages = [text[start : start + PASSAGE_CHARACTERS] for start in range(0, len(text), PASSAGE_CHARACTERS)]
-        store.put(f"{scratch}/{count}.json", json.dumps(passages).encode())
-        count += 1
-    return count
+def split(name: str) -> list[Blob[list[str]]]:
+    """Cut a document into batches of passages. Later steps don't see if it is replaced."""
+    batches: list[Blob[list[str]]] = []
+    try:
+        with Blob(f"documents/{name}").path() as path, path.open(encoding="utf-8-sig", newline="") as document:
+            while text := document.read(BATCH_CHARACTERS):
+                starts = range(0, len(text), PASSAGE_CHARACTERS)
+                batches.append(Blob.put([text[start : start + PASSAGE_CHARACTERS] for start in starts]))
+    except UnicodeDecodeError:
+        raise TerminalError(f"{name} is not text in UTF-8", code=UNREADABLE) from None
+    except TerminalError as error:  # The document is gone, or no blob can have its name.
+        raise TerminalError(error.message, code=UNREADABLE) from None
+    return batches
 
 
-def embed(scratch: str, number: int, store: ObjectStore = needs(open_store)) -> int:
-    """Make one paid request, store its vectors as 32-bit floats, and return only their number."""
-    vectors = model.embed(json.loads(bytes(store.get(f"{scratch}/{number}.json").bytes())))
-    store.put(f"{scratch}/{number}.f32", b"".join(struct.pack(f"<{len(each)}f", *each) for each in vectors))
-    return len(vectors)
+def embed(batch: Blob[list[str]]) -> tuple[Blob, int]:
+    """Make one paid request, and return its vectors as 32-bit floats, and their number."""
+    vectors = model.embed(batch.read())
+    return Blob.put(b"".join(struct.pack(f"<{len(each)}f", *each) for each in vectors)), len(vectors)
 
 
-def publish(name: str, scratch: str, batches: int, store: ObjectStore = needs(open_store)) -> None:
-    """Join the batches, and then move the result into place, so that a crash leaves no partial file there."""
+def publish(name: str, parts: list[Blob], store: ObjectStore = needs(open_store)) -> None:
+    """Join the parts, and replace the vectors of an earlier run with them."""
     with TemporaryFile() as joined:
-        for number in range(batches):
-            joined.write(bytes(store.get(f"{scratch}/{number}.f32").bytes()))
-        joined.seek(0)
-        store.put(f"{scratch}/all.f32", joined)
-    store.rename(f"{scratch}/all.f32", f"vectors/{name}.f32")
+        joined.writelines(part.read() for part in parts)
+        Blob.put(joined, f"vectors/{name}.f32", overwrite=True)
     with suppress(FileNotFoundError):  # An earlier run may have rejected the document.
         store.delete(f"rejected/{name}.txt")
 
@@ -77,32 +73,3 @@ def reject(name: str, reason: str, store: ObjectStore = needs(open_store)) -> No
     store.put(f"rejected/{name}.txt", reason.encode())
     with suppress(FileNotFoundError):  # An earlier run may have indexed the document.
         store.delete(f"vectors/{name}.f32")
-
-
-def delete_scratch(scratch: str, store: ObjectStore = needs(open_store)) -> None:
-    if isinstance(store, LocalStore):  # Its listing omits the files that a killed process was writing.
-        with suppress(FileNotFoundError):
-            shutil.rmtree(Path(store.prefix or "/", scratch))
-    else:
-        for page in store.list(scratch):
-            store.delete([file["path"] for file in page])
-
-
-def _read_text(store: ObjectStore, name: str) -> Iterator[str]:
-    try:
-        yield from codecs.iterdecode(map(bytes, store.get(f"documents/{name}").stream(READ_BYTES)), "utf-8-sig")
-    except UnicodeDecodeError:
-        raise TerminalError(f"{name} is not text in UTF-8", code=UNREADABLE) from None
-    except FileNotFoundError:
-        raise TerminalError(f"{name} does not exist", code=UNREADABLE) from None
-
-
-def _batches(pieces: Iterable[str]) -> Iterator[str]:
-    text = ""
-    for piece in pieces:
-        text += piece
-        while len(text) >= BATCH_CHARACTERS:
-            yield text[:BATCH_CHARACTERS]
-            text = text[BATCH_CHARACTERS:]
-    if text:
-        yield text

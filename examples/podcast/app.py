@@ -1,4 +1,4 @@
-"""A podcast studio: each episode is transcribed, summarised, paid for, approved by an editor and published.
+"""A podcast studio: each episode is transcoded, transcribed, summarised, paid for, approved and published.
 
 The workflow reads like a script that never fails. Kill this process or the node at any point: finished steps do not run
 again, and the workflow continues where it was. `make demo` does exactly that.
@@ -10,13 +10,16 @@ on HOLDFAST_BIND, by default 127.0.0.1:9080.
 from __future__ import annotations
 
 import os
+import re
 import time
 from dataclasses import dataclass
 from pathlib import Path
 from uuid import uuid4
 
+from examples.podcast.audio import transcode
 from examples.podcast.outside import Effects, Payments
 from holdfast import (
+    Blob,
     ObjectContext,
     SharedContext,
     TerminalError,
@@ -40,6 +43,7 @@ class Episode:
     show: str
     title: str
     cents: int
+    recording: Blob | None = None
 
 
 @dataclass(frozen=True)
@@ -50,6 +54,7 @@ class Published:
     summary: str
     receipt: str
     takes: dict[str, str]
+    audio: Blob | None = None
 
 
 @show.handler
@@ -68,6 +73,11 @@ async def episodes(ctx: SharedContext) -> int:
 
 @episode.main
 async def run(ctx: WorkflowContext, job: Episode) -> Published:
+    audio = None
+    if job.recording is not None:
+        check_names(job.show, ctx.key, job.recording)
+        ctx.use_scratch()
+        audio = await ctx.run(transcode, job.recording)
     transcript = await ctx.run(transcribe, ctx.key, job.title)
     summary = await ctx.run(summarise, ctx.key, transcript.text)
 
@@ -76,6 +86,8 @@ async def run(ctx: WorkflowContext, job: Episode) -> Published:
     try:
         if not await ctx.promise("approved", bool):
             raise TerminalError("the editor rejected the episode", code=422)
+        if audio is not None:  # A file that outlives the run needs a name.
+            audio = await ctx.run(audio.keep, f"public/{job.show}/{ctx.key}{Path(audio.name).suffix}")
         feed = await ctx.run(publish, ctx.key, job.title)
         number = await ctx.call(add[job.show], job.title)
     except TerminalError:  # a cancellation is a TerminalError too
@@ -83,13 +95,22 @@ async def run(ctx: WorkflowContext, job: Episode) -> Published:
         raise
 
     takes = {"transcribe": transcript.take, "summarise": summary.take, "publish": feed.take}
-    return Published(number, summary.text, receipt, takes)
+    return Published(number, summary.text, receipt, takes, audio)
 
 
 @episode.handler
 async def review(ctx: WorkflowSharedContext, approved: bool) -> None:
     """Record the editor's decision, at any time. The workflow above waits for it, for weeks if necessary."""
     await ctx.promise("approved", bool).resolve(approved)
+
+
+def check_names(show_name: str, key: str, recording: Blob) -> None:
+    """Keep an episode within its show's folders. A caller can name any file in the store."""
+    for part in (show_name, key):
+        if not re.fullmatch(r"[\w-]{1,50}", part):
+            raise TerminalError(f"{part!r} becomes a file's name, so use up to 50 letters, digits, - and _", code=400)
+    if not recording.name.startswith(f"uploads/{show_name}/"):
+        raise TerminalError(f"the recording must be in uploads/{show_name}/", code=403)
 
 
 @dataclass(frozen=True)

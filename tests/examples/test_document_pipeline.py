@@ -1,19 +1,20 @@
-"""The document pipeline gives the same files whatever is killed, and leaves no scratch files."""
+"""The document pipeline gives the same files whatever is killed, and leaves nothing else but temporary blobs."""
 
 import struct
 
 import pytest
-from obstore.store import LocalStore, MemoryStore
+from obstore.store import LocalStore
 
 from benchmarks.documents import run
-from examples.documents import app, model, steps
+from examples.documents import app, model
 from holdfast import RetryableError, TerminalError
 from holdfast.testing import Engine
 
 
-@pytest.fixture(params=["folder", "bucket"])
-def store(request, tmp_path):
-    return LocalStore(tmp_path) if request.param == "folder" else MemoryStore()
+@pytest.fixture
+def store(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOLDFAST_BLOBS", str(tmp_path))
+    return LocalStore(tmp_path)
 
 
 def files(store, prefix):
@@ -27,28 +28,33 @@ def vectors_of(text):
 
 async def test_each_document_is_indexed_or_rejected_over_several_rounds(store, monkeypatch):
     monkeypatch.setattr(app, "ROUND_DOCUMENTS_MAX", 2)
-    monkeypatch.setattr(steps, "READ_BYTES", 1)
-    texts = {"a/b.txt": "tea", "a.txt": "", "café #1 [50%].md": "€".join(map(str, range(40_000))), "d": "d", "z": "z"}
+    texts = {
+        "a/b.txt": "tea",
+        "a.txt": "",
+        "café #1 [50%].md": "€".join(map(str, range(40_000))),
+        "d": "\r\n",
+        "z": "z",
+    }
     for name, text in texts.items():
         store.put(f"documents/{name}", text.encode("utf-8-sig" if text else "utf-8"))
     store.put("documents/damaged", b"x" * 300_000 + b"\xff")
+    store.put("documents/e\\f", b"no blob has such a name")
     for outdated in ("vectors/damaged.f32", "rejected/z.txt"):
         store.put(outdated, b"from an earlier run")
-    async with Engine(app.services, resources={steps.open_store: lambda: store}) as engine:
-        assert await engine.call(app.index["k"]) == await engine.call(app.progress["k"]) == app.Progress(5, 232, 1)
+    async with Engine(app.services) as engine:
+        assert await engine.call(app.index["k"]) == await engine.call(app.progress["k"]) == app.Progress(5, 232, 2)
     assert files(store, "vectors") == {f"vectors/{name}.f32": vectors_of(text) for name, text in texts.items()}
-    assert list(files(store, "rejected")) == ["rejected/damaged.txt"]
-    assert not files(store, "scratch")
+    assert sorted(files(store, "rejected")) == ["rejected/damaged.txt", "rejected/e\\f.txt"]
 
 
-async def test_a_run_opens_a_bounded_number_of_documents_and_cleans_up_when_it_is_cancelled(store, monkeypatch):
+async def test_a_run_opens_a_bounded_number_of_documents_and_publishes_none_when_it_is_cancelled(store, monkeypatch):
     def unavailable(passages):
         raise RetryableError("the quota is used up", retry_after=3600)
 
     monkeypatch.setattr(model, "embed", unavailable)
     for number in range(20):
         store.put(f"documents/{number}", b"tea")
-    async with Engine(app.services, resources={steps.open_store: lambda: store}) as engine:
+    async with Engine(app.services) as engine:
         handle = await engine.send(app.index["k"])
         await engine.advance("1m")
         assert len(files(store, "scratch")) == app.OPEN_DOCUMENTS_MAX
@@ -56,7 +62,7 @@ async def test_a_run_opens_a_bounded_number_of_documents_and_cleans_up_when_it_i
         with pytest.raises(TerminalError, match="cancelled"):
             await handle.result()
         await engine.settle()
-    assert files(store, None) == files(store, "documents")
+    assert files(store, None) == files(store, "documents") | files(store, "scratch")
 
 
 @pytest.mark.slow(20)

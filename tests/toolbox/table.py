@@ -41,6 +41,7 @@ TABLE: tuple[Row, ...] = (
     Debian("bwrap", "bubblewrap"),
     Debian("cc", "gcc libc6-dev"),
     Debian("curl", "curl"),
+    Debian("ffmpeg", "ffmpeg", long=True),
     Debian("git", "git"),
     Debian("haproxy", "haproxy"),
     Debian("ip", "iproute2"),

@@ -67,6 +67,16 @@ def test_documents_prints_the_memory_of_both_runs() -> None:
     assert min(values["undisturbed: node memory"], values["killed: node memory"]) > 0
 
 
+@pytest.mark.needs("seaweedfs")
+def test_blobs_compares_each_transfer_with_the_stores_own_client() -> None:
+    rows, _ = run_benchmark("blobs --megabytes 20 --round-megabytes 100 --rounds 1")
+    values = {row["what"]: row["value"] for row in rows}
+    assert list(values)[:3] == ["node memory", "worker memory", "journal"]
+    assert 0 < values["journal"] < 10
+    for kind in ("temporary put", "named put", "path"):
+        assert min(values[f"{kind}: speed ratio"], values[f"{kind}: p99 ratio"]) > 0
+
+
 def test_storage_prints_the_disk_for_each_run() -> None:
     values = {row["what"]: row["value"] for row in run_benchmark("storage --only disk --runs 300 --megabytes 2")[0]}
     assert list(values) == ["greet", "idempotent", "counter", "steps3", "checkout", "copies"]

@@ -18,7 +18,7 @@ ACCESS_KEY, SECRET_KEY = "dummy", "dummy-secret"
 
 
 @contextmanager
-def s3_server(directory: Path):
+def s3_server(directory: Path, volume_megabytes: int = 64):
     """Yield the environment variables with which a client reaches the server, and no other."""
     weed = tool("seaweedfs")
     identity = {
@@ -30,7 +30,7 @@ def s3_server(directory: Path):
     first = free_ports(8)
     command = [weed, "server", f"-dir={directory}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false"]
     command += ["-s3", f"-s3.config={directory}/s3.json", "-s3.port.iceberg=0", "-master.electionTimeout=200ms"]
-    command += ["-master.volumeSizeLimitMB=64", "-volume.max=100", "-volume.minFreeSpace=0"]
+    command += [f"-master.volumeSizeLimitMB={volume_megabytes}", "-volume.max=100", "-volume.minFreeSpace=0"]
     for number, server in enumerate(("s3", "master", "volume", "filer")):
         command += [f"-{server}.port={first + 2 * number}", f"-{server}.port.grpc={first + 2 * number + 1}"]
     environment = {

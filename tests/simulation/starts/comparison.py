@@ -15,12 +15,13 @@ from collections.abc import Callable, Hashable, Iterator
 from typing import NamedTuple
 
 from tests.simulation.starts.reference import ReferenceQueue, start_times, starts_allowed
-from tests.simulation.starts.run import Start, play
+from tests.simulation.starts.run import CATCH_UP_SECONDS, Start, play
 from tests.simulation.starts.scenario import Call, Scenario
 
 RATE_SECONDS = 1.0
 PACE_SECONDS, PACE_SHARE = 1.0, 0.1
 SETTLE_SECONDS = 2.0
+STARTED_NODE_SECONDS = 4.0
 ORDER_STARTS, ORDER_SHARE = 2, 0.1
 
 
@@ -125,9 +126,13 @@ def _choices(
 
 
 def _settled_periods(scenario: Scenario) -> Iterator[tuple[float, float]]:
-    """Leave out the time after each change of leaders."""
-    changes = [at for each in scenario.disturbances if each.kind == "failover" for at in (each.at, each.until)]
-    return zip((0.0, *(at + SETTLE_SECONDS for at in changes)), (*changes, math.inf), strict=True)
+    """Leave out the time after each change of leaders, and the time for which a started node awaits its workers."""
+    begin = 0.0
+    for each in scenario.disturbances:
+        if each.kind == "failover":
+            yield from ((begin, each.at), (each.at + SETTLE_SECONDS, each.until))
+            begin = each.until + max(SETTLE_SECONDS, STARTED_NODE_SECONDS - CATCH_UP_SECONDS)
+    yield begin, math.inf
 
 
 def _shares(

@@ -25,6 +25,8 @@ from tests.simulation.starts.scenario import LIMIT_NAME, NODES, NORMAL, Call, Di
 
 BOOT_SECONDS = 10.0
 """The scenario's time 0, by which each node leads its partitions and no longer expects earlier workers."""
+CATCH_UP_SECONDS = 1.0
+"""A node that starts again gets its partitions back after this time."""
 RETRY_SECONDS = 0.05
 RETENTION_MS = 3_600_000
 
@@ -141,7 +143,7 @@ class _Run:
         elif disturbance.kind == "failover":
             name = cluster.leader(*disturbance.which).process.name
             cluster.kill_node(name)
-            self._at(disturbance.until - 1, partial(cluster.start_node, name))
+            self._at(disturbance.until - CATCH_UP_SECONDS, partial(cluster.start_node, name))
             self._at(disturbance.until, self._balance)
         else:
             for number in disturbance.which:

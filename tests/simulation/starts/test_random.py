@@ -27,5 +27,11 @@ def test_promoted_calls_neither_pile_up_nor_lose_their_age_while_workers_are_ful
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("number", [953338, 864838])
+def test_priorities_hold_again_once_a_started_node_has_waited_for_its_workers(number):
+    assert not violations(draw(number))
+
+
+@pytest.mark.long
 def test_calls_keep_their_age_through_several_absences_of_all_workers():
     assert not violations(draw(139))

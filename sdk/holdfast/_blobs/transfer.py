@@ -10,6 +10,7 @@ import hashlib
 import re
 import secrets
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -69,10 +70,18 @@ class _Measure:
         self._hash = hashlib.sha256()
 
     def passing(self, pieces: Iterable[bytes]) -> Iterator[bytes]:
-        for piece in pieces:
-            self.size += len(piece)
-            self._hash.update(piece)
-            yield piece
+        """A thread hashes each piece while the next one is transferred, which takes about as long."""
+        with ThreadPoolExecutor(1, "holdfast-blob") as pool:
+            hashing: Future[None] | None = None
+            for piece in pieces:
+                if hashing is not None:
+                    hashing.result()
+                self.size += len(piece)
+                if len(piece) < PIECE_BYTES:
+                    self._hash.update(piece)
+                else:
+                    hashing = pool.submit(self._hash.update, piece)
+                yield piece
 
     def handle(self, name: str) -> Handle:
         return Handle(name, self.size, self._hash.hexdigest())

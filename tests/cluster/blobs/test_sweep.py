@@ -46,7 +46,11 @@ def test_only_the_own_folders_and_abandoned_uploads_go():
     others = {f"{each}/file" for each in (folder(cluster_id=2), folder(history=5), folder(namespace="team"))}
     others |= {"named", "scratch/notes", f"{folder()}/deeper/file", f"{INCOMING}/{990 * HOUR_MS}-{'0' * 24}"}
     bucket = Bucket(FILE, f"{INCOMING}/1-{'0' * 24}", *others)
-    assert [bucket.after(hour, {"namespace": "default"}) - others for hour in (1000, 1023, 1025)] == [{FILE}, {FILE}, set()]
+    assert [bucket.after(hour, {"namespace": "default"}) - others for hour in (1000, 1023, 1025)] == [
+        {FILE},
+        {FILE},
+        set(),
+    ]
     assert set(bucket._files) == others
 
 
@@ -55,7 +59,7 @@ def test_only_the_own_folders_and_abandoned_uploads_go():
     [
         {"look": {"horizon_ms": 0}},
         {"look": {"unclaimed": []}},
-        {"look": {"histories": [5]}, "histories": [0]},
+        {"look": {"histories": [5]}, "histories": [(0, 5)]},
         {"keep_ms": 100 * HOUR_MS},
         {"is_dry_run": True},
     ],
@@ -64,6 +68,13 @@ def test_a_marked_folder_stays(reason):
     bucket = Bucket(FILE)
     bucket.after(100)
     assert bucket.after(150, **reason) == {FILE}
+
+
+def test_a_drill_cannot_use_the_option_with_which_production_sweeps_its_earlier_history():
+    bucket = Bucket(FILE)
+    with pytest.raises(SweepRefused):
+        bucket.after(100, {"histories": [9]}, histories=[(0, 5)])
+    assert [bucket.after(hour, {"histories": [5]}, histories=[(0, 5)]) for hour in (100, 150)] == [{FILE}, set()]
 
 
 def test_a_dry_run_does_not_count():
@@ -102,7 +113,12 @@ def test_the_answer_of_another_cluster_deletes_nothing():
 
 @pytest.mark.parametrize(
     ("other", "look"),
-    [("uploads", {}), (folder(cluster_id=2), {}), (folder(history=5), {}), (folder(namespace="a"), {"unclaimed": [folder()]})],
+    [
+        ("uploads", {}),
+        (folder(cluster_id=2), {}),
+        (folder(history=5), {}),
+        (folder(namespace="a"), {"unclaimed": [folder()]}),
+    ],
 )
 def test_one_refused_folder_stops_an_immediate_deletion(other, look):
     bucket = Bucket(FILE, f"{other}/file")

@@ -8,17 +8,9 @@ from holdfast._blobs.transfer import Access
 from holdfast_cluster.core.backup import horizon
 from holdfast_cluster.programs.blobs import sweep
 from holdfast_partition_processor.machine.invocation import scratch
-from holdfast_proto.scratch import parse_folder
 from tests.simulation.scratch.world import Violation, World
 
 EVENTS = 120
-
-
-class AnyHistory:
-    __hash__ = None
-
-    def __eq__(self, other):
-        return True
 
 
 GUARDS = {
@@ -26,12 +18,7 @@ GUARDS = {
     "only a claimant reads": (Access, "_check_claim", lambda self, name: None, "lost"),
     "two looks a day apart": (sweep, "LOOKS_APART_MS", 0, "lost"),
     "the oldest snapshot": (horizon, "restore_horizon_ms", lambda now_ms, *_: now_ms, "lost"),
-    "other histories stay": (
-        sweep,
-        "parse_folder",
-        lambda name: parse_folder(name)._replace(history=AnyHistory()),
-        "lost",
-    ),
+    "other histories stay": (sweep.Sweep, "_swept_histories", lambda self, look: range(2**63), "lost"),
     "calls in an outbox": (scratch, "_claims_in_outbox", lambda storage: (), "lost|missed"),
     "claims that move": (
         scratch,

@@ -75,9 +75,12 @@ class World:
         for _ in range(events):
             self.act(EVENTS)
         self.check()
-        self.clean_up(self.histories)
+        self.clean_up(self.all_histories())
         if left := list(self.store.files(SCRATCH)):
             raise Violation(f"leaked: {left}")
+
+    def all_histories(self):
+        return [(each, self.histories[-1]) for each in self.histories]
 
     def act(self, weights):
         getattr(self, self.rng.choices(list(weights), list(weights.values()))[0])()
@@ -276,7 +279,7 @@ class World:
             self.check()
 
     def sweep(self):
-        swept = Sweep(self.store, self.look, self.rng.choice(((), self.histories))).all_folders()
+        swept = Sweep(self.store, self.look, self.rng.choice(((), self.all_histories()))).all_folders()
         self.happened["deleted"] += swept.totals["deleted"].folders
         self.check()
 

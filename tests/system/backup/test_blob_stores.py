@@ -1,6 +1,7 @@
 """Blobs in a folder, in SeaweedFS and in Azurite. The tests are here because they share the backup's servers."""
 
 import gc
+import hashlib
 import io
 import os
 
@@ -9,7 +10,7 @@ import pytest
 from holdfast import Blob, RetryableError, TerminalError
 from holdfast._blobs.location import open_store
 
-SIZES = pytest.mark.parametrize("size", [10, 9 * 1024 * 1024])
+SIZES = pytest.mark.parametrize("size", [10, 12 * 1024 * 1024])
 
 
 @pytest.fixture(params=["tmp_path", "s3", "azure"], autouse=True)
@@ -23,7 +24,7 @@ def url(request, monkeypatch):
 def test_a_named_blob_is_replaced_only_on_request(url, size):
     name, content = "up/100% ü #1+?.wav", os.urandom(size)
     first = Blob.put(content, name)
-    assert Blob.put(content, name) == first
+    assert Blob.put(content, name) == first == Blob(name, size, hashlib.sha256(content).hexdigest())
     with pytest.raises(TerminalError) as raised:
         Blob.put(content[::-1], name)
     assert raised.value.code == 409

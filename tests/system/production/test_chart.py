@@ -293,7 +293,7 @@ def stored_shape(api: ApiServer, directory: Path, namespace: str = "default") ->
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_workers_use_the_blob_store_and_the_cron_job_sweeps_it(api: ApiServer, tmp_path: Path) -> None:
-    blobs = {"url": "file:///shared/blobs", "sweep": {"args": ["--keep=30d", "--history=7", "--json"]}}
+    blobs = {"url": "file:///shared/blobs", "sweep": {"args": ["--keep=30d", "--history=7:0", "--json"]}}
     install(api, "media", {"workers": {"orders": APP}, "blobs": blobs})
     api.run("kubectl", "create", "job", "sweep-now", "--from=cronjob/holdfast-sweep", "--namespace=media")
     [job] = api.get("jobs", "media")

@@ -12,12 +12,19 @@ from holdfast_cluster.cli.common.durations import DurationType
 from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import client_options, dry_run_option, is_dry_run
 from holdfast_cluster.cli.common.output import print_json
-from holdfast_proto.quantity import format_size
+from holdfast_proto.quantity import format_rounded_size
 from holdfast_proto.scratch import STORE_VARIABLE
 from holdfast_proto.text import Unreadable, strip_input
 
 if TYPE_CHECKING:
     from holdfast_cluster.programs.blobs.sweep import Swept, Total
+
+
+def _pair_of_histories(text: str) -> tuple[int, int]:
+    other, _, own = strip_input(text).partition(":")
+    if not (other.isdecimal() and own.isdecimal()):
+        raise ValueError("expected two numbers around a colon, which a sweep without this option prints")
+    return int(other), int(own)
 
 
 @click.group()
@@ -41,10 +48,10 @@ def blobs() -> None:
 @click.option(
     "--history",
     "histories",
-    type=click.IntRange(min=0),
+    type=_pair_of_histories,
     multiple=True,
-    metavar="NUMBER",
-    help="Also sweep the folders of this history, as from before a restore. No cluster may still have that history.",
+    metavar="OTHER:OWN",
+    help="Also sweep the folders from before a restore. A sweep prints the value, which no other cluster accepts.",
 )
 @click.option(
     "--now",
@@ -56,7 +63,7 @@ def blobs() -> None:
 @dry_run_option
 @client_options
 def sweep(
-    url: str, keep: float, histories: tuple[int, ...], folders: tuple[str, ...], address: str, as_json: bool
+    url: str, keep: float, histories: tuple[tuple[int, int], ...], folders: tuple[str, ...], address: str, as_json: bool
 ) -> None:
     """Delete the scratch folders that no invocation has claimed for longer than backups are kept. Named blobs stay.
 
@@ -104,12 +111,12 @@ def _show(swept: Swept, *, shows_kept: bool) -> None:
     kept = f"; kept {claimed} with a claim, and {waiting} for a later sweep or a restore" if shows_kept else ""
     click.echo(f"{'would delete' if is_dry_run() else 'deleted'} {deleted}{where}{kept}")
     for history, total in sorted(swept.other_histories.items()):
-        click.echo(f"left {_amount(total)} of history {history}; {history_advice(history)}")
+        click.echo(f"left {_amount(total)} of history {history}; {history_advice(history, swept.history)}")
     if swept.largest:
         click.echo("the largest folders with a claim:")
     for each in swept.largest:
-        click.echo(f"{format_size(each.bytes):>10}  {each.folder}  claimed by {each.claimant}")
+        click.echo(f"{format_rounded_size(each.bytes):>10}  {each.folder}  claimed by {each.claimant}")
 
 
 def _amount(total: Total) -> str:
-    return f"{total.folders:,} folder{'s' * (total.folders != 1)} ({format_size(total.bytes)})"
+    return f"{total.folders:,} folder{'s' * (total.folders != 1)} ({format_rounded_size(total.bytes)})"

@@ -69,6 +69,7 @@ class Claimed:
 class Swept:
     namespace: str
     """Empty if the sweep has covered all."""
+    history: int
     totals: dict[Outcome, Total] = field(default_factory=lambda: {each: Total() for each in Outcome})
     other_histories: dict[int, Total] = field(default_factory=dict)
     largest: list[Claimed] = field(default_factory=list)
@@ -99,19 +100,20 @@ class Sweep:
 
     store: Store
     find_claims: FindClaims
-    histories: Collection[int] = ()
-    """Those that an operator has asked for, besides the cluster's own."""
+    histories: Collection[tuple[int, int]] = ()
+    """The other histories to sweep, each with the one that may do so. A drill may have copied production's command."""
     keep_ms: int = 0
     is_dry_run: bool = False
 
     def all_folders(self) -> Swept:
         scope = self.find_claims(())
-        swept, folders = Swept(scope.namespace), _by_folder(self.store.files(cluster_prefix(scope.cluster_id)))
+        swept, histories = Swept(scope.namespace, scope.histories[-1]), self._swept_histories(scope)
+        folders = _by_folder(self.store.files(cluster_prefix(scope.cluster_id)))
         own: list[str] = []
         for name, files in folders.items():
             if (folder := parse_folder(name)) is None or scope.namespace not in ("", display_name(folder.namespace)):
                 continue
-            if folder.history in (*scope.histories, *self.histories):
+            if folder.history in histories:
                 own.append(name)
             else:
                 swept.other_histories.setdefault(folder.history, Total()).add(sum(files.values()))
@@ -131,17 +133,23 @@ class Sweep:
         for name in folders:
             if refusal := self._refusal(name, look):
                 raise SweepRefused(f"{name} {refusal}")
-        swept = Swept(look.namespace)
+        swept = Swept(look.namespace, look.histories[-1])
         for files in filter(None, folders.values()):
             self._apply(Plan(Outcome.DELETED, list(files)))
             swept.totals[Outcome.DELETED].add(sum(files.values()))
         return swept
 
+    def _swept_histories(self, look: Look) -> set[int]:
+        for other, own in self.histories:
+            if own not in look.histories:
+                raise SweepRefused(f"--history {other}:{own} is meant for another copy of this cluster; remove it")
+        return {*look.histories, *(other for other, _ in self.histories)}
+
     def _refusal(self, name: str, look: Look) -> str:
         if (folder := parse_folder(name)) is None or folder.cluster_id != look.cluster_id:
             return "belongs to another cluster"
-        if folder.history not in (*look.histories, *self.histories):
-            return f"belongs to another history of this cluster; {history_advice(folder.history)}"
+        if folder.history not in self._swept_histories(look):
+            return f"belongs to another history of this cluster; {history_advice(folder.history, look.histories[-1])}"
         if name in look.claimants:
             return f"is claimed by {look.claimants[name]}, which must end and be purged first"
         return "" if name in look.unclaimed else "may have a claim that was moving between partitions; run this again"
@@ -170,8 +178,8 @@ class Sweep:
             self.store.delete(plan.deleted)
 
 
-def history_advice(history: int) -> str:
-    return f"if no cluster with that history runs, or will be restored, add --history {history}"
+def history_advice(other: int, own: int) -> str:
+    return f"if no other copy of this cluster runs, or will be restored, add --history {other}:{own}"
 
 
 def _by_folder(files: Iterable[tuple[str, int]]) -> dict[str, dict[str, int]]:

@@ -8,12 +8,14 @@ import io
 import os
 import tempfile
 from collections.abc import AsyncGenerator, Generator, Iterator
-from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import partial
+from http.client import HTTPResponse, IncompleteRead
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, get_args, overload
+from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, overload
 
+from holdfast._blobs.annotations import KeepsType, Typed, alias, become_plain, declared_type, own_type
 from holdfast._blobs.local_copies import local_folder
 from holdfast._blobs.location import find_store
 from holdfast._blobs.stores import PIECE_BYTES, explaining_full_disk
@@ -22,9 +24,7 @@ from holdfast._blobs.values import read_value, write_value
 from holdfast._handler.attempt.invocation import ResultRules, current
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.steps.references import STEP_DRAWS
-from holdfast._values.annotations import plain_function
-from holdfast._values.json import format_type, hints_of
-from holdfast._values.parts import parts_of
+from holdfast._values.json import format_type
 from holdfast.codec import CodecFailed, decode, encode
 from holdfast.errors import InvalidValue, NotDurable, RetryableError, TerminalError, UsageError
 
@@ -38,14 +38,8 @@ V = TypeVar("V")
 _File = os.PathLike[str] | IO[bytes] | bytes | bytearray | memoryview
 
 
-class _Typed:
-    """Holds the type of a handle's content, outside of its fields, so that nothing serialises it."""
-
-    __slots__ = ("_content_type",)
-
-
 @dataclass(frozen=True)
-class Blob(_Typed, Generic[T]):
+class Blob(Typed, Generic[T]):
     """A handle to a file or a large value in the app's own bucket or folder, which HOLDFAST_BLOBS names::
 
         def clean(orders: Blob[DataFrame]) -> Blob[DataFrame]:
@@ -61,26 +55,20 @@ class Blob(_Typed, Generic[T]):
 
     def __post_init__(self) -> None:
         check_name(self.name)
-        if type(kind := self.__class__) is _Alias:
-            object.__setattr__(self, "__class__", Blob)
-            _typed(self, vars(kind)["content_type"])
+        become_plain(self)
 
     if not TYPE_CHECKING:
 
         def __class_getitem__(cls, content_type):
             is_open = content_type is Any or isinstance(content_type, TypeVar | str)
-            return cls if is_open else _alias(content_type)
+            return cls if is_open else alias(Blob, content_type)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _restore, (self._handle, self._own_type)
+        return _restore, (self._handle, own_type(self))
 
     @property
     def _handle(self) -> Handle:
         return Handle(self.name, self.size, self.sha256)
-
-    @property
-    def _own_type(self) -> Any:
-        return getattr(self, "_content_type", None)
 
     @overload
     @staticmethod
@@ -116,7 +104,7 @@ class Blob(_Typed, Generic[T]):
         A missing named blob raises TerminalError with the code 404. A changed one pauses the invocation.
         """
         data = b"".join(_access("read").read(self._handle))
-        hint = type or _declared_type(self, self._own_type)
+        hint = type or _type_of(self)
         if hint is None and has_mark(self.name, VALUE):
             raise UsageError(
                 f"the blob holds a value, whose type the code must name: annotate it as Blob[TYPE], or call "
@@ -143,7 +131,7 @@ class Blob(_Typed, Generic[T]):
         """Copy the blob to a name, as in ``await ctx.run(mp3.keep, "public/7.mp3")``. No codec encodes the copy."""
         access = _access("keep")
         kept = access.write_named(name, access.read(self._handle), self.size or 0, overwrite=overwrite)
-        return _restore(kept, self._own_type)
+        return _restore(kept, own_type(self))
 
     @staticmethod
     async def aput(content: Any, /, name: str | None = None, *, overwrite: bool = False) -> Blob[Any]:
@@ -174,6 +162,9 @@ class Blob(_Typed, Generic[T]):
         _access("akeep")
         return await asyncio.to_thread(self.keep, name, overwrite=overwrite)
 
+    if not TYPE_CHECKING:
+        keep, akeep = KeepsType(keep), KeepsType(akeep)
+
     def _download(self, access: Access, folder: Path) -> Path:
         path = folder / self.name.rpartition("/")[2]
         with explaining_full_disk(_local_place()), path.open("xb") as file:
@@ -185,64 +176,15 @@ class Blob(_Typed, Generic[T]):
 del Blob.read.__annotations__["return"], Blob.aread.__annotations__["return"]
 
 
-# ---------------------------------------------------------------- the type of the content
-
-
-class _Alias(type):
-    """The class of ``Blob[T]``. Decoders drop the argument of an ordinary generic type, so this one is a subclass.
-
-    Its instances become plain blobs that know their type. So all handles compare and serialise alike.
-    """
-
-    def __instancecheck__(cls, instance: Any) -> bool:
-        return isinstance(instance, Blob)
-
-
-@cache
-def _alias(content_type: Any) -> type:
-    members = {"content_type": content_type, "__module__": __name__, "__slots__": ()}
-    alias: type[Any] = _Alias(f"Blob[{format_type(content_type)}]", (Blob,), members)
-    return dataclass(frozen=True)(alias)
-
-
-def _typed(blob: Blob[Any], content_type: Any) -> Blob[Any]:
-    if content_type is not None:
-        object.__setattr__(blob, "_content_type", content_type)
-    return blob
-
-
 def _restore(handle: tuple[Any, ...], content_type: Any) -> Blob[Any]:
-    return _typed(Blob(*handle), content_type)
+    kind: type[Blob[Any]] = Blob if content_type is None else alias(Blob, content_type)
+    return kind(*handle)
 
 
-def _declared_type(blob: Blob[Any], own_type: Any) -> Any:
-    """Prefer the ``T`` of the parameter through which the running step has got a handle. No serde has read that."""
+def _type_of(blob: Blob[Any]) -> Any:
     if (draws := STEP_DRAWS.get()) is None:
-        return own_type
-    call = partial(draws.function, *draws.args, **(draws.kwargs or {}))  # This flattens a partial.
-    try:
-        arguments = inspect.signature(call.func).bind_partial(*call.args, **call.keywords).arguments
-    except (TypeError, ValueError):  # A built-in function has no signature, and a decorator may have changed it.
-        return own_type
-    for name, value in arguments.items():
-        declared = _content_type_of_parameter(call.func, name)
-        if declared not in (None, own_type) and any(part is blob for part in parts_of(value)):
-            return declared
-    return own_type
-
-
-def _content_type_of_parameter(function: Any, name: str) -> Any:
-    """Return None unless all blobs in the parameter's annotation have one ``T``."""
-    hints: list[Any] = []
-    with suppress(TypeError, NameError):  # Its type may be imported only for type checkers.
-        hints += hints_of(plain_function(function), (name,)).values()
-    for hint in hints:  # The list grows.
-        hints += get_args(hint)
-    found: set[Any] = {each for each in hints if each is Blob or type(each) is _Alias}
-    return getattr(found.pop(), "content_type", None) if len(found) == 1 else None
-
-
-# ---------------------------------------------------------------- the caller and its content
+        return own_type(blob)
+    return declared_type(blob, partial(draws.function, *draws.args, **(draws.kwargs or {})))
 
 
 def _access(method: str) -> Access:
@@ -296,6 +238,8 @@ def _pieces(file: Any) -> Iterator[bytes]:
         if not isinstance(piece, bytes):
             raise UsageError(f"Blob.put needs a blocking file in binary mode, in {caller()}")
         yield piece
+    if isinstance(file, HTTPResponse) and file.length:  # urllib reports a broken download only to a read of everything.
+        raise IncompleteRead(b"", file.length)
 
 
 def _size(file: Any) -> int:

@@ -15,7 +15,7 @@ import time
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from functools import lru_cache
+from functools import cache, lru_cache
 from itertools import chain, islice
 
 import obstore
@@ -38,8 +38,14 @@ TRANSFER_TIMEOUT = timedelta(hours=6)
 COPY_SECONDS_MAX = 3_600
 
 
+@cache
+def _first_process() -> int:
+    """obstore starts its threads once. A forked child lacks them, and would wait for ever."""
+    return os.getpid()
+
+
 @lru_cache(maxsize=8)
-def _cached_client(url: str, process: int, period: float) -> ObjectStore:
+def _cached_client(url: str, period: float) -> ObjectStore:
     return new_client(url, checksums=False, timeout=TRANSFER_TIMEOUT)
 
 
@@ -125,8 +131,13 @@ class BucketStore:
 
     @contextmanager
     def _request(self) -> Generator[ObjectStore]:
+        if _first_process() != os.getpid():
+            raise UsageError(
+                "this process was forked from one that had used a bucket, whose client can't work after a fork: use "
+                "blobs only after the fork (with gunicorn's --preload, not during the import), or spawn the process"
+            )
         try:
-            yield _cached_client(self.url, os.getpid(), time.monotonic() // CLIENT_SECONDS_MAX)
+            yield _cached_client(self.url, time.monotonic() // CLIENT_SECONDS_MAX)
         except ERRORS as error:
             _cached_client.cache_clear()
             problem = describe_error(self.url, error)

@@ -152,12 +152,14 @@ class Access:
             raise self._changed(blob)
 
     def _check_claim(self, name: str) -> None:
+        """The error is final, because a claim never changes. A pause would let a bad message block its receiver."""
         if is_temporary(name) and not (self.folder and name.rpartition("/")[0] == self.folder):
-            raise UsageError(
+            raise TerminalError(
                 f"the blob {name} is temporary, and {self._lack()}. Give a blob that outlives its run a name, with "
                 "ctx.run(blob.keep, NAME). The outermost handler that reads a temporary blob must call "
                 f"ctx.use_scratch() first, and workflows and calls with an idempotency key must return named blobs; "
-                f"{_GUIDE}"
+                f"{_GUIDE}",
+                code=403,
             )
 
     def _lack(self) -> str:

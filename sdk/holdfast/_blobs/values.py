@@ -6,10 +6,14 @@ What those forms would change is written with its classes, like the result of a 
 
 from __future__ import annotations
 
+from codecs import BOM_UTF8
 from contextlib import suppress
+from functools import reduce
 from importlib import import_module
 from io import BytesIO
-from typing import Any
+from operator import or_
+from types import NoneType, UnionType
+from typing import Any, Union, get_args, get_origin
 
 import msgspec
 
@@ -24,6 +28,8 @@ from holdfast.errors import InvalidValue
 from holdfast.serde import serde_for
 
 _ARROW_MARK = b"ARROW1"
+_INDEX = "__index_level_0__"
+_NONE = CLASSES_MARK + b"null"
 _TAG = b'{"$":'
 _ARROW, _PANDAS, _POLARS = "pyarrow.Table", "pandas.DataFrame", "polars.DataFrame"
 _OBJECTS_IN_ARROW = ("string", "bytes", "date", "decimal", "boolean", "empty")
@@ -36,7 +42,8 @@ def write_value(value: Any) -> bytes:
     if value.__class__ is str:
         return str.encode(value)
     if kind == _POLARS and import_module("polars").Object not in value.dtypes:
-        value.write_ipc(file, compression="zstd")
+        level = import_module("polars").CompatLevel.oldest()  # Arrow can't convert its newer string types for pandas.
+        value.write_ipc(file, compression="zstd", compat_level=level)
         return file.getvalue()
     if (table := value if kind == _ARROW else _from_pandas(value) if kind == _PANDAS else None) is not None:
         ipc = import_arrow().ipc
@@ -45,7 +52,7 @@ def write_value(value: Any) -> bytes:
             writer.write_table(table)
         return file.getvalue()
     data = ClassSerde(value.__class__).serialize(value, masks=True)
-    if _TAG not in data:
+    if _TAG not in data and value is not None:  # JSON's null would be a text too.
         with suppress(msgspec.DecodeError):  # JSON has no NaN.
             return bytes(msgspec.json.decode(data.removeprefix(CLASSES_MARK), type=msgspec.Raw))
     return data
@@ -83,20 +90,40 @@ def _to_pandas(table: Any) -> Any:
 
 def read_value(data: bytes, hint: Any, *, is_trusted: bool) -> Any:
     """``is_trusted`` says that a step has written the file. Raises InvalidValue, or any error of a table's library."""
-    kind = library_name(hint) if isinstance(hint, type) else ""
+    if get_origin(hint) in (Union, UnionType) and NoneType in get_args(hint):
+        if data == _NONE:
+            return None
+        hint = reduce(or_, (each for each in get_args(hint) if each is not NoneType))
     if hint is str:
         return data.decode()
+    if isinstance(hint, type) and library_name(hint) in (_ARROW, _PANDAS, _POLARS):
+        return _read_table(data, library_name(hint), is_trusted)
     if data.startswith(CLASSES_MARK):
         return _read_classes(data, hint, is_trusted)
-    if kind not in (_ARROW, _PANDAS, _POLARS):
-        return serde_for(hint).deserialize(data.removeprefix(b"\xef\xbb\xbf"))
-    if not data.startswith(_ARROW_MARK):
+    return serde_for(hint).deserialize(data.removeprefix(BOM_UTF8))
+
+
+def _read_table(data: bytes, kind: str, is_trusted: bool) -> Any:
+    if data.startswith(CLASSES_MARK):
+        frame = _read_classes(data, import_module("pandas").DataFrame, is_trusted)
+        if kind == _PANDAS:
+            return frame
+        table = import_arrow().Table.from_pandas(frame)
+    elif not data.startswith(_ARROW_MARK):
         raise InvalidValue("it is not an Arrow file; for Parquet or CSV, pass blob.path() to the library's reader")
+    elif kind == _POLARS:
+        return _without_row_numbers(import_module("polars").read_ipc(data))
+    else:
+        table = import_arrow().ipc.open_file(data).read_all()
+        table.validate(full=not is_trusted)
     if kind == _POLARS:
-        return import_module("polars").read_ipc(data)
-    table = import_arrow().ipc.open_file(data).read_all()
-    table.validate(full=not is_trusted)
+        return _without_row_numbers(import_module("polars").from_arrow(table))
     return table if kind == _ARROW else _to_pandas(table)
+
+
+def _without_row_numbers(frame: Any) -> Any:
+    """Drop the column in which Arrow keeps the unnamed index of a filtered pandas table."""
+    return frame.drop(_INDEX) if _INDEX in frame.columns and frame[_INDEX].dtype.is_integer() else frame
 
 
 def _is_recorded_by_name(kind: Any) -> bool:

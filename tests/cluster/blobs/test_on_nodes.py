@@ -27,17 +27,18 @@ def backdate_marks(store):
 
 def test_an_operator_sweeps_and_erases_beside_other_runs_and_teams(tmp_path):
     (store := tmp_path / "store").mkdir()
-    tokens = {name: make_token(name) for name in ("root", "team", "narrow")}
+    tokens = {name: make_token(name) for name in ("root", "team", "narrow", "plain")}
     entries = [
         entry(tokens["root"], "admin", more='namespaces = ["*"]'),
         entry(tokens["narrow"], "operator", ["notes"]),
     ]
     entries.append(entry(tokens["team"], "admin", more='namespaces = ["team"]'))
+    entries.append(entry(tokens["plain"], "operator"))
     (tmp_path / "tokens.toml").write_text("".join(entries))
     with ExitStack() as stack:
         node = start_node(tmp_path, "--set", f"security.tokens={tmp_path}/tokens.toml", "--set", "node.partitions=3")
         stack.callback(node.process.kill)
-        root, team, narrow = (
+        root, team, narrow, plain = (
             replace(node, environment={"HOLDFAST_TOKEN": each, "HOLDFAST_BLOBS": str(store)})
             for each in tokens.values()
         )
@@ -64,6 +65,8 @@ def test_an_operator_sweeps_and_erases_beside_other_runs_and_teams(tmp_path):
         assert [each in attributes for each in ("first", "long_name", "scratch")] == [True, True, False]
         assert "is claimed by inv_" in delete_now(root, "root", "retained").err
         assert "namespace team" in delete_now(team, "root", "swept").err
+        assert "namespace default" in delete_now(plain, "team", "swept").err
+        assert "left 3 folders" in plain.done("blobs", "sweep", "--dry-run")
         assert narrow.cli("blobs", "sweep").code
         assert [root.done("blobs", "sweep").count("claimed by inv_"), backdate_marks(store), gone()] == [4, 2, set()]
 

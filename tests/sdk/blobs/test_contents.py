@@ -2,15 +2,18 @@
 
 import errno
 import io
+import json
 import math
 import os
 import tempfile
 from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
+from http.client import HTTPResponse, IncompleteRead
 from importlib import import_module
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 
 import pydantic
 import pytest
@@ -19,6 +22,7 @@ from holdfast import Blob, Endpoint, Service, TerminalError, UsageError
 from holdfast._blobs.local_copies import PREFIX
 from holdfast._blobs.stores import MemoryStore
 from holdfast._blobs.transfer import Access
+from holdfast._values.classes.objects import build, whole_state
 
 
 @dataclass
@@ -45,6 +49,8 @@ def store(tmp_path, monkeypatch):
         ([Line(date(2026, 1, 2))], list[Line]),
         (Amount(cents=1), Amount),
         (b"classes:1", None),
+        ("null", str | None),
+        (None, str | None),
     ],
 )
 def test_a_value_comes_back(value, hint):
@@ -84,6 +90,25 @@ def test_tables_come_back_unchanged_and_are_arrow_files_where_that_allows_it():
         assert blob.size < 80_000
         assert blob.read().equals(table)
         assert blob.read(pandas.DataFrame).n.sum() == 700_000
+    tags = {"tags": [["a"], ["b"]]}
+    assert list(Blob.put(polars.DataFrame(tags), "tags").read(pandas.DataFrame | None).tags[1]) == ["b"]
+    for columns in (tags, {"n": [1, 2]}):
+        blob = Blob.put(pandas.DataFrame(columns, index=[3, 9]), "table", overwrite=True)
+        assert blob.read(polars.DataFrame).to_dict(as_series=False) == columns
+
+
+def test_a_broken_download_is_not_stored(tmp_path):
+    received = io.BytesIO(b"HTTP/1.1 200 OK\r\ncontent-length: 1000\r\n\r\nabc")
+    (response := HTTPResponse(SimpleNamespace(makefile=lambda mode: received))).begin()
+    with pytest.raises(IncompleteRead):
+        Blob.put(response, "download")
+    assert not (tmp_path / "download").exists()
+
+
+def test_an_agents_record_keeps_the_type_of_a_handle():
+    Blob.put([1], "numbers")
+    state = json.dumps(whole_state(Blob[list[int]]("numbers"), lambda attribute: True))
+    assert build(Blob, json.loads(state)).read() == [1]
 
 
 def test_a_file_that_was_just_written_is_stored_whole():

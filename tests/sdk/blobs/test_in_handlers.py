@@ -23,6 +23,11 @@ class Line:
     sku: str
 
 
+@dataclass
+class Job:
+    lines: Blob[list[Line]]
+
+
 class Report(pydantic.BaseModel):
     lines: Blob[list[Line]] | None
     other: Blob | None = None
@@ -99,7 +104,7 @@ async def test_a_caller_that_has_not_shared_its_folder_cannot_read_its_callees_b
             ctx.use_scratch()
         await ctx.run(blob.read)
 
-    with pytest.raises(HandlerFailed, match=r"blob\.keep.*outermost handler"):
+    with pytest.raises(TerminalError, match=r"blob\.keep.*outermost handler"):
         await outcome(body, helpers)
 
 
@@ -107,7 +112,7 @@ async def test_a_client_can_neither_read_nor_write_temporary_blobs():
     async with Engine([helpers]) as engine:
         blob = await engine.call(make)
         for use in (blob.read, lambda: blob.keep("mine"), Blob(blob.name.capitalize()).read, lambda: Blob.put(b"")):
-            with pytest.raises(UsageError, match="outside a step"):
+            with pytest.raises((TerminalError, UsageError), match="outside a step"):
                 use()
         with pytest.raises(TerminalError, match="only for temporary"):
             Blob.put(b"forged", blob.name, overwrite=True)
@@ -139,6 +144,50 @@ async def test_the_type_comes_from_the_nearest_annotation(caplog):
 
     assert await outcome(body) == ["tea", "jam", "text"]
     assert not caplog.records
+
+
+async def test_the_type_passes_through_keep_and_through_objects_that_the_handler_builds():
+    def lines() -> Blob[list[Line]]:
+        return Blob.put([{"sku": "tea"}])
+
+    async def body(ctx):
+        ctx.use_scratch()
+        kept = await ctx.run((await ctx.run((await ctx.run(lines)).keep, "first")).akeep, name="second")
+        report = Report(lines=Blob("first"))
+        return await ctx.run(
+            lambda job: [each.read()[0].sku for each in (kept, report.lines, job.lines)], Job(Blob("first"))
+        )
+
+    assert await outcome(body) == ["tea"] * 3
+
+
+@pytest.mark.parametrize("replay", ["always", "never"])
+async def test_a_running_invocation_can_gain_and_drop_the_call_of_use_scratch(replay):
+    effects = []
+
+    def version(claims):
+        flow = Workflow("flow")
+
+        @flow.main
+        async def run(ctx: WorkflowContext) -> str:
+            if claims:
+                ctx.use_scratch()
+            await ctx.run(effects.append, "charged")
+            await ctx.sleep("1d")
+            blob = await ctx.run(shout, Blob("upload"))
+            await ctx.sleep("1d")
+            return await ctx.call(suffix, blob)
+
+        return [flow, helpers], run
+
+    services, run = version(claims=False)
+    async with Engine(services, replay=replay) as engine:
+        Blob.put(b"", "upload")
+        sent = await engine.send(run["a"])
+        for claims in (True, False):
+            await engine.advance("13h")
+            await engine.deploy(version(claims)[0], take_over=True)
+        assert (await sent.result(), effects) == (".loud", ["charged"])
 
 
 async def test_a_value_is_not_read_as_bytes_by_accident():

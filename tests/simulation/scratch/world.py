@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from holdfast._blobs.stores import MemoryStore
 from holdfast._blobs.transfer import Access, Handle
-from holdfast.errors import RetryableError, UsageError
+from holdfast.errors import RetryableError, TerminalError
 from holdfast_cluster.admin.invocations.scratch_claims import look_twice
 from holdfast_cluster.core.backup import horizon
 from holdfast_cluster.programs.blobs.sweep import Sweep
@@ -309,11 +309,11 @@ class World:
         for folder, name in [*needed, *(each[1:] for each in self.steps)]:
             try:
                 self.read(folder, name)
-            except UsageError:
+            except TerminalError:
                 raise Violation(f"refused: {name}") from None
         for folder in {self.folder_of(row) if row.status is Status.INVOKED else row.scratch for row in rows}:
             for name in self.written:
-                with suppress(UsageError):
+                with suppress(TerminalError):
                     self.read(folder, name)
         for row in rows:
             kinds = {"reset": row.resets, "restarted": row.by is c.InvokedBy.RESTART, "checkpointed": row.checkpoints}

@@ -4,10 +4,11 @@ import gc
 import hashlib
 import io
 import os
+from contextlib import nullcontext
 
 import pytest
 
-from holdfast import Blob, RetryableError, TerminalError
+from holdfast import Blob, RetryableError, TerminalError, UsageError
 from holdfast._blobs.location import open_store
 
 SIZES = pytest.mark.parametrize("size", [10, 12 * 1024 * 1024])
@@ -59,6 +60,13 @@ def test_a_missing_blob_is_final_but_a_missing_store_is_not(url, monkeypatch):
     monkeypatch.setenv("HOLDFAST_BLOBS", url.replace("://backups", "://absent") + "/absent")
     with pytest.raises(OSError, match=r"the blob store .*HOLDFAST_BLOBS"):
         Blob("absent").read()
+
+
+def test_a_forked_process_gets_an_error_instead_of_waiting_for_a_bucket(url, monkeypatch):
+    blob = Blob.put(b"content", "a")
+    with monkeypatch.context() as child, pytest.raises(UsageError, match="forked") if "://" in url else nullcontext():
+        child.setattr(os, "getpid", lambda: 0)
+        assert blob.read() == b"content"
 
 
 def test_a_sweep_can_mark_list_and_delete(url):

@@ -104,7 +104,10 @@ def remembered_of(extent: Extent) -> Remembered:
 
 def _scratch_folders(extent: Extent) -> list[str]:
     folders = sorted({each.scratch for each in extent.invocations if each.scratch})
-    return [f"temporary blobs, until a sweep deletes them: `holdfast blobs sweep --now {each}`" for each in folders]
+    return [
+        f"temporary blobs, until a sweep; with HOLDFAST_BLOBS set, run `holdfast blobs sweep --now {each}`"
+        for each in folders
+    ]
 
 
 def _untraceable(extent: Extent) -> list[str]:

@@ -29,8 +29,9 @@ async def answer_survey(node: NodeCore, request: tuple[int, list[str]]) -> scrat
 async def find_claims(
     node: NodeCore, folders: list[str], caller: Caller, backup: pb.BackupStatus, backup_retention_ms: int
 ) -> pb.FindScratchClaimsResponse:
-    """A caller that reaches the cluster and names no namespace covers all, also deleted ones. Raises AdminError."""
-    namespace = "" if caller.reaches_cluster and not caller.is_namespace_named else display_name(caller.namespace)
+    """A caller that may use any namespace and names none covers all, also deleted ones. Raises AdminError."""
+    covers_all = caller.reach is None and caller.namespaces is None and not caller.is_namespace_named
+    namespace = "" if covers_all else display_name(caller.namespace)
     if len(folders) > LOOKED_UP_MAX:
         raise InvalidRequest(f"a request has at most {LOOKED_UP_MAX:,} folders")
     for name in folders:

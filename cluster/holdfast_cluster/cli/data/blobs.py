@@ -8,13 +8,14 @@ from typing import TYPE_CHECKING
 import click
 
 from holdfast_cluster.cli.common.connection import connect
-from holdfast_cluster.cli.common.durations import DurationType
+from holdfast_cluster.cli.common.durations import DurationType, format_span
 from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import client_options, dry_run_option, is_dry_run
 from holdfast_cluster.cli.common.output import print_json
 from holdfast_proto.quantity import format_rounded_size
 from holdfast_proto.scratch import STORE_VARIABLE
 from holdfast_proto.text import Unreadable, strip_input
+from holdfast_proto.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
     from holdfast_cluster.programs.blobs.sweep import Swept, Total
@@ -68,8 +69,8 @@ def sweep(
     """Delete the scratch folders that no invocation has claimed for longer than backups are kept. Named blobs stay.
 
     URL is the apps' store [env HOLDFAST_BLOBS]. Run this daily: one run marks an unclaimed folder, and a later one
-    deletes it. It needs an operator's or admin's token that is not limited to some services. It covers all namespaces,
-    unless the token or --namespace selects one.
+    deletes it. It needs an operator's or admin's token that is not limited to some services. It covers one namespace,
+    or all if the token allows that and you name none.
 
     \b
     Example:
@@ -104,12 +105,23 @@ def sweep(
 
 
 def _show(swept: Swept, *, shows_kept: bool) -> None:
-    from holdfast_cluster.programs.blobs.sweep import history_advice
+    from holdfast_cluster.programs.blobs.sweep import Outcome, history_advice
 
     deleted, claimed, waiting = map(_amount, swept.totals.values())
     where = f" in the namespace {swept.namespace}" if swept.namespace else ""
     kept = f"; kept {claimed} with a claim, and {waiting} for a later sweep or a restore" if shows_kept else ""
     click.echo(f"{'would delete' if is_dry_run() else 'deleted'} {deleted}{where}{kept}")
+    if not (any(each.folders for each in (*swept.totals.values(), swept.other_namespaces)) or swept.other_histories):
+        click.echo(
+            "the store has no such folder of this cluster; if you expected one, compare URL with the apps' store"
+        )
+    if swept.totals[Outcome.WAITING].folders and swept.marked_before_ms:
+        age = format_span(wall_clock_ms() - swept.marked_before_ms)
+        click.echo(f"a folder is deleted {age} after its first sweep without a claim, as the backups stand now")
+    elif swept.totals[Outcome.WAITING].folders:
+        click.echo("no folder is deleted while the backup's oldest snapshot is unknown; see `holdfast backup status`")
+    if swept.other_namespaces.folders:
+        click.echo(f"left {_amount(swept.other_namespaces)} of other namespaces, which a token for all of them covers")
     for history, total in sorted(swept.other_histories.items()):
         click.echo(f"left {_amount(total)} of history {history}; {history_advice(history, swept.history)}")
     if swept.largest:

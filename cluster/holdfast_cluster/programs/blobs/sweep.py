@@ -70,6 +70,9 @@ class Swept:
     namespace: str
     """Empty if the sweep has covered all."""
     history: int
+    marked_before_ms: int = 0
+    """Folders with a later mark wait. It is 0 while the backup's oldest snapshot is unknown."""
+    other_namespaces: Total = field(default_factory=Total)
     totals: dict[Outcome, Total] = field(default_factory=lambda: {each: Total() for each in Outcome})
     other_histories: dict[int, Total] = field(default_factory=dict)
     largest: list[Claimed] = field(default_factory=list)
@@ -81,6 +84,10 @@ class Plan(NamedTuple):
     mark: str = ""
 
 
+def _marked_before_ms(look: Look, keep_ms: int) -> int:
+    return max(0, min(look.horizon_ms, look.now_ms - max(keep_ms, LOOKS_APART_MS)))
+
+
 def plan_unclaimed(folder: str, files: Collection[str], look: Look, keep_ms: int) -> Plan:
     """Decide about a folder that provably has no claim. A mark counts only in the history that has made it."""
     marks = [found for name in files if (found := _MARK.fullmatch(name))]
@@ -89,7 +96,7 @@ def plan_unclaimed(folder: str, files: Collection[str], look: Look, keep_ms: int
     since_ms = max((int(each[1]) for each in marks if each[2] == digest), default=None)
     if since_ms is None and blobs:
         return Plan(Outcome.WAITING, [each[0] for each in marks], f"{folder}/unclaimed-{look.now_ms}-{digest}")
-    if since_ms is not None and since_ms >= min(look.horizon_ms, look.now_ms - max(keep_ms, LOOKS_APART_MS)):
+    if since_ms is not None and since_ms >= _marked_before_ms(look, keep_ms):
         return Plan(Outcome.WAITING)
     return Plan(Outcome.DELETED, [*blobs, *(each[0] for each in marks)])
 
@@ -109,11 +116,14 @@ class Sweep:
         scope = self.find_claims(())
         swept, histories = Swept(scope.namespace, scope.histories[-1]), self._swept_histories(scope)
         folders = _by_folder(self.store.files(cluster_prefix(scope.cluster_id)))
+        swept.marked_before_ms = _marked_before_ms(scope, self.keep_ms)
         own: list[str] = []
         for name, files in folders.items():
-            if (folder := parse_folder(name)) is None or scope.namespace not in ("", display_name(folder.namespace)):
+            if (folder := parse_folder(name)) is None:
                 continue
-            if folder.history in histories:
+            if scope.namespace not in ("", display_name(folder.namespace)):
+                swept.other_namespaces.add(sum(files.values()))
+            elif folder.history in histories:
                 own.append(name)
             else:
                 swept.other_histories.setdefault(folder.history, Total()).add(sum(files.values()))

@@ -73,7 +73,9 @@ logger = SdkLogger()
 _DEFERRABLE = commands_where(lambda traits: traits.delay is not Delay.NONE)
 """Commands that affect only this invocation, so that they may be held for a step's result."""
 _IN_EXCEPT = IssuedAt(in_except=True).SerializeToString()
-_RUN_COMPLETION, _SLEEP = MessageType.RUN_COMPLETION, MessageType.SLEEP
+_RUN_COMPLETION = MessageType.RUN_COMPLETION
+_MARKERS = frozenset((MessageType.SLEEP, MessageType.USE_SCRATCH))
+"""The commands that replay may pass without the handler; see `_pass_patches`."""
 _parse_notification = pb.Notification.FromString
 
 LONG_JOURNAL_COMMANDS = 10_000
@@ -269,7 +271,7 @@ class Journal:
             self.size += len(body)
             if body.find(READINGS_TAG) >= 0:
                 self.create_readings().load(IssuedAt.FromString(body).readings)
-            if code == _SLEEP:
+            if code in _MARKERS:
                 self._pass_patches()
         else:
             notification = self.receive(code, body)
@@ -619,6 +621,16 @@ class Journal:
         message = pb.SleepCommandMessage(result_completion_id=completion_id, name=PATCHED + name)
         self.command(MessageType.SLEEP, message)
 
+    def claim_scratch(self, folder: str) -> None:
+        """Record a claim at the journal's end, also during replay, so that code can gain one at any place."""
+        body = pb.UseScratchCommandMessage(folder=folder).SerializeToString()
+        if not self.commands_left:
+            self.command(MessageType.USE_SCRATCH, body)
+            return
+        self.load(MessageType.USE_SCRATCH, body)
+        self.out.append(pack_header(MessageType.USE_SCRATCH, 0, len(body)) + body)
+        self.urgent = True
+
     def record_readings(self) -> None:
         """Record a marker if there are generated values that no command has carried; see `readings`."""
         if self.readings and self.readings.has_unsent_values and not (self.commands_left or self._late_marker):
@@ -658,14 +670,20 @@ class Journal:
         return passed or []
 
     def _pass_patches(self) -> None:
-        """Consume the patch markers recorded at this position.
+        """Consume the patch markers, and the claim on a scratch folder, recorded at this position.
 
         The code does not have to call `patched` for them, so it can drop the call once no invocation predates the
         change.
         """
         while self.commands_left:
             code, body = self._recorded[self._position]
-            if code != MessageType.SLEEP or PATCHED.encode() not in body:
+            if code not in _MARKERS:
+                return
+            if code == MessageType.USE_SCRATCH:
+                self._position += 1
+                self.commands_left -= 1
+                continue
+            if PATCHED.encode() not in body:
                 return
             name = pb.SleepCommandMessage.FromString(body).name
             if not name.startswith(PATCHED):

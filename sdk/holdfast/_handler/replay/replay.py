@@ -23,7 +23,7 @@ from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.journal.draws import may_have_shifted
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.mismatch import PATCHED, describe
-from holdfast._handler.journal.rules import CURRENT_RULES, TASK_RULES
+from holdfast._handler.journal.rules import TASK_RULES
 from holdfast._handler.journal.waiter import AnswerWaiter, SignalWaiter
 from holdfast._handler.steps.executor import StepExecutor
 from holdfast._handler.steps.step import Step, StepDone, StepHolder
@@ -84,7 +84,8 @@ class Replay:
             context=environment.context,
         )
         isolated.share_slices(environment)
-        opening.MergeFrom(ep.Open(features=FEATURES, step_reports=True, items=EMITTED, rules=CURRENT_RULES))
+        opening.MergeFrom(ep.Open(features=FEATURES, step_reports=True, items=EMITTED))
+        opening.scratch = "unused"  # No step runs, so `use_scratch` has nothing to claim.
         opening.is_batch = definition.takes_batches  # A recorded input tells by its mark whether it is one.
         self.attempt = HandlerAttempt(definition, opening, self, isolated)
 

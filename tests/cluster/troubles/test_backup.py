@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from holdfast_cluster.admin.cluster.backup import BackupAdmin
 from holdfast_cluster.admin.troubles.collection import Listing, Reports, TroubleList
+from holdfast_cluster.cli.cluster import backup as commands
 from holdfast_proto import admin_pb2 as pb
+from tests.cluster.real_node import run_cli
 
 
 @pytest.mark.parametrize(
@@ -45,3 +48,14 @@ async def test_a_partition_on_which_no_node_reports_neither_raises_nor_hides_a_t
     listing, _ = await troubles.complete()
     assert [each.reason for each in listing.troubles] == reasons
     assert (await backups.status()).problem, "the status calls no backup healthy that it could not check"
+
+
+@pytest.mark.parametrize(("seconds", "code"), [(60, 0), (0, 1)])
+def test_a_command_waits_for_the_next_leader_before_it_calls_the_backup_failing(seconds, code, monkeypatch):
+    times = {"enabled": True, "restorable_from_ms": 1, "restorable_until_ms": 2}
+    changing = pb.BackupStatus(**times, groups=[{"name": "partition 0"}], problem="it has no leader")
+    settled = pb.BackupStatus(**times, groups=[{"name": "partition 0", "node": "n2"}])
+    node = Mock(rpc=Mock(side_effect=[changing, settled]))
+    monkeypatch.setattr(commands, "connect", lambda address: nullcontext(node))
+    monkeypatch.setattr(commands, "LEADER_SECONDS_MAX", seconds)
+    assert run_cli("backup", "status").code == code

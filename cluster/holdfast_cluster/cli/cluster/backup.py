@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
 
 POLL_SECONDS = 0.2
+LEADER_SECONDS_MAX = 5.0
+"""Covers an election. A group that lacks a leader for longer is reported as a failure."""
 NOT_YET = "nothing is known to be restorable yet: the archive has no record of its snapshots"
 NO_BACKUP = "this cluster has no backup: set backup.url on every node"
 
@@ -288,10 +290,16 @@ def summary(found: admin_pb2.BackupStatus) -> str:
 
 
 def _status(address: str) -> admin_pb2.BackupStatus:
+    """Wait for the report of a group whose leader is changing, which must not fail a nightly check."""
     from holdfast_proto import admin_pb2
 
     with connect(address) as node:
-        found: admin_pb2.BackupStatus = node.rpc(node.admin.GetBackupStatus, admin_pb2.GetBackupStatusRequest())
+        deadline = time.monotonic() + LEADER_SECONDS_MAX
+        while True:
+            found: admin_pb2.BackupStatus = node.rpc(node.admin.GetBackupStatus, admin_pb2.GetBackupStatusRequest())
+            if all(group.node for group in found.groups) or time.monotonic() >= deadline:
+                break
+            time.sleep(POLL_SECONDS)
     if not found.enabled:
         raise CommandFailed(NO_BACKUP)
     return found

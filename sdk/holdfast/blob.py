@@ -8,14 +8,13 @@ import io
 import os
 import tempfile
 from collections.abc import AsyncGenerator, Generator, Iterator
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from http.client import HTTPResponse, IncompleteRead
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, overload
 
-from holdfast._blobs.annotations import KeepsType, Typed, alias, become_plain, declared_type, own_type
 from holdfast._blobs.local_copies import local_folder
 from holdfast._blobs.location import find_store
 from holdfast._blobs.stores import PIECE_BYTES, explaining_full_disk
@@ -24,6 +23,7 @@ from holdfast._blobs.values import read_value, write_value
 from holdfast._handler.attempt.invocation import ResultRules, current
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.steps.references import STEP_DRAWS
+from holdfast._values.classes.blob_types import KeepsType, Typed, alias, become_plain, declared_type, own_type
 from holdfast._values.json import format_type
 from holdfast.codec import CodecFailed, decode, encode
 from holdfast.errors import InvalidValue, NotDurable, RetryableError, TerminalError, UsageError
@@ -91,7 +91,7 @@ class Blob(Typed, Generic[T]):
             pieces, size = _pieces(file), _size(file)
             if name is not None:
                 return _restore(access.write_named(name, pieces, size, overwrite=overwrite), content_type)
-            file_name, is_value = str(getattr(file, "name", "")), content_type is not None
+            file_name, is_value = _file_name(file), content_type is not None
             return _restore(access.write_temporary(pieces, size, file_name=file_name, is_value=is_value), content_type)
 
     @overload
@@ -219,8 +219,7 @@ def _open(content: Any, stack: ExitStack) -> tuple[Any, Any]:
     if callable(read := getattr(content, "read", None)):
         if inspect.iscoroutinefunction(read):
             raise UsageError(f"Blob.put needs a blocking file, such as the .file of an upload, in {caller()}")
-        if getattr(content, "seekable", bool)():
-            content.seek(0)  # A file that has just been written is at its end.
+        _rewind(content)
         return content, None
     if issubclass(kind, str) and len(content) < NAME_BYTES_MAX and os.path.isfile(content):
         raise UsageError(
@@ -231,6 +230,25 @@ def _open(content: Any, stack: ExitStack) -> tuple[Any, Any]:
         return io.BytesIO(write_value(content)), kind
     except (InvalidValue, UnicodeError) as error:
         raise UsageError(f"Blob.put can't store this value: {error}, in {caller()}") from error
+
+
+def _rewind(file: Any) -> None:
+    """A file that has just been written is at its end. A stream that has been read from has lost its start."""
+    with suppress(AttributeError):  # It is a stream.
+        if file.seekable():
+            file.seek(0)
+            return
+    with suppress(AttributeError, OSError):  # A pipe does not know its position.
+        if position := file.tell():
+            raise UsageError(f"Blob.put got a stream of which {position:,} bytes were read already, in {caller()}")
+
+
+def _file_name(file: Any) -> str:
+    """An upload of Flask has the field's name in ``name``. A file that unpacks an archive has the archive's."""
+    name = str(getattr(file, "name", ""))
+    if file.__class__.__module__ in ("gzip", "bz2", "lzma"):
+        return os.path.splitext(name)[0]
+    return str(getattr(file, "filename", name))
 
 
 def _pieces(file: Any) -> Iterator[bytes]:

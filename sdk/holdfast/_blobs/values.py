@@ -29,6 +29,7 @@ from holdfast.serde import serde_for
 
 _ARROW_MARK = b"ARROW1"
 _INDEX = "__index_level_0__"
+_NULLABLE = {"int64": "Int64", "uint64": "UInt64"}
 _NONE = CLASSES_MARK + b"null"
 _TAG = b'{"$":'
 _ARROW, _PANDAS, _POLARS = "pyarrow.Table", "pandas.DataFrame", "polars.DataFrame"
@@ -67,12 +68,17 @@ def _from_pandas(frame: Any) -> Any:
     if any(each.dtype == object and infer(each) not in _OBJECTS_IN_ARROW for each in _columns_and_index(frame)):
         return None
     try:
-        table = arrow.Table.from_pandas(frame)
-        sample = _to_pandas(arrow.Table.from_pandas(frame.head(1)))
+        table = _as_table(frame)
+        sample = _to_pandas(_as_table(frame.head(1)))
     except (arrow.ArrowException, TypeError, ValueError):  # Arrow lacks a type, such as complex numbers.
         return None
     before, after = ([(each.name, each.dtype) for each in _columns_and_index(one)] for one in (frame, sample))
     return table if before == after else None
+
+
+def _as_table(frame: Any) -> Any:
+    """By default, an index of consecutive ids would be only metadata, which other libraries ignore."""
+    return import_arrow().Table.from_pandas(frame, preserve_index=any(frame.index.names) or None)
 
 
 def _columns_and_index(frame: Any) -> list[Any]:
@@ -85,6 +91,11 @@ def _to_pandas(table: Any) -> Any:
     for name in (each["field_name"] for each in described["columns"] if each["numpy_type"] == "object"):
         if name in frame.columns and frame[name].dtype != object:
             frame[name] = import_module("pandas").Series(table[name].to_numpy(), frame.index, dtype=object)
+    for name, column in zip(table.column_names, table.columns, strict=True) if not described["columns"] else ():
+        if column.null_count and (nullable := _NULLABLE.get(str(column.type))):  # Floats would round large ids.
+            frame[name] = column.to_pandas(
+                types_mapper={column.type: import_module("pandas").api.types.pandas_dtype(nullable)}.get
+            )
     return frame
 
 
@@ -108,7 +119,7 @@ def _read_table(data: bytes, kind: str, is_trusted: bool) -> Any:
         frame = _read_classes(data, import_module("pandas").DataFrame, is_trusted)
         if kind == _PANDAS:
             return frame
-        table = import_arrow().Table.from_pandas(frame)
+        table = _as_table(frame)
     elif not data.startswith(_ARROW_MARK):
         raise InvalidValue("it is not an Arrow file; for Parquet or CSV, pass blob.path() to the library's reader")
     elif kind == _POLARS:

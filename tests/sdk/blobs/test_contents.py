@@ -95,6 +95,19 @@ def test_tables_come_back_unchanged_and_are_arrow_files_where_that_allows_it():
     for columns in (tags, {"n": [1, 2]}):
         blob = Blob.put(pandas.DataFrame(columns, index=[3, 9]), "table", overwrite=True)
         assert blob.read(polars.DataFrame).to_dict(as_series=False) == columns
+    indexed = pandas.DataFrame({"n": [5, 6]}, index=pandas.RangeIndex(101, 103, name="id"))
+    assert Blob.put(indexed, "indexed").read(polars.DataFrame)["id"].to_list() == [101, 102]
+    assert (
+        Blob.put(polars.DataFrame({"id": [2**53 + 1, None]}), "ids").read(pandas.DataFrame).id.tolist()[0] == 2**53 + 1
+    )
+
+
+def test_a_stream_that_has_lost_its_start_is_refused():
+    source = io.BytesIO(b"content")
+    stream = SimpleNamespace(read=source.read, tell=source.tell)
+    assert Blob.put(stream, "first").size == 7
+    with pytest.raises(UsageError, match="read already"):
+        Blob.put(stream, "second")
 
 
 def test_a_broken_download_is_not_stored(tmp_path):

@@ -15,7 +15,6 @@ from holdfast_cluster.cli.common.output import print_json
 from holdfast_proto.quantity import format_rounded_size
 from holdfast_proto.scratch import STORE_VARIABLE
 from holdfast_proto.text import Unreadable, strip_input
-from holdfast_proto.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
     from holdfast_cluster.programs.blobs.sweep import Swept, Total
@@ -115,8 +114,8 @@ def _show(swept: Swept, *, shows_kept: bool) -> None:
         click.echo(
             "the store has no such folder of this cluster; if you expected one, compare URL with the apps' store"
         )
-    if swept.totals[Outcome.WAITING].folders and swept.marked_before_ms:
-        age = format_span(wall_clock_ms() - swept.marked_before_ms)
+    if swept.totals[Outcome.WAITING].folders and swept.wait_ms:
+        age = format_span(swept.wait_ms)
         click.echo(f"a folder is deleted {age} after its first sweep without a claim, as the backups stand now")
     elif swept.totals[Outcome.WAITING].folders:
         click.echo("no folder is deleted while the backup's oldest snapshot is unknown; see `holdfast backup status`")

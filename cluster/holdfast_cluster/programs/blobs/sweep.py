@@ -70,8 +70,8 @@ class Swept:
     namespace: str
     """Empty if the sweep has covered all."""
     history: int
-    marked_before_ms: int = 0
-    """Folders with a later mark wait. It is 0 while the backup's oldest snapshot is unknown."""
+    wait_ms: int = 0
+    """The age that a mark needs. It is 0 while the backup's oldest snapshot is unknown."""
     other_namespaces: Total = field(default_factory=Total)
     totals: dict[Outcome, Total] = field(default_factory=lambda: {each: Total() for each in Outcome})
     other_histories: dict[int, Total] = field(default_factory=dict)
@@ -116,7 +116,7 @@ class Sweep:
         scope = self.find_claims(())
         swept, histories = Swept(scope.namespace, scope.histories[-1]), self._swept_histories(scope)
         folders = _by_folder(self.store.files(cluster_prefix(scope.cluster_id)))
-        swept.marked_before_ms = _marked_before_ms(scope, self.keep_ms)
+        swept.wait_ms = scope.horizon_ms and scope.now_ms - _marked_before_ms(scope, self.keep_ms)
         own: list[str] = []
         for name, files in folders.items():
             if (folder := parse_folder(name)) is None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Any, cast
 from uuid import uuid4
 
@@ -25,6 +25,7 @@ from langgraph.types import Command
 
 import holdfast.agents.langgraph._internals as private
 from holdfast import Cancelled, RetryPolicy, TerminalError
+from holdfast._values.classes.blob_types import restore_types
 from holdfast.adapters import began_on_earlier_sdk, was_cancelled
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
 from holdfast.agents._revisions import HISTORY_RULES
@@ -89,6 +90,8 @@ class ThreadCheckpoints(BaseCheckpointSaver[Any]):
         if _outlives_run(config) and not self._is_fork:
             self._loaded[namespace] = recorded
         saved: CheckpointTuple | None = decode(recorded)
+        if saved is not None:
+            restore_types(self._annotated_values(saved, namespace))
         if saved is None or not self.keeps_unfinished or namespace in self._heads:
             return saved
         self._heads[namespace] = saved.config, saved.checkpoint
@@ -100,6 +103,12 @@ class ThreadCheckpoints(BaseCheckpointSaver[Any]):
         channels, _ = await private.achannels_from_checkpoint(specs, saved.checkpoint, saver=self, config=saved.config)
         closing = leftovers.close_calls(graph, channels, self._input, unique=saved.checkpoint["id"])
         return saved._replace(pending_writes=[*pending, *((private.NULL_TASK_ID, *write) for write in closing)])
+
+    def _annotated_values(self, saved: CheckpointTuple, namespace: str) -> Iterator[tuple[Any, Any]]:
+        channels = private.graph_at(self._graph, namespace).channels
+        pending = [(name, value) for _, name, value in saved.pending_writes or ()]
+        for name, value in (*saved.checkpoint["channel_values"].items(), *pending):
+            yield getattr(channels.get(name), "ValueType", None), value
 
     async def alist(self, config: RunnableConfig | None, **selection: Any) -> AsyncIterator[CheckpointTuple]:
         """A run that starts from an earlier checkpoint looks up the checkpoints of its subgraphs in this way."""

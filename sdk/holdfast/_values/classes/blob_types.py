@@ -8,7 +8,7 @@ decoder, so their annotations are looked up when a handle is read.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, partial
@@ -99,10 +99,23 @@ def _annotated_values(call: partial[Any]) -> Iterator[tuple[Any, Any]]:
         hint = None
         with suppress(TypeError, NameError):  # Its type may be imported only for type checkers.
             hint = hints_of(plain_function(call.func), (name,)).get(name)
-        yield hint, value
-        for part in parts_of(value) if _content_type_in(hint) is None else ():
-            for field, field_hint in _typed_fields(part.__class__).items():
-                yield field_hint, getattr(part, field, None)
+        yield from _with_fields(hint, value)
+
+
+def _with_fields(hint: Any, value: Any) -> Iterator[tuple[Any, Any]]:
+    yield hint, value
+    for part in parts_of(value) if _content_type_in(hint) is None else ():
+        for field, field_hint in _typed_fields(part.__class__).items():
+            yield field_hint, getattr(part, field, None)
+
+
+def restore_types(annotated: Iterable[tuple[Any, Any]]) -> None:
+    """Give the handles in pairs of an annotation and a value their types, after a framework has stored them."""
+    for pair in annotated if _ALIASES else ():
+        for hint, value in _with_fields(*pair):
+            for part in () if (content_type := _content_type_in(hint)) is None else parts_of(value):
+                if isinstance(part, Typed):
+                    object.__setattr__(part, "_alias", alias(type(part), content_type).key)
 
 
 @cache

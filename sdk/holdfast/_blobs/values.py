@@ -11,7 +11,6 @@ from contextlib import suppress
 from functools import reduce
 from importlib import import_module
 from io import BytesIO
-from operator import or_
 from types import NoneType, UnionType
 from typing import Any, Union, get_args, get_origin
 
@@ -104,7 +103,7 @@ def read_value(data: bytes, hint: Any, *, is_trusted: bool) -> Any:
     if get_origin(hint) in (Union, UnionType) and NoneType in get_args(hint):
         if data == _NONE:
             return None
-        hint = reduce(or_, (each for each in get_args(hint) if each is not NoneType))
+        hint = reduce(lambda one, other: one | other, (each for each in get_args(hint) if each is not NoneType))
     if hint is str:
         return data.decode()
     if isinstance(hint, type) and library_name(hint) in (_ARROW, _PANDAS, _POLARS):

@@ -11,13 +11,14 @@ import inspect
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from types import FunctionType, MethodType
 from typing import Any, get_args, get_type_hints
 
 from holdfast._values.annotations import plain_function
+from holdfast._values.changes import field_names
 from holdfast._values.json import format_type, hints_of
-from holdfast._values.parts import field_names, parts_of
+from holdfast._values.parts import parts_of
 
 
 class Alias(type):
@@ -52,7 +53,8 @@ def alias(base: type, content_type: Any) -> Any:
 
 
 def become_plain(handle: Typed) -> None:
-    if isinstance(kind := handle.__class__, Alias):
+    kind: object = handle.__class__
+    if isinstance(kind, Alias):
         object.__setattr__(handle, "__class__", kind.__base__)
         object.__setattr__(handle, "_alias", kind.key)
 
@@ -115,14 +117,15 @@ def restore_types(annotated: Iterable[tuple[Any, Any]]) -> None:
         for hint, value in _with_fields(*pair):
             for part in () if (content_type := _content_type_in(hint)) is None else parts_of(value):
                 if isinstance(part, Typed):
-                    object.__setattr__(part, "_alias", alias(type(part), content_type).key)
+                    base: Any = type(part)
+                    object.__setattr__(part, "_alias", alias(base, content_type).key)
 
 
-@cache
+@lru_cache(maxsize=1_024)
 def _typed_fields(kind: Any) -> dict[str, Any]:
     try:
         hints = get_type_hints(kind) if field_names(kind) else {}
-    except (TypeError, NameError):
+    except (TypeError, NameError, AttributeError, SyntaxError):  # Its annotations are only for type checkers.
         return {}
     return {name: hint for name, hint in hints.items() if _content_type_in(hint) is not None}
 

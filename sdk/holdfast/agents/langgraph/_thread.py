@@ -105,7 +105,10 @@ class ThreadCheckpoints(BaseCheckpointSaver[Any]):
         return saved._replace(pending_writes=[*pending, *((private.NULL_TASK_ID, *write) for write in closing)])
 
     def _annotated_values(self, saved: CheckpointTuple, namespace: str) -> Iterator[tuple[Any, Any]]:
-        channels = private.graph_at(self._graph, namespace).channels
+        try:
+            channels = private.graph_at(self._graph, namespace).channels
+        except LookupError:  # A node calls this subgraph in a way that LangGraph can't see.
+            return
         pending = [(name, value) for _, name, value in saved.pending_writes or ()]
         for name, value in (*saved.checkpoint["channel_values"].items(), *pending):
             yield getattr(channels.get(name), "ValueType", None), value

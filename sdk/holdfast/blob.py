@@ -6,12 +6,12 @@ import asyncio
 import inspect
 import io
 import os
+import sys
 import tempfile
 from collections.abc import AsyncGenerator, Generator, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from http.client import HTTPResponse, IncompleteRead
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, overload
 
@@ -256,8 +256,9 @@ def _pieces(file: Any) -> Iterator[bytes]:
         if not isinstance(piece, bytes):
             raise UsageError(f"Blob.put needs a blocking file in binary mode, in {caller()}")
         yield piece
-    if isinstance(file, HTTPResponse) and file.length:  # urllib reports a broken download only to a read of everything.
-        raise IncompleteRead(b"", file.length)
+    http = sys.modules.get("http.client")  # urllib reports a broken download only to a read of everything.
+    if http is not None and isinstance(file, http.HTTPResponse) and file.length:
+        raise http.IncompleteRead(b"", file.length)
 
 
 def _size(file: Any) -> int:

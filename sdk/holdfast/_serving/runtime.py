@@ -25,7 +25,7 @@ logger = SdkLogger()
 
 # `holdfast` imports a name when it is first used, which for `holdfast.saga` may be in a handler. That would block the
 # event loop, and a step that forks meanwhile would inherit the lock of the import. So the rest is loaded here.
-for _module in ("_handler.steps.progress", "compensation", "ingress_errors", "transactions"):
+for _module in ("_handler.steps.progress", "blob", "compensation", "ingress_errors", "transactions"):
     import_module(f"holdfast.{_module}")
 
 HANDLER_THREADS_MAX = 64

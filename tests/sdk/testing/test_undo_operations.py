@@ -235,22 +235,10 @@ async def test_an_invocation_that_the_previous_release_paused_in_such_an_undo_co
 def test_each_operation_of_the_context_has_been_given_its_kind_as_an_undo():
     """One that writes state, sends or calls belongs in `_KINDS`, or a reset would misjudge it. List others here."""
     others = {
-        *(
-            "use_scratch",
-            "uuid",
-            "draw_id",
-            "now",
-            "patched",
-            "get",
-            "keys",
-            "attach",
-            "output",
-            "sleep",
-            "emit",
-            "checkpoint",
-        ),
+        *("uuid", "draw_id", "now", "patched", "get", "keys", "attach", "output", "sleep", "emit", "checkpoint"),
         *("step", "options", "hold", "state_list", "promise", "handle_updates", "wait_for", "cancel", "cancel_on"),
         *("awakeable", "ask", "resolve_awakeable", "reject_awakeable", "signal", "send_signal", "reject_signal"),
+        "use_scratch",
     }
     methods = {name for name, value in vars(HandlerContext).items() if inspect.isfunction(value) and name[0] != "_"}
     assert methods - _KINDS.keys() == others

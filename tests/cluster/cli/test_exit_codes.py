@@ -29,6 +29,7 @@ CLIENT_COMMANDS = [
     ("bench", "greeter/greet"),
     ("status",),
     ("transactions", "prune", "shop.db"),
+    ("blobs", "sweep", "blobs"),
     ("cluster", "status"),
     ("cluster", "drain", "node-1"),
     ("cluster", "add", "node-1"),

@@ -17,7 +17,7 @@ from tests.waiting import eventually
 OPERATIONS = [*app.OPERATIONS, *app.EVENT_OPERATIONS]
 OF_OWN_INVOCATION = """
     id attempt headers body log set_attributes random uuid now patched run emit checkpoint sleep awakeable ask signal
-    key get keys set clear state_list promise handle_updates
+    key get keys set clear state_list promise handle_updates use_scratch
 """
 """The members of a context that name nothing beyond the invocation and its own object."""
 WITH_OWN_TESTS = ("hold", "step", "options")

@@ -102,8 +102,9 @@ class Access:
         if not self.folder:
             raise UsageError(
                 f"a blob without a name is temporary, but {self._lack()}. Call ctx.use_scratch() at the start of the "
-                f"outermost handler that needs the blob, or pass a name. A call that was made before that gets no "
-                "folder, and must be made again; see docs/handlers/files.md#what-can-go-wrong"
+                "outermost handler that needs the blob, or pass a name. A call that is already under way inherits no "
+                "folder, so it needs a name for a blob that its caller reads; "
+                "see docs/handlers/files.md#repair-a-run-that-lacks-a-folder"
             )
         extension, measure = _EXTENSION.search(file_name), _Measure()
         marks = VALUE * is_value + _CODED * bool(self.encode)

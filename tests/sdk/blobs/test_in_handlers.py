@@ -190,6 +190,36 @@ async def test_a_running_invocation_can_gain_and_drop_the_call_of_use_scratch(re
         assert (await sent.result(), effects) == (".loud", ["charged"])
 
 
+async def test_a_call_that_lacks_its_callers_folder_is_repaired_with_a_name_and_repeats_no_step():
+    effects = []
+
+    def version(is_repaired):
+        shop = Service("shop")
+
+        @shop.handler
+        async def invoice(ctx: Context) -> Blob:
+            await ctx.run(effects.append, "numbered")
+            return await ctx.run(Blob.put, b"invoice", "handover/1" if is_repaired else None)
+
+        @shop.handler
+        async def order(ctx: Context) -> str:
+            if is_repaired:
+                ctx.use_scratch()
+            await ctx.run(effects.append, "charged")
+            loud = await ctx.run(shout, await ctx.call(invoice))
+            return await ctx.run(loud.read, str)
+
+        return [shop], order
+
+    services, order = version(is_repaired=False)
+    async with Engine(services) as engine:
+        sent = await engine.send(order, idempotency_key="1")
+        with pytest.raises(HandlerFailed, match="needs a name"):
+            await sent.result()
+        await engine.deploy(version(is_repaired=True)[0], take_over=True)
+        assert (await sent.result(), effects) == ("INVOICE", ["charged", "numbered"])
+
+
 async def test_a_value_is_not_read_as_bytes_by_accident():
     async def body(ctx):
         ctx.use_scratch()

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Sequence
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 import botocore.exceptions
 import botocore.session
+import obstore
 from obstore.exceptions import BaseError, NotFoundError
 from obstore.store import ObjectStore as Client
 from obstore.store import from_url
@@ -44,6 +47,16 @@ def describe_error(url: str, error: Exception, context: str = "") -> str:
         variable = "AWS_CA_BUNDLE" if url.startswith("s3:") else "SSL_CERT_FILE"
         context = f"the server's certificate is refused ({refused[1]}; {variable} names other authorities): "
     return f"{context}{one_line(message, MESSAGE_CHARACTERS_MAX)}"
+
+
+def delete_objects(client: Client, names: Sequence[str]) -> None:
+    """Delete those of the objects that exist."""
+    try:
+        obstore.delete(client, list(names))
+    except NOT_FOUND:  # Google and Azure stop at an object that is already deleted.
+        for name in names:
+            with suppress(*NOT_FOUND):
+                obstore.delete(client, name)
 
 
 def new_client(url: str, *, checksums: bool, timeout: timedelta = REQUEST_TIMEOUT) -> Client:

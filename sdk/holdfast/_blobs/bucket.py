@@ -24,7 +24,7 @@ from obstore.store import ObjectStore
 
 from holdfast._blobs.stores import PIECE_BYTES, Missing, incoming_name
 from holdfast.errors import UsageError
-from holdfast_proto.buckets import CLIENT_SECONDS_MAX, ERRORS, NOT_FOUND, describe_error, new_client
+from holdfast_proto.buckets import CLIENT_SECONDS_MAX, ERRORS, NOT_FOUND, delete_objects, describe_error, new_client
 from holdfast_proto.scratch import STORE_VARIABLE
 
 PART_BYTES_MIN = 8 * 1024 * 1024
@@ -122,12 +122,7 @@ class BucketStore:
 
     def delete(self, names: Sequence[str]) -> None:
         with self._request() as client:
-            try:
-                obstore.delete(client, list(names))
-            except NOT_FOUND:  # Google and Azure stop at an object that is already deleted.
-                for name in names:
-                    with suppress(*NOT_FOUND):
-                        obstore.delete(client, name)
+            delete_objects(client, names)
 
     @contextmanager
     def _request(self) -> Generator[ObjectStore]:

@@ -13,7 +13,15 @@ from obstore.exceptions import AlreadyExistsError, BaseError
 from obstore.store import ObjectStore as Client
 
 from holdfast_cluster.core.backup.object_store import BadObject, Listed, StoreUnavailable
-from holdfast_proto.buckets import CLIENT_SECONDS_MAX, ERRORS, NOT_FOUND, RETRIES_MAX, describe_error, new_client
+from holdfast_proto.buckets import (
+    CLIENT_SECONDS_MAX,
+    ERRORS,
+    NOT_FOUND,
+    RETRIES_MAX,
+    delete_objects,
+    describe_error,
+    new_client,
+)
 
 CONFLICT_RETRY_SECONDS = 0.1
 CLIENT_SECONDS_MIN = 1.0
@@ -96,12 +104,7 @@ class CloudStore:
         with self._translating_errors(
             "deleting failed (if objects are locked, backup.retention must outlast the lock): "
         ):
-            try:
-                obstore.delete(self._client(), list(keys))
-            except NOT_FOUND:  # Google and Azure stop at an object that is already deleted.
-                for key in keys:
-                    with suppress(*NOT_FOUND):
-                        obstore.delete(self._client(), key)
+            delete_objects(self._client(), keys)
 
     def _list(self, folder: str, after: str) -> Iterator[Listed]:
         with self._translating_errors():

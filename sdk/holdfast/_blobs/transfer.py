@@ -26,6 +26,7 @@ _FORBIDDEN = re.compile(r"[\x00-\x1f\x7f\\\ud800-\udfff]")
 _EXTENSION = re.compile(r"(\.[a-z]{1,6}\.(gz|bz2|xz|zst)|\.[a-zA-Z0-9]{1,12})\Z")
 VALUE, _CODED = "-value", "-coded"
 _GUIDE = "see docs/handlers/files.md#who-can-read-a-temporary-blob"
+_REPAIR = "see docs/handlers/files.md#repair-a-run-that-lacks-a-folder"
 
 
 class InvalidName(TerminalError, ValueError):
@@ -101,10 +102,9 @@ class Access:
         """The name is random, so that a late execution of a step can't replace the file of the recorded one."""
         if not self.folder:
             raise UsageError(
-                f"a blob without a name is temporary, but {self._lack()}. Call ctx.use_scratch() at the start of the "
-                "outermost handler that needs the blob, or pass a name. A call that is already under way inherits no "
-                "folder, so it needs a name for a blob that its caller reads; "
-                "see docs/handlers/files.md#repair-a-run-that-lacks-a-folder"
+                f"a blob without a name needs ctx.use_scratch() in the outermost handler that reads it ({_REPAIR}), "
+                f"but {self._lack()}. A call that is already under way inherits no folder, so it needs a name for a "
+                "blob that its caller reads"
             )
         extension, measure = _EXTENSION.search(file_name), _Measure()
         marks = VALUE * is_value + _CODED * bool(self.encode)
@@ -157,10 +157,10 @@ class Access:
         """The error is final, because a claim never changes. A pause would let a bad message block its receiver."""
         if is_temporary(name) and not (self.folder and name.rpartition("/")[0] == self.folder):
             raise TerminalError(
-                f"the blob {name} is temporary, and {self._lack()}. Give a blob that outlives its run a name, with "
-                "ctx.run(blob.keep, NAME). The outermost handler that reads a temporary blob must call "
-                f"ctx.use_scratch() first, and workflows and calls with an idempotency key must return named blobs; "
-                f"{_GUIDE}",
+                f"the blob {name} is temporary, and {self._lack()}. If a blob outlives its run, the handler that "
+                "creates it must name it, with ctx.run(blob.keep, NAME). The outermost handler that reads a temporary "
+                "blob must call ctx.use_scratch() first, and workflows and calls with an idempotency key must return "
+                f"named blobs; {_GUIDE}. For a run that already has the blob, {_REPAIR}",
                 code=403,
             )
 

@@ -3,9 +3,10 @@
 import copy
 import json
 import pickle
+import shutil
 import threading
 import zlib
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 import pydantic
@@ -218,6 +219,32 @@ async def test_a_call_that_lacks_its_callers_folder_is_repaired_with_a_name_and_
             await sent.result()
         await engine.deploy(version(is_repaired=True)[0], take_over=True)
         assert (await sent.result(), effects) == ("INVOICE", ["charged", "numbered"])
+
+
+async def test_a_caller_that_was_refused_its_callees_blob_reads_a_copy_after_a_reset(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOLDFAST_BLOBS", str(tmp_path))
+    shop, effects, copied = Service("shop"), [], set()
+
+    def read(blob: Blob) -> str:
+        return (replace(blob, name=f"handover/{blob.name}") if blob.name in copied else blob).read(str)
+
+    @shop.handler
+    async def order(ctx: Context) -> str:
+        if copied:
+            ctx.use_scratch()
+        blob = await ctx.call(make)
+        await ctx.run(effects.append, "charged")
+        return await ctx.run(read, blob)
+
+    async with Engine([shop, helpers]) as engine:
+        sent = await engine.send(order, idempotency_key="1")
+        with pytest.raises(TerminalError) as refusal:
+            await sent.result()
+        copied.update(word for word in str(refusal.value).split() if word.startswith("scratch/"))
+        shutil.copytree(tmp_path / "scratch", tmp_path / "handover/scratch")
+        await engine.reset(sent.id)
+        assert (await sent.result(), effects) == ("made", ["charged"])
+    assert sum(each.is_file() for each in (tmp_path / "scratch").rglob("*")) == 1
 
 
 async def test_a_value_is_not_read_as_bytes_by_accident():

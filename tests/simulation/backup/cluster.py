@@ -27,6 +27,7 @@ from holdfast_partition_processor.simulation.world import World
 from holdfast_partition_processor.tables.overlay import Overlay
 from holdfast_partition_processor.tables.store import StoreOptions
 from holdfast_partition_processor.tables.store_file import StoreFile
+from holdfast_proto import buckets
 from tests.simulation.backup.bank import PARTITIONS
 from tests.simulation.backup.store import LockstepThread, SimulatedStore
 
@@ -67,6 +68,7 @@ class Backups:
         """Replace the backup's library, threads and random tokens while the simulation and its restores run."""
         replaced = (
             (cloud_store, "obstore", self.store),
+            (buckets, "obstore", self.store),
             (cloud_store, "new_client", lambda url, **options: url),
             (threads, "threading", SimpleNamespace(Thread=self._new_thread)),
             (snapshot_sources, "secrets", SimpleNamespace(token_hex=lambda size: self._rng.randbytes(size).hex())),

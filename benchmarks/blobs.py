@@ -9,7 +9,8 @@ speed     of each kind of transfer in the worker's steps: the median of rounds, 
 p99       of small calls to the same worker that were due during those transfers, counted from when they were due
 ratio     the figure of `Blob` divided by that of obstore
 
-By default it needs about 10 GB of disk.
+By default it needs about 10 GB of disk. If the node shares that disk, the p99 mostly shows how long its syncs have
+waited behind the files, and differs widely between runs. `--files /dev/shm` leaves the disk to the node.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
@@ -115,14 +117,18 @@ def main() -> None:
     parser.add_argument("--megabytes", type=int, default=1000, metavar="N", help="size of the large file (1000)")
     parser.add_argument("--round-megabytes", type=int, default=200, metavar="N", help="file of each round (200)")
     parser.add_argument("--rounds", type=int, default=6, metavar="N", help="rounds for speed and p99 (6)")
+    parser.add_argument("--files", type=Path, metavar="DIR", help="holds the bucket and the worker's files (.bench)")
     options = parser.parse_args()
     with work_directory("blobs") as directory, ExitStack() as stack:
-        (directory / "s3").mkdir()
-        access = stack.enter_context(s3_server(directory / "s3", volume_megabytes=4_000))
+        files = directory
+        if options.files:
+            files = Path(stack.enter_context(TemporaryDirectory(dir=options.files))).absolute()
+        (files / "s3").mkdir()
+        access = stack.enter_context(s3_server(files / "s3", volume_megabytes=4_000))
         isolate(stack.enter_context(pytest.MonkeyPatch.context()), **access)
-        port, file = free_ports(PORTS_PER_NODE), directory / "file"
+        port, file = free_ports(PORTS_PER_NODE), files / "file"
         address, node = f"127.0.0.1:{port + 1}", node_process(directory, port)
-        variables = {"HOLDFAST_CONNECT": address, "HOLDFAST_BLOBS": f"s3://{BUCKET}/blobs", "TMPDIR": str(directory)}
+        variables = {"HOLDFAST_CONNECT": address, "HOLDFAST_BLOBS": f"s3://{BUCKET}/blobs", "TMPDIR": str(files)}
         worker = Process("worker", [sys.executable, "-m", "benchmarks.apps.blobs"], directory / "app.log", variables)
         for process in (node, worker):
             process.start()

@@ -17,8 +17,8 @@ from holdfast._handler.features.adapter_runs import AdapterRun
 from holdfast._handler.journal.rules import TASK_RULES
 from holdfast._handler.runners.cleanups import Cleanups
 from holdfast._handler.runners.loop import INLINE_EXECUTOR, InvocationLoop
-from holdfast._handler.steps.items import retract
-from holdfast._handler.steps.progress import increment_limits, last_increments, record_increments
+from holdfast._handler.steps.reports.items import retract
+from holdfast._handler.steps.reports.progress import increment_limits, last_increments, record_increments
 from holdfast.context import Context, Future
 from holdfast.errors import Suspended, UsageError
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 
-from holdfast._handler.steps.executor import RESULT_BYTES_MAX
+from holdfast._handler.steps.process.executor import RESULT_BYTES_MAX
 from holdfast._registration import ServiceBase
 from holdfast._serving.http.application import Application as Application
 from holdfast._serving.http.identity import IdentityKeys

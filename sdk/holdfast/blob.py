@@ -22,7 +22,7 @@ from holdfast._blobs.transfer import NAME_BYTES_MAX, VALUE, Access, Handle, chec
 from holdfast._blobs.values import read_value, write_value
 from holdfast._handler.attempt.invocation import ResultRules, current
 from holdfast._handler.diagnostics.location import caller
-from holdfast._handler.steps.references import STEP_DRAWS
+from holdfast._handler.steps.model.references import STEP_DRAWS
 from holdfast._values.classes.blob_types import KeepsType, Typed, alias, become_plain, declared_type, own_type
 from holdfast._values.json import format_type
 from holdfast.codec import CodecFailed, decode, encode

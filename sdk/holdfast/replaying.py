@@ -24,7 +24,7 @@ from holdfast._handler.capacity.threads import WorkerThreads
 from holdfast._handler.replay.replay import End as End
 from holdfast._handler.replay.replay import Line as Line
 from holdfast._handler.replay.replay import Replay, TracedJournal
-from holdfast._handler.steps.executor import StepExecutor
+from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast._registration import ServiceBase
 from holdfast.codec import MARK, Codec, CodecFailed
 from holdfast.discovery import check_services, handlers_of

@@ -13,7 +13,7 @@ from langgraph.prebuilt import ToolNode
 from langgraph.types import interrupt
 
 from holdfast import last_progress, record_progress
-from holdfast._handler.steps import progress_sender
+from holdfast._handler.steps.reports import progress_sender
 from holdfast.agents.langgraph import _nested_progress, durable
 from holdfast.agents.langgraph._change_log import SLACK_BYTES, ChangeLog
 from holdfast_partition_processor.invoker import attempt_opening

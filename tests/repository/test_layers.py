@@ -28,6 +28,7 @@ FOLDERS = {
     ),
     "holdfast_cluster.programs": "sources mcp bench blobs",
     "holdfast": "_values _calls _blobs _handler _transactions _client _serving _embedded _log agents django testing",
+    "holdfast._handler.steps": "results model process reports attempt",
     "holdfast._serving": "process sessions worker http",
 }
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._handler.capacity.threads import WorkerThreads
-from holdfast._handler.steps.executor import StepExecutor
+from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast._registration import ServiceBase
 from holdfast._serving.sessions.session import Session
 from holdfast.handler import Handler

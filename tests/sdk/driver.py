@@ -21,7 +21,7 @@ from holdfast._handler.attempt.attempt import Attempt
 from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._handler.capacity.threads import WorkerThreads
 from holdfast._handler.journal.rules import CURRENT_RULES
-from holdfast._handler.steps.executor import StepExecutor
+from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast._registration import ServiceBase
 from holdfast.errors import TerminalError
 from holdfast.handler import Handler, HandlerDefinition

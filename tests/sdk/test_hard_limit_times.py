@@ -6,10 +6,10 @@ from unittest.mock import Mock
 import pytest
 
 from holdfast._handler.capacity.threads import Job
-from holdfast._handler.steps import abandoned_threads, hard_limit
-from holdfast._handler.steps.abandoned_threads import AbandonedThreads
-from holdfast._handler.steps.hard_limit import CHECK_SECONDS, HardLimit
-from holdfast._handler.steps.step import PROPOSED, RUNNING, StepPolicy
+from holdfast._handler.steps.model.step import PROPOSED, RUNNING, StepPolicy
+from holdfast._handler.steps.process import abandoned_threads, hard_limit
+from holdfast._handler.steps.process.abandoned_threads import AbandonedThreads
+from holdfast._handler.steps.process.hard_limit import CHECK_SECONDS, HardLimit
 
 
 class Process:

@@ -46,7 +46,7 @@ PATH = "/invoke/box/name"
 @pytest.fixture(autouse=True)
 def _no_lag(monkeypatch: pytest.MonkeyPatch) -> None:
     """An app hands back the attempt that meets a stall of the machine."""
-    monkeypatch.setattr("holdfast._handler.steps.execution.LAG_SECONDS", 600)
+    monkeypatch.setattr("holdfast._handler.steps.process.execution.LAG_SECONDS", 600)
 
 
 @box.handler

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from holdfast._handler.steps.isolation import (
+from holdfast._handler.steps.model.step import AWAITING_START
+from holdfast._handler.steps.process.isolation import (
     CULPRIT_DELAY_MS,
     HOLD_CHECK_MS,
     HOLD_MS_MAX,
@@ -13,7 +14,6 @@ from holdfast._handler.steps.isolation import (
     AttemptTurns,
     Isolation,
 )
-from holdfast._handler.steps.step import AWAITING_START
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import HANDLER_CODE, HEADER_BYTES
 

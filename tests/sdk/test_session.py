@@ -11,7 +11,7 @@ import pytest
 from holdfast import Context, ObjectContext, Service, VirtualObject
 from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._handler.capacity.threads import WorkerThreads
-from holdfast._handler.steps.executor import StepExecutor
+from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast._serving.sessions.session import Session
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb

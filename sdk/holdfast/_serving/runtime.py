@@ -14,7 +14,7 @@ from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._handler.capacity.capacity import Capacity
 from holdfast._handler.capacity.threads import WorkerThreads
 from holdfast._handler.diagnostics.telemetry import Telemetry
-from holdfast._handler.steps.executor import StepExecutor
+from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast._sdk_logger import SdkLogger
 from holdfast._serving.process.options import concurrency_option
 from holdfast.codec import Codec
@@ -25,7 +25,7 @@ logger = SdkLogger()
 
 # `holdfast` imports a name when it is first used, which for `holdfast.saga` may be in a handler. That would block the
 # event loop, and a step that forks meanwhile would inherit the lock of the import. So the rest is loaded here.
-for _module in ("_handler.steps.progress", "blob", "compensation", "ingress_errors", "transactions"):
+for _module in ("_handler.steps.reports.progress", "blob", "compensation", "ingress_errors", "transactions"):
     import_module(f"holdfast.{_module}")
 
 HANDLER_THREADS_MAX = 64

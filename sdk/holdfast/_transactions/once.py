@@ -34,10 +34,10 @@ from holdfast._calls.wire import format_error
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.attempt.node_features import UNTIL_UPGRADED
 from holdfast._handler.diagnostics import sentry_scope
-from holdfast._handler.steps.execution import is_thread_abandoned
-from holdfast._handler.steps.interruption import raise_if_interrupted
-from holdfast._handler.steps.references import STEP_DRAWS, StepDraws
-from holdfast._handler.steps.result_format import ResultFormat
+from holdfast._handler.steps.model.interruption import raise_if_interrupted
+from holdfast._handler.steps.model.references import STEP_DRAWS, StepDraws
+from holdfast._handler.steps.process.execution import is_thread_abandoned
+from holdfast._handler.steps.results.result_format import ResultFormat
 from holdfast._sdk_logger import SdkLogger
 from holdfast._transactions import table
 from holdfast._transactions.calls import Record

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.journal.rules import DIRECT_CALL_RULES
-from holdfast._handler.steps.references import StepDraws, StepOrigin, drawn_uuid
+from holdfast._handler.steps.model.references import StepDraws, StepOrigin, drawn_uuid
 from holdfast._transactions.arguments import bound_rows
 from holdfast._transactions.calls import Call, IdentityOption, Record, describe_call
 from holdfast._transactions.earlier_calls import EarlierCall, EarlierCalls

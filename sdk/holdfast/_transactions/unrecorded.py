@@ -12,8 +12,8 @@ from typing import Any
 
 from holdfast._handler.capacity.threads import describe
 from holdfast._handler.journal.rules import CURRENT_RULES
-from holdfast._handler.steps.executor import RESULT_BYTES_MAX
-from holdfast._handler.steps.result_format import format_of
+from holdfast._handler.steps.process.executor import RESULT_BYTES_MAX
+from holdfast._handler.steps.results.result_format import format_of
 from holdfast._transactions.arguments import describe_argument
 from holdfast._transactions.calls import IdentityOption
 from holdfast._transactions.drivers import Driver, Need, NeedFound, TransactionEnded

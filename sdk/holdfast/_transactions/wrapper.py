@@ -12,8 +12,8 @@ from holdfast._handler.attempt.invocation import current
 from holdfast._handler.capacity.threads import describe
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.features.sagas.pair import SEALER, Sealer
-from holdfast._handler.steps.references import STEP_DRAWS, StepDraws, StepOrigin
-from holdfast._handler.steps.result_format import format_of
+from holdfast._handler.steps.model.references import STEP_DRAWS, StepDraws, StepOrigin
+from holdfast._handler.steps.results.result_format import format_of
 from holdfast._transactions.calls import IdentityOption
 from holdfast._transactions.drivers import Driver
 from holdfast._transactions.once import Observed, Transaction

@@ -24,7 +24,7 @@ from django.utils import timezone, translation
 from holdfast._handler.attempt.invocation import CURRENT
 from holdfast._handler.diagnostics.location import caller, raise_location
 from holdfast._handler.diagnostics.warnings import warn_once
-from holdfast._handler.steps.execution import THREAD_SCOPE
+from holdfast._handler.steps.process.execution import THREAD_SCOPE
 from holdfast._sdk_logger import SdkLogger
 from holdfast.context import Context
 from holdfast.errors import NotDurable

@@ -19,9 +19,9 @@ from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.capacity.threads import WorkerThreads
 from holdfast._handler.diagnostics.telemetry import Telemetry
-from holdfast._handler.steps.executor import StepExecutor
-from holdfast._handler.steps.resources import OpenResources
-from holdfast._handler.steps.step import AWAITING_START, Cancellable, Step, StepDone, StepHolder
+from holdfast._handler.steps.model.resources import OpenResources
+from holdfast._handler.steps.model.step import AWAITING_START, Cancellable, Step, StepDone, StepHolder
+from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast._registration import ServiceBase
 from holdfast._serving.schedule_inputs import with_encoded_inputs
 from holdfast._serving.sessions.session import Handlers, Session

@@ -27,7 +27,7 @@ from holdfast._client.connection import Connection, next_offset
 from holdfast._client.ingress import admin_code, check_size, ingress_error
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.diagnostics.failure import summarize_error
-from holdfast._handler.steps.step import Step
+from holdfast._handler.steps.model.step import Step
 from holdfast._registration import ServiceBase
 from holdfast.codec import Codec
 from holdfast.errors import JournalMismatch, NotDurable, RetryableError, UsageError

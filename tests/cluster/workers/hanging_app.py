@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from holdfast import Context, Limit, RetryPolicy, Service, TerminalError, needs, saga, serve
-from holdfast._handler.steps import retry_rules
+from holdfast._handler.steps.process import retry_rules
 from holdfast._serving.process import lifetime
 
 LEDGER = Path(os.environ["LEDGER"])

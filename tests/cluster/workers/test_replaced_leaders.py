@@ -11,7 +11,7 @@ from holdfast import Context, Service
 from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._handler.capacity.capacity import Capacity
 from holdfast._handler.capacity.threads import WorkerThreads
-from holdfast._handler.steps.executor import StepExecutor
+from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast._serving.sessions.session import Session
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.grpc import workers

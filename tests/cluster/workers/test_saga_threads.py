@@ -6,7 +6,8 @@ import threading
 import pytest
 
 from holdfast import Client, Context, RetryPolicy, Service, TerminalError, saga
-from holdfast._handler.steps import retry_rules, saga_threads
+from holdfast._handler.steps.attempt import saga_threads
+from holdfast._handler.steps.process import retry_rules
 from tests.cluster.workers.helpers import soon, worker
 from tests.cluster.workers.test_moves import node  # noqa: F401
 

@@ -9,7 +9,7 @@ from holdfast import Context, Service
 from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._handler.capacity.threads import WorkerThreads
 from holdfast._handler.replay.journal_check import JournalCheck
-from holdfast._handler.steps.executor import StepExecutor
+from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import PROTOCOL_VERSION, MessageType

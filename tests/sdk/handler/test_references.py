@@ -12,7 +12,7 @@ from itertools import count
 import pytest
 from msgspec.structs import replace
 
-from holdfast._handler.steps.references import StepDraws, StepOrigin, recorded_task, task_field
+from holdfast._handler.steps.model.references import StepDraws, StepOrigin, recorded_task, task_field
 from holdfast_proto import endpoint_pb2 as ep
 
 ITEM = b"0123456789abcdef" * 2

@@ -12,9 +12,9 @@ from unittest.mock import Mock
 import pytest
 
 from holdfast import Context, Endpoint, Limit, RetryPolicy, Service, StepLimit, TerminalError, asgi, needs
-from holdfast._handler.steps import retry_rules
-from holdfast._handler.steps.attempt_steps import AttemptSteps
-from holdfast._handler.steps.step import Step, StepPolicy
+from holdfast._handler.steps.attempt.attempt_steps import AttemptSteps
+from holdfast._handler.steps.model.step import Step, StepPolicy
+from holdfast._handler.steps.process import retry_rules
 from tests.sdk.driver import MakeDriver
 
 SOON = 0.02

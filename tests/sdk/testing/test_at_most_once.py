@@ -20,7 +20,7 @@ from holdfast import (
     VirtualObject,
     needs,
 )
-from holdfast._handler.steps.attempt_steps import AttemptSteps
+from holdfast._handler.steps.attempt.attempt_steps import AttemptSteps
 from holdfast.replaying import replay
 from holdfast.testing import Engine, HandlerFailed
 from holdfast_partition_processor.model import command as c

@@ -11,7 +11,8 @@ from functools import partial
 import pytest
 
 from holdfast import Context, Limit, RetryPolicy, Service, TerminalError, emit, step_cancelled
-from holdfast._handler.steps import emitted_items, items
+from holdfast._handler.steps.model import emitted_items
+from holdfast._handler.steps.reports import items
 from holdfast.logging import InvocationFilter
 from holdfast.testing import Engine
 from holdfast_partition_processor.model import command as c

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from holdfast import Context, Limit, Service
-from holdfast._handler.steps.execution import Execution
+from holdfast._handler.steps.process.execution import Execution
 from holdfast.testing import Engine
 
 OF_THE_MODULE = [Limit(1) for _ in range(4)]

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from holdfast import Context, OutcomeUnknown, RetryPolicy, Service, TerminalError
-from holdfast._handler.steps.attempt_steps import AttemptSteps
+from holdfast._handler.steps.attempt.attempt_steps import AttemptSteps
 from holdfast.testing import Engine
 from tests.sdk.testing.step_tools import pass_time
 from tests.sdk.testing.test_detached_steps import interrupt, lose_frames

@@ -15,8 +15,8 @@ from holdfast import Cancelled, Context, RetryPolicy, Service, TerminalError, sa
 from holdfast._handler.diagnostics.failure import final_cause
 from holdfast._handler.features.sagas import stop
 from holdfast._handler.journal.rules import FUTURE_RULES, TASK_RULES
-from holdfast._handler.steps import retry_rules
-from holdfast._handler.steps.abandoned_threads import AbandonedThreads
+from holdfast._handler.steps.process import retry_rules
+from holdfast._handler.steps.process.abandoned_threads import AbandonedThreads
 from holdfast.testing import Engine, HandlerFailed
 from tests.sdk.testing.step_tools import pass_time
 from tests.waiting import eventually

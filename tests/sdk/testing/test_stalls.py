@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from holdfast._handler.steps import stalls
-from holdfast._handler.steps.attempt_steps import AttemptSteps
+from holdfast._handler.steps.attempt.attempt_steps import AttemptSteps
+from holdfast._handler.steps.process import stalls
 from holdfast.testing import Engine
 from holdfast_partition_processor.model import command as c
 from tests.sdk.testing.step_tools import pass_time, submit

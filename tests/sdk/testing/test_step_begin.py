@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from holdfast import Context, Limit, OutcomeUnknown, RetryableError, RetryPolicy, Service, needs
-from holdfast._handler.steps.attempt_steps import AttemptSteps
+from holdfast._handler.steps.attempt.attempt_steps import AttemptSteps
 from holdfast.testing import Engine, _app
 from tests.sdk.testing.step_tools import pass_time, step_records
 from tests.sdk.testing.test_detached_steps import Gate, interrupt, start

@@ -5,7 +5,7 @@ from functools import partial, wraps
 import pytest
 
 from holdfast import Context, Limit, RetryPolicy, TerminalError, saga
-from holdfast._handler.steps import options
+from holdfast._handler.steps.model import options
 from holdfast.testing import Engine
 from tests.sdk.testing.test_replaying import app
 from tests.sdk.testing.test_step_identity import run_across

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import pytest
 
 from holdfast import Context, RetryPolicy, Service, TerminalError, UsageError, last_progress, record_progress
-from holdfast._handler.steps.progress_sender import increment_bytes_max
+from holdfast._handler.steps.reports.progress_sender import increment_bytes_max
 from holdfast.adapters import last_increments, record_increments
 from holdfast.aws_lambda import VALUE_BYTES_MAX
 from holdfast.testing import Engine

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from holdfast import Context, RetryPolicy, Service, TerminalError
-from holdfast._handler.steps import retry_rules
+from holdfast._handler.steps.process import retry_rules
 from holdfast.testing import Engine, HandlerFailed
 
 

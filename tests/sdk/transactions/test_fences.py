@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from holdfast import Context, RetryPolicy, TerminalError
-from holdfast._handler.steps.references import STEP_DRAWS
+from holdfast._handler.steps.model.references import STEP_DRAWS
 from holdfast.errors import RetryableError
 from holdfast.testing import Engine, _driver
 from tests.sdk.transactions.shops import ON_POSTGRES, TAKE, service_of

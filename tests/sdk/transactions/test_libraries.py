@@ -198,7 +198,7 @@ async def test_the_second_of_two_executions_at_once_waits_and_gets_the_first_one
 
     async def twice() -> list[int]:
         """Each thread stands for an execution, with draws of its own."""
-        from holdfast._handler.steps.references import STEP_DRAWS
+        from holdfast._handler.steps.model.references import STEP_DRAWS
 
         def execute():
             STEP_DRAWS.set(STEP_DRAWS.get().for_part(b""))

@@ -2,7 +2,7 @@
 
 from holdfast import Context
 from holdfast._handler.journal.rules import CURRENT_RULES
-from holdfast._handler.steps.result_format import format_of
+from holdfast._handler.steps.results.result_format import format_of
 from holdfast.testing import Engine
 from tests.sdk.inline_handlers import service
 

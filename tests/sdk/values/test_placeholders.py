@@ -26,8 +26,8 @@ from holdfast._handler.journal import journal
 from holdfast._handler.journal.rules import PLACEHOLDER_RULES, rules_field
 from holdfast._handler.sameness.detached import is_same_step
 from holdfast._handler.sameness.digest import digest_of
-from holdfast._handler.steps import proposals
-from holdfast._handler.steps.result_format import format_of
+from holdfast._handler.steps.attempt import proposals
+from holdfast._handler.steps.results.result_format import format_of
 from holdfast._values.placeholder import Placeholder
 from holdfast.testing import Engine
 from holdfast_proto.endpoint_pb2 import NewerField

@@ -25,7 +25,7 @@ from sqlalchemy.orm.exc import DetachedInstanceError
 from holdfast import InvalidValue, TerminalError
 from holdfast._handler.attempt.newer_fields import DroppedField, check_fields
 from holdfast._handler.journal.rules import CLASS_RULES
-from holdfast._handler.steps.result_format import Oversized, format_of
+from holdfast._handler.steps.results.result_format import Oversized, format_of
 from holdfast_cluster.admin.display import format_payload
 from holdfast_proto.endpoint_pb2 import NewerField
 from tests.sdk.values.steps import NO_HINT, read, recorded, replayed, returning
@@ -231,7 +231,7 @@ def test_a_fresh_process_without_pydantic_reads_and_writes_classes():
     program = f"""
 import sys; sys.modules["pydantic"] = None
 from dataclasses import dataclass
-from holdfast._handler.steps.result_format import format_of
+from holdfast._handler.steps.results.result_format import format_of
 @dataclass
 class Payment: cents: int
 @dataclass

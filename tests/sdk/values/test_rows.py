@@ -135,7 +135,7 @@ def test_json_that_does_not_fit_the_table_is_refused(changes):
 
 @pytest.mark.parametrize("declared", [Customer, Customer | None, Any])
 async def test_a_step_that_returns_an_expired_row_inserts_it_once(database, declared, caplog, monkeypatch):
-    monkeypatch.setattr("holdfast._handler.steps.proposals._warned", set())
+    monkeypatch.setattr("holdfast._handler.steps.attempt.proposals._warned", set())
 
     def create() -> declared:
         with Session(database) as session:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from holdfast import serve
 from holdfast._blobs.bucket import BucketStore
-from holdfast._handler.steps.references import STEP_DRAWS
+from holdfast._handler.steps.model.references import STEP_DRAWS
 
 _read, _write = BucketStore.read, BucketStore.write
 

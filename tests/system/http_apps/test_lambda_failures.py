@@ -24,7 +24,7 @@ from holdfast import (
     record_progress,
     step_cancelled,
 )
-from holdfast._handler.steps import retry_rules
+from holdfast._handler.steps.process import retry_rules
 from holdfast._serving.http.attempt_request import AttemptRequest
 from holdfast_proto.framing import MessageType, split_frames
 from tests.cluster.real_node import start_node

@@ -2,8 +2,8 @@
 
 A *crash* is the loss of an open attempt together with its connection. The app's process may have ended, and any of the
 invocations in it may be the cause, so each becomes a *suspect*. An app runs its suspects apart from each other and
-reports which one runs (`holdfast._handler.steps.isolation`). If the attempt is lost again, the one that ran alone is
-the *culprit*::
+reports which one runs (`holdfast._handler.steps.process.isolation`). If the attempt is lost again, the one that ran
+alone is the *culprit*::
 
                     crash                        crash while it runs alone
     not suspected ────────▶ suspect ◀──┐ ─────────────────────────────────────▶ culprit

@@ -68,14 +68,14 @@ from holdfast._handler.runners.loop import enter_handlers, exit_handlers
 from holdfast._handler.runners.open_calls import OpenCall, OpenCalls
 from holdfast._handler.runners.runner import Checks, Outcome, Runner
 from holdfast._handler.runners.thread_runner import ThreadRunner
-from holdfast._handler.steps.attempt_steps import AttemptSteps
-from holdfast._handler.steps.isolation import AttemptTurns
-from holdfast._handler.steps.issuer import StepIssuer
-from holdfast._handler.steps.progress_sender import ProgressSender, increment_bytes_max
-from holdfast._handler.steps.reporting import notes_of
-from holdfast._handler.steps.retry_rules import restore_failures
-from holdfast._handler.steps.step import Step
-from holdfast._handler.steps.waits import StepWaits
+from holdfast._handler.steps.attempt.attempt_steps import AttemptSteps
+from holdfast._handler.steps.model.issuer import StepIssuer
+from holdfast._handler.steps.model.step import Step
+from holdfast._handler.steps.process.isolation import AttemptTurns
+from holdfast._handler.steps.process.retry_rules import restore_failures
+from holdfast._handler.steps.reports.progress_sender import ProgressSender, increment_bytes_max
+from holdfast._handler.steps.reports.reporting import notes_of
+from holdfast._handler.steps.reports.waits import StepWaits
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.mode import MODE
 from holdfast.codec import CodecFailed

@@ -32,7 +32,7 @@ from holdfast._handler.journal.journal import Journal
 from holdfast._handler.runners.clock import HandlerClock
 from holdfast._handler.runners.open_calls import OpenCalls
 from holdfast._handler.runners.runner import Outcome, Runner
-from holdfast._handler.steps.issuer import StepIssuer
+from holdfast._handler.steps.model.issuer import StepIssuer
 from holdfast.errors import RetryableError
 from holdfast.handler import HandlerDefinition
 from holdfast.logging import InvocationLogger

@@ -19,8 +19,8 @@ from holdfast._handler.diagnostics.telemetry import Telemetry
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.runners.clock import NodeClock, monotonic_ms
 from holdfast._handler.runners.time_slices import TimeSlices
-from holdfast._handler.steps.executor import StepExecutor
-from holdfast._handler.steps.step import Step
+from holdfast._handler.steps.model.step import Step
+from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast.codec import Codec
 from holdfast_proto.wall_clock import wall_clock_ms
 

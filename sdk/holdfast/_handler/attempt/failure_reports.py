@@ -11,7 +11,7 @@ from holdfast._handler.diagnostics import sentry_scope
 from holdfast._handler.diagnostics.failure import NEXT_ACTIONS, describe_next_action, error_message, log_stop
 from holdfast._handler.diagnostics.subprocess_output import after_message, error_output
 from holdfast._handler.journal.journal import Journal
-from holdfast._handler.steps.step import Step
+from holdfast._handler.steps.model.step import Step
 from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import DefinitionError, InvalidValue, JournalMismatch, RetryableError
 from holdfast.handler import HandlerDefinition

@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.diagnostics.location import await_location
-from holdfast._handler.steps.resources import OpenResources, call_with_unshared, has_unshared, needed_by
+from holdfast._handler.steps.model.resources import OpenResources, call_with_unshared, has_unshared, needed_by
 from holdfast.context import Context
 from holdfast.errors import NotDurable
 from holdfast.handler import HandlerDefinition, InterceptorLike

@@ -15,9 +15,9 @@ from holdfast._handler.attempt.emitter import Emitter
 from holdfast._handler.attempt.error_origins import ErrorOrigins
 from holdfast._handler.diagnostics.trace import Trace
 from holdfast._handler.journal.journal import Journal
-from holdfast._handler.steps.emitted_items import EmittedItems
-from holdfast._handler.steps.notes import StepNotes
-from holdfast._handler.steps.progress_sender import ProgressSender
+from holdfast._handler.steps.model.emitted_items import EmittedItems
+from holdfast._handler.steps.model.notes import StepNotes
+from holdfast._handler.steps.reports.progress_sender import ProgressSender
 from holdfast._running import RUNNING
 from holdfast.codec import Codec
 from holdfast.context import Context

@@ -9,7 +9,7 @@ from holdfast._calls import wire
 from holdfast._calls.parameters import Arguments, Parameters
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import READING_RULES
-from holdfast._handler.steps.step import Step
+from holdfast._handler.steps.model.step import Step
 from holdfast._values.changes import cached_by_class
 from holdfast._values.factories import may_generate
 from holdfast._values.pydantic_serde import AdapterSerde, PydanticSerde

@@ -24,8 +24,8 @@ from holdfast._handler.capacity.permit_waiters import PermitWaiters
 from holdfast._handler.capacity.pool import Pool
 from holdfast._handler.capacity.slots import Slots
 from holdfast._handler.capacity.threads import WorkerThreads
-from holdfast._handler.steps.executor import StepExecutor
-from holdfast._handler.steps.step import QUEUED, Step
+from holdfast._handler.steps.model.step import QUEUED, Step
+from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast.handler import HandlerDefinition
 from holdfast_proto.framing import HAND_BACK_SECONDS
 

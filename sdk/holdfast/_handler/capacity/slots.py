@@ -11,8 +11,8 @@ from collections import OrderedDict
 from time import monotonic
 from typing import Generic, TypeVar
 
-from holdfast._handler.steps.abandoned_threads import AbandonedThreads
-from holdfast._handler.steps.step import RUNNING, Step
+from holdfast._handler.steps.model.step import RUNNING, Step
+from holdfast._handler.steps.process.abandoned_threads import AbandonedThreads
 
 A = TypeVar("A")
 

@@ -23,7 +23,7 @@ from holdfast._handler.diagnostics.subprocess_output import after_message
 from holdfast._handler.journal.rules import TASK_RULES
 from holdfast._handler.runners.loop import BusyLoop
 from holdfast._handler.runners.runner import DurableFuture
-from holdfast._handler.steps.step import Step
+from holdfast._handler.steps.model.step import Step
 from holdfast._sdk_logger import SdkLogger
 from holdfast.context import Context
 from holdfast.errors import (

@@ -24,7 +24,7 @@ _FRAMEWORK_PATHS = (*_PACKAGES, str(Path(asyncio.__file__).parent), "<frozen")
 _INSTALLED = tuple({sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")})
 _RUN_HANDLERS = str(Path(__file__).parents[1] / "attempt" / "attempt.py")
 """The file at which a stack search stops, because frames further out do not belong to a handler."""
-_RUN_STEPS = str(Path(__file__).parents[1] / "steps" / "execution.py")
+_RUN_STEPS = str(Path(__file__).parents[1] / "steps" / "process" / "execution.py")
 _skipped: set[str] = set()
 """The files and folders of adapters, which are skipped like the SDK's own."""
 

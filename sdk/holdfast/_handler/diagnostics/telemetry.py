@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.diagnostics.trace import Trace, attach_context
-from holdfast._handler.steps.step import Step, StepDone
+from holdfast._handler.steps.model.step import Step, StepDone
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 

@@ -29,7 +29,7 @@ from holdfast._handler.journal.journal import CheckpointTaken
 from holdfast._handler.journal.rules import REFERENCE_RULES
 from holdfast._handler.runners.runner import Outcome
 from holdfast._handler.sameness.marks import references_in
-from holdfast._handler.steps.issuer import IssueCommand, NewStep
+from holdfast._handler.steps.model.issuer import IssueCommand, NewStep
 from holdfast.errors import InvalidValue, TerminalError, UsageError
 from holdfast.handler import HandlerDefinition
 from holdfast_proto import endpoint_pb2 as ep

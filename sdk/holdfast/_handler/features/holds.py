@@ -21,7 +21,7 @@ from holdfast._calls.wire import from_failure, validate_name
 from holdfast._handler.attempt.core import Core
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.runners.runner import DurableFuture
-from holdfast._handler.steps.issuer import IssueCommand, NewStep
+from holdfast._handler.steps.model.issuer import IssueCommand, NewStep
 from holdfast.context import Future
 from holdfast.errors import PermitTimeout, TerminalError, UsageError
 from holdfast.hold import Hold

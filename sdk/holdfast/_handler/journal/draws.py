@@ -23,7 +23,7 @@ from typing import Any, Protocol
 from zlib import crc32
 
 from holdfast._handler.journal.rules import STEP_REFERENCE_RULES
-from holdfast._handler.steps.references import STEP_DRAWS
+from holdfast._handler.steps.model.references import STEP_DRAWS
 from holdfast_proto.protocol_pb2 import IssuedAt
 
 CHECKSUM_BYTES = 4

@@ -25,8 +25,8 @@ from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.mismatch import PATCHED, describe
 from holdfast._handler.journal.rules import TASK_RULES
 from holdfast._handler.journal.waiter import AnswerWaiter, SignalWaiter
-from holdfast._handler.steps.executor import StepExecutor
-from holdfast._handler.steps.step import Step, StepDone, StepHolder
+from holdfast._handler.steps.model.step import Step, StepDone, StepHolder
+from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast.handler import HandlerDefinition
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2

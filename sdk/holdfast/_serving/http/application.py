@@ -24,7 +24,7 @@ from contextvars import copy_context
 from google.protobuf.message import DecodeError
 
 from holdfast._handler.attempt.environment import AttemptEnvironment
-from holdfast._handler.steps.executor import StepExecutor
+from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast._registration import ServiceBase
 from holdfast._sdk_logger import SdkLogger
 from holdfast._serving.http.attempt_request import CLOSE_SECONDS_MAX, AttemptRequest, RequestHead, too_large

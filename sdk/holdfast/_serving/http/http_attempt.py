@@ -8,7 +8,7 @@ from holdfast._handler.attempt.attempt import BROKEN, PARKED, SHUTTING_DOWN
 from holdfast._handler.attempt.node_features import (
     HAND_BACK_FEATURES,
 )
-from holdfast._handler.steps.step import QUEUED
+from holdfast._handler.steps.model.step import QUEUED
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import (
     MessageType,

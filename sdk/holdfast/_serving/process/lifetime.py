@@ -17,9 +17,9 @@ from collections.abc import Callable
 from typing import NoReturn, Protocol
 
 from holdfast._handler.capacity.threads import HARD_LIMIT_ADVICE
-from holdfast._handler.steps.abandoned_threads import AbandonedThreads
-from holdfast._handler.steps.executor import StepExecutor
-from holdfast._handler.steps.hard_limit import CHECK_SECONDS, HardLimit
+from holdfast._handler.steps.process.abandoned_threads import AbandonedThreads
+from holdfast._handler.steps.process.executor import StepExecutor
+from holdfast._handler.steps.process.hard_limit import CHECK_SECONDS, HardLimit
 from holdfast._sdk_logger import SdkLogger
 from holdfast._serving.process.health import REPORT_SECONDS, Health, HealthFile
 from holdfast._serving.process.memory import resident_bytes

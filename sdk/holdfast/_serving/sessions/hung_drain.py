@@ -10,8 +10,8 @@ import asyncio
 from collections.abc import Collection
 
 from holdfast._handler.attempt.attempt import SHUTTING_DOWN, Attempt
-from holdfast._handler.steps.executor import StepExecutor
-from holdfast._handler.steps.hard_limit import HardLimit
+from holdfast._handler.steps.process.executor import StepExecutor
+from holdfast._handler.steps.process.hard_limit import HardLimit
 from holdfast._sdk_logger import SdkLogger
 from holdfast._serving.sessions.session import Session
 

@@ -20,7 +20,7 @@ from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._handler.journal.journal import ProtocolError
 from holdfast._handler.journal.rules import CURRENT_RULES
 from holdfast._handler.replay.journal_check import JournalCheck
-from holdfast._handler.steps.execution import LAG_SECONDS
+from holdfast._handler.steps.process.execution import LAG_SECONDS
 from holdfast._sdk_logger import SdkLogger
 from holdfast._serving.protocol import (
     CONGESTED_BYTES,

@@ -12,8 +12,8 @@ from functools import partial
 from weakref import WeakSet
 
 from holdfast._handler.attempt.environment import AttemptEnvironment
-from holdfast._handler.steps.interruption import Interrupted
-from holdfast._handler.steps.step import RUNNING, Step
+from holdfast._handler.steps.model.interruption import Interrupted
+from holdfast._handler.steps.model.step import RUNNING, Step
 from holdfast._sdk_logger import SdkLogger
 from holdfast._serving.protocol import STEP_HEARTBEAT_SECONDS
 from holdfast._serving.schedule_inputs import with_encoded_inputs

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from holdfast._handler.attempt.attempt import Attempt
-from holdfast._handler.steps.executor import StepExecutor
+from holdfast._handler.steps.process.executor import StepExecutor
 
 CONTINUE_SECONDS_MAX = 15.0
 """A worker continues for half of its deadline, but no longer than this. A deadline that was raised for one long step

@@ -11,7 +11,7 @@ from typing import cast
 from django.utils import timezone
 
 from holdfast._handler.context import HandlerContext
-from holdfast._handler.steps.retry_rules import full_thread_wait_seconds
+from holdfast._handler.steps.process.retry_rules import full_thread_wait_seconds
 from holdfast.context import Context
 from holdfast.django.models import TaskRecord
 from holdfast.django.tasks._api import Status

@@ -13,7 +13,7 @@ from holdfast._handler.features.references.task_random import TaskGenerators
 from holdfast._handler.features.resets import Reference, References, Resets
 from holdfast._handler.journal.draws import CountingRandom, draws_field
 from holdfast._handler.runners.loop import current_durable_task
-from holdfast._handler.steps.issuer import IssueCommand, NewStep
+from holdfast._handler.steps.model.issuer import IssueCommand, NewStep
 
 _CREATION = Lock()
 """Guards the creation of the main generator, because steps in several threads may draw the first reference at once."""

@@ -22,7 +22,7 @@ from holdfast._handler.features.sagas.step_texts import ReplayedStep, ReplayedTe
 from holdfast._handler.journal.mismatch import Mismatch, describe, format_place, heading
 from holdfast._handler.journal.rules import CANCELLED_SAGA_RULES
 from holdfast._handler.sameness.texts import checksums_of, texts_field
-from holdfast._handler.steps.issuer import IssueCommand, NewStep
+from holdfast._handler.steps.model.issuer import IssueCommand, NewStep
 from holdfast.errors import UsageError
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import MessageType

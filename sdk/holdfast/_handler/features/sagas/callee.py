@@ -14,7 +14,7 @@ from holdfast._handler.features.sagas.stop import THREAD_MAY_ACT, WorkStopper, u
 from holdfast._handler.journal.waiter import WatchedWaiter
 from holdfast._handler.runners.ending import as_cancelled, is_retried
 from holdfast._handler.runners.runner import Outcome
-from holdfast._handler.steps.issuer import IssueCommand, NewStep
+from holdfast._handler.steps.model.issuer import IssueCommand, NewStep
 from holdfast.context import Future
 from holdfast.errors import AttemptStopped
 from holdfast_proto.endings import STEP_MAY_ACT, UNDO_FAILED, StandingWork

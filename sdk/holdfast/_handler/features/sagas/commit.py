@@ -19,7 +19,7 @@ from holdfast._handler.runners.async_runner import AsyncRunner, GuardedFuture
 from holdfast._handler.runners.loop import InvocationLoop
 from holdfast._handler.runners.open_calls import OpenCall
 from holdfast._handler.runners.runner import DurableFuture
-from holdfast._handler.steps.at_most_once import failure_decoder, is_unknown
+from holdfast._handler.steps.model.at_most_once import failure_decoder, is_unknown
 from holdfast.context import Future
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.asyncio_internals import awaited_future, is_anyio_reason

@@ -16,8 +16,8 @@ from holdfast._handler.capacity.threads import describe
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.journal.waiter import WatchedWaiter
 from holdfast._handler.sameness.walk import bindings_of
-from holdfast._handler.steps.options import OPTION_NAMES
-from holdfast._handler.steps.references import StepOrigin
+from holdfast._handler.steps.model.options import OPTION_NAMES
+from holdfast._handler.steps.model.references import StepOrigin
 from holdfast._values.annotations import plain_function, signature_of
 from holdfast.context import Future, StepOptions
 from holdfast.errors import UsageError

@@ -29,7 +29,7 @@ from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import CANCELLED_SAGA_RULES, CURRENT_RULES, TASK_RULES, VARIABLE_RULES
 from holdfast._handler.runners.runner import DurableFuture, Runner
 from holdfast._handler.runners.thread_runner import BlockingFuture, ThreadRunner
-from holdfast._handler.steps.options import take_options
+from holdfast._handler.steps.model.options import take_options
 from holdfast._sdk_logger import SdkLogger
 from holdfast.context import Context, Future, StepOptions
 from holdfast.errors import Cancelled, TerminalError, UsageError

@@ -7,9 +7,9 @@ from typing import Any
 from holdfast._calls import wire
 from holdfast._handler.capacity.threads import describe
 from holdfast._handler.journal.rules import PLACEHOLDER_RULES
-from holdfast._handler.steps.exceptions import exception_metadata
-from holdfast._handler.steps.result_format import Oversized
-from holdfast._handler.steps.step import Step
+from holdfast._handler.steps.model.step import Step
+from holdfast._handler.steps.results.exceptions import exception_metadata
+from holdfast._handler.steps.results.result_format import Oversized
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.open_types import WARNINGS_MAX, result_of
 from holdfast.codec import CodecFailed

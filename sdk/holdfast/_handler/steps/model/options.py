@@ -13,10 +13,10 @@ import msgspec
 from holdfast._handler.attempt.invocation import outside_replay
 from holdfast._handler.capacity.threads import describe
 from holdfast._handler.diagnostics.location import caller
-from holdfast._handler.steps.at_most_once import failure_decoder
-from holdfast._handler.steps.exceptions import DeclaredExceptions, declared_exceptions, rebuild_terminal_error
-from holdfast._handler.steps.retry_after import from_response
-from holdfast._handler.steps.step import StepPolicy
+from holdfast._handler.steps.model.at_most_once import failure_decoder
+from holdfast._handler.steps.model.retry_after import from_response
+from holdfast._handler.steps.model.step import StepPolicy
+from holdfast._handler.steps.results.exceptions import DeclaredExceptions, declared_exceptions, rebuild_terminal_error
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.annotations import signature_of
 from holdfast.context import StepOptions

@@ -34,22 +34,22 @@ from typing import Any, Protocol
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.capacity.pool import Pool
 from holdfast._handler.capacity.threads import HARD_LIMIT_ADVICE, Job, WorkerThreads, exit_forked_child
-from holdfast._handler.steps.abandoned_threads import AbandonedThreads
-from holdfast._handler.steps.error_frames import clear_ended_frames
-from holdfast._handler.steps.hard_limit import HardLimit
-from holdfast._handler.steps.interruption import STEP_CHILDREN
-from holdfast._handler.steps.local_limits import LocalLimit, LocalLimits
-from holdfast._handler.steps.references import STEP_DRAWS
-from holdfast._handler.steps.resources import (
+from holdfast._handler.steps.model.interruption import STEP_CHILDREN
+from holdfast._handler.steps.model.references import STEP_DRAWS
+from holdfast._handler.steps.model.resources import (
     OpenResources,
     call_with_unshared,
     call_with_unshared_in_thread,
     has_unshared,
     needed_by,
 )
-from holdfast._handler.steps.retry_rules import thread_wait_seconds
-from holdfast._handler.steps.stalls import Stalls
-from holdfast._handler.steps.step import CANCELLED, Step, StepDone
+from holdfast._handler.steps.model.step import CANCELLED, Step, StepDone
+from holdfast._handler.steps.process.abandoned_threads import AbandonedThreads
+from holdfast._handler.steps.process.hard_limit import HardLimit
+from holdfast._handler.steps.process.local_limits import LocalLimit, LocalLimits
+from holdfast._handler.steps.process.retry_rules import thread_wait_seconds
+from holdfast._handler.steps.process.stalls import Stalls
+from holdfast._handler.steps.results.error_frames import clear_ended_frames
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.annotations import signature_of
 from holdfast._values.parts import PLAIN

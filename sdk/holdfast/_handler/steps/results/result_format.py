@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from holdfast._calls import wire
 from holdfast._calls.hints import UNDECLARED, result_hint, result_serde
 from holdfast._handler.journal.rules import CLASS_RULES, VALUE_RULES
-from holdfast._handler.steps.result_conversions import with_classes_of, with_open_parts_converted
+from holdfast._handler.steps.results.result_conversions import with_classes_of, with_open_parts_converted
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.changes import SCALARS
 from holdfast._values.classes.declared import has_lost_class, is_instance, why_unrecordable

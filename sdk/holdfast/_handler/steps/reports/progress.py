@@ -10,10 +10,10 @@ from typing import Any, TypeVar, overload
 
 from holdfast._calls import wire
 from holdfast._handler.attempt.invocation import Invocation
-from holdfast._handler.steps.execution import note_progress, step_cancelled
-from holdfast._handler.steps.interruption import raise_if_interrupted
-from holdfast._handler.steps.progress_sender import INCREMENT_BYTES_MAX
-from holdfast._handler.steps.reporting import notes_of, running_step
+from holdfast._handler.steps.model.interruption import raise_if_interrupted
+from holdfast._handler.steps.process.execution import note_progress, step_cancelled
+from holdfast._handler.steps.reports.progress_sender import INCREMENT_BYTES_MAX
+from holdfast._handler.steps.reports.reporting import notes_of, running_step
 from holdfast._values.type_form import TypeForm
 from holdfast.errors import RetryableError, TerminalError
 from holdfast.serde import Serde, as_serde, serde_of

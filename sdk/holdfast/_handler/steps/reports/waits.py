@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Mapping
 from operator import attrgetter
 
-from holdfast._handler.steps.step import RUNNING, Step
+from holdfast._handler.steps.model.step import RUNNING, Step
 from holdfast_proto.framing import STEP_WAITS_MAX
 from holdfast_proto.protocol_pb2 import StepWait
 

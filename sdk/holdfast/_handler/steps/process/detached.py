@@ -19,8 +19,8 @@ from functools import partial
 from typing import Protocol
 
 from holdfast._handler.attempt.invocation import Invocation
-from holdfast._handler.steps.stalls import Stalls
-from holdfast._handler.steps.step import CANCELLED, RUNNING, Cancellable, Step
+from holdfast._handler.steps.model.step import CANCELLED, RUNNING, Cancellable, Step
+from holdfast._handler.steps.process.stalls import Stalls
 from holdfast._sdk_logger import SdkLogger
 from holdfast_proto.framing import DETACHED_STEP_MS
 

@@ -26,7 +26,7 @@ from itertools import count
 from typing import Protocol
 from zlib import crc32
 
-from holdfast._handler.steps.step import AWAITING_START, Cancellable, Step
+from holdfast._handler.steps.model.step import AWAITING_START, Cancellable, Step
 from holdfast.errors import TerminalError
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import HANDLER_CODE, MessageType, encode_frame

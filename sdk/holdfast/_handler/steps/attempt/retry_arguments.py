@@ -30,7 +30,7 @@ from holdfast._handler.sameness.fingerprint import (
 )
 from holdfast._handler.sameness.mutable_data import SCALARS, holds_mutable_data
 from holdfast._handler.sameness.walk import bindings_of
-from holdfast._handler.steps.step import Step
+from holdfast._handler.steps.model.step import Step
 
 HandlerFunction = Callable[..., Any]
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Protocol
 
 from holdfast._handler.attempt.invocation import ActiveAttempt
-from holdfast._handler.steps.detached import AttachedAttempt
-from holdfast._handler.steps.isolation import AttemptTurns
-from holdfast._handler.steps.step import Step
+from holdfast._handler.steps.model.step import Step
+from holdfast._handler.steps.process.detached import AttachedAttempt
+from holdfast._handler.steps.process.isolation import AttemptTurns
 from holdfast.handler import HandlerDefinition
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb

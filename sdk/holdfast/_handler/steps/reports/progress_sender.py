@@ -14,7 +14,7 @@ from itertools import takewhile
 from operator import eq
 from threading import Lock
 
-from holdfast._handler.steps.notes import StepNotes
+from holdfast._handler.steps.model.notes import StepNotes
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import FRAME_BYTES_MAX, MessageType, encode_frame
 

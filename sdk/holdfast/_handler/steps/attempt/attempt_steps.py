@@ -19,21 +19,16 @@ from holdfast._handler.journal import commands
 from holdfast._handler.journal.size import LARGE_VALUE_BYTES, warn_of_large_value
 from holdfast._handler.sameness.detached import is_same_step
 from holdfast._handler.sameness.fingerprint import Fingerprints
-from holdfast._handler.steps import at_most_once, final_failures, proposals, retry_arguments
-from holdfast._handler.steps.barrier import Barrier
-from holdfast._handler.steps.execution import NotBegun
-from holdfast._handler.steps.executor import PROPOSAL_OVERHEAD_BYTES, StepExecutor
-from holdfast._handler.steps.interruption import Interrupted
-from holdfast._handler.steps.isolation import is_last_execution
-from holdfast._handler.steps.items import move_items
-from holdfast._handler.steps.owner import StepOwner
-from holdfast._handler.steps.permits import PermitRequests
-from holdfast._handler.steps.progress_sender import ProgressSender
-from holdfast._handler.steps.retry_after import requested_delay_ms
-from holdfast._handler.steps.retry_rules import own_delay_ms
-from holdfast._handler.steps.saga_threads import SagaThreads
-from holdfast._handler.steps.start_requests import StartRequests
-from holdfast._handler.steps.step import (
+from holdfast._handler.steps.attempt import final_failures, proposals, retry_arguments
+from holdfast._handler.steps.attempt.barrier import Barrier
+from holdfast._handler.steps.attempt.owner import StepOwner
+from holdfast._handler.steps.attempt.permits import PermitRequests
+from holdfast._handler.steps.attempt.saga_threads import SagaThreads
+from holdfast._handler.steps.attempt.start_requests import StartRequests
+from holdfast._handler.steps.model import at_most_once
+from holdfast._handler.steps.model.interruption import Interrupted
+from holdfast._handler.steps.model.retry_after import requested_delay_ms
+from holdfast._handler.steps.model.step import (
     AWAITING_PERMIT,
     AWAITING_START,
     BACKING_OFF,
@@ -45,7 +40,13 @@ from holdfast._handler.steps.step import (
     Cancellable,
     Step,
 )
-from holdfast._handler.steps.waits import StepWaits
+from holdfast._handler.steps.process.execution import NotBegun
+from holdfast._handler.steps.process.executor import PROPOSAL_OVERHEAD_BYTES, StepExecutor
+from holdfast._handler.steps.process.isolation import is_last_execution
+from holdfast._handler.steps.process.retry_rules import own_delay_ms
+from holdfast._handler.steps.reports.items import move_items
+from holdfast._handler.steps.reports.progress_sender import ProgressSender
+from holdfast._handler.steps.reports.waits import StepWaits
 from holdfast.errors import RetryableError, TerminalError, UsageError
 from holdfast.retry_policy import RetryPolicy
 from holdfast_proto import endpoint_pb2 as ep

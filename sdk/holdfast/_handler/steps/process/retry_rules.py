@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from holdfast._handler.steps.abandoned_threads import THREAD_WAIT_SECONDS_MAX
-from holdfast._handler.steps.step import Step
+from holdfast._handler.steps.model.step import Step
+from holdfast._handler.steps.process.abandoned_threads import THREAD_WAIT_SECONDS_MAX
 from holdfast.errors import RetryableError, TerminalError
 from holdfast.retry_policy import RetryPolicy, to_ms
 from holdfast_proto import endpoint_pb2 as ep

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from holdfast._handler.steps.abandoned_threads import THREAD_WAIT_SECONDS_MAX
-from holdfast._handler.steps.executor import StepExecutor
-from holdfast._handler.steps.step import Step
+from holdfast._handler.steps.model.step import Step
+from holdfast._handler.steps.process.abandoned_threads import THREAD_WAIT_SECONDS_MAX
+from holdfast._handler.steps.process.executor import StepExecutor
 
 
 class SagaThreads:

@@ -13,9 +13,9 @@ from typing import Any, cast
 from holdfast._handler.attempt.emitter import Emitter, serialize_item
 from holdfast._handler.attempt.invocation import CURRENT, ActiveAttempt, current
 from holdfast._handler.diagnostics.location import caller
-from holdfast._handler.steps.emitted_items import EmittedItems
-from holdfast._handler.steps.execution import note_progress, step_cancelled
-from holdfast._handler.steps.step import Step
+from holdfast._handler.steps.model.emitted_items import EmittedItems
+from holdfast._handler.steps.model.step import Step
+from holdfast._handler.steps.process.execution import note_progress, step_cancelled
 from holdfast.errors import UsageError
 from holdfast.serde import Serde
 

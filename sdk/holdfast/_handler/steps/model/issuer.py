@@ -27,10 +27,10 @@ from holdfast._handler.journal.rules import PLACEHOLDER_RULES
 from holdfast._handler.runners.clock import HandlerClock
 from holdfast._handler.runners.runner import DurableFuture, Runner
 from holdfast._handler.sameness.marks import arguments_field, identity_field
-from holdfast._handler.steps.exceptions import rebuild_terminal_error
-from holdfast._handler.steps.options import COMMON_OPTIONS, failure_options, policy_of
-from holdfast._handler.steps.references import StepOrigin, recorded_task, task_field
-from holdfast._handler.steps.step import DEFAULT_POLICY, Step, StepKind, kind_of, refusing
+from holdfast._handler.steps.model.options import COMMON_OPTIONS, failure_options, policy_of
+from holdfast._handler.steps.model.references import StepOrigin, recorded_task, task_field
+from holdfast._handler.steps.model.step import DEFAULT_POLICY, Step, StepKind, kind_of, refusing
+from holdfast._handler.steps.results.exceptions import rebuild_terminal_error
 from holdfast.context import Future, StepOptions
 from holdfast.errors import TerminalError, UsageError
 from holdfast.retry_policy import RetryPolicy

@@ -7,9 +7,9 @@ from threading import Lock
 from holdfast._calls import wire
 from holdfast._handler.attempt.invocation import CURRENT, Invocation
 from holdfast._handler.diagnostics.location import caller
-from holdfast._handler.steps.execution import step_cancelled
-from holdfast._handler.steps.notes import StepNotes
-from holdfast._handler.steps.options import check_weight
+from holdfast._handler.steps.model.notes import StepNotes
+from holdfast._handler.steps.model.options import check_weight
+from holdfast._handler.steps.process.execution import step_cancelled
 from holdfast.errors import TerminalError, UsageError
 
 DETAILS_MAX = 16

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections import deque
 
-from holdfast._handler.steps.owner import StepOwner
-from holdfast._handler.steps.step import CANCELLED, Step
+from holdfast._handler.steps.attempt.owner import StepOwner
+from holdfast._handler.steps.model.step import CANCELLED, Step
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import MessageType, encode_frame
 

@@ -8,10 +8,10 @@ from typing import NamedTuple
 from holdfast._calls import wire
 from holdfast._handler.diagnostics.failure import stored_traceback
 from holdfast._handler.diagnostics.subprocess_output import error_output
-from holdfast._handler.steps import at_most_once
-from holdfast._handler.steps.owner import StepOwner
-from holdfast._handler.steps.retry_rules import is_final, may_retry
-from holdfast._handler.steps.step import Step
+from holdfast._handler.steps.attempt.owner import StepOwner
+from holdfast._handler.steps.model import at_most_once
+from holdfast._handler.steps.model.step import Step
+from holdfast._handler.steps.process.retry_rules import is_final, may_retry
 from holdfast.errors import TerminalError
 from holdfast_proto import endpoint_pb2 as ep
 

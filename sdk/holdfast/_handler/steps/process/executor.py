@@ -9,16 +9,16 @@ from typing import Protocol
 
 from holdfast._handler.capacity.pool import Pool
 from holdfast._handler.capacity.threads import WorkerThreads
-from holdfast._handler.steps.abandoned_threads import AbandonedThreads
-from holdfast._handler.steps.detached import DetachedSteps
-from holdfast._handler.steps.execution import Execution, GuardedExecution
-from holdfast._handler.steps.hard_limit import HardLimit
-from holdfast._handler.steps.isolation import Isolation
-from holdfast._handler.steps.local_limits import LocalLimits
-from holdfast._handler.steps.references import STEP_DRAWS
-from holdfast._handler.steps.resources import OpenResources
-from holdfast._handler.steps.stalls import Stalls
-from holdfast._handler.steps.step import DEFAULT_POLICY, Cancellable, Step, StepDone, StepHolder
+from holdfast._handler.steps.model.references import STEP_DRAWS
+from holdfast._handler.steps.model.resources import OpenResources
+from holdfast._handler.steps.model.step import DEFAULT_POLICY, Cancellable, Step, StepDone, StepHolder
+from holdfast._handler.steps.process.abandoned_threads import AbandonedThreads
+from holdfast._handler.steps.process.detached import DetachedSteps
+from holdfast._handler.steps.process.execution import Execution, GuardedExecution
+from holdfast._handler.steps.process.hard_limit import HardLimit
+from holdfast._handler.steps.process.isolation import Isolation
+from holdfast._handler.steps.process.local_limits import LocalLimits
+from holdfast._handler.steps.process.stalls import Stalls
 from holdfast_proto.framing import FRAME_BYTES_MAX
 
 PROPOSAL_OVERHEAD_BYTES = 64

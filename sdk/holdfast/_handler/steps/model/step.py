@@ -30,12 +30,12 @@ from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.capacity.threads import Job, describe
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.sameness.fingerprint import Argument
-from holdfast._handler.steps.error_frames import clear_ended_frames
-from holdfast._handler.steps.exceptions import DeclaredExceptions
-from holdfast._handler.steps.notes import StepNotes
-from holdfast._handler.steps.references import StepDraws, StepOrigin
-from holdfast._handler.steps.resources import needs_resources
-from holdfast._handler.steps.result_format import ResultFormat, format_of
+from holdfast._handler.steps.model.notes import StepNotes
+from holdfast._handler.steps.model.references import StepDraws, StepOrigin
+from holdfast._handler.steps.model.resources import needs_resources
+from holdfast._handler.steps.results.error_frames import clear_ended_frames
+from holdfast._handler.steps.results.exceptions import DeclaredExceptions
+from holdfast._handler.steps.results.result_format import ResultFormat, format_of
 from holdfast.context import Future, StepOptions
 from holdfast.errors import TerminalError, UsageError
 from holdfast.handler import Handler, Keyed

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from holdfast._handler.steps import at_most_once
-from holdfast._handler.steps.owner import StepOwner
-from holdfast._handler.steps.step import Step
+from holdfast._handler.steps.attempt.owner import StepOwner
+from holdfast._handler.steps.model import at_most_once
+from holdfast._handler.steps.model.step import Step
 from holdfast_proto import endpoint_pb2 as ep
 
 

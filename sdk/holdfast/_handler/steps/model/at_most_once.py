@@ -10,7 +10,7 @@ import secrets
 from collections.abc import Callable
 
 from holdfast._calls import wire
-from holdfast._handler.steps.step import Step
+from holdfast._handler.steps.model.step import Step
 from holdfast.errors import OutcomeUnknown, TerminalError
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb

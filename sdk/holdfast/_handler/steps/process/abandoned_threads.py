@@ -12,7 +12,7 @@ from time import monotonic
 from typing import NamedTuple
 
 from holdfast._handler.capacity.threads import Job
-from holdfast._handler.steps.step import Step
+from holdfast._handler.steps.model.step import Step
 
 THREAD_WAIT_SECONDS_MAX = 300.0
 """The longest that a retry or an undo waits for an abandoned thread, which may never end."""

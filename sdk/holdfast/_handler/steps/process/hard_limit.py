@@ -14,9 +14,9 @@ from math import inf
 from time import monotonic
 
 from holdfast._handler.capacity.threads import Job
-from holdfast._handler.steps.abandoned_threads import AbandonedThreads, UnwantedThread
-from holdfast._handler.steps.detached import DetachedSteps
-from holdfast._handler.steps.step import RUNNING, Step
+from holdfast._handler.steps.model.step import RUNNING, Step
+from holdfast._handler.steps.process.abandoned_threads import AbandonedThreads, UnwantedThread
+from holdfast._handler.steps.process.detached import DetachedSteps
 
 CHECK_SECONDS = 0.25
 """The interval of `HardLimit.check`, and the precision of an announcement."""

@@ -1,0 +1,1 @@
+"""One step: its options, its phases, and how ``ctx.run`` creates it."""

@@ -1,0 +1,1 @@
+"""Executes steps, with the threads and limits that all invocations of a process share."""

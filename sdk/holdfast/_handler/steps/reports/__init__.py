@@ -1,0 +1,1 @@
+"""What running steps report: their progress, items, details and waits."""

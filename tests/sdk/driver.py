@@ -4,6 +4,9 @@ It runs an invocation in one of two ways. By default it keeps one attempt alive 
 With ``replay`` it half-closes every attempt at once, so that a handler is suspended at each wait and replayed when a
 notification arrives. Both must produce the same journal. `check_every_prefix` goes further: from any prefix of a
 journal, the handler must continue as it originally did.
+
+It announces what a node of this release does, or with ``is_old_node`` no extension at all, like the first release.
+A frame that it does not implement, such as the request for a permit, fails the invocation's test.
 """
 
 from __future__ import annotations
@@ -21,13 +24,24 @@ from holdfast._handler.attempt.attempt import Attempt
 from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._handler.capacity.threads import WorkerThreads
 from holdfast._handler.journal.rules import CURRENT_RULES
+from holdfast._handler.runners.clock import NodeClock
 from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast._registration import ServiceBase
 from holdfast.errors import TerminalError
 from holdfast.handler import Handler, HandlerDefinition
+from holdfast_partition_processor.catalog.catalog import Settings
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import SIGNAL_CANCEL, completion_of, decode_frames, is_command
+from holdfast_proto.framing import (
+    FEATURES,
+    JOURNAL_BYTES_DEFAULT,
+    PROTOCOL_VERSION,
+    REQUESTED_ACK,
+    SIGNAL_CANCEL,
+    completion_of,
+    decode_frames,
+    is_command,
+)
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import decode_awakeable_id, encode_invocation_id
 from holdfast_proto.journal_commands import COMMAND_MESSAGES
@@ -44,11 +58,19 @@ SPEED_UP = 1000
 
 
 class AttemptFailed(Exception):
-    """The SDK reported an error of an attempt, and the driver has no retries left."""
+    """The SDK reported an error of an attempt or a step, and the driver has no retries left."""
 
     def __init__(self, error: pb.ErrorMessage) -> None:
         super().__init__(f"{error.code}: {error.message}\n{error.stacktrace}")
         self.error = error
+
+
+@dataclass(frozen=True)
+class FailedStep:
+    """A step that has failed and has no result."""
+
+    failures: int
+    since_ms: int
 
 
 @dataclass
@@ -62,11 +84,13 @@ class Record:
     journal: list[Entry]
     done: asyncio.Future[bytes]
     state_before: dict[bytes, bytes]
+    created_ms: int = START_MS
     attempts: int = 0
     known: int = 0  # The journal's length when the attempt started.
     failures: int = 0
     failed_at_ms: int = 0
-    errors: list[pb.ErrorMessage] = field(default_factory=list)
+    failed_steps: dict[int, FailedStep] = field(default_factory=dict)  # By completion id.
+    errors: list[pb.ErrorMessage] = field(default_factory=list)  # Those of attempts and of steps.
     suspensions: list[pb.SuspensionMessage] = field(default_factory=list)
     running: DriverStream | None = None
     output: pb.OutputCommandMessage | None = None
@@ -84,14 +108,16 @@ class DriverStream:
         self._record = record
         self.congested = False
         self.sent: list[Entry] = []
+        self.received: list[int] = []  # The types of the frames that followed the known entries.
+        self.final_error: pb.ErrorMessage | None = None  # A step's failure that ends the attempt once no step runs.
         self.over = False
         self.attempt: Attempt | None = None
 
     def send(self, frames: list[bytes]) -> None:
-        for code, _, start, end in decode_frames(data := b"".join(frames)):
+        for code, flags, start, end in decode_frames(data := b"".join(frames)):
             self.sent.append((code, data[start:end]))
             if self._record is not None:
-                self._driver.on_frame(self._record, self, code, data[start:end])
+                self._driver.on_frame(self._record, self, code, flags, data[start:end])
 
     def end(self, frames: list[bytes], last: bytes) -> None:
         self.send(frames)
@@ -110,11 +136,12 @@ class Driver:
         retries: int = 0,
         eager_state: Collection[bytes] | None = None,
         handler_threads: int = 8,
-        suspends_eagerly: bool = True,
+        is_old_node: bool = False,
     ) -> None:
         self.handlers = {(s.name, h.name): h for s in services for h in s.handlers.values()}
         self.replay = replay
         self.retries = retries
+        self.is_old_node = is_old_node
         self.eager_state = eager_state
         """The names of the state that is sent with each start; None sends all."""
         self.now_ms = START_MS
@@ -127,16 +154,18 @@ class Driver:
         self._loop = asyncio.get_running_loop()
         self._threads = WorkerThreads(self._loop, "driver", 16)
         self.handler_threads = WorkerThreads(self._loop, "driver-handler", handler_threads)
-        steps = StepExecutor(self._loop, self._threads)
+        self.steps = steps = StepExecutor(self._loop, self._threads)
         steps.now_ms = lambda: self.now_ms  # the elapsed time of retries must not mix real and virtual milliseconds
-        self._environment = AttemptEnvironment(
+        environment = AttemptEnvironment(
             self._loop,
             steps,
             self.handler_threads,
             lambda: self.now_ms,
             monotonic_ms=clock_ms_of(self._loop),
-            suspends_eagerly=suspends_eagerly,
         )
+        self._environments = {is_eager: environment.for_node(is_eager) for is_eager in (False, True)}
+        for each in self._environments.values():  # The node's time is extrapolated with the virtual clock.
+            object.__setattr__(each, "clock", NodeClock(each.wall_ms, each.wall_ms))
 
     # ---------------------------------------------------------------- for tests
 
@@ -156,7 +185,7 @@ class Driver:
         entry = (int(M.INPUT), command.SerializeToString())
         before = dict(self.state.get((definition.service, key), {}))
         id, done = encode_invocation_id(raw_id), self._loop.create_future()
-        record = Record(id, raw_id, definition, key, [entry], done, before)
+        record = Record(id, raw_id, definition, key, [entry], done, before, self.now_ms)
         self.records[record.id] = record
         self._loop.call_soon(self._start, record)
         return record
@@ -179,18 +208,33 @@ class Driver:
 
     # ---------------------------------------------------------------- attempts
 
-    def attempt(self, record: Record, journal: list[Entry], stream: DriverStream) -> Attempt:
-        """Return an attempt that has received its start and ``journal``, but has not run yet."""
+    def _opening(self, record: Record) -> ep.Open:
         definition = record.definition
         opening = ep.Open(
             service=definition.service,
             handler=definition.name,
             key=record.key,
-            protocol_version=6,
+            protocol_version=PROTOCOL_VERSION,
             attempt=record.attempts,
             invocation_id=record.id,
-            rules=CURRENT_RULES,
         )
+        if self.is_old_node:
+            return opening
+        opening.features, opening.rules = FEATURES, CURRENT_RULES
+        opening.step_reports = opening.stores_increments = True
+        opening.created_at_ms, opening.node_time_ms = record.created_ms, self.now_ms
+        opening.cluster_id = opening.log = opening.term = 1
+        opening.journal_bytes_max = JOURNAL_BYTES_DEFAULT
+        opening.max_attempts, opening.counted_failures = Settings().retry_max_attempts, record.failures
+        for step, failed in record.failed_steps.items():
+            opening.failed_steps.add(step=step, failures=failed.failures, elapsed_ms=self.now_ms - failed.since_ms)
+        if record.failed_steps:
+            opening.failed_steps.add(step=0, failures=record.failures)  # It stands for all other steps.
+        return opening
+
+    def attempt(self, record: Record, journal: list[Entry], stream: DriverStream) -> Attempt:
+        """Return an attempt that has received its start and ``journal``, but has not run yet."""
+        opening = self._opening(record)
         state = dict(record.state_before)
         for code, body in journal:
             write_state(state, COMMAND_MESSAGES[code].FromString(body) if is_command(code) else None)
@@ -207,7 +251,10 @@ class Driver:
             retry_count_since_last_stored_entry=record.failures,
             duration_since_last_stored_entry=self.now_ms - record.failed_at_ms if record.failures else 0,
         )
-        stream.attempt = attempt = HandlerAttempt(definition, opening, stream, self._environment)
+        gets_no_answers = self.replay or stream is not record.running
+        stream.attempt = attempt = HandlerAttempt(
+            record.definition, opening, stream, self._environments[gets_no_answers]
+        )
         attempt.receive(M.START, start.SerializeToString())
         for code, body in journal:
             attempt.receive(code, body)
@@ -224,7 +271,7 @@ class Driver:
             attempt.half_close()
         attempt.advance()
 
-    def on_frame(self, record: Record, stream: DriverStream, code: int, body: bytes) -> None:
+    def on_frame(self, record: Record, stream: DriverStream, code: int, flags: int, body: bytes) -> None:
         if is_command(code):
             record.journal.append((code, body))
             record.failures = 0
@@ -236,12 +283,60 @@ class Driver:
                 result.failure.CopyFrom(proposal.failure)
             else:
                 result.value.content = proposal.value
-            self._notify(record, M.RUN_COMPLETION, result)
+            record.failed_steps.pop(result.completion_id, None)
+            if flags & REQUESTED_ACK:
+                record.journal.append((int(M.RUN_COMPLETION), result.SerializeToString()))
+                ack = pb.Notification(completion_id=result.completion_id)
+                self._send(stream, M.PROPOSE_RUN_COMPLETION_ACK, ack.SerializeToString())
+            else:
+                self._notify(record, M.RUN_COMPLETION, result)
         elif code == M.AWAITING_ON:
             record.awaited.append(pb.AwaitingOnMessage.FromString(body).awaiting_on)
-        else:
+        elif code in (M.SUSPENSION, M.ERROR, M.END):
             record.running = None
-            self._ended(record, code, body)
+            if stream.final_error is not None and code == M.SUSPENSION:
+                self._give_up(record, AttemptFailed(stream.final_error))
+            else:
+                self._ended(record, code, body)
+        elif self.is_old_node or not self._on_extension(record, stream, code, body):
+            self._give_up(record, AssertionError(f"the driver does not expect the frame {M(code).name}"))
+
+    def _on_extension(self, record: Record, stream: DriverStream, code: int, body: bytes) -> bool:
+        """Handle a frame that the first release did not know. Return whether the driver implements it."""
+        if code == M.STEP_REPORT:
+            self._on_step_report(record, stream, ep.StepReport.FromString(body))
+        elif code == M.BARRIER:
+            self._send(stream, code, b"")
+        elif code == M.RUNNING:
+            if (running := ep.Running.FromString(body)).asks:
+                answer = ep.Running(step=running.step).SerializeToString()
+                self._loop.call_soon(self._deliver, stream, code, answer)  # Even a half-closed attempt waits for it.
+        else:  # A step whose thread still runs has no permit to keep here.
+            return code == M.STEP_LIMIT and ep.StepLimit.FromString(body).thread_runs
+        return True
+
+    def _on_step_report(self, record: Record, stream: DriverStream, report: ep.StepReport) -> None:
+        """Retry a failed step at once, with the clock moved past its back-off."""
+        if report.error:
+            record.errors.append(error := pb.ErrorMessage.FromString(report.error))
+            record.failed_steps[report.step] = FailedStep(report.failures, self.now_ms - report.elapsed_ms)
+            if len(record.errors) > self.retries:
+                stream.final_error = stream.final_error or error
+            else:
+                self.now_ms += error.next_retry_delay
+                self._send(stream, M.STEP_REPORT, ep.StepReport(step=report.step).SerializeToString())
+        if stream.final_error is not None and not report.others_run:
+            self._loop.call_soon(self._reset, record, stream)
+            self._give_up(record, AttemptFailed(stream.final_error))
+
+    def _reset(self, record: Record, stream: DriverStream) -> None:
+        if not stream.over and stream.attempt is not None:
+            stream.over, record.running = True, None
+            stream.attempt.abort()
+
+    def _give_up(self, record: Record, error: Exception) -> None:
+        if not record.done.done():
+            record.done.set_exception(error)
 
     def _ended(self, record: Record, code: int, body: bytes) -> None:
         if code == M.SUSPENSION:
@@ -254,8 +349,7 @@ class Driver:
             error = pb.ErrorMessage.FromString(body)
             record.errors.append(error)
             if len(record.errors) > self.retries:
-                if not record.done.done():
-                    record.done.set_exception(AttemptFailed(error))
+                self._give_up(record, AttemptFailed(error))
                 return
             if not record.failures:
                 record.failed_at_ms = self.now_ms
@@ -263,11 +357,12 @@ class Driver:
             self.now_ms += error.next_retry_delay
             self._loop.call_soon(self._start, record)
         else:
-            assert code == M.END, code
             assert record.output is not None
             self._complete(record, record.output)
 
     def _satisfied(self, record: Record, suspension: pb.SuspensionMessage) -> bool:
+        if not record.failed_steps.keys().isdisjoint(suspension.waiting_completions):
+            return True  # A retry is due.
         for index, (code, body) in enumerate(record.journal):
             if not is_command(code):
                 notification = pb.Notification.FromString(body)
@@ -296,11 +391,16 @@ class Driver:
         stream = record.running
         if stream is None:
             self._loop.call_soon(self._start, record)
-        elif not self.replay:
+        else:
+            self._send(stream, code, body)
+
+    def _send(self, stream: DriverStream, code: int, body: bytes) -> None:
+        if not self.replay:
             self._loop.call_soon(self._deliver, stream, int(code), body)
 
     def _deliver(self, stream: DriverStream, code: int, body: bytes) -> None:
         if not stream.over and stream.attempt is not None:
+            stream.received.append(code)
             stream.attempt.receive(code, body)
             stream.attempt.advance()
 

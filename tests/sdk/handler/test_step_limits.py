@@ -154,7 +154,7 @@ async def test_abandoned_thread_holds_its_permit_until_it_ends(make_driver: Make
 async def test_a_result_over_the_limit_is_a_terminal_error_that_names_it(make_driver: MakeDriver) -> None:
     made, target = handler(lambda ctx: ctx.step(name="read")("x".__mul__, 2_000).result())
     driver = make_driver(made)
-    driver._environment.steps.result_bytes_max = 1_000
+    driver.steps.result_bytes_max = 1_000
     with pytest.raises(TerminalError, match=r"'read' has 2,002 bytes, the limit is 1,000 \(step_result_bytes_max") as e:
         await driver.call(target)
     assert e.value.code == 413

@@ -338,7 +338,7 @@ async def test_handler_does_not_suspend_while_a_step_result_is_being_recorded(
         return total
 
     made, target = service(handler)
-    driver = make_driver(made, suspends_eagerly=False)
+    driver = make_driver(made)
     record = driver.begin(target)
     while record.running is None:  # noqa: ASYNC110
         await asyncio.sleep(0)

@@ -27,6 +27,7 @@ from holdfast import (
 Json = dict[str, Any]
 STAGES = ("validate", "charge", "ship", "notify")
 SOON = RetryPolicy(initial_interval=0.05)
+AT_ONCE = RetryPolicy(initial_interval=0.01)
 TEXT = os.urandom(2_100).hex()
 
 bench = Service("bench")
@@ -38,6 +39,7 @@ approval = Workflow("approval")
 agentflow = Workflow("agentflow")
 relay = Workflow("relay")
 failed_stages: set[tuple[str, str]] = set()
+failed_rows: set[tuple[str, int]] = set()
 
 
 @bench.handler
@@ -189,6 +191,23 @@ async def pass_on(ctx: WorkflowContext, text: str) -> str:
 @bench.handler
 async def echo(ctx: Context, text: str) -> str:
     return text
+
+
+@bench.handler
+async def push_rows(ctx: Context, count: int) -> int:
+    """The loop of `retries.py`, which the peers' apps don't have."""
+    pushed = 0
+    for number in range(count):
+        pushed += await ctx.step(retry=AT_ONCE)(push, {"run": ctx.id, "number": number, "count": 1})
+    return pushed
+
+
+async def push(row: Json) -> int:
+    """Every twentieth row fails, once."""
+    if row["number"] % 20 == 19 and (row["run"], row["number"]) not in failed_rows:
+        failed_rows.add((row["run"], row["number"]))
+        raise ConnectionError("too many requests")
+    return int(row["count"])
 
 
 SERVICES = (bench, counter, vault, inventory, checkout, approval, agentflow, relay)

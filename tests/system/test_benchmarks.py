@@ -107,6 +107,12 @@ def test_light_load_prints_a_row_for_each_load() -> None:
     assert all(row["node_cpu_ms"] > 0 and row["node_mib"] > 0 and row["elections"] >= 0 for row in rows)
 
 
+def test_retries_compares_the_cpu_of_two_installations() -> None:
+    rows, _ = run_benchmark(f"retries --steps 200 --rounds 1 --also {sys.prefix}")
+    assert [row["what"] for row in rows] == ["holdfast: CPU", f"{sys.prefix}: CPU", f"{sys.prefix}: ratio"]
+    assert all(row["value"] > 0 for row in rows)
+
+
 def test_log_idle_prints_a_row_for_each_node() -> None:
     rows, _ = run_benchmark("log_idle --groups 20 --seconds 0.5")
     assert [row["node"] for row in rows] == ["node-1", "node-2", "node-3"]

@@ -23,6 +23,10 @@ from holdfast._sdk_logger import SdkLogger
 STARVATION_WARNING_SECONDS = 3.0
 """If work is queued and no job ends for this long, a warning lists the running jobs. It repeats at doubling intervals.
 """
+START_RETRY_SECONDS = 0.25
+"""How long after the system has refused a thread the pool asks again. Nothing announces the end of such a shortage."""
+REFUSAL_WARNING_SECONDS = 60.0
+"""The shortest interval between two warnings of refused threads."""
 HOLDERS_SHOWN_MAX = 5
 HARD_LIMIT_ADVICE = "if this is a worker, its option replace_hung_after replaces a process that has such threads"
 
@@ -63,6 +67,8 @@ class WorkerThreads:
         reserve ──▶ waiting ──▶ holds a thread ── run ──▶ ended
                        └──────────────┴──── release ───────┘
 
+    A job holds a thread only once that exists, so it also waits while the system refuses to start one.
+
     A running job may `step_aside` and `come_back`. Its thread does not count meanwhile; see `permit_waiters`.
     """
 
@@ -84,6 +90,8 @@ class WorkerThreads:
         self.held_seconds = 0.0
         self.is_reclaiming = False
         self._is_monitoring = False
+        self._is_refused = False  # for `START_RETRY_SECONDS` after the system has refused a thread
+        self._next_refusal_warning = 0.0  # on the loop's clock
         self.stuck = ""
         """A description of the running jobs while the pool is starved; otherwise empty."""
 
@@ -93,6 +101,8 @@ class WorkerThreads:
 
     @property
     def shortage(self) -> str:
+        if self._is_refused:
+            return f"the system refuses further threads for {self._name}"
         return self.stuck or f"all {self._threads_max} threads of {self._name} are in use"
 
     @property
@@ -103,7 +113,8 @@ class WorkerThreads:
     @property
     def free(self) -> int:
         """The number of threads that no job holds."""
-        return self._threads_max - len(self._jobs)
+        usable = self._threads - len(self._aside) if self._is_refused else self._threads_max
+        return usable - len(self._jobs)
 
     def submit(self, job: Job, work: Work, done: Callable[[], None]) -> None:
         """Run ``work`` as soon as a thread is free, and then ``done`` on the event loop."""
@@ -149,7 +160,7 @@ class WorkerThreads:
 
     def reserve(self, job: Job, on_reserved: Callable[[Job], None]) -> bool:
         """Call ``on_reserved`` when the job holds a thread; `run` or `release` must follow. Return whether it waits."""
-        if len(self._jobs) < self._threads_max and not self._waiting:
+        if len(self._jobs) < self._threads_max and not self._waiting and self._has_thread_for(job):
             self._jobs[job] = None
             job.since = self._loop.time()
             on_reserved(job)
@@ -193,15 +204,44 @@ class WorkerThreads:
             work(job)
             self.on_loop(finish)
 
-        if len(self._jobs) + len(self._aside) > self._threads:
-            self._threads += 1
-            Thread(target=self._serve, name=f"{self._name}-{self._threads}", daemon=True).start()
         self._queue.put(run)
+
+    def _has_thread_for(self, job: Job) -> bool:
+        """Return whether a thread exists for this job, after trying to start one if needed."""
+        if len(self._jobs) + len(self._aside) < self._threads or job in self._aside:
+            return True
+        if self._is_refused:
+            return False
+        try:
+            Thread(target=self._serve, name=f"{self._name}-{self._threads + 1}", daemon=True).start()
+        except (RuntimeError, MemoryError) as error:
+            self._note_refusal(error)
+            return False
+        self._threads += 1
+        return True
+
+    def _note_refusal(self, error: Exception) -> None:
+        self._is_refused = True
+        self._loop.call_later(START_RETRY_SECONDS, self._end_refusal, context=self._context)
+        if (now := self._loop.time()) >= self._next_refusal_warning:
+            self._next_refusal_warning = now + REFUSAL_WARNING_SECONDS
+            advice = "raise the limit on processes or memory, or serve with fewer threads"
+            logger.warning("%s (%r), so work waits until it gets one: %s", self.shortage, error, advice)
+
+    def _end_refusal(self) -> None:
+        self._is_refused = False
+        self._grant()
 
     def _grant(self) -> None:
         """Give the free threads to the jobs that have waited longest."""
         while self._waiting and len(self._jobs) < self._threads_max:
-            job, on_reserved = self._waiting.popitem(last=False)
+            job = next(iter(self._waiting))
+            if not self._has_thread_for(job):
+                # A job that comes back has its own thread, which may be the only one that the others can get.
+                if not (returning := [each for each in self._aside if each in self._waiting]):
+                    return
+                job = returning[0]
+            on_reserved = self._waiting.pop(job)
             self._jobs[job] = None
             job.since = self._loop.time()
             on_reserved(job)
@@ -272,7 +312,7 @@ class WorkerThreads:
         abandoned_count = sum(job.abandoned for job in held)
         abandoned = f", {abandoned_count} of which are abandoned" if abandoned_count else ""
         return (
-            f"all {self._threads_max} threads of {self._name} are held, the longest for {now - held[0].since:.0f} s, "
+            f"all {len(held)} threads of {self._name} are held, the longest for {now - held[0].since:.0f} s, "
             f"by {shown}{abandoned}"
         )
 

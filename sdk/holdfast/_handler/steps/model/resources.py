@@ -19,6 +19,7 @@ from typing import Any, cast
 
 import msgspec
 
+from holdfast._handler.capacity.threads import describe
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.annotations import plain_function, signature_of
 from holdfast.errors import UsageError
@@ -95,7 +96,11 @@ class _Resource:
     async def close(self) -> None:
         self._closing.set()
         await asyncio.wait((self._task,))
-        error = self._task.exception()
+        error: BaseException | None
+        try:
+            error = self._task.exception()
+        except asyncio.CancelledError as cancellation:
+            error = cancellation
         if error is not None:
             logger.warning("closing %r failed", self._provider, exc_info=error)
 
@@ -114,6 +119,14 @@ class _Resource:
             if self.ready.done():
                 raise
             self.ready.set_exception(error)
+        except (asyncio.CancelledError, BaseExceptionGroup) as error:
+            if self.ready.done():
+                raise
+            # The steps that wait were not cancelled, so they and their interceptors get an ordinary error.
+            failure = RuntimeError(f"the provider {describe(self._provider)} raised {error!r}")
+            failure.__cause__ = error
+            self.ready.set_exception(failure)
+            self.ready.exception()  # If the event loop is ending, no step reads it, which asyncio would log.
 
     async def _open(self, stack: AsyncExitStack, made: Any) -> tuple[Any, bool]:
         """Return the resource for what the provider has returned, and whether steps share it.

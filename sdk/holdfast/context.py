@@ -318,7 +318,7 @@ class Context(ABC):
     @abstractmethod
     def attempt(self) -> int:
         """The number of times this invocation was started or resumed, counting from 1. It changes on replay, so do not
-        branch on it.
+        branch on it. A step gets its own number from `step_attempt`.
         """
 
     @property

@@ -65,6 +65,9 @@ the event loop, so they set this to manage resources that belong to the step's t
 ON_PROGRESS: ContextVar[Callable[[], None] | None] = ContextVar("holdfast_on_progress", default=None)
 """Restarts the heartbeat timeout of the execution that runs in this context, if it has one."""
 
+STEP_ATTEMPT: ContextVar[int] = ContextVar("holdfast_step_attempt", default=1)
+"""The attempt number of the execution that runs in this context."""
+
 _NEVER_AWAITABLE = PLAIN | {Placeholder}
 
 _thread_state = local()

@@ -1,4 +1,4 @@
-"""The functions with which a running step reports its details and the weight that it has used."""
+"""The functions with which a running step learns its attempt number, and reports its details and its weight."""
 
 from __future__ import annotations
 
@@ -9,13 +9,25 @@ from holdfast._handler.attempt.invocation import CURRENT, Invocation
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.steps.model.notes import StepNotes
 from holdfast._handler.steps.model.options import check_weight
-from holdfast._handler.steps.process.execution import step_cancelled
+from holdfast._handler.steps.process.execution import STEP_ATTEMPT, step_cancelled
 from holdfast.errors import TerminalError, UsageError
 
 DETAILS_MAX = 16
 DETAIL_CHARACTERS_MAX = 200
 _CREATION = Lock()
 """Guards the creation of notes, because steps in several threads may report for the first time at once."""
+
+
+def step_attempt() -> int:
+    """From a step: return its attempt number, which is 1 at first and grows with each failure of this step::
+
+        server = PRIMARY if step_attempt() < 3 else MIRROR
+
+    It is the count that ``max_attempts`` limits, so it starts again when a paused invocation is resumed. A number can
+    repeat after a crash, so don't take 1 as proof that the step has never run. Raises UsageError outside a step.
+    """
+    running_step("step_attempt")
+    return STEP_ATTEMPT.get()
 
 
 def set_step_details(**details: str | int | float | bool | None) -> None:

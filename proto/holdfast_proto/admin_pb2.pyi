@@ -5250,6 +5250,8 @@ class Trouble(_message.Message):
         """A saga has long been waiting for a running step, before it can be undone."""
         HANGING: Trouble._Kind.ValueType  # 29
         """Attempts of a handler stand still for much longer than its earlier ones took."""
+        RETRY_WAITING: Trouble._Kind.ValueType  # 34
+        """A step's retry needs a replay, and has long been waiting for the steps that run beside it."""
         EMPTY_BESIDE_BACKUP: Trouble._Kind.ValueType  # 59
         """Of the cluster:
         The nodes started empty, although backup.url holds an archive of this cluster.
@@ -5338,6 +5340,8 @@ class Trouble(_message.Message):
     """A saga has long been waiting for a running step, before it can be undone."""
     HANGING: Trouble.Kind.ValueType  # 29
     """Attempts of a handler stand still for much longer than its earlier ones took."""
+    RETRY_WAITING: Trouble.Kind.ValueType  # 34
+    """A step's retry needs a replay, and has long been waiting for the steps that run beside it."""
     EMPTY_BESIDE_BACKUP: Trouble.Kind.ValueType  # 59
     """Of the cluster:
     The nodes started empty, although backup.url holds an archive of this cluster.
@@ -5466,6 +5470,7 @@ class Trouble(_message.Message):
     LIMIT_FIELD_NUMBER: _builtins.int
     INVOLVED_FIELD_NUMBER: _builtins.int
     STEP_FIELD_NUMBER: _builtins.int
+    ARGUMENT_FIELD_NUMBER: _builtins.int
     kind: Global___Trouble.Kind.ValueType
     circumstance: Global___Trouble.Circumstance.ValueType
     severity: Global___Finding.Severity.ValueType
@@ -5513,7 +5518,9 @@ class Trouble(_message.Message):
     limit: _builtins.str
     """The limit that is stuck. Service, handler and invocation_id are those of its next waiter."""
     step: _builtins.str
-    """The name of the step of invocation_id that hangs, or that a saga waits for."""
+    """The name of the step of invocation_id that hangs, that a saga waits for, or whose retry waits."""
+    argument: _builtins.str
+    """RETRY_WAITING: the parameter of that step whose value may have changed."""
     @_builtins.property
     def repair(self) -> Global___Remedy:
         """The action on invocations that remedy names, if it names one."""
@@ -5564,10 +5571,11 @@ class Trouble(_message.Message):
         limit: _builtins.str = ...,
         involved: _abc.Iterable[Global___InvocationRef] | None = ...,
         step: _builtins.str = ...,
+        argument: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_failed_step", b"_failed_step", "_failure_code", b"_failure_code", "failed_step", b"failed_step", "failure_code", b"failure_code", "repair", b"repair"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_failed_step", b"_failed_step", "_failure_code", b"_failure_code", "address", b"address", "circumstance", b"circumstance", "deployment_id", b"deployment_id", "ended_invocations", b"ended_invocations", "failed_step", b"failed_step", "failure_code", b"failure_code", "handler", b"handler", "invocation_id", b"invocation_id", "invocations", b"invocations", "invocations_with_cause", b"invocations_with_cause", "involved", b"involved", "is_latest", b"is_latest", "kind", b"kind", "limit", b"limit", "namespace", b"namespace", "nodes", b"nodes", "partitions", b"partitions", "previous_version", b"previous_version", "reason", b"reason", "remedy", b"remedy", "repair", b"repair", "schedule", b"schedule", "schedules", b"schedules", "service", b"service", "severity", b"severity", "since_ms", b"since_ms", "source", b"source", "step", b"step", "subject", b"subject", "summary", b"summary", "waiting_since_ms", b"waiting_since_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_failed_step", b"_failed_step", "_failure_code", b"_failure_code", "address", b"address", "argument", b"argument", "circumstance", b"circumstance", "deployment_id", b"deployment_id", "ended_invocations", b"ended_invocations", "failed_step", b"failed_step", "failure_code", b"failure_code", "handler", b"handler", "invocation_id", b"invocation_id", "invocations", b"invocations", "invocations_with_cause", b"invocations_with_cause", "involved", b"involved", "is_latest", b"is_latest", "kind", b"kind", "limit", b"limit", "namespace", b"namespace", "nodes", b"nodes", "partitions", b"partitions", "previous_version", b"previous_version", "reason", b"reason", "remedy", b"remedy", "repair", b"repair", "schedule", b"schedule", "schedules", b"schedules", "service", b"service", "severity", b"severity", "since_ms", b"since_ms", "source", b"source", "step", b"step", "subject", b"subject", "summary", b"summary", "waiting_since_ms", b"waiting_since_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__failed_step: _TypeAlias = _typing.Literal["failed_step"]  # noqa: Y015
     _WhichOneofArgType__failed_step: _TypeAlias = _typing.Literal["_failed_step", b"_failed_step"]  # noqa: Y015

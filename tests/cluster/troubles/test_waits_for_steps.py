@@ -1,4 +1,4 @@
-"""A wait that lasts as long as a step runs is explained by `why`, and that of a saga becomes a trouble."""
+"""A wait that lasts as long as a step runs is explained by `why`, and a long one becomes a trouble."""
 
 import asyncio
 import operator
@@ -12,10 +12,13 @@ import pytest
 
 from examples.demo.processes import Process
 from holdfast import Context, Service, TerminalError, saga
+from holdfast_cluster.admin.access.redaction import redact
 from holdfast_cluster.admin.waits.explanation import explain
+from holdfast_cluster.core.troubles.listing import listed
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import ingress_pb2
 from holdfast_proto.identifiers import decode_invocation_id
+from holdfast_proto.namespaces import qualify
 from holdfast_proto.protocol_pb2 import StepWait
 from tests.cluster.real_node import start_node
 from tests.cluster.troubles.watched_rig import WatchedRig, play
@@ -130,6 +133,75 @@ def test_why_names_the_argument_for_which_a_retry_waits(tmp_path: Path) -> None:
         assert pb.Trouble.SAGA_WAITING not in [each.kind for each in await rig.troubles()]
 
     play(scenario, 0, tmp_path)
+
+
+class Prices:
+    """An upload changes its argument and fails once, while a parallel step waits for the import."""
+
+    def __init__(self) -> None:
+        self.service, self.is_imported, self.uploads = Service("prices"), asyncio.Event(), list[int]()
+
+        async def upload(rows: list[int]) -> None:
+            self.uploads.append(rows.pop())
+            if len(self.uploads) == 1:
+                raise ConnectionError
+            self.is_imported.set()
+
+        async def await_import() -> None:
+            await self.is_imported.wait()
+
+        @self.service.handler
+        async def publish(ctx: Context) -> None:
+            await asyncio.gather(ctx.run(upload, [2500]), ctx.run(await_import))
+
+        self._publish = publish
+
+    async def start(self, rig: WatchedRig) -> str:
+        await rig.deploy([self.service], take_over=False)
+        return (await rig.client.send(self._publish)).id
+
+
+@pytest.mark.parametrize("end", ["the other step ends", "restart", "cancel"])
+def test_a_retry_is_a_warning_from_a_minute_of_waiting_until_the_wait_ends(end: str, tmp_path: Path) -> None:
+    async def scenario(rig: WatchedRig) -> None:
+        prices = Prices()
+        run = await prices.start(rig)
+        await asyncio.sleep(58)
+        assert await rig.troubles() == []
+        for seconds in (12, 300):
+            await asyncio.sleep(seconds)
+            [trouble] = await rig.troubles()
+            assert (trouble.kind, trouble.severity) == (pb.Trouble.RETRY_WAITING, pb.Finding.WARNING)
+        assert (trouble.invocation_id, trouble.step, trouble.argument) == (run, "upload", "rows")
+        assert [each.remedy for each in await step_causes(rig, run) if each.step_wait] == [trouble.remedy]
+        [line] = rig.lines
+        assert re.search("WARNING retry_waiting.*'upload'.*'rows'", line.text)
+        if end == "cancel":
+            [advised] = re.findall(r"`holdfast invocations cancel (\w+)`", trouble.remedy)
+            await rig.ask("Cancel", ingress_pb2.AttachRequest(invocation_id=advised))
+        elif end == "restart":
+            rig.app.crash()
+        else:
+            prices.is_imported.set()
+        await asyncio.sleep(200)
+        assert (await rig.troubles(), [each.word for each in rig.lines]) == ([], ["WARNING", "RESOLVED"])
+        assert prices.uploads == ([2500] if end == "cancel" else [2500, 2500])
+
+    play(scenario, 0, tmp_path)
+
+
+def test_a_token_without_payloads_sees_the_argument_of_the_longest_wait_of_all_nodes() -> None:
+    reports = [
+        pb.Trouble(
+            kind=pb.Trouble.RETRY_WAITING, service=qualify("eu", "prices"), step=step, argument=name, since_ms=at
+        )
+        for step, name, at in (("load", "sales", 2), ("upload", "rows", 1))
+    ]
+    response = pb.ListTroublesResponse(troubles=listed(reports, mock.Mock(deployments={})))
+    redact(response)
+    [trouble] = response.troubles
+    assert (trouble.namespace, trouble.step, trouble.argument) == ("eu", "upload", "rows")
+    assert "'rows'" in trouble.summary
 
 
 HANGING_WORKER = """

@@ -257,11 +257,13 @@ async def full_disk(bank):
         await bank.client.reset(bank.ids["declined"])
 
 
-async def saga_waiting(bank):
-    await bank.send("waiting for its step", "suspended")
-    async with bank.paying_only([], others=["waiting for its step"]):
-        await bank.paste(described("saga_waiting", invocation_id=bank.ids["waiting for its step"]))
-        await bank.reach("waiting for its step", "cancelled")
+async def waiting_for_steps(bank):
+    for kind in ("saga_waiting", "retry_waiting"):
+        order = f"waiting for its step, {kind}"
+        await bank.send(order, "suspended")
+        async with bank.paying_only([], others=[order]):
+            await bank.paste(described(kind, invocation_id=bank.ids[order]))
+            await bank.reach(order, "cancelled")
 
 
 async def release_crashing(bank):
@@ -323,7 +325,7 @@ ROWS = {
     "service_paused": paused_by("service_paused", "services", "pause", "shop"),
     "cluster_paused": paused_by("cluster_paused", "cluster", "pause"),
     "hanging": hanging,
-    "saga_waiting": saga_waiting,
+    **dict.fromkeys(("saga_waiting", "retry_waiting"), waiting_for_steps),
     "release_crashing": release_crashing,
     **dict.fromkeys(("disk_full", "disk_filling"), full_disk),
     **dict.fromkeys(("deadlock", "limit_stuck", "queue_stuck", "object_stuck"), inspection),

@@ -47,7 +47,7 @@ MIB = 1 << 20
 OUTAGE = {"no_leader", "no_coordinator", "node_down", "log_unavailable"}
 """Home shows these as one item."""
 STANDSTILL = {"failing", "backing_off", "limit_stopped", "limit_stuck", "object_stuck", "deadlock", "queue_stuck"}
-STANDSTILL |= {"overloaded", "schedule_failed", "schedule_skipped", "saga_waiting"}
+STANDSTILL |= {"overloaded", "schedule_failed", "schedule_skipped", "saga_waiting", "retry_waiting"}
 SURROUNDINGS = {"source_blocked", "certificate_expiring", "backup_failing", "service_paused", "under_replicated"}
 IN_PROMETHEUS = (
     'ALERTS{alertname=~"HoldfastError|HoldfastWarning",alertstate="firing"}'
@@ -269,6 +269,7 @@ def test_work_that_stands_still(site: Site) -> None:
     for target in ("orders/ship", "orders/refund", "orders/render", *2 * ["mail/post", "accounts/held/audit"]):
         site.send(target)
     site.send("mail/dispatch")
+    site.send("mail/publish")
     transfers = [site.done("send", f"accounts/{key}/transfer", f'"{to}"') for key, to in ("ab", "ba")]
     for each in transfers:
         site.done("invocations", "signal", each, "go", "true")

@@ -66,6 +66,15 @@ async def dispatch(ctx: Context) -> None:
         await asyncio.wait_for(ctx.run(hang), 1)
 
 
+@mail.handler
+async def publish(ctx: Context) -> None:
+    def upload(pages: list[int]) -> None:
+        pages.pop()
+        check()
+
+    await asyncio.gather(ctx.run(upload, [1]), ctx.run(hang))
+
+
 @mail.handler(limit=Limit(1, "smtp"))
 async def post(ctx: Context) -> None:
     await ctx.run(hang)

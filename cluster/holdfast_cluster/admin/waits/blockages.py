@@ -1,4 +1,4 @@
-"""Watches the partitions that this node leads for stuck or stopped limits, stuck objects, deadlocks and waiting sagas.
+"""Watches the partitions that this node leads for stuck or stopped limits, stuck objects, deadlocks and step waits.
 
 None makes an attempt fail, so nothing else would report them. A limit is *stuck* if it is full, calls wait for it,
 and for a while no permit has changed hands and no running holder has made progress. An object is stuck if calls wait
@@ -53,6 +53,8 @@ JOURNAL_ENTRIES_MAX = 2_000
 """A holder with a longer journal is not examined, because every check would read all of it."""
 SAGA_WAIT_MS = 30_000
 """A saga that has waited this long for a step is reported. It waits on, since a refund must not overtake its charge."""
+RETRY_WAIT_MS = 60_000
+"""A retry that has waited this long for parallel steps is reported. It is never an error, since they may be slow."""
 _OF_SAGAS = (StepWait.UNDOS, StepWait.CANCELLATION)
 _WAITING = (Status.INVOKED, Status.SUSPENDED)
 
@@ -113,7 +115,8 @@ class BlockageWatch:
             *await self._blocked_objects(holders, now_ms),
             *await self._stuck_limits(now_ms),
             *await self._stopped_limits(stopped),
-            *self._waiting_sagas(now_ms),
+            *self._long_waits(pb.Trouble.SAGA_WAITING, _OF_SAGAS, after_ms=SAGA_WAIT_MS, now_ms=now_ms),
+            *self._long_waits(pb.Trouble.RETRY_WAITING, (StepWait.RETRY,), after_ms=RETRY_WAIT_MS, now_ms=now_ms),
         ]
 
     def _active(self, partition: int) -> PartitionProcessor | None:
@@ -139,24 +142,27 @@ class BlockageWatch:
     def _graph(self) -> WaitGraph:
         return WaitGraph(inquiry_at(self._node), lambda _: True, GRAPH_BYTES_MAX)
 
-    # ------------------------------------------------------------ sagas
+    # ------------------------------------------------------------ sagas and retries
 
-    def _waiting_sagas(self, now_ms: int) -> Iterator[pb.Trouble]:
-        """Yield a trouble for each handler that a saga waits for, which names the longest wait."""
+    def _long_waits(
+        self, kind: pb.Trouble.Kind.ValueType, wait_kinds: tuple[int, ...], *, after_ms: int, now_ms: int
+    ) -> Iterator[pb.Trouble]:
+        """Yield a trouble for each handler in which such a wait has lasted ``after_ms``. It names the longest."""
         by_handler: dict[tuple[str, str], list[tuple[StepWait, bytes]]] = {}
         for attempt in (each for invoker in self._node.invokers.values() for each in invoker.with_step_waits()):
             row = attempt.invocation
             for wait in attempt.step_waits:
-                if wait.kind in _OF_SAGAS and wait.waited_ms >= SAGA_WAIT_MS:
+                if wait.kind in wait_kinds and wait.waited_ms >= after_ms:
                     by_handler.setdefault((row.target.service, row.target.handler), []).append((wait, row.id))
         for (service, handler), waits in by_handler.items():
             longest, invocation_id = max(waits, key=lambda each: each[0].waited_ms)
             yield pb.Trouble(
-                kind=pb.Trouble.SAGA_WAITING,
+                kind=kind,
                 circumstance=pb.Trouble.IN_COMMIT if longest.kind == StepWait.CANCELLATION else pb.Trouble.ORDINARY,
                 service=service,
                 handler=handler,
                 step=longest.name,
+                argument=longest.argument,
                 invocation_id=encode_invocation_id(invocation_id),
                 invocations=len({each for _, each in waits}),
                 since_ms=max(0, now_ms - longest.waited_ms),

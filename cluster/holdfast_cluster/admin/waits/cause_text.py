@@ -13,7 +13,12 @@ from urllib.parse import quote
 from holdfast_cluster.admin.display import format_target, format_time
 from holdfast_cluster.core.troubles.activity import NO_SLOT
 from holdfast_cluster.core.troubles.remedies import remedy_for
-from holdfast_cluster.core.troubles.work_wording import END_WAIT_FOR_COMMIT, END_WAIT_FOR_STEP, WHERE_IT_CONTINUES
+from holdfast_cluster.core.troubles.work_wording import (
+    END_WAIT_FOR_COMMIT,
+    END_WAIT_FOR_STEP,
+    END_WAIT_OF_RETRY,
+    WHERE_IT_CONTINUES,
+)
 from holdfast_partition_processor.invoker.frame_reader import UNKNOWN_TARGET
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.admin_pb2 import Cause
@@ -198,8 +203,7 @@ _STEP_WAITS: Mapping[int, tuple[str, str]] = {
     StepWait.CANCELLATION: ("; its cancellation waits for that step, which is a saga's commit", END_WAIT_FOR_COMMIT),
     StepWait.RETRY: (
         "; the retry waits for the other steps, because its argument {argument!r} has changed or can't be compared",
-        "when no step runs, a replay builds the argument again; if the other steps wait for this one, pass it a small "
-        "value that it does not change",
+        END_WAIT_OF_RETRY,
     ),
 }
 """What each kind of wait adds to the text of a step's cause, and the remedy that it has instead."""

@@ -287,6 +287,7 @@ KINDS: Mapping[int, Kind] = {
     pb.Trouble.HANGING: _of_work(WARNING, quotes_payloads=False, is_new=True),
     pb.Trouble.OBJECT_STUCK: _of_work(WARNING, quotes_payloads=False),
     pb.Trouble.SAGA_WAITING: _of_work(WARNING, quotes_payloads=False, is_new=True),
+    pb.Trouble.RETRY_WAITING: _of_work(WARNING, quotes_payloads=False, is_new=True),
     pb.Trouble.SERVICE_PAUSED: _of_work(WARNING, quotes_payloads=False),
     pb.Trouble.LIMIT_STOPPED: _of_work(WARNING, quotes_payloads=False),
     pb.Trouble.UNREACHABLE: _of_work(WARNING, quotes_payloads=False, settle_ms=3_000),

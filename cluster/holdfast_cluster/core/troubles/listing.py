@@ -81,7 +81,7 @@ def _add(known: pb.Trouble, report: pb.Trouble) -> None:
     known.partitions[:] = sorted({*known.partitions, *report.partitions})
     if report.since_ms and (not known.since_ms or report.since_ms < known.since_ms):
         known.since_ms, known.reason, known.invocation_id = report.since_ms, report.reason, report.invocation_id
-        known.circumstance, known.step = report.circumstance, report.step
+        known.circumstance, known.step, known.argument = report.circumstance, report.step, report.argument
 
 
 class TroubleLog:

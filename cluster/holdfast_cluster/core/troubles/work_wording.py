@@ -27,6 +27,11 @@ END_WAIT_FOR_COMMIT = (
     "give the step a `timeout` and a limit on its attempts. A second cancellation waits for a commit too; "
     "`holdfast invocations kill {id}` ends the invocation without its undos"
 )
+END_WAIT_OF_RETRY = (
+    "pass the step a small value that it does not change, such as bytes or a path, or let it change a copy. The retry "
+    "begins when the other steps have ended. If they wait for it, restart the app, which runs all unfinished steps "
+    "again, or give the invocation up with `holdfast invocations cancel {id}`"
+)
 _SCHEDULE_CONDITIONS = {
     pb.Trouble.SCHEDULE_BLOCKED: "cannot be planned",
     pb.Trouble.SCHEDULE_FAILED: "failed in its latest run",
@@ -99,9 +104,10 @@ def summary(trouble: pb.Trouble) -> str:
             release = f"; the handler has worked before, but never on {_app(trouble)}" if trouble.address else ""
             return f"{what} been hanging{_since(trouble)} {where}{release}"
         case pb.Trouble.SAGA_WAITING:
-            step = f"the step {one_line(trouble.step)!r} of {trouble.invocation_id} of {name}"
-            others = f" (one of {count:,} such invocations)" if count > 1 else ""
-            return f"a saga has been waiting{_since(trouble)} for {step}{others}, and undoes nothing meanwhile"
+            return f"a saga has been waiting{_since(trouble)} for {_step(trouble)}, and undoes nothing meanwhile"
+        case pb.Trouble.RETRY_WAITING:
+            cause = f"its argument {one_line(trouble.argument)!r} has changed or can't be compared"
+            return f"the retry of {_step(trouble)} has been waiting{_since(trouble)} for other steps, because {cause}"
         case pb.Trouble.OBJECT_STUCK:
             holder = f"{trouble.invocation_id} of {name} holds its object without progress{_since(trouble)}"
             return f"{holder}, and {_counted(count)} behind it or others of its handler"
@@ -224,6 +230,8 @@ def _repair(trouble: pb.Trouble) -> str:
         case pb.Trouble.SAGA_WAITING:
             advice = END_WAIT_FOR_COMMIT if trouble.circumstance == pb.Trouble.IN_COMMIT else END_WAIT_FOR_STEP
             return advice.format(id=trouble.invocation_id)
+        case pb.Trouble.RETRY_WAITING:
+            return END_WAIT_OF_RETRY.format(id=trouble.invocation_id)
         case pb.Trouble.OBJECT_STUCK:
             return f"`holdfast invocations why {trouble.invocation_id}` shows what it waits for; end that, or cancel it"
         case pb.Trouble.RELEASE_CRASHING:
@@ -274,6 +282,8 @@ def resolved(trouble: pb.Trouble) -> str:
             return f"{trouble.service}/{trouble.handler} is no longer reported as hanging"
         case pb.Trouble.SAGA_WAITING:
             return f"no saga is reported as waiting for a step of {trouble.service}/{trouble.handler} any more"
+        case pb.Trouble.RETRY_WAITING:
+            return f"no retry is reported as waiting for other steps of {trouble.service}/{trouble.handler} any more"
         case pb.Trouble.QUEUE_STUCK | pb.Trouble.OBJECT_STUCK:
             return f"the calls that waited for {trouble.service}/{trouble.handler} move again, or have ended"
         case pb.Trouble.RELEASE_CRASHING:
@@ -297,6 +307,12 @@ def resolved(trouble: pb.Trouble) -> str:
 def _app(trouble: pb.Trouble) -> str:
     version = version_at(trouble.address)
     return f"endpoint {trouble.address}" if version is None else f"version {version}"
+
+
+def _step(trouble: pb.Trouble) -> str:
+    invocation = f"{trouble.invocation_id} of {trouble.service}/{trouble.handler}"
+    others = f" (one of {trouble.invocations:,} such invocations)" if trouble.invocations > 1 else ""
+    return f"the step {one_line(trouble.step)!r} of {invocation}{others}"
 
 
 def _with_main_cause(trouble: pb.Trouble) -> str:

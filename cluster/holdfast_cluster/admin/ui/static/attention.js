@@ -86,6 +86,7 @@ function trouble(one, load) {
 		case "hanging":
 			return asWorded(one, one.previous_version && coversNamespace() ? rollBackButton(one.previous_version, load) : button(`invocations/${one.invocation_id}`, "Show one"));
 		case "saga_waiting":
+		case "retry_waiting":
 			return asWorded(one, button(`invocations/${one.invocation_id}`, "Show the step"));
 		case "object_stuck":
 			return asWorded(one, button(`invocations/${one.invocation_id}`, "Show the holder"));

@@ -19,6 +19,11 @@ DURATION_SECONDS_LIMIT = 1e12
 """The exclusive upper bound of a duration, about thirty thousand years. A longer one is a mistake."""
 
 
+def finite_or_none(timeout: Duration | None) -> Duration | None:
+    """Return None in place of ``math.inf``, since both mean that there is no timeout."""
+    return None if timeout == math.inf else timeout
+
+
 def wait_ms(duration: Duration, what: str) -> int:
     """Like `to_ms`, but return 0 for a negative duration, because code often computes a wait as a difference
     of times."""

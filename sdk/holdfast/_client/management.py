@@ -33,7 +33,7 @@ from holdfast.management import (
     ResetResult,
     UnconsumedMessage,
 )
-from holdfast.retry_policy import Duration, point_ms, wait_ms
+from holdfast.retry_policy import Duration, finite_or_none, point_ms, wait_ms
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import keys, protocol_pb2
@@ -129,8 +129,8 @@ class Management:
     async def ask(self, method: str, request: Message, *, safe_to_repeat: bool = True) -> Any:
         """Run an admin operation within the deadline, and return its response."""
         seconds = REQUEST_SECONDS_MAX
-        if self._timeout is not None:
-            seconds = min(seconds, wait_ms(self._timeout, "timeout") / 1000)
+        if (timeout := finite_or_none(self._timeout)) is not None:
+            seconds = min(seconds, wait_ms(timeout, "timeout") / 1000)
         try:
             async with asyncio.timeout(seconds):
                 return await self._connection.administer(method, request, safe_to_repeat=safe_to_repeat)

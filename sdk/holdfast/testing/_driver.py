@@ -27,6 +27,7 @@ from holdfast._client.connection import Connection, next_offset
 from holdfast._client.ingress import admin_code, check_size, ingress_error
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.diagnostics.failure import summarize_error
+from holdfast._handler.runners.clock import NEVER_MS
 from holdfast._handler.steps.model.step import Step
 from holdfast._registration import ServiceBase
 from holdfast.codec import Codec
@@ -194,7 +195,7 @@ class EngineDriver:
     # ------------------------------------------------------------ time
 
     def _next_ms(self) -> int | None:
-        due = [at for at in (self.node.next_ms(), self.clock.next_ms()) if at is not None]
+        due = [at for at in (self.node.next_ms(), self.clock.next_ms()) if at is not None and at != NEVER_MS]
         return min(due, default=None)
 
     def _advance_to(self, at_ms: int) -> None:

@@ -32,7 +32,7 @@ from holdfast._handler.runners.runner import DurableFuture, Runner, SignalFuture
 from holdfast._handler.runners.thread_runner import BlockingSignalFuture, ThreadRunner
 from holdfast.errors import EventTimeout, InvalidValue, TerminalError, UsageError
 from holdfast.event import KeyedEvent, Published
-from holdfast.retry_policy import When, point_ms, wait_ms
+from holdfast.retry_policy import When, finite_or_none, point_ms, wait_ms
 from holdfast_proto import events
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType
@@ -220,7 +220,7 @@ def _command(event: KeyedEvent[Any], timeout: When | None, since: datetime | Non
     try:
         if isinstance(timeout, datetime):
             message.until_ms = max(point_ms(timeout), 1)
-        elif timeout is not None:
+        elif (timeout := finite_or_none(timeout)) is not None:
             message.timeout_ms = wait_ms(timeout, "timeout")
         if since is not None:
             if not isinstance(since, datetime):  # pyright: ignore[reportUnnecessaryIsInstance]

@@ -25,7 +25,11 @@ from holdfast_proto.wall_clock import wall_clock_ms
 NOW = "now"
 _SLEEP = MessageType.SLEEP
 
-
+NEVER_MS = 253_402_128_000_000
+"""The wake-up time of an infinite sleep: 30 December 9999, which every time zone can still show as a date."""
+SLEEP_MS_MAX = 2**64 - 2**42
+"""A longer timer of asyncio counts as infinite, because a wake-up time has 64 bits, and the present is below 2**42.
+A lower limit would change existing journals, and one that depends on the time could differ on replay."""
 SAMPLE_AGE_MS_MAX = 10_000
 """How long the least delayed sample of the node's time is preferred. Samples are delayed when a handler blocks this
 process. The period is short because the node's clock may be set back.

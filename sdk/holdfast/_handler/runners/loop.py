@@ -29,7 +29,7 @@ from holdfast._handler.diagnostics.location import await_location, caller, inner
 from holdfast._handler.journal.rules import TASK_RULES
 from holdfast._handler.runners.anyio_scopes import AnyioScopes
 from holdfast._handler.runners.cleanups import Cleanups
-from holdfast._handler.runners.clock import HandlerClock
+from holdfast._handler.runners.clock import NEVER_MS, SLEEP_MS_MAX, HandlerClock
 from holdfast._handler.runners.runner import Checks, SignalFuture
 from holdfast._handler.runners.tasks import NAMED_TASK, DurableTask, NamedTask, TaskCoroutine
 from holdfast._sdk_logger import SdkLogger
@@ -270,12 +270,15 @@ class InvocationLoop(CustomLoop):
         self, when: float, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.TimerHandle:
         handle = asyncio.TimerHandle(when, callback, args, self, context)
-        delay_ms = ceil(round(when * 1000 - self._clock.time_ms(), 3))
+        delay_ms = round(when * 1000 - self._clock.time_ms(), 3)
         if delay_ms <= 0 or self._closed:  # A closed loop runs nothing, and must not record a sleep.
             self.call_soon(run_timer, handle)
+        elif delay_ms > SLEEP_MS_MAX:
+            if sleeping_future(handle) is not None:  # Unlike a timeout, it may be all that the handler waits for.
+                self._clock.sleep_until(NEVER_MS, _Timer(handle, self, self._clock))
         else:
             timer = _Timer(handle, self, self._clock)
-            timer.due_ms = self._clock.sleep(delay_ms, timer)
+            timer.due_ms = self._clock.sleep(ceil(delay_ms), timer)
         return handle
 
     def time(self) -> float:

@@ -22,7 +22,7 @@ from holdfast._values.annotations import signature_of
 from holdfast.context import StepOptions
 from holdfast.errors import UsageError
 from holdfast.limit import Limit, count_step
-from holdfast.retry_policy import RetryPolicy, When, to_ms
+from holdfast.retry_policy import RetryPolicy, When, finite_or_none, to_ms
 from holdfast_proto import protocol_pb2 as pb
 
 logger = SdkLogger()
@@ -98,9 +98,9 @@ class FailureOptions(msgspec.Struct, frozen=True):
 
 def failure_options(options: StepOptions) -> FailureOptions:
     """Validate the options that decide how a step fails. Raises TypeError, ValueError, UsageError."""
-    timeout = options.get("timeout")
+    timeout = finite_or_none(options.get("timeout"))
     timeout_seconds = None if timeout is None else to_ms(timeout, "timeout") / 1000
-    heartbeat = options.get("heartbeat_timeout")
+    heartbeat = finite_or_none(options.get("heartbeat_timeout"))
     heartbeat_seconds = None if heartbeat is None else to_ms(heartbeat, "heartbeat_timeout") / 1000
     if heartbeat_seconds == 0:
         raise ValueError("heartbeat_timeout must be above zero; leave it out for a step that may be silent")

@@ -11,9 +11,11 @@ from __future__ import annotations
 
 import asyncio
 import asyncio.futures
+import gc
 import sys
 from asyncio.tasks import _enter_task, _leave_task
 from collections.abc import Callable, Generator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial, wraps
 from operator import attrgetter
@@ -185,3 +187,18 @@ def sleeping_future(handle: Any) -> asyncio.Future[Any] | None:
     """Return the future that a timer handle completes, if the timer is that of `asyncio.sleep`."""
     is_sleep = handle._callback is asyncio.futures._set_result_unless_cancelled  # type: ignore[attr-defined]
     return handle._args[0] if is_sleep else None
+
+
+def has_custom_executor(loop: asyncio.AbstractEventLoop) -> bool:
+    """Return whether the loop's default executor differs from the one that the loop would create itself."""
+    executor: Any
+    if isinstance(loop, asyncio.BaseEventLoop):
+        executor = vars(loop)["_default_executor"]
+        return executor is not None and executor._thread_name_prefix != "asyncio"
+    # uvloop has no attribute for its executor, and creates that without arguments.
+    executor = next((each for each in gc.get_referents(loop) if isinstance(each, ThreadPoolExecutor)), None)
+    return executor is not None and (
+        executor._max_workers != ThreadPoolExecutor()._max_workers
+        or getattr(executor, "_initializer", None) is not None
+        or type(executor) is not ThreadPoolExecutor
+    )

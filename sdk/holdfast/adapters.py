@@ -17,6 +17,7 @@ from holdfast._handler.features.adapter_runs import AdapterRun
 from holdfast._handler.journal.rules import TASK_RULES
 from holdfast._handler.runners.cleanups import Cleanups
 from holdfast._handler.runners.loop import INLINE_EXECUTOR, InvocationLoop
+from holdfast._handler.steps.process.awaited_threads import StepThreads
 from holdfast._handler.steps.reports.items import retract
 from holdfast._handler.steps.reports.progress import increment_limits, last_increments, record_increments
 from holdfast.context import Context, Future
@@ -24,6 +25,7 @@ from holdfast.errors import Suspended, UsageError
 
 __all__ = [
     "AdapterRun",
+    "StepThreads",
     "before_handler_ends",
     "began_on_earlier_sdk",
     "current_context",

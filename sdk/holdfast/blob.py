@@ -23,6 +23,7 @@ from holdfast._blobs.values import read_value, write_value
 from holdfast._handler.attempt.invocation import ResultRules, current
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.steps.model.references import STEP_DRAWS
+from holdfast._handler.steps.process.awaited_threads import StepThreads
 from holdfast._values.classes.blob_types import KeepsType, Typed, alias, become_plain, declared_type, own_type
 from holdfast._values.json import format_type
 from holdfast.codec import CodecFailed, decode, encode
@@ -36,6 +37,8 @@ else:
     T = TypeVar("T")
 V = TypeVar("V")
 _File = os.PathLike[str] | IO[bytes] | bytes | bytearray | memoryview
+
+_THREADS = StepThreads("blobs")
 
 
 @dataclass(frozen=True)
@@ -137,7 +140,7 @@ class Blob(Typed, Generic[T]):
     async def aput(content: Any, /, name: str | None = None, *, overwrite: bool = False) -> Blob[Any]:
         """`put`, for ``async def`` steps and clients."""
         _access("aput")
-        return await asyncio.to_thread(lambda: Blob.put(content, name, overwrite=overwrite))
+        return await _THREADS.to_thread(lambda: Blob.put(content, name, overwrite=overwrite))
 
     @overload
     async def aread(self, /) -> T: ...
@@ -146,21 +149,21 @@ class Blob(Typed, Generic[T]):
     async def aread(self, type: Any = None, /) -> Any:
         """`read`, for ``async def`` steps and clients."""
         _access("aread")
-        return await asyncio.to_thread(lambda: self.read(type))
+        return await _THREADS.to_thread(lambda: self.read(type))
 
     @asynccontextmanager
     async def apath(self) -> AsyncGenerator[Path]:
         """`path`, for ``async with``."""
         access, stack = _access("apath"), ExitStack()
         try:
-            yield await asyncio.to_thread(self._download, access, _local_folder(stack))
+            yield await _THREADS.to_thread(self._download, access, _local_folder(stack))
         finally:
             await asyncio.shield(asyncio.to_thread(stack.close))
 
     async def akeep(self, name: str, *, overwrite: bool = False) -> Blob[T]:
         """`keep`, for ``async def`` steps and clients."""
         _access("akeep")
-        return await asyncio.to_thread(self.keep, name, overwrite=overwrite)
+        return await _THREADS.to_thread(self.keep, name, overwrite=overwrite)
 
     if not TYPE_CHECKING:
         keep, akeep = KeepsType(keep), KeepsType(akeep)

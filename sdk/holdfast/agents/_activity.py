@@ -3,6 +3,8 @@
 Frameworks run a tool in a task or thread of its own, and not all of them have a hook there. All ask the event loop,
 though, so its ``create_task`` and ``run_in_executor`` are wrapped. Outside of an agent's steps they behave as before.
 Replacing the loop's task factory and default executor instead would conflict with those of the application.
+
+The same wrapper moves the ``def`` nodes and tools of an agent from the default executor to the step pool.
 """
 
 from __future__ import annotations
@@ -17,8 +19,12 @@ from functools import cache, partial
 from inspect import iscoroutine
 from typing import Any, Protocol, TypeVar
 
+from holdfast.adapters import StepThreads
+from holdfast.agents._nesting import ENCLOSING_STEP, EnclosingStep
+
 T = TypeVar("T")
 
+AGENT_THREADS = StepThreads("agents")
 _IS_WRAPPED = "_holdfast_follows_steps"
 
 
@@ -68,8 +74,19 @@ class Follower(Protocol):
 _FOLLOWERS: ContextVar[tuple[Follower, ...]] = ContextVar("holdfast_followers", default=())
 
 
+def enter_step(name: str, *, can_move: bool = False) -> None:
+    """Mark the running step as an agent's, in which ``asyncio.to_thread`` and its like use the step pool."""
+    _wrap_loop()
+    ENCLOSING_STEP.set(EnclosingStep(name, can_move))
+
+
 def follow(follower: Follower) -> None:
     """Give the follower each task and thread that the current task starts from now on, directly or through tasks."""
+    _wrap_loop()
+    _FOLLOWERS.set((*(each for each in _FOLLOWERS.get() if each.is_running), follower))
+
+
+def _wrap_loop() -> None:
     loop = asyncio.get_running_loop()
     attributes: dict[str, Any] = getattr(loop, "__dict__", {})
     if _IS_WRAPPED not in attributes:
@@ -78,7 +95,6 @@ def follow(follower: Follower) -> None:
             "create_task": partial(_create_task, loop.create_task),
             "run_in_executor": partial(_run_in_executor, loop.run_in_executor),
         }
-    _FOLLOWERS.set((*(each for each in _FOLLOWERS.get() if each.is_running), follower))
 
 
 def unfollowed_context() -> Context:
@@ -125,10 +141,19 @@ def _close(coroutines: list[Coroutine[Any, Any, Any]], _task: object) -> None:
 
 
 def _run_in_executor(run: Callable[..., T], executor: Any, func: Callable[..., Any], *arguments: Any) -> T:
+    if executor is None and ENCLOSING_STEP.get() and _carries_context(func) and AGENT_THREADS.replaces_default:
+        executor = AGENT_THREADS
     if executor is None or (isinstance(executor, ThreadPoolExecutor) and _shares_memory(executor)):
         for follower in _FOLLOWERS.get():
             func = partial(follower.threads.run, func)
     return run(executor, func, *arguments)
+
+
+def _carries_context(function: Any) -> bool:
+    """Return whether a call enters a context, as those of users' functions by the frameworks do.
+
+    The loop's own calls don't. Its look-ups of host names must not queue behind tools that hang."""
+    return isinstance(getattr(getattr(function, "func", function), "__self__", None), Context)
 
 
 def _shares_memory(executor: ThreadPoolExecutor) -> bool:

@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from holdfast import Cancelled, Context, TerminalError
+from holdfast.agents._activity import AGENT_THREADS
 from holdfast.agents._items import ApprovalDecided, ApprovalPending, shown_arguments
 from holdfast.agents._options import AgentOptions
 from holdfast.agents._turn import ApprovalRequest, Decision
@@ -74,7 +75,8 @@ async def _announce(ctx: Context, announce: Callable[[ApprovalPending], object],
     """Run ``announce`` as a step, and discard its result, which may be a response object that can't be recorded."""
 
     async def run() -> None:
-        result = announce(pending) if iscoroutinefunction(announce) else await asyncio.to_thread(announce, pending)
+        is_async = iscoroutinefunction(announce)
+        result = announce(pending) if is_async else await AGENT_THREADS.to_thread(announce, pending)
         if asyncio.iscoroutine(result):
             await result
 

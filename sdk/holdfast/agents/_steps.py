@@ -30,6 +30,7 @@ from holdfast import (
 )
 from holdfast._values.classes.handles import OWN_PACKAGES, retried_in_place
 from holdfast.adapters import began_on_earlier_sdk, current_step, handler_module, interrupt_step, skip_frames
+from holdfast.agents._activity import enter_step
 from holdfast.agents._approvals import ASKING_AGENT, request_approval
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
 from holdfast.agents._failures import ENDING_RULES
@@ -37,7 +38,7 @@ from holdfast.agents._items import ToolEnded, ToolStarted, shown_arguments
 from holdfast.agents._live_text import LiveText
 from holdfast.agents._mcp.scopes import ToolCall
 from holdfast.agents._model_errors import UnknownFailures, classify_provider_error
-from holdfast.agents._nesting import ENCLOSING_STEP, EnclosingStep, HandlerNeeded, needs_handler
+from holdfast.agents._nesting import HandlerNeeded, needs_handler
 from holdfast.agents._options import AgentOptions, is_handler_code, tool_options
 from holdfast.agents._turn import ApprovalRequest, Approver, Decision
 from holdfast.context import Future, StepOptions
@@ -142,7 +143,7 @@ class AgentSteps:
         async def run(_arguments: Any) -> bytes | Exception:
             state = _ModelCall(LiveText(secrets.token_hex(6)) if self.streams else None)
             _MODEL_CALL.set(state)
-            ENCLOSING_STEP.set(EnclosingStep(name))
+            enter_step(name)
             key = invocation_id, current_step()
             try:
                 result = await call()
@@ -197,7 +198,7 @@ class AgentSteps:
         mcp_call = ToolCall(tool)
 
         async def run() -> bytes | Exception:
-            ENCLOSING_STEP.set(EnclosingStep(tool))
+            enter_step(tool)
             set_step_details(tool=tool)
             await mcp_call.note_execution()
             return await call()
@@ -216,7 +217,7 @@ class AgentSteps:
             return None
 
         async def run() -> bytes | Exception:
-            ENCLOSING_STEP.set(EnclosingStep(name, can_move=True))
+            enter_step(name, can_move=True)
             try:
                 return await call()
             except (Exception, HandlerNeeded) as error:
@@ -274,7 +275,7 @@ class AgentSteps:
         """Run other IO of the framework as a step, such as listing an MCP server's tools, with the tools' defaults."""
 
         async def run() -> bytes | Exception:
-            ENCLOSING_STEP.set(EnclosingStep(name))
+            enter_step(name)
             return await call()
 
         return await self.ctx.step(

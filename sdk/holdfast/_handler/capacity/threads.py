@@ -38,7 +38,7 @@ class Job:
 
     __slots__ = ("abandoned", "function", "has_ended", "on_end", "on_wanted", "since")
 
-    def __init__(self, function: Callable[..., Any], on_wanted: Callable[[], None] | None = None) -> None:
+    def __init__(self, function: Callable[..., Any] | str, on_wanted: Callable[[], None] | None = None) -> None:
         self.function = function
         """Names the job in warnings."""
         self.since = 0.0
@@ -82,6 +82,7 @@ class WorkerThreads:
         self._jobs: dict[Job, None] = {}  # those that hold a thread, the oldest first
         self._waiting: OrderedDict[Job, Callable[[Job], None]] = OrderedDict()  # with their `on_reserved`
         self._aside: dict[Job, PermitWaiters] = {}
+        self._parts: dict[str, WorkerThreads] = {}
         self._finished: deque[Callable[[], None]] = deque()
         self._waking = False
         self._lock = Lock()
@@ -115,6 +116,17 @@ class WorkerThreads:
         """The number of threads that no job holds."""
         usable = self._threads - len(self._aside) if self._is_refused else self._threads_max
         return usable - len(self._jobs)
+
+    def serves(self, loop: asyncio.AbstractEventLoop | None) -> bool:
+        """Return whether the pool is open, and belongs to this loop. Any thread may ask."""
+        return loop is self._loop and self._threads_max > 0
+
+    def part(self, name: str, threads_min: int) -> WorkerThreads:
+        """Return the part with this name, which has at least as many places of its own, and closes with the pool."""
+        if name not in self._parts:
+            size = max(self._threads_max, threads_min)
+            self._parts[name] = self._context.copy().run(WorkerThreads, self._loop, f"{self._name}-{name}", size)
+        return self._parts[name]
 
     def submit(self, job: Job, work: Work, done: Callable[[], None]) -> None:
         """Run ``work`` as soon as a thread is free, and then ``done`` on the event loop."""
@@ -258,6 +270,8 @@ class WorkerThreads:
     def close(self) -> None:
         """Stop the threads once they have finished their work. Jobs that still wait never run."""
         self._threads_max = 0
+        for part in self._parts.values():
+            part.close()
         for _ in range(self._threads):
             self._queue.put(None)
 
@@ -295,7 +309,7 @@ class WorkerThreads:
             self.stuck = self._describe_holders()
             logger.warning(
                 "%s, and none became free for %.0f s; %d more wait for one. A function that hangs keeps its thread, "
-                "also when its step has timed out: set a timeout on its blocking calls, make long loops check "
+                "also when its step has timed out: set a timeout on its blocking calls, let loops in def steps check "
                 "holdfast.step_cancelled(), or serve with more threads; %s",
                 self.stuck,
                 seconds,
@@ -307,7 +321,7 @@ class WorkerThreads:
 
     def _describe_holders(self) -> str:
         now, held = self._loop.time(), list(self._jobs)
-        names = Counter(describe(job.function) for job in held)
+        names = Counter(job.function if isinstance(job.function, str) else describe(job.function) for job in held)
         shown = ", ".join(f"{name} ({count})" for name, count in names.most_common(HOLDERS_SHOWN_MAX))
         abandoned_count = sum(job.abandoned for job in held)
         abandoned = f", {abandoned_count} of which are abandoned" if abandoned_count else ""

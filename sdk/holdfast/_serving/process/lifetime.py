@@ -214,7 +214,7 @@ async def _warn_of_hung_threads(abandoned: AbandonedThreads) -> None:
         for thread in abandoned.threads.values():
             if previous < thread.since + HUNG_WARNING_SECONDS <= checked_at:
                 logger.warning(
-                    "%s still runs %g s after its timeout or cancellation, and keeps its slot and its permits; %s",
+                    "%s still runs %g s after its timeout or cancellation, and may keep a slot and permits; %s",
                     thread.description,
                     HUNG_WARNING_SECONDS,
                     HARD_LIMIT_ADVICE,

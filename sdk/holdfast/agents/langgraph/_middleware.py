@@ -8,14 +8,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextvars import copy_context
 from functools import partial
 from typing import Any
 
 from holdfast import TerminalError
-from holdfast.adapters import is_in_step
+from holdfast.adapters import StepThreads, is_in_step
 from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
+
+HOOK_THREADS_MIN = 1024
+"""A hook keeps its thread while it waits for what it wraps, so this also limits the async calls that have a hook."""
+_THREADS = StepThreads("middleware", HOOK_THREADS_MIN)
 
 
 async def call_plain_hook(middleware: Any, hook: str, request: Any, handler: Callable[[Any], Awaitable[Any]]) -> Any:
@@ -27,13 +31,11 @@ async def call_plain_hook(middleware: Any, hook: str, request: Any, handler: Cal
             code=FRAMEWORK_ERROR_CODE,
         )
     blocking = _BlockingHandler(handler)
-    thread = ThreadPoolExecutor(1, "holdfast-middleware")  # In a shared pool, hooks could starve the tools they await.
     try:
         call = partial(getattr(middleware, hook), request, blocking)
-        return await asyncio.get_running_loop().run_in_executor(thread, copy_context().run, call)
+        return await asyncio.get_running_loop().run_in_executor(_THREADS, copy_context().run, call)
     finally:
         blocking.close()
-        thread.shutdown(wait=False)
 
 
 class _BlockingHandler:

@@ -6,7 +6,6 @@ All of an agent's entry points go through ``iter``. The capability is added per 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, Unpack
 
@@ -32,7 +31,7 @@ from pydantic_ai.toolsets import FunctionToolset
 from pydantic_core import to_json
 
 from holdfast import Context, DefinitionError, UsageError
-from holdfast.adapters import current_context, draw_id, inline_executor, is_in_step
+from holdfast.adapters import StepThreads, current_context, draw_id, inline_executor, is_in_step
 from holdfast.agents._errors import as_terminal, terminal_errors
 from holdfast.agents._files import File, Message
 from holdfast.agents._mcp.scopes import Scope
@@ -49,10 +48,10 @@ from holdfast.agents.pydantic_ai._internals import guard_error_hooks, guard_mode
 from holdfast.agents.pydantic_ai._mcp import patch_toolsets
 from holdfast.agents.pydantic_ai._timestamps import stabilize
 
-TOOL_THREADS_MAX = 64
-"""Most plain ``def`` tools that run at once in a process."""
+TOOL_THREADS_MIN = 64
+"""How many plain ``def`` tools can run at once in a process, however low its ``step_threads`` is."""
 
-_THREADS = ThreadPoolExecutor(TOOL_THREADS_MAX, "holdfast-tool")
+_THREADS = StepThreads("tools", TOOL_THREADS_MIN)
 """Without an executor, Pydantic AI starts threads through anyio, which a handler refuses. With one it asks the event
 loop, which calls instructions and hooks inline in a handler, and gives a tool a thread in a step."""
 

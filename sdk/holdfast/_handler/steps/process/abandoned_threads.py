@@ -2,6 +2,9 @@
 
 A thread can't be stopped when its step times out or is cancelled, so it may still act. A node keeps its permits under
 cluster-wide limits until this process reports its end, and the step's retry and its saga's undos wait for it.
+
+None of those wait for a thread that an ``async def`` step has only *awaited*; see `awaited_threads`. A saga's wait
+would add entries to the journals of unchanged programs, and one hung call would keep a slot or a permit for ever.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ from collections.abc import Callable, Container
 from time import monotonic
 from typing import NamedTuple
 
+from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.capacity.threads import Job
 from holdfast._handler.steps.model.step import Step
 
@@ -26,9 +30,11 @@ class UnwantedThread(NamedTuple):
 
     @classmethod
     def of(cls, step: Step) -> UnwantedThread:
-        return cls(
-            f"the thread of step {step.name} of {step.invocation.path} ({step.invocation.id})", monotonic(), step.name
-        )
+        return cls.named(step.name, step.invocation)
+
+    @classmethod
+    def named(cls, step_name: str, invocation: Invocation) -> UnwantedThread:
+        return cls(f"the thread of step {step_name} of {invocation.path} ({invocation.id})", monotonic(), step_name)
 
 
 class AbandonedThreads:
@@ -37,7 +43,9 @@ class AbandonedThreads:
     def __init__(self) -> None:
         self._jobs: dict[str, dict[Job, int]] = {}  # by invocation id; the value is the step's completion id
         self._waiters: list[str] = []  # the invocation id of each running call of `wait`
+        self._awaited: dict[Job, tuple[str, int]] = {}  # with the invocation id and the step's completion id
         self.threads: dict[Job, UnwantedThread] = {}
+        """All of them, including those that were awaited."""
         self.on_ended: Callable[[], None] = lambda: None
         """Called when the last abandoned thread of an invocation has ended."""
 
@@ -62,6 +70,23 @@ class AbandonedThreads:
                 self.on_ended()
 
         job.on_end.append(forget)
+
+    def add_awaited(self, invocation: Invocation, step: int, step_name: str, job: Job) -> None:
+        """Remember a running ``job`` that an ``async def`` step no longer awaits, until it ends."""
+        if job in self.threads:
+            return
+        self._awaited[job] = invocation.id, step
+        self.threads[job] = UnwantedThread.named(step_name, invocation)
+
+        def forget() -> None:
+            del self._awaited[job], self.threads[job]
+
+        job.on_end.append(forget)
+
+    def all_of(self, invocation_id: str) -> dict[Job, int]:
+        """Return the invocation's threads, including those that were awaited, with their steps' completion ids."""
+        awaited = {job: step for job, (owner, step) in self._awaited.items() if owner == invocation_id}
+        return self._jobs.get(invocation_id, {}) | awaited
 
     def has_any(self, invocation_id: str, steps: Container[int]) -> bool:
         """Return whether a thread of one of these steps runs. A handler's thread may call this too."""

@@ -13,6 +13,7 @@ from holdfast._handler.steps.model.references import STEP_DRAWS
 from holdfast._handler.steps.model.resources import OpenResources
 from holdfast._handler.steps.model.step import DEFAULT_POLICY, Cancellable, Step, StepDone, StepHolder
 from holdfast._handler.steps.process.abandoned_threads import AbandonedThreads
+from holdfast._handler.steps.process.awaited_threads import STEP_POOL
 from holdfast._handler.steps.process.detached import DetachedSteps
 from holdfast._handler.steps.process.execution import STEP_ATTEMPT, Execution, GuardedExecution
 from holdfast._handler.steps.process.hard_limit import HardLimit
@@ -93,6 +94,7 @@ class StepExecutor:
             self.isolation.accompany()
         context = step.context.copy()  # A retry must not see the variables that a failed execution has set.
         context.run(STEP_DRAWS.set, step.new_draws())
+        context.run(STEP_POOL.set, (self.threads, self.abandoned, step.kind.name))
         if step.failures or STEP_ATTEMPT in context:  # Most executions are first ones, which have the default.
             context.run(STEP_ATTEMPT.set, step.failures + 1)
         if self.watch is not None:

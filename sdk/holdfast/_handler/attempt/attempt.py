@@ -68,9 +68,11 @@ from holdfast._handler.runners.loop import enter_handlers, exit_handlers
 from holdfast._handler.runners.open_calls import OpenCall, OpenCalls
 from holdfast._handler.runners.runner import Checks, Outcome, Runner
 from holdfast._handler.runners.thread_runner import ThreadRunner
+from holdfast._handler.steps.attempt.adoption import Adoption
 from holdfast._handler.steps.attempt.attempt_steps import AttemptSteps
 from holdfast._handler.steps.model.issuer import StepIssuer
 from holdfast._handler.steps.model.step import Step
+from holdfast._handler.steps.model.wait_table import Event
 from holdfast._handler.steps.process.isolation import AttemptTurns
 from holdfast._handler.steps.process.retry_rules import restore_failures
 from holdfast._handler.steps.reports.progress_sender import ProgressSender, increment_bytes_max
@@ -323,8 +325,10 @@ class Attempt:
             type(self._runner) is ThreadRunner and self._runner.is_aside
         ):
             self._deferred += ((code, step),)
-        elif self._steps is not None:
-            (self._steps.admitted if code == MessageType.STEP_LIMIT else self._steps.retry)(step)
+        elif self._steps is not None and code == MessageType.STEP_LIMIT:
+            self._steps.admitted(step)
+        elif self._steps is not None and self._steps.retries is not None:
+            self._steps.retries.release(step)
 
     def inherit(self, state: StateSnapshot) -> None:
         """Let a queued attempt start with the next `advance`, on this state."""
@@ -449,6 +453,10 @@ class Attempt:
     def has_saga_threads(self) -> bool:
         return self._steps is not None and self._steps.has_saga_threads
 
+    def is_delayed(self, event: Event) -> bool:
+        """Return whether the event has to wait for a step; see `wait_table`."""
+        return self._steps is not None and self._steps.delay(event) > 0
+
     @property
     def running_steps(self) -> list[Step]:
         return [] if self._steps is None else [step for step in self._steps.executing if step.has_begun]
@@ -525,7 +533,7 @@ class Attempt:
             return True  # It ends its response instead of waiting.
         if not self.is_blocked or self.is_new or self.awaits_thread:
             return True
-        return self._steps is not None and self._steps.is_working
+        return self.is_delayed(Event.SLOT_RELEASE)
 
     @property
     def awaits_thread(self) -> bool:
@@ -534,7 +542,7 @@ class Attempt:
     @property
     def is_executing(self) -> bool:
         """Whether ending it now could interrupt the handler or a step."""
-        return not (self.is_blocked or self.awaits_thread) or (self._steps is not None and self._steps.is_executing)
+        return not (self.is_blocked or self.awaits_thread) or self.is_delayed(Event.HAND_BACK)
 
     # ---------------------------------------------------------------- for `Continuation`
 
@@ -652,7 +660,7 @@ class Attempt:
             outcome = runner.outcome
             if core.epilogue is not None and outcome is not None and journal.failure is None:
                 outcome = core.epilogue.advance(outcome)
-            adopts = self._may_adopt and self._adopt_steps(core, outcome)
+            adoption = self._adopt_steps(core, outcome) if self._may_adopt else None
             if self._emitter is not None:
                 self._emitter.flush()
             if journal.commands_left and outcome is None:
@@ -674,8 +682,8 @@ class Attempt:
             if (journal.cancels or issuer.interrupted) and self._steps is not None and runner.outcome is None:
                 self._steps.interrupt(journal.cancelled_from, issuer.interrupted, issuer.new_steps)
             steps: list[Step] = []
-            failed = self._steps if self._steps is not None and self._steps.may_need_replay else None
-            if issuer.new_steps and not (failed is not None and failed.is_replay_due):
+            retries = None if self._steps is None else self._steps.retries
+            if issuer.new_steps and not (retries is not None and retries.must_replay):
                 if self._is_speculative:
                     return  # No step starts before the calls ahead are durable; the confirmation leads here again.
                 # A recorded step that the handler has abandoned since, by a timeout or cancellation, is not restarted.
@@ -684,7 +692,7 @@ class Attempt:
                         steps.append(step)
                 issuer.new_steps = []
             if steps:
-                if journal.urgent or (adopts and journal.out):
+                if journal.urgent or (adoption is not None and journal.out):
                     self.send_frames(journal.take_outgoing())
                 elif journal.out:
                     self._hold()
@@ -694,9 +702,9 @@ class Attempt:
                 if journal.signals is not None and self._suspend_by_ms is None and not runner.should_suspend:
                     frames += journal.signals.take_report()  # The node reads one piece faster than two.
                 self.send_frames(frames)
-            if adopts and self._steps is not None:
-                self._steps.resume_adopted()
-            if self._suspend_by_ms is not None or runner.should_suspend or failed is not None:
+            if adoption is not None and self._steps is not None:
+                adoption.resume()
+            if self._suspend_by_ms is not None or runner.should_suspend or retries is not None:
                 self.end_if_idle()
             if journal.signals is not None and (report := journal.signals.take_report()):
                 self._send_notice(report)
@@ -706,8 +714,9 @@ class Attempt:
             self._fail_unexpectedly(error)
 
     def _offer_thread(self, runner: ThreadRunner, capacity: Capacity) -> None:
-        steps = self._steps
-        if steps is not None and steps.awaiting_permit and not (steps.is_working or runner.is_aside or self.has_input):
+        if self._steps is None or not self._steps.awaiting_permit:
+            return
+        if not (self.is_delayed(Event.SLOT_RELEASE) or runner.is_aside or self.has_input):
             capacity.handler_awaits_permits(self, runner.step_aside)
 
     def _fetch_state(self, core: Core, fetcher: StateFetcher, outcome: Outcome | None) -> bool:
@@ -742,7 +751,7 @@ class Attempt:
             self._end(encode_frame(MessageType.CHECKPOINT, failure.checkpoint.SerializeToString()))
         elif not isinstance(failure, ReplayNeeded):
             self.fail(failure)
-        elif self._steps is None or self._steps.is_idle:
+        elif not self.is_delayed(Event.SUSPENSION):
             self.suspend()
         else:  # The running steps finish first.
             self._suspend_by_ms, self._may_await_retry = self._environment.monotonic_ms(), False
@@ -761,8 +770,8 @@ class Attempt:
                 self._steps.postpones = self._opening.features >= HAND_BACK_FEATURES
         return self._steps
 
-    def _adopt_steps(self, core: Core, outcome: Outcome | None) -> bool:
-        """After the replay, continue the steps that earlier attempts left. Return whether any were in this process."""
+    def _adopt_steps(self, core: Core, outcome: Outcome | None) -> Adoption | None:
+        """After the replay, continue the steps that earlier attempts left. Return None if none were in this process."""
         assert self._opening is not None
         self._may_adopt = False
         issuer = core.steps
@@ -772,6 +781,7 @@ class Attempt:
                 restore_failures(issuer.new_steps, recorded)
             self._restore_progress(self._opening)
         detached = self._environment.steps.detached.take(self._invocation, self._environment)
+        adoption = None
         if detached:
             if outcome is not None and is_retried(outcome, self._journal):  # The next attempt may reach the others.
                 issued = {step.completion_id for step in issuer.new_steps}
@@ -780,12 +790,13 @@ class Attempt:
                 detached = [step for step in detached if step.completion_id in issued]
             # State and the time may differ from what a lost attempt has read, and could not record.
             may_differ = bool(self._invocation.key) or core.clock.was_read
-            issuer.new_steps = self._create_steps().adopt(detached, issuer.new_steps, may_differ)
+            adoption = self._create_steps().create_adoption()
+            issuer.new_steps = adoption.match(self._invocation, detached, issuer.new_steps, may_differ)
         if recorded and self.node_retries_steps:
-            issuer.new_steps = self._create_steps().continue_back_offs(issuer.new_steps, recorded)
+            issuer.new_steps = self._create_steps().create_retries().continue_back_offs(issuer.new_steps, recorded)
         if self.turns is not None:
             self.turns.replayed(issuer.new_steps)
-        return bool(detached)
+        return adoption if detached else None
 
     def _restore_progress(self, opening: ep.Open) -> None:
         decode = bytes if self._payloads is None else self._payloads.decode_value
@@ -933,13 +944,16 @@ class Attempt:
     def _step_waits(self, steps: AttemptSteps) -> list[pb.StepWait]:
         gate, sagas = self._journal.cancel_gate, () if self._core is None else self._core.steps.saga_waits
         is_postponed = gate is not None and bool(gate.postponed)
-        if not (steps.waits or sagas or is_postponed or steps.may_need_replay):
+        held = {} if steps.retries is None else steps.retries.held
+        if not (steps.waits or sagas or is_postponed or held):
             return []
         steps.waits = steps.waits or StepWaits()
         awaited = {number for ended, numbers in sagas if not ended.done() for number in numbers}
         now_ms = self._environment.monotonic_ms()
         threads = self._environment.steps.abandoned.step_names(self._invocation.id)
-        return steps.waits.report(steps.executing, threads, awaited, is_cancel_postponed=is_postponed, now_ms=now_ms)
+        return steps.waits.report(
+            steps.executing, held, threads, awaited, is_cancel_postponed=is_postponed, now_ms=now_ms
+        )
 
     # ---------------------------------------------------------------- to the node
 
@@ -1012,9 +1026,9 @@ class Attempt:
             assert runner is not None, "the handler has blocked, or has issued a step"
             if self._suspend_by_ms is not None or runner.should_suspend:
                 self._suspend_if_idle(runner)
-            elif (steps := self._steps) is not None and steps.may_need_replay and steps.needs_replay:
+            elif (steps := self._steps) is not None and steps.retries is not None and steps.retries.may_replay:
                 # Nobody is waiting for this attempt to end, so its results and failures become durable first.
-                is_durable = not steps.is_working and steps.passes_barrier()
+                is_durable = not steps.delay(Event.HAND_BACK) and steps.passes_barrier()
                 if is_durable:
                     self._suspend_if_idle(runner)
         elif self.phase is FAILING:
@@ -1022,13 +1036,13 @@ class Attempt:
 
     def _suspend_if_idle(self, runner: Runner) -> None:
         """Suspend, as the node, a retry or a handler that needs a thread has requested."""
-        if runner.is_blocked and (self._steps is None or self._steps.is_idle):
-            may_await_retry = self._may_await_retry and not runner.should_suspend
-            if may_await_retry and self._steps is not None and self._steps.retries_in_place:
+        environment = self._environment
+        if runner.is_blocked and not self.is_delayed(
+            Event.DRAIN if environment.steps.is_draining else Event.SUSPENSION
+        ):
+            retries = None if self._steps is None else self._steps.retries
+            if self._may_await_retry and not runner.should_suspend and retries and retries.keeps_attempt_open:
                 return
-            environment = self._environment
-            if environment.steps.is_draining and self.has_saga_threads:
-                return  # In another process, the undos could not wait for them.
             in_time = self._suspend_by_ms is None or environment.monotonic_ms() < self._suspend_by_ms
             may_wait = (in_time or environment.steps.is_draining) and not environment.suspends_eagerly
             if may_wait and self._awaits_proposal():
@@ -1055,8 +1069,8 @@ class Attempt:
     def suspend(self) -> None:
         """End the attempt. The node starts the next one when a result that the handler awaits is available."""
         message = self._journal.suspension()
-        if self._steps is not None and self._steps.executing:
-            message.waiting_completions[:] = sorted({*message.waiting_completions, *self._steps.awaiting_retry})
+        if self._steps is not None and (retries := self._steps.retries) is not None and retries.waiting:
+            message.waiting_completions[:] = sorted({*message.waiting_completions, *retries.wanted})
         self._end(encode_frame(MessageType.SUSPENSION, message.SerializeToString()))
 
     @property
@@ -1115,8 +1129,8 @@ class Attempt:
         message = self.describe_failure(with_advice(error), step, retry_ms)
         if self._failure is None or (message.behavior in (pb.PAUSE, pb.FAIL) and self.phase is not BROKEN):
             self._failure = message
-        steps = self._steps
-        if steps is None or not steps.finish_running(step, is_group_failure(error)):
+        steps, event = self._steps, Event.GROUP_FAILURE if is_group_failure(error) else Event.FAILURE
+        if steps is None or not steps.finish_running(step, event):
             self._send_failure()
             return
         if self.phase is RUNNING:
@@ -1139,7 +1153,7 @@ class Attempt:
         """End a FAILING attempt once its steps' results are recorded. Until then, a lost node would lose them."""
         steps = self._steps
         assert steps is not None, "only steps keep a failing attempt open"
-        if steps.has_running:
+        if steps.delay(Event.FAILURE):
             return
         if self._environment.suspends_eagerly or (steps.passes_barrier() and not steps.has_late_proposals):
             self._send_failure()

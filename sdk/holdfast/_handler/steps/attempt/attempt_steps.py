@@ -1,4 +1,4 @@
-"""The running steps of one attempt: starting or adopting them, proposing their results, and retrying them.
+"""The running steps of one attempt: starting them, proposing their results, and ending them with the attempt.
 
 To *propose* a result is to send it to the node, which records it before the handler receives it.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from asyncio import CancelledError
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from operator import attrgetter
 from typing import Any
@@ -17,41 +17,38 @@ from holdfast._handler.attempt.node_features import UNTIL_UPGRADED
 from holdfast._handler.diagnostics.failure import is_programming_error, with_advice
 from holdfast._handler.journal import commands
 from holdfast._handler.journal.size import LARGE_VALUE_BYTES, warn_of_large_value
-from holdfast._handler.sameness.detached import is_same_step
 from holdfast._handler.sameness.fingerprint import Fingerprints
 from holdfast._handler.steps.attempt import final_failures, proposals, retry_arguments
+from holdfast._handler.steps.attempt.adoption import Adoption
 from holdfast._handler.steps.attempt.barrier import Barrier
 from holdfast._handler.steps.attempt.owner import StepOwner
 from holdfast._handler.steps.attempt.permits import PermitRequests
+from holdfast._handler.steps.attempt.retries import Retries
 from holdfast._handler.steps.attempt.saga_threads import SagaThreads
 from holdfast._handler.steps.attempt.start_requests import StartRequests
 from holdfast._handler.steps.model import at_most_once
 from holdfast._handler.steps.model.interruption import Interrupted
 from holdfast._handler.steps.model.retry_after import requested_delay_ms
 from holdfast._handler.steps.model.step import (
+    ADOPTABLE,
     AWAITING_PERMIT,
     AWAITING_START,
     BACKING_OFF,
     CANCELLED,
-    FINISHED,
-    PROPOSED,
     QUEUED,
     RUNNING,
     Cancellable,
     Step,
 )
+from holdfast._handler.steps.model.wait_table import TABLE, UNLIMITED, Demand, Event, Stage, demand_of, wait_seconds
 from holdfast._handler.steps.process.execution import NotBegun
 from holdfast._handler.steps.process.executor import PROPOSAL_OVERHEAD_BYTES, StepExecutor
 from holdfast._handler.steps.process.isolation import is_last_execution
-from holdfast._handler.steps.process.retry_rules import own_delay_ms
-from holdfast._handler.steps.reports.items import move_items
 from holdfast._handler.steps.reports.progress_sender import ProgressSender
 from holdfast._handler.steps.reports.waits import StepWaits
 from holdfast.errors import RetryableError, TerminalError, UsageError
-from holdfast.retry_policy import RetryPolicy
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import (
-    DETACHED_STEP_MS,
     HEADER_BYTES,
     REQUESTED_ACK,
     MessageType,
@@ -62,16 +59,12 @@ UNINFORMED_WAIT_MS_MAX = 100
 """In request-response mode no cancellation can arrive, so a step that has waited longer begins in a further request."""
 _COMPLETION_ID = attrgetter("completion_id")
 _UNBEGUN = (AWAITING_PERMIT, QUEUED, AWAITING_START)
-_WORKING = (QUEUED, AWAITING_START, RUNNING)
-_ADOPTABLE = (RUNNING, FINISHED, PROPOSED)
 
 
 class AttemptSteps:
     """The steps of one attempt. A cancelled step never calls back, so nothing runs here after the attempt ends."""
 
     __slots__ = (
-        "_adopted",
-        "_backing_off",
         "_detached",
         "_executor",
         "_fingerprints",
@@ -87,15 +80,15 @@ class AttemptSteps:
         "_rules",
         "_saga_threads",
         "_starts",
-        "_unresumed",
         "_waiting_for_others",
+        "adoption",
         "barrier",
         "executing",
         "has_postponed",
         "has_withheld",
-        "may_need_replay",
         "postpones",
         "progress",
+        "retries",
         "value_bytes_max",
         "waits",
     )  # fmt: skip
@@ -125,9 +118,8 @@ class AttemptSteps:
         self._waiting_for_others: list[Step] = []  # steps whose `after` steps still run
         self._permits: PermitRequests | None = None
         self._proposed: deque[Step] = deque()  # results sent, but perhaps not recorded yet
-        self._backing_off: dict[int, Step] = {}  # failed steps that wait for the node's permission to run again
-        self._adopted: list[Step] = []
-        self._unresumed: Sequence[Step] = ()  # adopted steps, until `resume_adopted`
+        self.retries: Retries | None = None
+        self.adoption: Adoption | None = None
         self._starts: StartRequests | None = None
         self._issued_index = 0  # of a command that reaches the node ahead of any further frame
         self._late_proposals: set[int] | None = None  # completion ids; None until the attempt is failing
@@ -136,8 +128,6 @@ class AttemptSteps:
         self.postpones = False
         """Whether `UNINFORMED_WAIT_MS_MAX` applies."""
         self.has_postponed = False
-        self.may_need_replay = False
-        """Whether a step with mutable data has failed. Until then, nobody has to ask `needs_replay`."""
         self.has_withheld = False
         """Whether steps were left to the next attempt, because this process drains or Ctrl-C has interrupted them."""
         self.progress: ProgressSender | None = None
@@ -145,25 +135,33 @@ class AttemptSteps:
         self.waits: StepWaits | None = None
         """None until a heartbeat may have a wait to report."""
 
-    @property
-    def is_idle(self) -> bool:
-        """Whether no step runs. Failed steps may be waiting for their retries."""
-        return len(self.executing) == len(self._backing_off)
+    def delay(self, event: Event) -> float:
+        """Return for how many seconds the steps may delay the event; 0 if it can happen now. See `wait_table`."""
+        stages, seconds = TABLE[event]
+        longest, failed = 0.0, self._backing_off
+        if len(self.executing) > len(failed):
+            for step in self.executing:
+                if step.completion_id not in failed and step.stage in stages:
+                    longest = max(longest, seconds[self._demand(step)])
+                    if longest == UNLIMITED:
+                        return longest
+        if self._proposed and Stage.UNRECORDED in stages and not all(step.is_settled for step in self._proposed):
+            longest = max(longest, seconds[Demand.WANTED])
+        if self.has_saga_threads and Stage.SAGA_THREAD in stages:
+            longest = max(longest, seconds[Demand.SAGA])
+        return longest
+
+    def _demand(self, step: Step) -> Demand:
+        return demand_of(is_settled=step.is_settled, is_of_saga=self._is_of_saga(step))
 
     @property
-    def is_working(self) -> bool:
-        """Whether a step runs, is about to, or has a result that the handler is about to receive."""
-        if any(step.phase in _WORKING for step in self.executing):
-            return True
-        return any(not step.is_settled for step in self._proposed)
+    def _backing_off(self) -> Collection[int]:
+        """The completion ids of the failed steps that wait for the node's permission to run again."""
+        return () if self.retries is None else self.retries.waiting
 
     @property
-    def is_executing(self) -> bool:
-        """Whether ending the attempt now could interrupt a step, or lose a result that is not recorded yet."""
-        return any(not step.is_settled for step in self._proposed) or any(
-            step.phase is AWAITING_START or (step.phase is RUNNING and not _awaits_task(step))
-            for step in self.executing
-        )
+    def has_saga_threads(self) -> bool:
+        return self._saga_threads is not None and self._saga_threads.running > 0
 
     @property
     def has_open(self) -> bool:
@@ -199,105 +197,18 @@ class AttemptSteps:
         # A queued step may be waiting for a thread or a limit that a step in AWAITING_START holds.
         return all(step.completion_id in waiting or (asking and step.phase is QUEUED) for step in self.executing)
 
-    @property
-    def awaiting_retry(self) -> list[int]:
-        """The completion ids of the failed steps whose results the handler still needs."""
-        return [number for number, step in self._backing_off.items() if not step.is_settled]
+    def create_retries(self) -> Retries:
+        if self.retries is None:
+            self.retries = Retries(self, self._owner, self._executor)
+        return self.retries
 
-    @property
-    def has_saga_threads(self) -> bool:
-        return self._saga_threads is not None and self._saga_threads.running > 0
+    def create_adoption(self) -> Adoption:
+        self.adoption = Adoption(self, self.create_retries(), self._owner, self._executor)
+        return self.adoption
 
-    @property
-    def _may_replay(self) -> bool:
-        return self.is_idle and not self.has_saga_threads
-
-    @property
-    def needs_replay(self) -> bool:
-        """Whether no step runs, and a failed one is left to the next attempt; see `retry_arguments`."""
-        return self._may_replay and any(
-            step.needs_replay and not step.is_settled for step in self._backing_off.values()
-        )
-
-    @property
-    def is_replay_due(self) -> bool:
-        """Whether that retry is due. Then no step may begin, or a loop of steps could put it off for ever."""
-        return self._may_replay and any(step.is_due and not step.is_settled for step in self._backing_off.values())
-
-    @property
-    def retries_in_place(self) -> bool:
-        """Whether a step has failed in this attempt, and a worker would keep the attempt open for its retry."""
-        return any(step.error and not step.is_settled for step in self._backing_off.values()) and not self.needs_replay
-
-    def continue_back_offs(self, issued: list[Step], recorded: Sequence[ep.StepReport]) -> list[Step]:
-        """Resume the back-offs that an earlier attempt started. Return the other issued steps."""
-        reports = {report.step: report for report in recorded if report.due_ms}
-        issued = [step for step in issued if not step.is_settled]
-        others = [step for step in issued if step.completion_id not in reports]
-        others_run = bool(others or self.executing)
-        for step in issued:
-            if (report := reports.get(step.completion_id)) is not None:
-                step.back_off(self._executor.now_ms())
-                self.executing.add(step)
-                self._backing_off[step.completion_id] = step
-                report.others_run = others_run
-                self._owner.send_report(report)
-        return others
-
-    def adopt(self, detached: list[Step], issued: list[Step], may_differ: bool) -> list[Step]:
-        """Let detached steps stand in for the same steps among ``issued``, and cancel the other detached steps.
-
-        Return the issued steps that still have to be started. ``may_differ`` is as in `is_same_step`."""
-        unmatched = {step.completion_id: step for step in issued}
-        same = [
-            old for old in detached if (new := unmatched.get(old.completion_id)) and is_same_step(old, new, may_differ)
-        ]
-        for old in same:
-            new = unmatched[old.completion_id]
-            old.end_doubt()
-            if old.phase is CANCELLED:
-                new.set_start_token(old.start_token)
-                if new.start_token:  # The step may have to queue again, or this attempt may end before it starts.
-                    self._withdraw_start(new)
-            elif old.error and old.failures > new.failures and not new.is_settled:
-                # The report of its last failure was lost; `resume_adopted` repeats it.
-                new.restore_failures(old.failures, self._elapsed_ms(old))
-                new.back_off(self._executor.now_ms(), error=old.error)
-                self._backing_off[new.completion_id] = unmatched.pop(new.completion_id)
-                self.executing.add(new)
-        adoptable = [old for old in same if _is_adoptable(old) and _pass_on(old, unmatched.get(old.completion_id))]
-        self._adopted = move_items(adoptable, self._owner)
-        for step in set(detached).difference(self._adopted):
-            self._executor.cancel(step)
-        self._unresumed = self._adopted
-        for step in self._adopted:
-            step.adopt(self, unmatched.pop(step.completion_id))
-            self._invocation.share_log(step.invocation)
-            self.executing.add(step)
-        return list(unmatched.values())
-
-    def resume_adopted(self) -> None:
-        """Report the adopted steps, and deliver the outcomes that they have by now. Their commands must be sent."""
-        unresumed, self._unresumed = self._unresumed, ()
-        if unresumed and self._owner.node_retries_steps:
-            self._owner.send_report(ep.StepReport(resumed=True))
-        for step in [step for step in self._backing_off.values() if step.error]:
-            self._report_failure(step)
-        for step in unresumed:
-            if step not in self.executing:
-                continue  # The failure of another step has ended the attempt.
-            notes = step.notes
-            if notes is not None and notes.has_progress and self._owner.has_step_extensions:
-                sender = self._owner.progress_sender()
-                assert sender is not None, "the attempt is running"
-                sender.add(step.completion_id, notes)
-            if step.phase is PROPOSED:  # Its decoded value is gone, so the node has to send it back.
-                self._settle(step, pause_ms=0)
-                self._propose(step, encode_frame(MessageType.PROPOSE_RUN_COMPLETION, step.proposal[HEADER_BYTES:]))
-            elif step.phase is FINISHED:
-                step.deliver_outcome(self)
-            elif step.policy.limit is not None and step.policy.limit.name:
-                self._create_permits().adopt(step)
+    def add(self, step: Step) -> None:
+        """Take on a step that needs no start, because it is adopted or backs off."""
+        self.executing.add(step)
 
     def start(self, steps: list[Step]) -> None:
         if self._proposed:
@@ -308,14 +219,14 @@ class AttemptSteps:
                 steps = self._without_waiting(steps)
                 break
         self.executing.update(steps)
-        if steps and self._may_get_neighbours(steps[0]):
-            self._watch(steps)
+        if steps:
+            self.watch_arguments(steps)
         for step in steps:
             if step.phase is CANCELLED:
                 continue  # An earlier step failed immediately and ended the attempt.
             if step.again:
                 self._owner.retract_items(step)
-            self._start(step)
+            self.execute(step)
 
     def interrupt(self, cancelled_from: int, futures: Sequence[object], issued: list[Step]) -> None:
         """Interrupt the coroutines whose waiters a cancellation has ended, and let the ``issued`` steps wait for them.
@@ -344,13 +255,8 @@ class AttemptSteps:
         for step in unbegun:
             self._executor.cancel(step)  # All of them first, so that none gets the place of another.
         for step in sorted(unbegun, key=_COMPLETION_ID):
-            self._release_permit(step)
+            self.release_permit(step)
             self._withhold(step)
-
-    @property
-    def has_running(self) -> bool:
-        """Whether a step runs, or has an outcome that is not sent yet."""
-        return any(step.phase in _ADOPTABLE for step in self.executing)
 
     @property
     def has_late_proposals(self) -> bool:
@@ -361,24 +267,24 @@ class AttemptSteps:
         if self._late_proposals is not None:
             self._late_proposals.discard(number)
 
-    def finish_running(self, failed: Step | None, is_group_failure: bool) -> bool:
-        """Choose what a failing attempt waits for, and return whether there is anything. ``failed`` is the cause.
-
-        A step that the handler has given up may hang, and a replay would give it up again. But a task group gives its
-        steps up only because of the failure, so those get a limited time."""
-        running = [step for step in self.executing if step.phase in _ADOPTABLE and step is not failed]
-        given_up = [step for step in running if step.is_settled]
-        wanted = running if is_group_failure else [step for step in running if not step.is_settled]
-        if wanted and given_up and is_group_failure and self._grace is None:
-            self._grace = self._executor.call_later(DETACHED_STEP_MS, partial(self.drop_running, given_up))
-        unrecorded = [step for step in self._proposed if is_group_failure or not step.is_settled]
-        for step in [*wanted, *unrecorded]:
+    def finish_running(self, failed: Step | None, failure: Event) -> bool:
+        """Choose what a failing attempt waits for, and return whether there is anything. ``failed`` is the cause."""
+        others = (step for step in self.executing if step is not failed)
+        awaited = {
+            step: seconds for step in others if (seconds := wait_seconds(failure, step.stage, self._demand(step)))
+        }
+        if self._grace is None and (limited := [step for step in awaited if awaited[step] < UNLIMITED]):
+            self._grace = self._executor.call_later(
+                int(awaited[limited[0]] * 1000), partial(self.drop_running, limited)
+            )
+        unrecorded = [step for step in self._proposed if TABLE[failure].seconds[self._demand(step)]]
+        for step in [*awaited, *unrecorded]:
             step.outlive_handler()
         if unrecorded or any(step.start_token for step in self.executing):
-            self._require_barrier()
-        return bool(wanted) or (self.barrier is not None and self.barrier.is_pending)
+            self.require_barrier()
+        return bool(awaited) or (self.barrier is not None and self.barrier.is_pending)
 
-    def _require_barrier(self) -> None:
+    def require_barrier(self) -> None:
         if self._owner.has_barriers:
             self.barrier = self.barrier or Barrier(self._owner.send_frames)
             self.barrier.require()
@@ -407,7 +313,7 @@ class AttemptSteps:
             if step is failed
             or step.phase in _UNBEGUN
             or step.retry_timer is not None
-            or (step.phase in _ADOPTABLE and step.future is not None)
+            or (step.phase in ADOPTABLE and step.future is not None)
         ]
         threads = [step for step in dropped if step.phase is RUNNING and step.thread_runs]
         for step in dropped:
@@ -417,17 +323,17 @@ class AttemptSteps:
             self._owner.report_thread(step)
         for step in sorted(dropped, key=_COMPLETION_ID):
             if step.start_token:
-                self._withdraw_start(step)
-            self._release_permit(step)
-        if self._unresumed:
-            self.resume_adopted()
+                self.withdraw_start(step)
+            self.release_permit(step)
+        if self.adoption is not None and self.adoption.unresumed:
+            self.adoption.resume()
 
     def drop_running(self, steps: list[Step]) -> None:
         for step in steps:
             if step.phase is RUNNING:
                 if step.thread_runs:
                     self._owner.report_thread(step)
-                self._drop(step)
+                self.drop(step)
 
     def _must_withhold(self, step: Step) -> bool:
         """A step that has asked to start waits for the answer, which says whether the request can be withdrawn."""
@@ -441,9 +347,10 @@ class AttemptSteps:
     def _withhold(self, step: Step) -> None:
         self.has_withheld = True
         self._executor.cancel(step)
-        self._ended(step)
+        self.remove(step)
 
-    def _start(self, step: Step) -> None:
+    def execute(self, step: Step) -> None:
+        """Request what the next execution of a step needs, unless that is left to another attempt."""
         limit = step.policy.limit
         if self._late_proposals is not None or (self._executor.is_draining and self._must_withhold(step)):
             self._withhold(step)
@@ -541,10 +448,10 @@ class AttemptSteps:
         self._starts = self._starts or StartRequests(self._owner)
         self._starts.request(step, max(step.command_index, self._issued_index))
 
-    def _withdraw_start(self, step: Step) -> None:
+    def withdraw_start(self, step: Step) -> None:
         self._starts = self._starts or StartRequests(self._owner)  # The step may have asked in an earlier attempt.
         if self._starts.withdraw(step):
-            self._require_barrier()
+            self.require_barrier()
 
     def cancel_unbegun(self) -> list[bytes]:
         """Cancel the steps that have asked to start, as the attempt ends. Return the withdrawals of those not begun."""
@@ -564,15 +471,18 @@ class AttemptSteps:
             step.set_start_token(0)
             step.execution.refuse_start(at_most_once.StartRefused())
         elif answer.revocable and self._is_for_another_process(step):
-            self._withdraw_start(step)
-            self._release_permit(step)
+            self.withdraw_start(step)
+            self.release_permit(step)
             self._withhold(step)
         else:
             step.allow_start()
             step.execution.permit_start()
         return True
 
-    def _release_permit(self, step: Step) -> None:
+    def claim_permit(self, step: Step) -> None:
+        self._create_permits().adopt(step)
+
+    def release_permit(self, step: Step) -> None:
         if self._permits is not None:
             self._permits.release(step)
 
@@ -591,19 +501,21 @@ class AttemptSteps:
         others = [each for each in self.executing if each.completion_id in step.after]
         for other in others:
             other.forbid_retries()
-            if other.phase is BACKING_OFF or (other.is_settled and other.phase not in _ADOPTABLE):
+            if other.phase is BACKING_OFF or (other.is_settled and other.phase not in ADOPTABLE):
                 self._executor.cancel(other)
                 self.executing.discard(other)
-                self._backing_off.pop(other.completion_id, None)
+                if self.retries is not None:
+                    self.retries.forget(other)
                 if self._starts is not None:
                     self._starts.forget(other)
-                self._release_permit(other)
+                self.release_permit(other)
         if all(other.phase is CANCELLED for other in others):
             return False
         self._waiting_for_others.append(step)
         return True
 
-    def _ended(self, step: Step) -> None:
+    def remove(self, step: Step) -> None:
+        """Forget a step that has ended, and start those that have waited for it."""
         self.executing.discard(step)
         if self._permits is not None:
             self._permits.forget(step)
@@ -646,17 +558,18 @@ class AttemptSteps:
 
     def forget_failures(self) -> None:
         """Pass no failure counts on to the next attempt. Call this just before `close`."""
-        self._backing_off.clear()
+        if self.retries is not None:
+            self.retries.forget_all()
 
     def close(self, detach: bool) -> None:
         """End with the attempt. Cancel all steps or, with ``detach``, only those that have not started."""
         if self._detached.owners.get(self._invocation.id) is self._owner:
             del self._detached.owners[self._invocation.id]
-        for step in self._adopted:
-            step.invocation.active_attempt = None
+        if self.adoption is not None:
+            self.adoption.close()
         retained = [step for step in self._proposed if not step.is_settled] if detach else []
         for step in self.executing:
-            if detach and (step.phase in _ADOPTABLE or step.completion_id in self._backing_off):
+            if detach and (step.phase in ADOPTABLE or step.completion_id in self._backing_off):
                 retained.append(step)  # Of a step that backs off, only its failures are passed on.
             else:
                 self._executor.cancel(step)
@@ -680,7 +593,9 @@ class AttemptSteps:
         self.executing.clear()
         self._waiting_for_others.clear()
         self._proposed.clear()
-        self._backing_off.clear()
+        if self.retries is not None:
+            self.retries.forget_all()
+            self.retries = self.adoption = None  # They refer back to this object.
 
     @property
     def proposed(self) -> list[int]:
@@ -709,7 +624,7 @@ class AttemptSteps:
         If a user's serde or exception class raises here, the step fails with that error, so that it is never lost.
         """
         if step.is_told_to_stop and (not step.is_settled or isinstance(error, CancelledError)):
-            self._drop(step)
+            self.drop(step)
             return
         if step.origin is not None and step.origin.refusal is not None:
             error = step.origin.refusal
@@ -720,7 +635,7 @@ class AttemptSteps:
                 self.has_withheld = True
                 self._owner.half_close()
             if type(error) in (NotBegun, Interrupted):
-                self._drop(step)
+                self.drop(step)
                 return
             if type(error) is at_most_once.StartRefused:
                 self._propose_failure(step, at_most_once.unknown_outcome(step, "an earlier attempt has started it"))
@@ -811,7 +726,7 @@ class AttemptSteps:
             return
         failure = final_failures.unless_retried(step, error, self._owner, self._executor.now_ms)
         if failure is None:
-            self._schedule_retry(step, error)
+            self.create_retries().schedule(step, error)
         else:
             self._propose_failure(step, *failure)
 
@@ -827,68 +742,26 @@ class AttemptSteps:
         self._proposed.append(step)
         if self._late_proposals is not None:
             self._late_proposals.add(step.completion_id)
-        self._ended(step)
+        self.remove(step)
         self._owner.propose(frame)
         if step.policy.at_most_once:
             self._executor.isolation.expedite()  # A crash would leave the outcome unknown.
-        if self._backing_off:
-            self._report_if_idle()
+        if self.retries is not None:
+            self.retries.report_if_idle()
 
-    def _schedule_retry(self, step: Step, error: BaseException) -> None:
-        """Report the failure. The node records it, and either calls `retry` when that is due or ends the attempt."""
-        if not self._owner.node_retries_steps:
-            self._retry_unrecorded(step, error)
-            return
-        if step.is_settled:  # A replay would not start it again either.
-            self._drop(step)
-            return
-        needs_replay = retry_arguments.needs_replay(step, self._owner.definition.function)
-        message = self._owner.describe_failure(error, step, own_delay_ms(step, self._elapsed_ms(step)))
-        if step.phase is CANCELLED:
-            return  # An observer of the failure has ended the attempt.
-        step.back_off(self._executor.now_ms(), error=message.SerializeToString())
-        if needs_replay:
-            step.require_replay()
-            self.may_need_replay = True
-        self._backing_off[step.completion_id] = step
-        self._release_permit(step)
-        self._report_failure(step)
-        self._owner.end_if_idle()
+    def propose_again(self, step: Step) -> None:
+        """Send the result of an adopted step. Its decoded value is gone, so the node has to send it back."""
+        self._settle(step, pause_ms=0)
+        self._propose(step, encode_frame(MessageType.PROPOSE_RUN_COMPLETION, step.proposal[HEADER_BYTES:]))
 
-    def _report_failure(self, step: Step) -> None:
-        report = ep.StepReport(
-            step=step.completion_id,
-            failures=step.failures,
-            elapsed_ms=self._elapsed_ms(step),
-            error=step.error,
-            others_run=not self.is_idle,
-        )
-        if step.retry is not None and step.retry.max_attempts is not None:
-            self._require_barrier()
-        self._owner.send_report(report)
-
-    def _drop(self, step: Step) -> None:
+    def drop(self, step: Step) -> None:
         """Forget a step that has no result, and whose result the handler no longer waits for."""
         self._executor.cancel(step)
-        self._release_permit(step)
-        self._ended(step)
-        self._report_if_idle()
+        self.release_permit(step)
+        self.remove(step)
+        if self.retries is not None:
+            self.retries.report_if_idle()
         self._owner.end_if_idle()
-
-    def retry(self, number: int) -> None:
-        """Run a failed step again, as the node allows it."""
-        step = self._backing_off.get(number)
-        if step is None or (self.may_need_replay and not step.is_settled and self._hold_retry(step)):
-            self._report_if_idle()
-            return
-        del self._backing_off[number]
-        if step.is_settled:
-            self._ended(step)
-            self._report_if_idle()
-            return
-        if not step.error and self._may_get_neighbours(step):  # It failed in an earlier attempt: its arguments are new.
-            self._watch([step])
-        self._restart(step)
 
     def _may_get_neighbours(self, step: Step) -> bool:
         """Return whether another step, or the thread of a saga's step, may be running when this one has failed."""
@@ -899,76 +772,16 @@ class AttemptSteps:
     def _is_of_saga(self, step: Step) -> bool:
         return not step.is_interruptible or self._owner.works_for_saga
 
-    def _watch(self, steps: list[Step]) -> None:
+    def watch_arguments(self, steps: list[Step]) -> None:
+        """Note what a retry must know about the arguments of steps that are about to run for the first time."""
+        if not self._may_get_neighbours(steps[0]):
+            return
         if self._fingerprints is None:
             self._fingerprints = retry_arguments.fingerprints_for(self._owner.definition.function)
         retry_arguments.watch(steps, self._fingerprints)
-
-    def _hold_retry(self, step: Step) -> bool:
-        """Leave a retry that is due to the next attempt, if that is necessary. Return whether it is."""
-        if self.needs_replay:
-            step.hold_retry("")
-        elif step.needs_replay and (name := retry_arguments.changed_argument(step, self._owner.definition.function)):
-            step.hold_retry(name)
-        return step.is_due
-
-    def _report_if_idle(self) -> None:
-        """Report when only failed steps remain, so that the node knows that ending the attempt interrupts nothing."""
-        if len(self._backing_off) < len(self.executing):
-            return
-        for step in [step for step in self._backing_off.values() if step.is_settled]:
-            del self._backing_off[step.completion_id]
-            self._ended(step)
-        if self._backing_off and len(self._backing_off) == len(self.executing):
-            self._owner.send_report(ep.StepReport())
-
-    def _restart(self, step: Step) -> None:
-        step.end_back_off()
-        if step.invocation.emitted is not None:
-            step.invocation.emitted.pop(step.completion_id, None)
-        if (notes := step.notes) is not None:
-            notes.details, notes.weight = {}, None
-        self._owner.retract_items(step)
-        self._start(step)
-
-    def _retry_unrecorded(self, step: Step, error: BaseException) -> None:
-        """Retry for a node that records only failed attempts.
-
-        The attempt ends, unless other steps run: they must not be repeated, so the step is retried here. If it has
-        changed its arguments, the attempt ends after those steps."""
-        if len(self.executing) == 1 or retry_arguments.changed_argument(step, self._owner.definition.function):
-            self._owner.fail(error, step, own_delay_ms(step, self._elapsed_ms(step)))
-            return
-        delay_ms = own_delay_ms(step, self._elapsed_ms(step))
-        if delay_ms is None:
-            delay_ms = RetryPolicy().delay_ms(step.failures)
-        if isinstance(error, RetryableError) and error.after_ms is not None:
-            delay_ms = error.after_ms
-        self._owner.describe_failure(error, step, delay_ms)
-        step.back_off(self._executor.now_ms(), self._executor.call_later(delay_ms, partial(self._restart, step)))
-        self._release_permit(step)
-
-    def _elapsed_ms(self, step: Step) -> int:
-        return step.total_elapsed_ms(self._executor.now_ms())
 
 
 def _refuse_start(step: Step, error: BaseException) -> None:
     step.await_start()
     assert step.execution is not None, "it is in AWAITING_START"
     step.execution.refuse_start(error)
-
-
-def _is_adoptable(step: Step) -> bool:
-    return step.phase in _ADOPTABLE and not step.is_told_to_stop
-
-
-def _pass_on(old: Step, new: Step | None) -> bool:
-    """See `StepOrigin.pass_to`. A step that runs at most once has no other execution."""
-    if new is None or old.origin is None or new.origin is None or old.policy.at_most_once:
-        return True
-    return old.origin.pass_to(new.origin.opening)
-
-
-def _awaits_task(step: Step) -> bool:
-    """Return whether a RUNNING step has called nothing yet, because its task has not had its turn."""
-    return step.kind.is_async and step.around is None and not step.has_begun

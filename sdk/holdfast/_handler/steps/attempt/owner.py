@@ -1,11 +1,13 @@
-"""The interface between an attempt and its steps."""
+"""The interfaces between an attempt and its steps."""
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Protocol
 
 from holdfast._handler.attempt.invocation import ActiveAttempt
-from holdfast._handler.steps.model.step import Step
+from holdfast._handler.steps.model.step import Step, StepHolder
+from holdfast._handler.steps.model.wait_table import Event
 from holdfast._handler.steps.process.detached import AttachedAttempt
 from holdfast._handler.steps.process.isolation import AttemptTurns
 from holdfast.handler import HandlerDefinition
@@ -114,3 +116,32 @@ class StepOwner(ActiveAttempt, AttachedAttempt, Protocol):
     def node_retries_steps(self) -> bool:
         """Whether the node accepts StepReport frames."""
         ...
+
+
+class StepSet(StepHolder, Protocol):
+    """The interface that `Retries` and `Adoption` need from `AttemptSteps`, which documents its members."""
+
+    @property
+    def executing(self) -> Collection[Step]: ...
+
+    def delay(self, event: Event) -> float: ...
+
+    def add(self, step: Step) -> None: ...
+
+    def remove(self, step: Step) -> None: ...
+
+    def drop(self, step: Step) -> None: ...
+
+    def execute(self, step: Step) -> None: ...
+
+    def watch_arguments(self, steps: list[Step]) -> None: ...
+
+    def claim_permit(self, step: Step) -> None: ...
+
+    def release_permit(self, step: Step) -> None: ...
+
+    def withdraw_start(self, step: Step) -> None: ...
+
+    def propose_again(self, step: Step) -> None: ...
+
+    def require_barrier(self) -> None: ...

@@ -33,6 +33,7 @@ from holdfast._handler.sameness.fingerprint import Argument
 from holdfast._handler.steps.model.notes import StepNotes
 from holdfast._handler.steps.model.references import StepDraws, StepOrigin
 from holdfast._handler.steps.model.resources import needs_resources
+from holdfast._handler.steps.model.wait_table import Stage
 from holdfast._handler.steps.results.error_frames import clear_ended_frames
 from holdfast._handler.steps.results.exceptions import DeclaredExceptions
 from holdfast._handler.steps.results.result_format import ResultFormat, format_of
@@ -191,6 +192,10 @@ TRANSITIONS: dict[StepPhase, set[StepPhase]] = {
     CANCELLED: {CANCELLED},
 }
 
+ADOPTABLE = (RUNNING, FINISHED, PROPOSED)
+"""The phases in which a step goes on when its attempt is lost."""
+_STAGES = {QUEUED: Stage.QUEUED, AWAITING_START: Stage.ASKING} | dict.fromkeys(ADOPTABLE, Stage.RUNNING)
+
 
 class StepExecution(Protocol):
     """What a step and its holder need from an `Execution`."""
@@ -299,9 +304,6 @@ class Step(msgspec.Struct, eq=False):
     outcome: tuple[Any, BaseException | None] | None = None  # in FINISHED, while it is detached
     retry_timer: Cancellable | None = None  # in BACKING_OFF, if this process times the back-off
     error: bytes = b""  # in BACKING_OFF: its last failure as an ErrorMessage, unless the node had recorded that
-    needs_replay: bool = False  # in BACKING_OFF: its retry is left to the next attempt; see `retry_arguments`
-    is_due: bool = False  # with `needs_replay`: its back-off is over
-    changed_argument: str = ""  # with `is_due`: why it is not retried beside the steps that still run
     watched: Sequence[Argument] = ()  # its arguments as the handler passed them, if it began beside other steps
     proposal: bytes = b""  # in PROPOSED: the frame with its result
     start_token: int = 0  # the token with which it has asked to start, as long as its function may not have been called
@@ -331,6 +333,13 @@ class Step(msgspec.Struct, eq=False):
         """Whether the handler has received its result, or has stopped waiting for it."""
         future = self.future  # The step's thread asks too.
         return future is not None and future.done()
+
+    @property
+    def stage(self) -> Stage:
+        """How far it has got, as long as its present attempt has not sent its outcome."""
+        if self.phase is RUNNING and self.kind.is_async and self.around is None and not self.has_begun:
+            return Stage.SCHEDULED
+        return _STAGES.get(self.phase, Stage.WAITING)
 
     @property
     def has_begun(self) -> bool:
@@ -424,7 +433,7 @@ class Step(msgspec.Struct, eq=False):
 
     def end_back_off(self) -> None:
         self._enter(ISSUED)
-        self.retry_timer, self.error, self.queued_ms, self.needs_replay = None, b"", None, False
+        self.retry_timer, self.error, self.queued_ms = None, b"", None
 
     def cancel(self) -> None:
         """Stop its execution or its back-off. A thread can't be stopped, so its result is dropped."""
@@ -537,13 +546,6 @@ class Step(msgspec.Struct, eq=False):
 
     def watch(self, arguments: Sequence[Argument]) -> None:
         self.watched = arguments
-
-    def require_replay(self) -> None:
-        self.needs_replay = True
-
-    def hold_retry(self, changed_argument: str) -> None:
-        """Stay in BACKING_OFF until the attempt ends, although the retry is due."""
-        self.needs_replay, self.is_due, self.changed_argument = True, True, changed_argument
 
     def forbid_retries(self) -> None:
         self.is_last_attempt = True

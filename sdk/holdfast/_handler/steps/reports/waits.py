@@ -30,6 +30,7 @@ class StepWaits:
     def report(
         self,
         steps: Iterable[Step],
+        held: Mapping[Step, str],
         threads: Mapping[int, str],
         before_undos: Container[int],
         *,
@@ -37,10 +38,10 @@ class StepWaits:
         now_ms: int,
     ) -> list[StepWait]:
         """``before_undos`` has the completion ids of the steps that a saga waits for. ``threads`` has the names of
-        the steps whose threads have outlived their timeouts."""
+        the steps whose threads have outlived their timeouts. ``held`` is `Retries.held`."""
         found = {(number, StepWait.UNDOS): (name, "") for number, name in threads.items() if number in before_undos}
         for step in steps:
-            if step.changed_argument and not step.is_settled:
+            if step in held:
                 kind = StepWait.RETRY
             elif step.phase is RUNNING and step.is_commit and is_cancel_postponed:
                 kind = StepWait.CANCELLATION
@@ -48,7 +49,7 @@ class StepWaits:
                 kind = StepWait.UNDOS
             else:
                 continue
-            found[step.completion_id, kind] = step.name, step.changed_argument
+            found[step.completion_id, kind] = step.name, held.get(step, "")
         self._since_ms = {key: self._since_ms.get(key, now_ms) for key in found}
         waits = [
             StepWait(

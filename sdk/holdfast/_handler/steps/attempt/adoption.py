@@ -1,0 +1,90 @@
+"""Lets an attempt continue the steps that an earlier one has left in this process; see `detached`."""
+
+from __future__ import annotations
+
+from holdfast._handler.attempt.invocation import Invocation
+from holdfast._handler.sameness.detached import is_same_step
+from holdfast._handler.steps.attempt.owner import StepOwner, StepSet
+from holdfast._handler.steps.attempt.retries import Retries
+from holdfast._handler.steps.model.step import ADOPTABLE, CANCELLED, FINISHED, PROPOSED, Step
+from holdfast._handler.steps.process.executor import StepExecutor
+from holdfast._handler.steps.reports.items import move_items
+from holdfast_proto import endpoint_pb2 as ep
+
+
+class Adoption:
+    """Created when an attempt finds detached steps. Call `match` after the replay, and then `resume`."""
+
+    __slots__ = ("_adopted", "_executor", "_owner", "_retries", "_steps", "unresumed")
+
+    def __init__(self, steps: StepSet, retries: Retries, owner: StepOwner, executor: StepExecutor) -> None:
+        self._steps = steps
+        self._retries = retries
+        self._owner = owner
+        self._executor = executor
+        self._adopted: list[Step] = []
+        self.unresumed: list[Step] = []
+        """The adopted steps, between `match` and `resume`."""
+
+    def match(self, invocation: Invocation, detached: list[Step], issued: list[Step], may_differ: bool) -> list[Step]:
+        """Let detached steps stand in for the same steps among ``issued``, and cancel the other detached steps.
+
+        Return the issued steps that still have to be started. ``may_differ`` is as in `is_same_step`."""
+        unmatched = {step.completion_id: step for step in issued}
+        same = [
+            old for old in detached if (new := unmatched.get(old.completion_id)) and is_same_step(old, new, may_differ)
+        ]
+        for old in same:
+            new = unmatched[old.completion_id]
+            old.end_doubt()
+            if old.phase is CANCELLED:
+                new.set_start_token(old.start_token)
+                if new.start_token:  # The step may have to queue again, or this attempt may end before it starts.
+                    self._steps.withdraw_start(new)
+            elif old.error and old.failures > new.failures and not new.is_settled:
+                self._retries.inherit_failure(unmatched.pop(new.completion_id), old)
+        adoptable = [old for old in same if _is_adoptable(old) and _pass_on(old, unmatched.get(old.completion_id))]
+        self.unresumed = self._adopted = move_items(adoptable, self._owner)
+        for step in set(detached).difference(self._adopted):
+            self._executor.cancel(step)
+        for step in self._adopted:
+            step.adopt(self._steps, unmatched.pop(step.completion_id))
+            invocation.share_log(step.invocation)
+            self._steps.add(step)
+        return list(unmatched.values())
+
+    def resume(self) -> None:
+        """Report the adopted steps, and deliver the outcomes that they have by now. Their commands must be sent."""
+        unresumed, self.unresumed = self.unresumed, []
+        if unresumed and self._owner.node_retries_steps:
+            self._owner.send_report(ep.StepReport(resumed=True))
+        self._retries.repeat_reports()
+        for step in unresumed:
+            if step not in self._steps.executing:
+                continue  # The failure of another step has ended the attempt.
+            notes = step.notes
+            if notes is not None and notes.has_progress and self._owner.has_step_extensions:
+                sender = self._owner.progress_sender()
+                assert sender is not None, "the attempt is running"
+                sender.add(step.completion_id, notes)
+            if step.phase is PROPOSED:
+                self._steps.propose_again(step)
+            elif step.phase is FINISHED:
+                step.deliver_outcome(self._steps)
+            elif step.policy.limit is not None and step.policy.limit.name:
+                self._steps.claim_permit(step)
+
+    def close(self) -> None:
+        for step in self._adopted:
+            step.invocation.active_attempt = None
+
+
+def _is_adoptable(step: Step) -> bool:
+    return step.phase in ADOPTABLE and not step.is_told_to_stop
+
+
+def _pass_on(old: Step, new: Step | None) -> bool:
+    """See `StepOrigin.pass_to`. A step that runs at most once has no other execution."""
+    if new is None or old.origin is None or new.origin is None or old.policy.at_most_once:
+        return True
+    return old.origin.pass_to(new.origin.opening)

@@ -1,0 +1,222 @@
+"""The failed steps of one attempt, from the report of each failure until its retry begins.
+
+::
+
+    failure ─▶ IN_PLACE ───── the node allows the retry ─────────────────────▶ the step runs again
+       └─────▶ AFTER_REPLAY ─ the node allows it, and other steps run ─┬─ its arguments are unchanged ─┘
+                    │                                                  └─▶ HELD
+                    └───── no step delays a replay: the attempt ends ◀──────┘
+
+`retry_arguments` chooses between those ways, and `wait_table` says which steps delay a replay.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+from functools import partial
+
+from holdfast._handler.steps.attempt import retry_arguments
+from holdfast._handler.steps.attempt.owner import StepOwner, StepSet
+from holdfast._handler.steps.model.step import CANCELLED, Step
+from holdfast._handler.steps.model.wait_table import Event
+from holdfast._handler.steps.process.executor import StepExecutor
+from holdfast._handler.steps.process.retry_rules import own_delay_ms
+from holdfast.errors import RetryableError
+from holdfast.retry_policy import RetryPolicy
+from holdfast_proto import endpoint_pb2 as ep
+
+
+class _Phase(Enum):
+    IN_PLACE = auto()
+    """It backs off, and will run in this attempt."""
+    AFTER_REPLAY = auto()
+    """It backs off, and the attempt ends for it as soon as no step delays that."""
+    HELD = auto()
+    """It is due, and waits for the replay."""
+
+
+IN_PLACE, AFTER_REPLAY, HELD = _Phase
+
+
+@dataclass(slots=True, eq=False)
+class _Retry:
+    step: Step
+    phase: _Phase = IN_PLACE
+    argument: str = ""  # in HELD: the reason why it does not run beside the other steps
+
+
+class Retries:
+    """Created when a step of the attempt first fails, or continues the back-off of an earlier attempt."""
+
+    __slots__ = ("_executor", "_owner", "_steps", "waiting")
+
+    def __init__(self, steps: StepSet, owner: StepOwner, executor: StepExecutor) -> None:
+        self._steps = steps
+        self._owner = owner
+        self._executor = executor
+        self.waiting: dict[int, _Retry] = {}
+        """The retries that the node times, by completion id. Only this class changes it."""
+
+    @property
+    def wanted(self) -> list[int]:
+        """The completion ids of the failed steps whose results the handler still needs."""
+        return [number for number, retry in self.waiting.items() if not retry.step.is_settled]
+
+    @property
+    def held(self) -> dict[Step, str]:
+        """The steps whose retries wait for other steps, with the names of the arguments that cause it."""
+        return {
+            each.step: each.argument for each in self.waiting.values() if each.argument and not each.step.is_settled
+        }
+
+    @property
+    def may_replay(self) -> bool:
+        """Whether a retry is left to the next attempt, and no step delays that."""
+        return bool(self.waiting) and not self._steps.delay(Event.REPLAY) and self._has(AFTER_REPLAY, HELD)
+
+    @property
+    def must_replay(self) -> bool:
+        """Whether that retry is also due. Then no step may begin, or a loop of steps could put it off for ever."""
+        return bool(self.waiting) and not self._steps.delay(Event.REPLAY) and self._has(HELD)
+
+    @property
+    def keeps_attempt_open(self) -> bool:
+        """Whether a step has failed in this attempt, and a worker would wait for its retry."""
+        steps = (retry.step for retry in self.waiting.values())
+        return any(step.error and not step.is_settled for step in steps) and not self.may_replay
+
+    def _has(self, *phases: _Phase) -> bool:
+        return any(retry.phase in phases and not retry.step.is_settled for retry in self.waiting.values())
+
+    # ---------------------------------------------------------------- failures
+
+    def schedule(self, step: Step, error: BaseException) -> None:
+        """Report the failure. The node records it, and either calls `release` when that is due or ends the attempt."""
+        if not self._owner.node_retries_steps:
+            self._retry_unrecorded(step, error)
+            return
+        if step.is_settled:  # A replay would not start it again either.
+            self._steps.drop(step)
+            return
+        needs_replay = retry_arguments.needs_replay(step, self._owner.definition.function)
+        message = self._owner.describe_failure(error, step, own_delay_ms(step, self._elapsed_ms(step)))
+        if step.phase is CANCELLED:
+            return  # An observer of the failure has ended the attempt.
+        self._back_off(_Retry(step, AFTER_REPLAY if needs_replay else IN_PLACE), message.SerializeToString())
+        self._steps.release_permit(step)
+        self._report_failure(step)
+        self._owner.end_if_idle()
+
+    def continue_back_offs(self, issued: list[Step], recorded: Sequence[ep.StepReport]) -> list[Step]:
+        """Resume the back-offs that an earlier attempt started. Return the other issued steps."""
+        reports = {report.step: report for report in recorded if report.due_ms}
+        issued = [step for step in issued if not step.is_settled]
+        others = [step for step in issued if step.completion_id not in reports]
+        others_run = bool(others or self._steps.executing)
+        for step in issued:
+            if (report := reports.get(step.completion_id)) is not None:
+                self._back_off(_Retry(step))
+                report.others_run = others_run
+                self._owner.send_report(report)
+        return others
+
+    def inherit_failure(self, step: Step, detached: Step) -> None:
+        """Take over a failure whose report was lost with an earlier attempt. `repeat_reports` must follow."""
+        step.restore_failures(detached.failures, self._elapsed_ms(detached))
+        self._back_off(_Retry(step), detached.error)
+
+    def repeat_reports(self) -> None:
+        for step in [retry.step for retry in self.waiting.values() if retry.step.error]:
+            self._report_failure(step)
+
+    def _back_off(self, retry: _Retry, error: bytes = b"") -> None:
+        retry.step.back_off(self._executor.now_ms(), error=error)
+        self.waiting[retry.step.completion_id] = retry
+        self._steps.add(retry.step)
+
+    def _report_failure(self, step: Step) -> None:
+        report = ep.StepReport(
+            step=step.completion_id,
+            failures=step.failures,
+            elapsed_ms=self._elapsed_ms(step),
+            error=step.error,
+            others_run=self._steps.delay(Event.PAUSE) > 0,
+        )
+        if step.retry is not None and step.retry.max_attempts is not None:
+            self._steps.require_barrier()
+        self._owner.send_report(report)
+
+    def report_if_idle(self) -> None:
+        """Report when only failed steps remain, so that the node knows that ending the attempt interrupts nothing."""
+        if not self.waiting or self._steps.delay(Event.PAUSE):
+            return
+        for step in [retry.step for retry in self.waiting.values() if retry.step.is_settled]:
+            self.forget(step)
+            self._steps.remove(step)
+        if self.waiting and not self._steps.delay(Event.PAUSE):  # A step that followed those may have started.
+            self._owner.send_report(ep.StepReport())
+
+    # ---------------------------------------------------------------- retries
+
+    def release(self, number: int) -> None:
+        """Run a failed step again, as the node allows it."""
+        retry = self.waiting.get(number)
+        if retry is None or (not retry.step.is_settled and self._hold(retry)):
+            self.report_if_idle()
+            return
+        step = retry.step
+        self.forget(step)
+        if step.is_settled:
+            self._steps.remove(step)
+            self.report_if_idle()
+            return
+        if not step.error:  # It failed in an earlier attempt, so its arguments are new.
+            self._steps.watch_arguments([step])
+        self._restart(step)
+
+    def _hold(self, retry: _Retry) -> bool:
+        """Leave a retry that is due to the next attempt, if that is necessary. Return whether it is."""
+        if self.may_replay:
+            retry.phase = HELD
+        elif retry.phase is AFTER_REPLAY:
+            retry.argument = retry_arguments.changed_argument(retry.step, self._owner.definition.function)
+            if retry.argument:
+                retry.phase = HELD
+        return retry.phase is HELD
+
+    def _restart(self, step: Step) -> None:
+        step.end_back_off()
+        if step.invocation.emitted is not None:
+            step.invocation.emitted.pop(step.completion_id, None)
+        if (notes := step.notes) is not None:
+            notes.details, notes.weight = {}, None
+        self._owner.retract_items(step)
+        self._steps.execute(step)
+
+    def _retry_unrecorded(self, step: Step, error: BaseException) -> None:
+        """Retry for a node that records only failed attempts.
+
+        The attempt ends, unless other steps run: they must not be repeated, so the step is retried here. If it has
+        changed its arguments, the attempt ends after those steps."""
+        delay_ms = own_delay_ms(step, self._elapsed_ms(step))
+        if len(self._steps.executing) == 1 or retry_arguments.changed_argument(step, self._owner.definition.function):
+            self._owner.fail(error, step, delay_ms)
+            return
+        if delay_ms is None:
+            delay_ms = RetryPolicy().delay_ms(step.failures)
+        if isinstance(error, RetryableError) and error.after_ms is not None:
+            delay_ms = error.after_ms
+        self._owner.describe_failure(error, step, delay_ms)
+        step.back_off(self._executor.now_ms(), self._executor.call_later(delay_ms, partial(self._restart, step)))
+        self._steps.release_permit(step)
+
+    def forget(self, step: Step) -> None:
+        self.waiting.pop(step.completion_id, None)
+
+    def forget_all(self) -> None:
+        self.waiting.clear()
+
+    def _elapsed_ms(self, step: Step) -> int:
+        return step.total_elapsed_ms(self._executor.now_ms())

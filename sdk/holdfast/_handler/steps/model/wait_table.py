@@ -1,0 +1,101 @@
+"""What waits for an unfinished step, and for how long. `TABLE` is the only place that decides this.
+
+A step has a `Stage`, which says how far it has got, and a `Demand`, which says who still needs its outcome. An `Event`
+is something that its attempt is about to do. The event's row lists the stages that delay it, and has a limit for each
+demand. When only steps with a limit are left, and that limit passes, those steps are cancelled.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum, auto
+from math import inf
+from typing import NamedTuple
+
+UNLIMITED = inf
+GIVEN_UP_SECONDS = 60.0
+"""A step that the handler has given up may hang, so it gets about as long as an HTTP client would give it."""
+
+
+class Demand(IntEnum):
+    WANTED = 0
+    """The handler can still receive its result."""
+    SAGA = 1
+    """The handler has stopped waiting for it, but a saga's undos must not overtake it."""
+    GIVEN_UP = 2
+    """A timeout or a cancellation has ended the wait for it, and a replay would not start it again."""
+
+
+def demand_of(*, is_settled: bool, is_of_saga: bool) -> Demand:
+    if not is_settled:
+        return Demand.WANTED
+    return Demand.SAGA if is_of_saga else Demand.GIVEN_UP
+
+
+class Stage(IntEnum):
+    """A failed step that waits for the node to allow its retry has no stage, because it delays nothing."""
+
+    WAITING = auto()
+    """It waits for a cluster-wide permit, or for a retry that this process times."""
+    QUEUED = auto()
+    """It waits for a thread, a resource or an unnamed limit."""
+    ASKING = auto()
+    """It has asked the node whether it may begin."""
+    SCHEDULED = auto()
+    """Its task exists, but has not called the function yet."""
+    RUNNING = auto()
+    """Its function runs, or has an outcome that is not sent yet."""
+    UNRECORDED = auto()
+    """Its result is sent, and the handler has not received it."""
+    SAGA_THREAD = auto()
+    """It belongs to a saga and has timed out, but its thread still runs. `SagaThreads` limits this stage."""
+
+
+class Event(IntEnum):
+    SUSPENSION = auto()
+    """The attempt ends only to free its resources, so nothing is lost by waiting."""
+    REPLAY = auto()
+    """The attempt ends so that the handler can go on, usually because a retry needs new arguments."""
+    PAUSE = auto()
+    """An operator pauses the invocation, or a step has used up its attempts."""
+    DRAIN = auto()
+    """The attempt leaves a stopping process. The shutdown deadline limits every wait."""
+    FAILURE = auto()
+    """The attempt reports an error, after which the next one would have to repeat the unfinished steps."""
+    GROUP_FAILURE = auto()
+    """Likewise for a task group, which has given up its steps only because of the error."""
+    END = auto()
+    """The invocation ends, which cancels all its steps."""
+    HAND_BACK = auto()
+    """A busy process returns the attempt to the node."""
+    SLOT_RELEASE = auto()
+    """The attempt stops counting toward the concurrency of its process."""
+
+
+class Row(NamedTuple):
+    stages: frozenset[Stage]
+    seconds: tuple[float, float, float]  # by `Demand`
+
+
+_BEGUN = frozenset((Stage.SCHEDULED, Stage.RUNNING))
+_OPEN = _BEGUN | {Stage.WAITING, Stage.QUEUED, Stage.ASKING}
+_AT_RISK = frozenset((Stage.ASKING, Stage.RUNNING, Stage.UNRECORDED))
+_WORKING = _AT_RISK | {Stage.QUEUED, Stage.SCHEDULED}
+
+TABLE: dict[Event, Row] = {
+    # event                  stages                         wanted     needed by a saga  given up
+    Event.SUSPENSION:    Row(_OPEN,                        (UNLIMITED, UNLIMITED,        UNLIMITED)),
+    Event.REPLAY:        Row(_OPEN | {Stage.SAGA_THREAD},  (UNLIMITED, UNLIMITED,        UNLIMITED)),
+    Event.PAUSE:         Row(_OPEN,                        (UNLIMITED, UNLIMITED,        UNLIMITED)),
+    Event.DRAIN:         Row(_OPEN | {Stage.SAGA_THREAD},  (UNLIMITED, UNLIMITED,        UNLIMITED)),
+    Event.FAILURE:       Row(_BEGUN,                       (UNLIMITED, 0,                0)),
+    Event.GROUP_FAILURE: Row(_BEGUN,                       (UNLIMITED, GIVEN_UP_SECONDS, GIVEN_UP_SECONDS)),
+    Event.END:           Row(frozenset(),                  (0,         0,                0)),
+    Event.HAND_BACK:     Row(_AT_RISK,                     (UNLIMITED, UNLIMITED,        UNLIMITED)),
+    Event.SLOT_RELEASE:  Row(_WORKING,                     (UNLIMITED, UNLIMITED,        UNLIMITED)),
+}  # fmt: skip
+
+
+def wait_seconds(event: Event, stage: Stage, demand: Demand) -> float:
+    """Return for how long the event waits for such a step; 0 if it does not."""
+    row = TABLE[event]
+    return row.seconds[demand] if stage in row.stages else 0

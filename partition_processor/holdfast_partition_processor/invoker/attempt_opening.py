@@ -276,6 +276,8 @@ def _open_message(row: Invocation, text_id: str, key: str, state: EagerState, no
     elif row.failed_steps:  # Step 0 stands for all other steps: for them, only the crashes count.
         reported = max(failed.failures for failed in row.failed_steps)
         opening.failed_steps.add(step=0, failures=max(0, row.retry_count - row.unreached - reported))
+    if row.permits_held or row.excludes_others:
+        opening.excludes_others = True
     if row.awakeables:
         opening.awakeables = row.awakeables
     if row.extras is not None:

@@ -32,7 +32,7 @@ from holdfast._handler.sameness.fingerprint import (
     BYTES_PER_MEMBER,
     LARGE_MEMBERS_MAX,
     Fingerprints,
-    fingerprint_arguments,
+    explicit_arguments,
     may_have_changed,
     name_of,
 )
@@ -134,7 +134,7 @@ def test_a_change_of_data_is_noticed(name: str) -> None:
     create, change = CHANGES[name]
     value = create()
     assert is_data(value) == {True}
-    [argument] = fingerprint_arguments(load, (value,), {}, fingerprints(), {})
+    [argument] = fingerprints().of(explicit_arguments(load, (value,), {}), {})
     assert not may_have_changed(argument, "tests")
     change(value)
     assert may_have_changed(argument, "tests")
@@ -144,12 +144,12 @@ def test_data_that_is_large_or_unreadable_counts_as_changed() -> None:
     large = [bytearray(LARGE_MEMBERS_MAX * BYTES_PER_MEMBER), [0] * LARGE_MEMBERS_MAX]
     for value in (*large, iter([1]), random.Random()):
         assert is_data(value) == {True}
-        assert may_have_changed(*fingerprint_arguments(load, (value,), {}, fingerprints(), {}), "tests")
+        assert may_have_changed(*fingerprints().of(explicit_arguments(load, (value,), {}), {}), "tests")
 
 
 def test_a_temporary_file_is_compared_by_its_position() -> None:
     with tempfile.NamedTemporaryFile() as file:
-        [argument] = fingerprint_arguments(load, (file,), {}, fingerprints(), {})
+        [argument] = fingerprints().of(explicit_arguments(load, (file,), {}), {})
         assert not may_have_changed(argument, "tests")
         file.write(b"a")
         assert may_have_changed(argument, "tests")
@@ -179,7 +179,7 @@ def test_constants_and_handles_are_no_data() -> None:
 def test_a_step_with_a_working_copy_needs_no_replay() -> None:
     function = retried_in_place(lambda rows: None)
     assert not holds_mutable_data(function, [[]], "tests")
-    assert fingerprint_arguments(function, ([],), {}, fingerprints(), {}) == []
+    assert fingerprints().of(explicit_arguments(function, ([],), {}), {}) == []
 
 
 @pytest.mark.parametrize(
@@ -187,4 +187,4 @@ def test_a_step_with_a_working_copy_needs_no_replay() -> None:
     [(partial(load, []), ["first", "second"]), ([].insert, ["index", "self"]), (lambda *_: None, ["#1"])],
 )
 def test_arguments_are_named_after_their_parameters(function: Any, names: list[str]) -> None:
-    assert [name_of(each, function) for each in fingerprint_arguments(function, ([],), {}, fingerprints(), {})] == names
+    assert [name_of(each, function) for each in fingerprints().of(explicit_arguments(function, ([],), {}), {})] == names

@@ -190,17 +190,6 @@ async def test_a_step_that_the_handler_gave_up_does_not_delay_the_retry() -> Non
         assert (gate.stopped, await handle.result()) == (1, "too slow")
 
 
-async def test_a_step_that_a_task_group_has_cancelled_gets_a_minute() -> None:
-    gate, flaky = Gate(), Flaky()
-    service, do = failing_beside(gate.waits, flaky, "group")
-    async with Engine([service], replay="never") as engine:
-        await fail(engine, do, gate, flaky)
-        await pass_time(engine, 50)
-        assert gate.stopped == 0
-        await pass_time(engine, 10)
-        await until(lambda: gate.stopped == 1)
-
-
 async def test_the_result_of_a_step_that_was_told_to_stop_is_not_recorded() -> None:
     service, gate, flaky, is_told = Service("worker"), Gate(), Flaky(), threading.Event()
 

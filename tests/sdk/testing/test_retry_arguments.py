@@ -2,12 +2,13 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from holdfast import Context, RetryPolicy, Service
+from holdfast import Cancelled, Context, RetryPolicy, Service
 from tests.cluster.troubles.watched_rig import WatchedRig, play
 
 Handler = Callable[[Context], Awaitable[None]]
@@ -41,7 +42,7 @@ class Warehouse:
         self._note("work")
         await asyncio.sleep(seconds)
 
-    def run(self, body: Handler) -> list[tuple[int, Any]]:
+    def run(self, body: Handler, *, seconds: int = 50, cancel_at: int = 0) -> list[tuple[int, Any]]:
         jobs = Service("jobs")
 
         @jobs.handler(retry=RetryPolicy(initial_interval=1, factor=1))
@@ -51,7 +52,11 @@ class Warehouse:
 
         async def scenario(rig: WatchedRig) -> None:
             await rig.deploy([jobs], take_over=False)
-            await asyncio.wait_for(rig.client.call(job), 50)
+            sent = await rig.client.send(job)
+            if cancel_at:
+                await asyncio.sleep(cancel_at)
+                await sent.cancel()
+            await asyncio.wait_for(sent.result(), seconds)
 
         play(scenario, 0, self._directory)
         return self.ledger
@@ -136,3 +141,90 @@ def test_a_retry_that_the_handler_has_given_up_needs_no_replay(house: Warehouse)
         await ctx.run(house.work, 0)
 
     assert (house.run(body), house.starts) == ([(0, "work"), (0, 250), (10, "work")], 1)
+
+
+@pytest.mark.parametrize("binding", ["default", "keyword", "partial", "decorated", "passed on"])
+def test_a_default_is_protected_like_an_argument(house: Warehouse, binding: str) -> None:
+    async def call(function: Any) -> None:
+        await function()
+
+    async def body(ctx: Context) -> None:
+        sale = [2500]
+
+        async def default(amounts: list[int] = sale) -> None:
+            await house.load(amounts)
+
+        async def keyword(*, amounts: list[int] = sale) -> None:
+            await house.load(amounts)
+
+        async def decorated() -> None:
+            await default()
+
+        calls = {"default": [default], "keyword": [keyword], "partial": [partial(default)], "decorated": [decorated]}
+        working = ctx.run(house.work, 20)
+        await ctx.run(len, sale)  # A step that has ended does not share it.
+        await asyncio.gather(ctx.run(*calls.get(binding, [call, default])), working)
+
+    assert house.run(body) == [(0, "work"), (0, 250), (20, 250)]
+
+
+def test_a_default_holds_a_retry_once_and_for_a_minute(house: Warehouse, caplog: pytest.LogCaptureFixture) -> None:
+    async def body(ctx: Context) -> None:
+        async def load(amounts: list[int] = [2500]) -> None:  # noqa: B006
+            await house.load(amounts)
+
+        await asyncio.gather(ctx.run(load), ctx.run(house.is_loaded.wait))
+
+    house.failures = 2
+    assert [second for second, _ in house.run(body, seconds=100)] == [0, 61, 62]
+    assert caplog.text.count("its argument 'amounts' may have changed") == 1
+
+
+def test_a_default_is_not_used_again_because_of_a_given_up_step(house: Warehouse) -> None:
+    async def body(ctx: Context) -> None:
+        async def load(amounts: list[int] = [2500]) -> None:  # noqa: B006
+            await house.load(amounts)
+
+        loaded = ctx.run(load)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(ctx.run(house.work, 1000), 30)
+        await loaded
+
+    assert house.run(body, seconds=100) == [(0, 250), (0, "work"), (90, 250)]
+
+
+@pytest.mark.parametrize("holder", ["default", "closure", "method"])
+def test_steps_keep_what_they_have_collected_in_a_shared_default(house: Warehouse, holder: str) -> None:
+    async def body(ctx: Context) -> None:
+        results: list[int] = []
+
+        async def load(results: list[int] = results) -> None:
+            await house.load([2500], seconds=5)
+            results.append(2)
+
+        collect = {"default": lambda n, into=results: into.append(n), "closure": lambda n: results.append(n)}
+        await asyncio.gather(ctx.run(load), ctx.run(collect.get(holder, results.append), 1), ctx.run(house.work, 20))
+        house.ledger[:] = results
+
+    assert house.run(body) == [1, 2]
+
+
+def test_a_large_default_does_not_keep_an_argument_from_being_compared(house: Warehouse) -> None:
+    async def body(ctx: Context) -> None:
+        async def watch(table: list[int] = [0] * 300_000) -> None:
+            await house.is_loaded.wait()
+
+        await asyncio.gather(ctx.run(watch), ctx.run(house.load, [250] * 300_000, 1))
+
+    assert house.run(body) == [(0, 250), (1, 250)]
+
+
+def test_a_step_that_began_alone_is_protected_during_a_cleanup(house: Warehouse) -> None:
+    async def body(ctx: Context) -> None:
+        loaded = ctx.run(house.load, [2500], seconds=5)
+        try:
+            await asyncio.shield(loaded)
+        except Cancelled:
+            await asyncio.gather(loaded, ctx.run(house.work, 20))
+
+    assert house.run(body, cancel_at=2) == [(0, 250), (2, "work"), (22, 250)]

@@ -3,6 +3,7 @@
 ::
 
     LOADING ── all known entries received ──▶ RUNNING ── output, error or suspension ──▶ ENDED
+       │                                         ├── output ─▶ ENDING ─── steps have ended┤
        │                                         ├── error ──▶ FAILING ── no step runs ───┤
        │                                         │                ▼                       │
        │                                         └─ codec error ▶ BROKEN ── next callback ┤
@@ -32,6 +33,7 @@ from holdfast._handler.attempt.core import Core
 from holdfast._handler.attempt.emitter import Emitter
 from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._handler.attempt.failure_reports import FailureReports
+from holdfast._handler.attempt.held_output import HeldOutput, kind_of_end
 from holdfast._handler.attempt.input_output import decode_arguments, earlier_mode, issue_output
 from holdfast._handler.attempt.interception import Interception
 from holdfast._handler.attempt.invocation import Invocation, ResultRules
@@ -72,7 +74,7 @@ from holdfast._handler.steps.attempt.adoption import Adoption
 from holdfast._handler.steps.attempt.attempt_steps import AttemptSteps
 from holdfast._handler.steps.model.issuer import StepIssuer
 from holdfast._handler.steps.model.step import Step
-from holdfast._handler.steps.model.wait_table import Event
+from holdfast._handler.steps.model.wait_table import TABLE, Event
 from holdfast._handler.steps.process.isolation import AttemptTurns
 from holdfast._handler.steps.process.retry_rules import restore_failures
 from holdfast._handler.steps.reports.progress_sender import ProgressSender, increment_bytes_max
@@ -139,6 +141,8 @@ class ContextType(Protocol):
 class Phase(Enum):
     LOADING = auto()
     RUNNING = auto()
+    ENDING = auto()
+    """The handler has ended, and its output waits for its cancelled steps; see `HeldOutput`."""
     FAILING = auto()
     """The handler is unwound. Its running steps go on, and no other step begins."""
     BROKEN = auto()
@@ -146,7 +150,7 @@ class Phase(Enum):
     ENDED = auto()
 
 
-LOADING, RUNNING, FAILING, BROKEN, ENDED = Phase
+LOADING, RUNNING, ENDING, FAILING, BROKEN, ENDED = Phase
 
 
 class Attempt:
@@ -160,6 +164,7 @@ class Attempt:
 
     __slots__ = (
         "_async_runner",
+        "_awaited_event",
         "_capacity",
         "_context",
         "_core",
@@ -177,6 +182,7 @@ class Attempt:
         "_may_adopt",
         "_may_await_retry",
         "_opening",
+        "_output",
         "_payloads",
         "_replayed",
         "_runner",
@@ -232,6 +238,8 @@ class Attempt:
         self._core: Core | None = None  # with `_runner` and `_context`: from the handler's start until it is unwound
         self._context: Context | None = None
         self._failure: pb.ErrorMessage | None = None  # in FAILING and BROKEN
+        self._output: HeldOutput | None = None  # in ENDING
+        self._awaited_event: Event | None = None  # with `_suspend_by_ms`, if the suspension is a pause or a replay
         self.phase = LOADING
         self.is_queued = self._is_speculative = is_queued
         """A queued attempt waits for its predecessor's state. It stays speculative until the node confirms it."""
@@ -269,6 +277,10 @@ class Attempt:
                         warn_of_large_value(self._definition.path, "its input", size, self._journal.command_bytes_max)
             elif self.phase is FAILING:
                 self._receive_while_failing(code, body)
+            elif self.phase is ENDING and code == MessageType.SIGNAL:
+                self._journal.receive(code, body)
+                if self._journal.cancels_received > 1:
+                    self.release_output()
         elif code == _STEP_ACK:
             self._journal.acknowledge(body)
         elif is_notification(code):
@@ -330,12 +342,19 @@ class Attempt:
         elif self._steps is not None and self._steps.retries is not None:
             self._steps.retries.release(step)
 
+    def release_retry(self, step: int) -> None:
+        if self.phase is RUNNING:
+            self._release_step(MessageType.STEP_REPORT, step)
+            self.advance()
+
     def inherit(self, state: StateSnapshot) -> None:
         """Let a queued attempt start with the next `advance`, on this state."""
         self._inherited, self.is_queued = state, False
 
-    def half_close(self) -> None:
+    def half_close(self, pauses: bool = False) -> None:
         """Handle the node's request to suspend as soon as the handler is blocked and no step runs."""
+        if pauses:
+            self._awaited_event = Event.PAUSE
         self._suspend_by_ms = self._environment.monotonic_ms() + SUSPEND_GRACE_MS
         self._may_await_retry = False
         if self.turns is not None:
@@ -450,8 +469,13 @@ class Attempt:
         return self._core is not None and self._core.epilogue is not None
 
     @property
-    def has_saga_threads(self) -> bool:
-        return self._steps is not None and self._steps.has_saga_threads
+    def has_open_saga(self) -> bool:
+        return self._core is not None and (self.works_for_saga or bool(self._core.calls.blocks))
+
+    @property
+    def awaits_left_threads(self) -> bool:
+        """Whether it stays open for threads whose steps have timed out or were cancelled."""
+        return self.phase is ENDING or (self.is_blocked and self._steps is not None and self._steps.has_saga_threads)
 
     def is_delayed(self, event: Event) -> bool:
         """Return whether the event has to wait for a step; see `wait_table`."""
@@ -492,8 +516,8 @@ class Attempt:
 
     @property
     def is_blocked(self) -> bool:
-        """Whether the handler is waiting, or has not started."""
-        return self._runner is None or self._runner.is_blocked
+        """Whether the handler is waiting, or has not started. The cleanup of its last steps counts as its own work."""
+        return self._runner is None or (self._runner.is_blocked and self.phase is not ENDING)
 
     @property
     def is_passive(self) -> bool:
@@ -651,8 +675,8 @@ class Attempt:
     def _on_blocked(self) -> None:
         """Send the handler's output, once it has consumed all notifications or has ended."""
         core = self._core
-        if core is None:
-            return  # The attempt has ended.
+        if core is None or self._output is not None:
+            return  # The handler has ended.
         journal, runner, issuer = core.journal, core.runner, core.steps
         if self._capacity is not None and self._capacity.is_watching:
             self._capacity.changed(self)
@@ -683,6 +707,8 @@ class Attempt:
                 self._steps.interrupt(journal.cancelled_from, issuer.interrupted, issuer.new_steps)
             steps: list[Step] = []
             retries = None if self._steps is None else self._steps.retries
+            if retries is not None:
+                self._limit_delay()
             if issuer.new_steps and not (retries is not None and retries.must_replay):
                 if self._is_speculative:
                     return  # No step starts before the calls ahead are durable; the confirmation leads here again.
@@ -755,7 +781,9 @@ class Attempt:
             self.suspend()
         else:  # The running steps finish first.
             self._suspend_by_ms, self._may_await_retry = self._environment.monotonic_ms(), False
+            self._awaited_event = Event.REPLAY
             self.send_frames(self._journal.take_outgoing())
+            self.end_if_idle()
 
     def _create_steps(self) -> AttemptSteps:
         if self._steps is None:
@@ -843,7 +871,7 @@ class Attempt:
                     is_confirmed=not opening.request_response,
                     increment_bytes_max=increment_bytes_max(opening, self._journal.command_bytes_max),
                 )
-        if self.phase is ENDED:  # This is read last: `_close` may have missed a sender that a thread has just created.
+        if self._steps is None:  # This is read last: `_close_steps` may have missed a sender that is just created.
             return None
         if steps.progress is None:
             raise RetryableError(f"cannot record a step's progress {UNTIL_UPGRADED}")
@@ -924,7 +952,7 @@ class Attempt:
         if self._capacity is not None and self._capacity.is_watching and self._capacity.is_waiting(self):
             self._send_notice([EXECUTING])  # An older node can't take it back.
         if self._steps is None:
-            if self.turns is not None and self.turns.is_waiting:
+            if self.phase is ENDING or (self.turns is not None and self.turns.is_waiting):
                 self._send_notice([EXECUTING])
             return
         self._steps.release_recorded()
@@ -1024,6 +1052,8 @@ class Attempt:
         if self.phase is RUNNING:
             runner = self._runner
             assert runner is not None, "the handler has blocked, or has issued a step"
+            if self._steps is not None and (self._steps.retries is not None or self._awaited_event is not None):
+                self._limit_delay()
             if self._suspend_by_ms is not None or runner.should_suspend:
                 self._suspend_if_idle(runner)
             elif (steps := self._steps) is not None and steps.retries is not None and steps.retries.may_replay:
@@ -1033,6 +1063,11 @@ class Attempt:
                     self._suspend_if_idle(runner)
         elif self.phase is FAILING:
             self._fail_if_idle()
+
+    def _limit_delay(self) -> None:
+        steps = self._steps
+        assert steps is not None
+        steps.limit_delay(self._awaited_event or (None if steps.retries is None else steps.retries.awaited_event))
 
     def _suspend_if_idle(self, runner: Runner) -> None:
         """Suspend, as the node, a retry or a handler that needs a thread has requested."""
@@ -1086,6 +1121,9 @@ class Attempt:
 
         No step may be running, and the handler must be blocked or not have begun. ``reason`` is shown to operators.
         """
+        if self.phase is ENDING:
+            self.release_output()
+            return True
         if not self.is_returnable or (self._steps is not None and not self._steps.passes_barrier()):
             return False
         if self._is_traceless:  # It stays an invocation that has not begun: it can expire, or go to a newer version.
@@ -1121,7 +1159,37 @@ class Attempt:
             self._environment.telemetry.end(self._invocation, failure)
         for function in self._core.at_end:
             function()
-        self._end(END)
+        steps, executor = self._steps, self._environment.steps
+        if (
+            (steps is not None and steps.executing)
+            or self._invocation.id in executor.cancelled_tasks.by_invocation
+            or (executor.abandoned.threads and executor.abandoned.all_of(self._invocation.id))
+        ):
+            self._end_after_steps(kind_of_end(self._core, has_step_permits=steps is not None and steps.has_permits))
+        else:
+            self._end(END)
+
+    def _end_after_steps(self, event: Event) -> None:
+        """Cancel the steps and send the handler's last commands, but hold its output if the event waits for steps."""
+        if self.phase is not RUNNING or not any(TABLE[event].seconds):
+            self._end(END)
+            return
+        self.phase = ENDING
+        output = self._journal.take_output()
+        interrupted = [] if self._steps is None else self._steps.take_interrupted()
+        frames = self._last_frames(withdraws=True)
+        self._close_steps(detach=False)
+        self._output = HeldOutput(
+            output, event, self._invocation.id, interrupted, self._environment.steps, self.release_output
+        )
+        if frames:
+            self.send_frames(frames)
+        self._output.release_when_ended()
+
+    def release_output(self) -> None:
+        """End an attempt that is ENDING, whether or not its steps have ended."""
+        if self._output is not None:
+            self._end(END, self._output.frames)
 
     def fail(self, error: BaseException, step: Step | None = None, retry_ms: int | None = None) -> None:
         """End the attempt with an error, as soon as no step runs. The node then retries, pauses or fails the
@@ -1172,6 +1240,9 @@ class Attempt:
     def describe_failure(self, error: BaseException, step: Step | None, retry_ms: int | None) -> pb.ErrorMessage:
         return self._failure_reports.describe(error, step, retry_ms)
 
+    def is_last_failure(self, message: pb.ErrorMessage, step: Step) -> bool:
+        return self._failure_reports.ending(message, step) is not None
+
     def report_giving_up(self, step: Step, error: BaseException) -> None:
         self._failure_reports.report_giving_up(step, error)
 
@@ -1193,20 +1264,30 @@ class Attempt:
             message = pb.ErrorMessage(code=500, message=type(error).__name__)
             self._end(encode_frame(MessageType.ERROR, message.SerializeToString()))
 
-    def _end(self, last: bytes) -> None:
+    def _last_frames(self, withdraws: bool) -> list[bytes]:
+        """Take what is left to send before the steps are closed. ``withdraws`` adds the starts that were not used."""
         frames = self._journal.take_outgoing()
         if self._emitter is not None:
             frames += self._emitter.take()
         if self._held:
-            frames = self._held + frames
+            frames, self._held = self._held + frames, []
+            self._environment.held.discard(self)
         if self.phase is BROKEN:
-            frames, last = [], self._failure_frame()
+            frames = []
         if self.turns is not None:
             self.turns.close()  # It must not send anything ahead of these frames.
         if self._steps is not None and self._steps.executing:
             frames = self._thread_reports(self._steps.with_running_threads()) + frames
-            if last is not PARKED:
+            if withdraws:
                 frames += self._steps.cancel_unbegun()
+        return frames
+
+    def _end(self, last: bytes, output: Sequence[bytes] = ()) -> None:
+        frames = self._last_frames(last is not PARKED)
+        if self.phase is BROKEN:
+            last = self._failure_frame()
+        else:
+            frames += output
         if self._invocation.logged:
             frames = [self._log_lines(), *frames]
         if last is END and self._core is not None and self._definition.type is _EXCLUSIVE:
@@ -1223,24 +1304,32 @@ class Attempt:
     def _close(self, detach: bool = False) -> None:
         self.phase = ENDED
         core, steps = self._core, self._steps
-        self._invocation.active_attempt = None
-        if self._emitter is not None:
-            self._emitter.close()
-            self._emitter = None
         self._runner = self._async_runner = self._core = self._context = None
-        self._known = self._opening = self._steps = None
+        self._known = self._opening = None
         if self._held:
             self._held = []
             self._environment.held.discard(self)
         running = list(steps.executing) if detach and steps is not None else []
-        if self.turns is not None:
-            self.turns.close()
-        if steps is not None:
-            steps.close(detach)
+        self._close_steps(detach)
+        if self._output is not None:
+            self._output.close()
+            self._output = None
         if self._capacity is not None and self._capacity.is_watching:
             self._capacity.ended(self, running)
         if core is not None:
             core.close()
+
+    def _close_steps(self, detach: bool) -> None:
+        """Cut the steps off from this attempt, so that they send nothing more."""
+        steps, self._steps = self._steps, None
+        self._invocation.active_attempt = None
+        if self._emitter is not None:
+            self._emitter.close()
+            self._emitter = None
+        if self.turns is not None:
+            self.turns.close()
+        if steps is not None:
+            steps.close(detach)
 
 
 def _hand_back_frame(reason: str) -> bytes:

@@ -40,7 +40,7 @@ class FailureReports(msgspec.Struct, frozen=True):
         what = invocation.path if step is None else f"step {step.name} of {invocation.path}"
         if step is not None and self.uses_up_attempts(step, ep.KILL, step.failures):
             self.report_giving_up(step, error)
-        elif (ending := self._ending(message, step)) is None or (isinstance(error, RetryableError) and error.pause):
+        elif (ending := self.ending(message, step)) is None or (isinstance(error, RetryableError) and error.pause):
             action, repeats = describe_next_action(message), ending is not None or not is_embedded
             self._environment.failures.report(where, f"{what} ({invocation.id})", error, action, repeats, output)
         elif invocation.has_logged_stop:  # Steps that run at once fail together.
@@ -63,7 +63,7 @@ class FailureReports(msgspec.Struct, frozen=True):
         has_own_end = self._opening is not None and self._opening.on_max_attempts in (ep.FAIL, ep.KILL)
         return is_faulty and message.behavior == pb.RETRY and not has_own_end
 
-    def _ending(self, message: pb.ErrorMessage, step: Step | None) -> str | None:
+    def ending(self, message: pb.ErrorMessage, step: Step | None) -> str | None:
         """Return what becomes of the invocation after this failure, or None if the node will try again."""
         if message.behavior in (pb.PAUSE, pb.FAIL):
             return describe_next_action(message)

@@ -57,6 +57,7 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import (
     FRAME_BYTES_MAX,
+    HEADER,
     SIGNAL_CANCEL,
     SIGNAL_FIRST_AWAKEABLE,
     SIZE_ADVICE,
@@ -706,6 +707,11 @@ class Journal:
         """Whether a cancellation has arrived but has not been raised in the handler yet."""
         return self.cancel_requested or any(each.signal_id == SIGNAL_CANCEL for each in self._queued_signals())
 
+    @property
+    def cancels_received(self) -> int:
+        """The number of cancel signals that are delivered or queued."""
+        return self.cancels + sum(each.signal_id == SIGNAL_CANCEL for each in self._queued_signals())
+
     def cancellation(self) -> Cancelled:
         """Return a new error for the latest cancel signal that was delivered, or else for the first pending one."""
         signal = self._cancel_signal or next(each for each in self._queued_signals() if each.signal_id == SIGNAL_CANCEL)
@@ -821,6 +827,10 @@ class Journal:
     def awaits_replay(self) -> bool:
         """Whether the next new command, whenever it comes, would end the attempt instead; see `mark_later`."""
         return self._late_marker is not None and not self._late_marker.expires
+
+    def take_output(self) -> list[bytes]:
+        """Remove and return the Output command that was just issued, unless an earlier attempt has recorded it."""
+        return [self.out.pop()] if self.out and HEADER.unpack_from(self.out[-1])[0] == MessageType.OUTPUT else []
 
     def take_outgoing(self) -> list[bytes]:
         out, self.out = self.out, []

@@ -1,7 +1,7 @@
-"""Tells whether the explicit arguments of a step are still as the handler passed them.
+"""Tells whether the arguments of a step are still as the handler passed them.
 
-Those are the arguments of its call and of its partials, and a method's object. The variables of a closure are left out,
-because parallel steps often share them on purpose.
+The *explicit* arguments are those of its call and of its partials, and a method's object. A function that the handler
+defines can bind further ones as its defaults.
 
 A fingerprint is a flat list of all that an argument holds. It refers to texts and numbers, and hashes only arrays.
 Pickling would be faster, but runs the application's code, which may query a database.
@@ -45,7 +45,7 @@ Fingerprint = list[Any] | None
 class Argument(NamedTuple):
     key: int | str  # its position or keyword
     value: Any
-    fingerprint: Fingerprint
+    fingerprint: Fingerprint = None
 
 
 class Fingerprints:
@@ -56,26 +56,28 @@ class Fingerprints:
         self._is_lasting = is_lasting
         self._members_left = LARGE_MEMBERS_MAX
 
+    def of(self, arguments: list[Argument], known: dict[int, Fingerprint]) -> list[Argument]:
+        """Return the arguments with their fingerprints. ``known`` collects those by the id of their value, for steps
+        that begin together and share arguments."""
+        for _, value, _ in arguments:
+            if id(value) not in known:
+                known[id(value)] = self.take(value)
+        return [Argument(key, value, known[id(value)]) for key, value, _ in arguments]
+
     def take(self, value: Any) -> Fingerprint:
-        small = _Reader(self._app, SMALL_MEMBERS_MAX)
+        small = Reader(self._app, SMALL_MEMBERS_MAX)
         if (found := small.read(value)) is not None or not small.is_too_large:
             return found
         if self._members_left <= SMALL_MEMBERS_MAX or self._is_lasting(value):
             return None
-        large = _Reader(self._app, self._members_left)
+        large = Reader(self._app, self._members_left)
         found = large.read(value)
         self._members_left = large.members_left
         return found
 
 
-def fingerprint_arguments(
-    function: Any,
-    args: tuple[Any, ...],
-    kwargs: Mapping[str, Any],
-    fingerprints: Fingerprints,
-    known: dict[int, Fingerprint],
-) -> list[Argument]:
-    """``known`` collects fingerprints by the id of their value, for steps that begin together and share arguments."""
+def explicit_arguments(function: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> list[Argument]:
+    """Return those that are no scalars, without fingerprints."""
     if is_retried_in_place(function):
         return []
     while issubclass(type(function), partial):
@@ -84,22 +86,40 @@ def fingerprint_arguments(
     if type(function) is not FunctionType:
         is_method = type(function) in (MethodType, BuiltinMethodType, MethodWrapperType)
         named.append(("self", function.__self__ if is_method else function))
-    arguments: list[Argument] = []
-    for key, value in named:
-        if type(value) not in SCALARS:
-            if id(value) not in known:
-                known[id(value)] = fingerprints.take(value)
-            arguments.append(Argument(key, value, known[id(value)]))
-    return arguments
+    return [Argument(key, value) for key, value in named if type(value) not in SCALARS]
+
+
+def bound_defaults(function: Any, explicit: list[Argument]) -> list[Argument]:
+    """Likewise, return the defaults of the local functions that a step calls, wraps or gets as arguments."""
+    named: list[tuple[str, Any]] = []
+    pending: list[Any] = [function, *(each.value for each in explicit)]
+    seen = set[int]()
+    while pending:
+        if issubclass(type(each := pending.pop()), partial):
+            pending.append(each.func)
+        elif type(each) is FunctionType and "<locals>" in each.__qualname__ and id(each) not in seen:
+            seen.add(id(each))
+            names = each.__code__.co_varnames[: each.__code__.co_argcount]
+            named += zip(reversed(names), reversed(each.__defaults__ or ()), strict=False)
+            named += (each.__kwdefaults__ or {}).items()
+            pending += bound_members(each)
+    return [Argument(key, value) for key, value in named if type(value) not in SCALARS]
 
 
 def may_have_changed(argument: Argument, app: str) -> bool:
     if (before := argument.fingerprint) is None:
         return True
-    now = _Reader(app, LARGE_MEMBERS_MAX).read(argument.value)
+    return not are_equal(before, Reader(app, LARGE_MEMBERS_MAX).read(argument.value), app)
+
+
+def are_equal(before: list[Any], now: Fingerprint, app: str) -> bool:
     if now is None or len(before) != len(now):
-        return True
-    return not all(old is new or _are_equal_constants(old, new, app) for old, new in zip(before, now, strict=True))
+        return False
+    return all(old is new or _are_equal_constants(old, new, app) for old, new in zip(before, now, strict=True))
+
+
+def is_file(value: object) -> bool:
+    return package_of(type(value)) == "tempfile" or isinstance(value, IOBase)
 
 
 def name_of(argument: Argument, function: Any) -> str:
@@ -123,7 +143,7 @@ def _are_equal_constants(old: Any, new: Any, app: str) -> bool:
     return old == new if type(old) in (str, bytes, int) else repr(old) == repr(new)
 
 
-class _Reader:
+class Reader:
     """Reads one value level by level, so that the rows of a list are read together by loops that run in C."""
 
     def __init__(self, app: str, members_max: int) -> None:
@@ -192,7 +212,7 @@ class _Reader:
         if isinstance(value, BytesIO | StringIO):
             self._count(len(content := value.getvalue()) // BYTES_PER_MEMBER)
             return [value.tell(), content]
-        if package_of(type(value)) == "tempfile" or isinstance(value, IOBase):
+        if is_file(value):
             return [value.tell()]
         with memoryview(value) as view:
             if "O" in view.format:

@@ -92,7 +92,7 @@ def holds_mutable_data(
         if nature == "frozen":
             pending += frozen_members(value)
         elif type(value) is FunctionType:
-            if _is_module_level(value) or any(each is value for each in lasting):
+            if is_module_level(value) or any(each is value for each in lasting):
                 continue
             if assigned_variables(value.__code__):
                 return True
@@ -175,7 +175,7 @@ def _is_frozen_model(kind: Any) -> bool:
     return options is not None and bool(options.frozen)
 
 
-def _is_module_level(function: FunctionType) -> bool:
+def is_module_level(function: FunctionType) -> bool:
     return getattr(sys.modules.get(function.__module__), "__dict__", {}).get(function.__name__) is function
 
 

@@ -33,6 +33,7 @@ class HttpAttempt(HandlerAttempt):
 
     def cut_off_steps(self, reason: str) -> bool:
         """See `AttemptSteps.cut_off`."""
+        self.release_output()
         return self._steps is not None and self._steps.cut_off(reason)
 
     def use_permits(self, granted: set[int], starts: list[ep.StepStart]) -> None:

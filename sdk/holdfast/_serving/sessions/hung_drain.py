@@ -52,7 +52,7 @@ class HungDrain:
     def _only_awaits_threads(self, attempt: Attempt, limit: HardLimit) -> bool:
         running = attempt.running_steps
         if not (running and attempt.is_blocked):
-            return attempt.is_blocked and attempt.has_saga_threads
+            return attempt.awaits_left_threads
         others = sum(not limit.is_hung(step) for step in running)
         return others == self._steps.abandoned.count_waiters(running[0].invocation.id)
 

@@ -91,6 +91,8 @@ class SessionHost(ABC):
         while not await self._is_drained() and loop.time() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(self._poll_seconds)
         self._has_drained = True
+        for attempt in [attempt for session in self._sessions for attempt in session]:
+            attempt.release_output()
         for step in steps.detached.running_steps():
             _cut_off(step, seconds)
         steps.detached.close()

@@ -17,15 +17,16 @@ from holdfast._handler.attempt.node_features import UNTIL_UPGRADED
 from holdfast._handler.diagnostics.failure import is_programming_error, with_advice
 from holdfast._handler.journal import commands
 from holdfast._handler.journal.size import LARGE_VALUE_BYTES, warn_of_large_value
-from holdfast._handler.sameness.fingerprint import Fingerprints
-from holdfast._handler.steps.attempt import final_failures, proposals, retry_arguments
+from holdfast._handler.steps.attempt import final_failures, proposals
 from holdfast._handler.steps.attempt.adoption import Adoption
 from holdfast._handler.steps.attempt.barrier import Barrier
 from holdfast._handler.steps.attempt.owner import StepOwner
 from holdfast._handler.steps.attempt.permits import PermitRequests
 from holdfast._handler.steps.attempt.retries import Retries
+from holdfast._handler.steps.attempt.retry_arguments import RetryArguments
 from holdfast._handler.steps.attempt.saga_threads import SagaThreads
 from holdfast._handler.steps.attempt.start_requests import StartRequests
+from holdfast._handler.steps.attempt.time_limit import TimeLimit
 from holdfast._handler.steps.model import at_most_once
 from holdfast._handler.steps.model.interruption import Interrupted
 from holdfast._handler.steps.model.retry_after import requested_delay_ms
@@ -37,7 +38,6 @@ from holdfast._handler.steps.model.step import (
     CANCELLED,
     QUEUED,
     RUNNING,
-    Cancellable,
     Step,
 )
 from holdfast._handler.steps.model.wait_table import TABLE, UNLIMITED, Demand, Event, Stage, demand_of, wait_seconds
@@ -46,6 +46,7 @@ from holdfast._handler.steps.process.executor import PROPOSAL_OVERHEAD_BYTES, St
 from holdfast._handler.steps.process.isolation import is_last_execution
 from holdfast._handler.steps.reports.progress_sender import ProgressSender
 from holdfast._handler.steps.reports.waits import StepWaits
+from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import RetryableError, TerminalError, UsageError
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import (
@@ -54,6 +55,8 @@ from holdfast_proto.framing import (
     MessageType,
     encode_frame,
 )
+
+logger = SdkLogger()
 
 UNINFORMED_WAIT_MS_MAX = 100
 """In request-response mode no cancellation can arrive, so a step that has waited longer begins in a further request."""
@@ -65,9 +68,10 @@ class AttemptSteps:
     """The steps of one attempt. A cancelled step never calls back, so nothing runs here after the attempt ends."""
 
     __slots__ = (
+        "_arguments",
         "_detached",
         "_executor",
-        "_fingerprints",
+        "_follows_failure",
         "_frame_bytes_max",
         "_grace",
         "_invocation",
@@ -105,7 +109,8 @@ class AttemptSteps:
         self._keep_result = keep_result
         self._owner = owner
         self._saga_threads: SagaThreads | None = None
-        self._fingerprints: Fingerprints | None = None
+        self._arguments: RetryArguments | None = None
+        self._follows_failure = False  # whether it has started a step that failed in an earlier attempt
         self._executor = executor
         self._invocation = invocation
         self._rules = invocation.rules
@@ -123,7 +128,7 @@ class AttemptSteps:
         self._starts: StartRequests | None = None
         self._issued_index = 0  # of a command that reaches the node ahead of any further frame
         self._late_proposals: set[int] | None = None  # completion ids; None until the attempt is failing
-        self._grace: Cancellable | None = None  # ends the wait for steps that a task group has cancelled
+        self._grace: TimeLimit | None = None  # of the wait for the steps that the handler has given up
         self.barrier: Barrier | None = None
         self.postpones = False
         """Whether `UNINFORMED_WAIT_MS_MAX` applies."""
@@ -151,8 +156,44 @@ class AttemptSteps:
             longest = max(longest, seconds[Demand.SAGA])
         return longest
 
+    def limit_delay(self, event: Event | None) -> None:
+        """Drop the given-up steps once they have delayed the event for too long. None means that nothing waits.
+
+        The time runs from the first moment at which no other step was left, so the attempt calls this after each
+        change."""
+        if event is None:
+            self._cancel_grace()
+        elif 0 < (seconds := self.delay(event)) < UNLIMITED:
+            if self._grace is None:
+                self._grace = TimeLimit(self._executor.loop, seconds, self._owner.advance)
+            elif self._grace.has_passed:
+                self._drop_given_up(seconds)
+
+    def _cancel_grace(self) -> None:
+        if self._grace is not None:
+            self._grace.cancel()
+            self._grace = None
+
+    def _drop_given_up(self, seconds: float) -> None:
+        steps = sorted(
+            (each for each in self.executing if each.completion_id not in self._backing_off), key=_COMPLETION_ID
+        )
+        self._cancel_all(steps)
+        for step in steps:
+            logger.warning(
+                "step %s of %s (%s) is cancelled: the handler no longer waits for it, and a retry or a pause has "
+                "waited for %g s",
+                step.name,
+                self._invocation.path,
+                self._invocation.id,
+                seconds,
+            )
+        self._start_followers()
+        if self.retries is not None:
+            self.retries.end_attempt()
+
     def _demand(self, step: Step) -> Demand:
-        return demand_of(is_settled=step.is_settled, is_of_saga=self._is_of_saga(step))
+        return demand_of(is_settled=step.is_settled, is_of_saga=self._is_of_saga(step) and self._owner.has_open_saga)
 
     @property
     def _backing_off(self) -> Collection[int]:
@@ -178,6 +219,11 @@ class AttemptSteps:
         return any(
             step.policy.at_most_once and (step.is_start_allowed or step.phase is RUNNING) for step in self.executing
         )
+
+    @property
+    def has_permits(self) -> bool:
+        """Whether an unfinished step holds or has requested a permit under a cluster-wide limit."""
+        return self._permits is not None and any(step in self._permits for step in self.executing)
 
     @property
     def awaiting_permit(self) -> list[int]:
@@ -249,6 +295,15 @@ class AttemptSteps:
             for step in issued:
                 step.follow(numbers)
 
+    def take_interrupted(self) -> list[Step]:
+        """Remove and return the coroutines that `interrupt` has reached. Their outcomes are no longer reported."""
+        running = (step for step in self.executing if step.phase is RUNNING and not step.thread_runs)
+        interrupted = [step for step in running if step.is_told_to_stop]
+        for step in interrupted:
+            step.detach()
+        self.executing.difference_update(interrupted)
+        return interrupted
+
     def withhold_unbegun(self) -> None:
         """Leave the steps that have not begun to another process."""
         unbegun = [step for step in self.executing if step.phase in _UNBEGUN and self._must_withhold(step)]
@@ -273,10 +328,9 @@ class AttemptSteps:
         awaited = {
             step: seconds for step in others if (seconds := wait_seconds(failure, step.stage, self._demand(step)))
         }
-        if self._grace is None and (limited := [step for step in awaited if awaited[step] < UNLIMITED]):
-            self._grace = self._executor.call_later(
-                int(awaited[limited[0]] * 1000), partial(self.drop_running, limited)
-            )
+        if limited := [step for step in awaited if awaited[step] < UNLIMITED]:
+            self._cancel_grace()
+            self._grace = TimeLimit(self._executor.loop, awaited[limited[0]], partial(self.drop_running, limited))
         unrecorded = [step for step in self._proposed if TABLE[failure].seconds[self._demand(step)]]
         for step in [*awaited, *unrecorded]:
             step.outlive_handler()
@@ -315,6 +369,11 @@ class AttemptSteps:
             or step.retry_timer is not None
             or (step.phase in ADOPTABLE and step.future is not None)
         ]
+        self._cancel_all(dropped)
+        if self.adoption is not None and self.adoption.unresumed:
+            self.adoption.resume()
+
+    def _cancel_all(self, dropped: list[Step]) -> None:
         threads = [step for step in dropped if step.phase is RUNNING and step.thread_runs]
         for step in dropped:
             self._executor.cancel(step)  # All of them first, so that none gets the place of another.
@@ -322,11 +381,11 @@ class AttemptSteps:
         for step in threads:
             self._owner.report_thread(step)
         for step in sorted(dropped, key=_COMPLETION_ID):
+            if self._starts is not None:
+                self._starts.forget(step)
             if step.start_token:
                 self.withdraw_start(step)
             self.release_permit(step)
-        if self.adoption is not None and self.adoption.unresumed:
-            self.adoption.resume()
 
     def drop_running(self, steps: list[Step]) -> None:
         for step in steps:
@@ -520,7 +579,11 @@ class AttemptSteps:
         if self._permits is not None:
             self._permits.forget(step)
         if self._waiting_for_others:
-            held, self._waiting_for_others = self._waiting_for_others, []
+            self._start_followers()
+
+    def _start_followers(self) -> None:
+        held, self._waiting_for_others = self._waiting_for_others, []
+        if held:
             self.start(held)
 
     def with_running_threads(self) -> list[Step]:
@@ -706,6 +769,8 @@ class AttemptSteps:
             warn_of_large_value(self._owner.definition.path, what, size, self.value_bytes_max, step.name)
         if self._keep_result is not None:
             self._keep_result(step.completion_id, decoded, size)
+        if step.snapshot is not None:
+            self.arguments.note_success(step, step.snapshot)
         self._propose(step, proposal)
 
     def _failed(self, step: Step, error: BaseException) -> None:
@@ -774,11 +839,18 @@ class AttemptSteps:
 
     def watch_arguments(self, steps: list[Step]) -> None:
         """Note what a retry must know about the arguments of steps that are about to run for the first time."""
-        if not self._may_get_neighbours(steps[0]):
-            return
-        if self._fingerprints is None:
-            self._fingerprints = retry_arguments.fingerprints_for(self._owner.definition.function)
-        retry_arguments.watch(steps, self._fingerprints)
+        if self._may_get_neighbours(steps[0]):
+            self.arguments.take_fingerprints(steps)
+        if steps[0].again and not self._follows_failure:
+            self._follows_failure = any(step.failures for step in steps)
+        if self._follows_failure:
+            self.arguments.take_snapshots(steps)
+
+    @property
+    def arguments(self) -> RetryArguments:
+        if self._arguments is None:
+            self._arguments = RetryArguments(self._owner.definition.function)
+        return self._arguments
 
 
 def _refuse_start(step: Step, error: BaseException) -> None:

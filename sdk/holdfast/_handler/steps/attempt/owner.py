@@ -6,6 +6,7 @@ from collections.abc import Collection
 from typing import Protocol
 
 from holdfast._handler.attempt.invocation import ActiveAttempt
+from holdfast._handler.steps.attempt.retry_arguments import RetryArguments
 from holdfast._handler.steps.model.step import Step, StepHolder
 from holdfast._handler.steps.model.wait_table import Event
 from holdfast._handler.steps.process.detached import AttachedAttempt
@@ -29,6 +30,21 @@ class StepOwner(ActiveAttempt, AttachedAttempt, Protocol):
     @property
     def works_for_saga(self) -> bool:
         """Whether a caller's saga waits for the handler's steps before its undos."""
+        ...
+
+    @property
+    def has_open_saga(self) -> bool:
+        """Whether undos may still run, in this handler or in its caller."""
+        ...
+
+    def advance(self) -> None: ...
+
+    def release_retry(self, step: int) -> None:
+        """Pass a retry that is due to `Retries.release`, as soon as the attempt has its slot."""
+        ...
+
+    def is_last_failure(self, message: pb.ErrorMessage, step: Step) -> bool:
+        """Return whether the node will pause or fail the invocation instead of allowing a retry."""
         ...
 
     def encode_ahead(self, frame: bytes) -> None:
@@ -123,6 +139,9 @@ class StepSet(StepHolder, Protocol):
 
     @property
     def executing(self) -> Collection[Step]: ...
+
+    @property
+    def arguments(self) -> RetryArguments: ...
 
     def delay(self, event: Event) -> float: ...
 

@@ -2,10 +2,13 @@
 
 ::
 
-    failure ─▶ IN_PLACE ───── the node allows the retry ─────────────────────▶ the step runs again
-       └─────▶ AFTER_REPLAY ─ the node allows it, and other steps run ─┬─ its arguments are unchanged ─┘
-                    │                                                  └─▶ HELD
-                    └───── no step delays a replay: the attempt ends ◀──────┘
+    failure ─┬─▶ IN_PLACE ──────── due ──────────────────────────────────────────▶ the step runs again
+             ├─▶ IF_UNTOUCHED ──── due, and nothing else refers to its data ─────▶ the step runs again
+             │        ▼
+             ├─▶ AFTER_REPLAY ──── due beside others, with unchanged arguments ──▶ the step runs again
+             │        ▼
+             │      HELD ───────── no step delays a replay ──────────────────────▶ the attempt ends
+             └─▶ USED_UP ───────── no step delays a pause ───────────────────────▶ the attempt ends
 
 `retry_arguments` chooses between those ways, and `wait_table` says which steps delay a replay.
 """
@@ -17,27 +20,39 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
 
-from holdfast._handler.steps.attempt import retry_arguments
 from holdfast._handler.steps.attempt.owner import StepOwner, StepSet
+from holdfast._handler.steps.attempt.time_limit import TimeLimit
 from holdfast._handler.steps.model.step import CANCELLED, Step
-from holdfast._handler.steps.model.wait_table import Event
+from holdfast._handler.steps.model.wait_table import UNLIMITED, Event
 from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast._handler.steps.process.retry_rules import own_delay_ms
+from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import RetryableError
 from holdfast.retry_policy import RetryPolicy
 from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto import protocol_pb2 as pb
+
+logger = SdkLogger()
+
+DOUBT_SECONDS = 60.0
+"""How long a `RetryArguments.doubtful_argument` holds a retry. Earlier releases retried such a step at once, so a
+program's other steps may wait for it."""
 
 
 class _Phase(Enum):
     IN_PLACE = auto()
     """It backs off, and will run in this attempt."""
+    IF_UNTOUCHED = auto()
+    """It backs off, and has only read its data. Work that it has left behind may still change that."""
     AFTER_REPLAY = auto()
     """It backs off, and the attempt ends for it as soon as no step delays that."""
     HELD = auto()
     """It is due, and waits for the replay."""
+    USED_UP = auto()
+    """The node will pause or fail the invocation."""
 
 
-IN_PLACE, AFTER_REPLAY, HELD = _Phase
+IN_PLACE, IF_UNTOUCHED, AFTER_REPLAY, HELD, USED_UP = _Phase
 
 
 @dataclass(slots=True, eq=False)
@@ -45,12 +60,13 @@ class _Retry:
     step: Step
     phase: _Phase = IN_PLACE
     argument: str = ""  # in HELD: the reason why it does not run beside the other steps
+    doubt: TimeLimit | None = None  # in HELD, if that argument is only doubtful
 
 
 class Retries:
     """Created when a step of the attempt first fails, or continues the back-off of an earlier attempt."""
 
-    __slots__ = ("_executor", "_owner", "_steps", "waiting")
+    __slots__ = ("_executor", "_overdue", "_owner", "_past_doubt", "_steps", "waiting")
 
     def __init__(self, steps: StepSet, owner: StepOwner, executor: StepExecutor) -> None:
         self._steps = steps
@@ -58,6 +74,16 @@ class Retries:
         self._executor = executor
         self.waiting: dict[int, _Retry] = {}
         """The retries that the node times, by completion id. Only this class changes it."""
+        self._overdue: dict[int, _Retry] = {}  # those in HELD and USED_UP
+        self._past_doubt: set[int] = set()  # the completion ids of the steps that have waited for `DOUBT_SECONDS`
+
+    @property
+    def awaited_event(self) -> Event | None:
+        """What a failed step is waiting for, once no back-off is left."""
+        for retry in self._overdue.values():
+            if not retry.step.is_settled:
+                return Event.REPLAY if retry.phase is HELD else Event.PAUSE
+        return None
 
     @property
     def wanted(self) -> list[int]:
@@ -68,7 +94,7 @@ class Retries:
     def held(self) -> dict[Step, str]:
         """The steps whose retries wait for other steps, with the names of the arguments that cause it."""
         return {
-            each.step: each.argument for each in self.waiting.values() if each.argument and not each.step.is_settled
+            each.step: each.argument for each in self._overdue.values() if each.argument and not each.step.is_settled
         }
 
     @property
@@ -79,7 +105,7 @@ class Retries:
     @property
     def must_replay(self) -> bool:
         """Whether that retry is also due. Then no step may begin, or a loop of steps could put it off for ever."""
-        return bool(self.waiting) and not self._steps.delay(Event.REPLAY) and self._has(HELD)
+        return bool(self._overdue) and not self._steps.delay(Event.REPLAY) and self._has(HELD)
 
     @property
     def keeps_attempt_open(self) -> bool:
@@ -100,11 +126,15 @@ class Retries:
         if step.is_settled:  # A replay would not start it again either.
             self._steps.drop(step)
             return
-        needs_replay = retry_arguments.needs_replay(step, self._owner.definition.function)
+        retry, arguments = _Retry(step), self._steps.arguments
+        if arguments.has_mutable_data(step):
+            retry.phase = IF_UNTOUCHED if arguments.has_only_read(step) else AFTER_REPLAY
         message = self._owner.describe_failure(error, step, own_delay_ms(step, self._elapsed_ms(step)))
         if step.phase is CANCELLED:
             return  # An observer of the failure has ended the attempt.
-        self._back_off(_Retry(step, AFTER_REPLAY if needs_replay else IN_PLACE), message.SerializeToString())
+        if self._owner.is_last_failure(message, step):
+            self._make_overdue(retry, USED_UP)
+        self._back_off(retry, message.SerializeToString())
         self._steps.release_permit(step)
         self._report_failure(step)
         self._owner.end_if_idle()
@@ -125,7 +155,10 @@ class Retries:
     def inherit_failure(self, step: Step, detached: Step) -> None:
         """Take over a failure whose report was lost with an earlier attempt. `repeat_reports` must follow."""
         step.restore_failures(detached.failures, self._elapsed_ms(detached))
-        self._back_off(_Retry(step), detached.error)
+        retry = _Retry(step)
+        if self._owner.is_last_failure(pb.ErrorMessage.FromString(detached.error), step):
+            self._make_overdue(retry, USED_UP)
+        self._back_off(retry, detached.error)
 
     def repeat_reports(self) -> None:
         for step in [retry.step for retry in self.waiting.values() if retry.step.error]:
@@ -178,13 +211,57 @@ class Retries:
 
     def _hold(self, retry: _Retry) -> bool:
         """Leave a retry that is due to the next attempt, if that is necessary. Return whether it is."""
-        if self.may_replay:
+        step, arguments = retry.step, self._steps.arguments
+        if retry.phase is IF_UNTOUCHED and not arguments.is_untouched(step):
+            retry.phase = AFTER_REPLAY
+        if not self.may_replay:
+            if retry.phase in (IN_PLACE, IF_UNTOUCHED):
+                return False
+            retry.argument = arguments.changed_argument(step) or self._begin_doubt(retry)
+            if not retry.argument:
+                return False
+        self._make_overdue(retry, HELD)
+        return True
+
+    def _make_overdue(self, retry: _Retry, phase: _Phase) -> None:
+        retry.phase = phase
+        self._overdue[retry.step.completion_id] = retry
+
+    def _begin_doubt(self, retry: _Retry) -> str:
+        """Return the name of a doubtful argument, and limit the wait for it. Each step waits in vain only once."""
+        if retry.step.completion_id in self._past_doubt:
+            return ""
+        if argument := self._steps.arguments.doubtful_argument(retry.step):
+            self._time_doubt(retry)
+        return argument
+
+    def _time_doubt(self, retry: _Retry) -> None:
+        retry.doubt = TimeLimit(self._executor.loop, DOUBT_SECONDS, partial(self._end_doubt, retry))
+
+    def _end_doubt(self, retry: _Retry) -> None:
+        step = retry.step
+        if step.is_settled:
+            return
+        if self._steps.delay(Event.PAUSE) < UNLIMITED:  # Whatever delays the replay now has a limit of its own.
+            self._time_doubt(retry)
+            return
+        logger.warning(
+            "step %s of %s (%s) is retried beside other steps, although its argument %r may have changed: let it "
+            "change a copy",
+            step.name,
+            step.invocation.path,
+            step.invocation.id,
+            retry.argument,
+        )
+        self._past_doubt.add(step.completion_id)
+        del self._overdue[step.completion_id]
+        retry.phase, retry.argument, retry.doubt = AFTER_REPLAY, "", None
+        self._owner.release_retry(step.completion_id)
+
+    def end_attempt(self) -> None:
+        """Let no further step begin before the pause, because the node is about to cut it off."""
+        for retry in self._overdue.values():
             retry.phase = HELD
-        elif retry.phase is AFTER_REPLAY:
-            retry.argument = retry_arguments.changed_argument(retry.step, self._owner.definition.function)
-            if retry.argument:
-                retry.phase = HELD
-        return retry.phase is HELD
 
     def _restart(self, step: Step) -> None:
         step.end_back_off()
@@ -201,7 +278,7 @@ class Retries:
         The attempt ends, unless other steps run: they must not be repeated, so the step is retried here. If it has
         changed its arguments, the attempt ends after those steps."""
         delay_ms = own_delay_ms(step, self._elapsed_ms(step))
-        if len(self._steps.executing) == 1 or retry_arguments.changed_argument(step, self._owner.definition.function):
+        if len(self._steps.executing) == 1 or self._steps.arguments.changed_argument(step):
             self._owner.fail(error, step, delay_ms)
             return
         if delay_ms is None:
@@ -213,10 +290,14 @@ class Retries:
         self._steps.release_permit(step)
 
     def forget(self, step: Step) -> None:
-        self.waiting.pop(step.completion_id, None)
+        self._overdue.pop(step.completion_id, None)
+        retry = self.waiting.pop(step.completion_id, None)
+        if retry is not None and retry.doubt is not None:
+            retry.doubt.cancel()
 
     def forget_all(self) -> None:
-        self.waiting.clear()
+        for retry in list(self.waiting.values()):
+            self.forget(retry.step)
 
     def _elapsed_ms(self, step: Step) -> int:
         return step.total_elapsed_ms(self._executor.now_ms())

@@ -14,7 +14,8 @@ An *execution* is one pass from QUEUED to FINISHED, which a retry repeats.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from asyncio import Task
+from collections.abc import Callable, Mapping
 from contextvars import Context
 from enum import IntEnum, auto
 from functools import partial
@@ -29,11 +30,12 @@ from holdfast._handler.attempt.interception import AroundStep
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.capacity.threads import Job, describe
 from holdfast._handler.diagnostics.location import caller
-from holdfast._handler.sameness.fingerprint import Argument
+from holdfast._handler.sameness.snapshot import Snapshot
 from holdfast._handler.steps.model.notes import StepNotes
 from holdfast._handler.steps.model.references import StepDraws, StepOrigin
 from holdfast._handler.steps.model.resources import needs_resources
 from holdfast._handler.steps.model.wait_table import Stage
+from holdfast._handler.steps.model.watched import Watched
 from holdfast._handler.steps.results.error_frames import clear_ended_frames
 from holdfast._handler.steps.results.exceptions import DeclaredExceptions
 from holdfast._handler.steps.results.result_format import ResultFormat, format_of
@@ -228,6 +230,11 @@ class StepExecution(Protocol):
         """The function's job, while `thread_runs`."""
         ...
 
+    @property
+    def task(self) -> Task[Any] | None:
+        """The task in which it runs, if it has one and that has not ended."""
+        ...
+
     def end_thread_wait(self) -> None:
         """Let an execution that has timed out report that now, instead of when its thread has ended."""
         ...
@@ -304,7 +311,8 @@ class Step(msgspec.Struct, eq=False):
     outcome: tuple[Any, BaseException | None] | None = None  # in FINISHED, while it is detached
     retry_timer: Cancellable | None = None  # in BACKING_OFF, if this process times the back-off
     error: bytes = b""  # in BACKING_OFF: its last failure as an ErrorMessage, unless the node had recorded that
-    watched: Sequence[Argument] = ()  # its arguments as the handler passed them, if it began beside other steps
+    watched: Watched | None = None  # until it has a result, if it holds data and other steps could run beside it
+    snapshot: Snapshot | None = None  # likewise, if its attempt has followed a failure; see `retry_arguments`
     proposal: bytes = b""  # in PROPOSED: the frame with its result
     start_token: int = 0  # the token with which it has asked to start, as long as its function may not have been called
     is_start_allowed: bool = False  # with `start_token`: the node has accepted it, in this attempt
@@ -363,6 +371,10 @@ class Step(msgspec.Struct, eq=False):
     @property
     def thread(self) -> Job | None:
         return None if self.execution is None else self.execution.thread
+
+    @property
+    def task(self) -> Task[Any] | None:
+        return None if self.execution is None else self.execution.task
 
     @property
     def has_used_reference(self) -> bool:
@@ -424,6 +436,8 @@ class Step(msgspec.Struct, eq=False):
         assert PROPOSED in TRANSITIONS[self.phase], self.phase
         self.phase = PROPOSED
         self.proposal, self.execution, self.start_token = frame, None, 0
+        if self.watched is not None or self.snapshot is not None:
+            self.watched = self.snapshot = None
 
     def back_off(self, now_ms: int, timer: Cancellable | None = None, error: bytes = b"") -> None:
         self._enter(BACKING_OFF)
@@ -439,7 +453,7 @@ class Step(msgspec.Struct, eq=False):
         """Stop its execution or its back-off. A thread can't be stopped, so its result is dropped."""
         self._enter(CANCELLED)
         execution, timer = self.execution, self.retry_timer
-        self.holder = self.execution = self.retry_timer = self.outcome = None
+        self.holder = self.execution = self.retry_timer = self.outcome = self.watched = self.snapshot = None
         if timer is not None:
             timer.cancel()
         if execution is not None:
@@ -544,8 +558,11 @@ class Step(msgspec.Struct, eq=False):
     def request_delay(self, delay_ms: int | None) -> None:
         self.requested_ms = delay_ms
 
-    def watch(self, arguments: Sequence[Argument]) -> None:
-        self.watched = arguments
+    def watch(self, watched: Watched) -> None:
+        self.watched = watched
+
+    def keep_snapshot(self, snapshot: Snapshot) -> None:
+        self.snapshot = snapshot
 
     def forbid_retries(self) -> None:
         self.is_last_attempt = True

@@ -43,7 +43,7 @@ class AbandonedThreads:
     def __init__(self) -> None:
         self._jobs: dict[str, dict[Job, int]] = {}  # by invocation id; the value is the step's completion id
         self._waiters: list[str] = []  # the invocation id of each running call of `wait`
-        self._awaited: dict[Job, tuple[str, int]] = {}  # with the invocation id and the step's completion id
+        self._awaited: dict[Job, str] = {}  # with the invocation id
         self.threads: dict[Job, UnwantedThread] = {}
         """All of them, including those that were awaited."""
         self.on_ended: Callable[[], None] = lambda: None
@@ -71,11 +71,11 @@ class AbandonedThreads:
 
         job.on_end.append(forget)
 
-    def add_awaited(self, invocation: Invocation, step: int, step_name: str, job: Job) -> None:
+    def add_awaited(self, invocation: Invocation, step_name: str, job: Job) -> None:
         """Remember a running ``job`` that an ``async def`` step no longer awaits, until it ends."""
         if job in self.threads:
             return
-        self._awaited[job] = invocation.id, step
+        self._awaited[job] = invocation.id
         self.threads[job] = UnwantedThread.named(step_name, invocation)
 
         def forget() -> None:
@@ -83,10 +83,10 @@ class AbandonedThreads:
 
         job.on_end.append(forget)
 
-    def all_of(self, invocation_id: str) -> dict[Job, int]:
-        """Return the invocation's threads, including those that were awaited, with their steps' completion ids."""
-        awaited = {job: step for job, (owner, step) in self._awaited.items() if owner == invocation_id}
-        return self._jobs.get(invocation_id, {}) | awaited
+    def all_of(self, invocation_id: str) -> list[Job]:
+        """Return the invocation's threads, including those that were awaited."""
+        awaited = (job for job, owner in self._awaited.items() if owner == invocation_id)
+        return [*self._jobs.get(invocation_id, ()), *awaited]
 
     def has_any(self, invocation_id: str, steps: Container[int]) -> bool:
         """Return whether a thread of one of these steps runs. A handler's thread may call this too."""

@@ -70,11 +70,11 @@ class StepThreads(ThreadPoolExecutor):
         """Schedule a call, like any executor."""
         if (found := _step_pool()) is None:
             return super().submit(fn, *args, **kwargs)
-        (pool, abandoned, step_name), (invocation, _, step), depth = found, CURRENT.get(), _DEPTH.get()
+        (pool, abandoned, step_name), invocation, depth = found, CURRENT.get()[0], _DEPTH.get()
         assert invocation is not None, "a step is running"
         part = pool.part(f"{self._purpose}-{depth}" if depth else self._purpose, self._threads_min)
         job = Job(step_name)
-        call = _Call[T](part, job, partial(abandoned.add_awaited, invocation, step, step_name))
+        call = _Call[T](part, job, partial(abandoned.add_awaited, invocation, step_name))
         part.submit(job, partial(call.run, partial(fn, *args, **kwargs), min(depth + 1, DEPTH_MAX)), lambda: None)
         return call
 

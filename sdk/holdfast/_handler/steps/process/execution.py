@@ -277,6 +277,10 @@ class Execution:
     def thread(self) -> Job | None:
         return self._call.job if self._call is not None and self.thread_runs else None
 
+    @property
+    def task(self) -> asyncio.Task[Any] | None:
+        return self._task
+
     def end_thread_wait(self) -> None:
         raise AssertionError("steps that may time out are guarded")
 
@@ -502,7 +506,7 @@ class GuardedExecution(Execution):
                 raise
             proceed = partial(_raise, error)  # The interceptors see it as the step's failure.
         else:
-            kwargs = {**step.kwargs, **resources}
+            kwargs = {**step.kwargs, **resources} if resources else step.kwargs
             proceed = partial(self._call_function, kwargs)
             if has_unshared(resources):
                 proceed = partial(call_with_unshared, self._call_function, kwargs, only_async=not step.kind.is_async)

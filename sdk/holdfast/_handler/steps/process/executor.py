@@ -14,6 +14,7 @@ from holdfast._handler.steps.model.resources import OpenResources
 from holdfast._handler.steps.model.step import DEFAULT_POLICY, Cancellable, Step, StepDone, StepHolder
 from holdfast._handler.steps.process.abandoned_threads import AbandonedThreads
 from holdfast._handler.steps.process.awaited_threads import STEP_POOL
+from holdfast._handler.steps.process.cancelled_tasks import CancelledTasks
 from holdfast._handler.steps.process.detached import DetachedSteps
 from holdfast._handler.steps.process.execution import STEP_ATTEMPT, Execution, GuardedExecution
 from holdfast._handler.steps.process.hard_limit import HardLimit
@@ -62,6 +63,7 @@ class StepExecutor:
         self.resources = resources or OpenResources(loop)
         self.watch: StepWatch | None = None
         self.abandoned = AbandonedThreads()
+        self.cancelled_tasks = CancelledTasks()
         self.hard_limit: HardLimit | None = None
         self.detached = DetachedSteps(self)
         self.isolation.is_outcome_at_risk = self.detached.risk_unknown_outcome
@@ -123,4 +125,5 @@ class StepExecutor:
         return self.loop.call_later(delay_ms / 1000, callback)
 
     def cancel(self, step: Step) -> None:
+        self.cancelled_tasks.add(step)
         step.cancel()

@@ -1,0 +1,325 @@
+"""Each cell of the table of waits, as a program meets it. The steps run on virtual time."""
+
+import asyncio
+from contextlib import nullcontext, suppress
+
+import pytest
+
+from holdfast import Cancelled, Context, Limit, RetryPolicy, Service, TerminalError, VirtualObject, saga
+from holdfast._handler.steps.model.wait_table import TABLE, Event
+from tests.cluster.troubles.watched_rig import play
+
+LONG = 200
+"""The duration of the step that the event may wait for."""
+DEMANDS = ("wanted", "saga", "given up")
+SECONDS = {
+    Event.SUSPENSION: (LONG, LONG, LONG),
+    Event.REPLAY: (LONG, LONG, 60),
+    Event.PAUSE: (LONG, LONG, 60),
+    Event.DRAIN: (LONG, LONG, LONG),
+    Event.FAILURE: (LONG, 0, 0),
+    Event.GROUP_FAILURE: (LONG, 60, 60),
+    Event.END: (0, 0, 0),
+    Event.ORDERLY_END: (30, 30, 30),
+    Event.EXCLUSIVE_CANCELLATION: (30, 30, 30),
+    Event.HAND_BACK: (LONG, LONG, LONG),
+    Event.SLOT_RELEASE: (LONG, LONG, LONG),
+}
+SOON = RetryPolicy(initial_interval=0.1, max_attempts=3)
+
+
+def now():
+    return asyncio.get_running_loop().time()
+
+
+async def seconds_until(condition):
+    while not condition() and now() < 2 * LONG:  # noqa: ASYNC110
+        await asyncio.sleep(0.5)
+    return round(now(), -1)
+
+
+async def stubborn():
+    try:
+        await asyncio.sleep(LONG)
+    finally:
+        await asyncio.sleep(LONG - now())
+
+
+async def fail(changed=None):
+    if changed is not None:
+        changed.append(1)
+    raise ConnectionError
+
+
+async def give_up(step):
+    with suppress(TimeoutError):
+        await asyncio.wait_for(step, 0.1)
+
+
+def first_attempt(tmp_path, body, *, is_object=False, act=None, is_over=None):
+    """Return for how many seconds the handler's first attempt lasts. ``act`` is called after one second."""
+    service, found = (VirtualObject if is_object else Service)("jobs", retry=SOON), []
+
+    @service.handler
+    async def job(ctx) -> None:
+        await body(ctx)
+
+    async def scenario(rig):
+        await rig.deploy([service], take_over=False)
+        [session] = [each.session for each in rig.app._served.values()]
+        sent = await rig.client.send(job["key"] if is_object else job)
+        await asyncio.sleep(0.05)
+        [attempt] = session
+        await asyncio.sleep(1)
+        if act is not None:
+            await act(rig, sent, session)
+        found.append(await seconds_until(lambda: is_over(attempt) if is_over else attempt not in list(session)))
+
+    play(scenario, 0, tmp_path)
+    return found[0]
+
+
+async def suspend(rig, sent, session):
+    for invoker in rig._node.invokers.values():
+        for attempt in list(invoker._attempts.values()):
+            invoker.half_close(attempt)
+
+
+async def drain(rig, sent, session):
+    rig.app.steps.drain()
+    asyncio.get_running_loop().call_soon(session.drain)
+
+
+ACTS = {
+    Event.SUSPENSION: suspend,
+    Event.PAUSE: lambda rig, sent, _: rig.pause(sent.id, paused=True),
+    Event.DRAIN: drain,
+    Event.EXCLUSIVE_CANCELLATION: lambda rig, sent, _: sent.cancel(),
+}
+IS_OVER = {
+    Event.HAND_BACK: lambda attempt: not attempt.is_executing,
+    Event.SLOT_RELEASE: lambda attempt: not attempt.is_working,
+}
+
+
+def beside_a_step(demand, then):
+    async def body(ctx):
+        async with saga(ctx) if demand == "saga" else nullcontext():
+            step = ctx.run(stubborn)
+            await (ctx.sleep(0.1) if demand == "wanted" else give_up(step))
+            await then(ctx)
+
+    return body
+
+
+@pytest.mark.parametrize("demand", DEMANDS)
+@pytest.mark.parametrize("event", TABLE, ids=lambda event: event.name)
+def test_how_long_an_event_waits_for_a_step(tmp_path, event, demand):
+    async def then(ctx):
+        if event is Event.REPLAY:
+            await ctx.run(fail, [])
+        elif event is Event.FAILURE:
+            await fail()
+        elif event is Event.GROUP_FAILURE:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(fail())
+        elif event not in (Event.END, Event.ORDERLY_END):
+            await ctx.signal("never", bool)
+
+    is_object = event in (Event.ORDERLY_END, Event.EXCLUSIVE_CANCELLATION)
+    body = beside_a_step(demand, then)
+    seconds = first_attempt(tmp_path, body, is_object=is_object, act=ACTS.get(event), is_over=IS_OVER.get(event))
+    assert seconds == SECONDS[event][DEMANDS.index(demand)]
+
+
+@pytest.mark.parametrize(("demand", "seconds"), list(zip(DEMANDS, SECONDS[Event.PAUSE], strict=True)))
+def test_a_step_that_has_used_up_its_attempts_waits_like_a_pause(tmp_path, demand, seconds):
+    assert first_attempt(tmp_path, beside_a_step(demand, lambda ctx: ctx.run(fail))) == seconds
+
+
+def test_a_step_that_a_task_group_has_cancelled_gets_a_minute(tmp_path):
+    async def body(ctx):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(ctx.run(stubborn))
+            await ctx.sleep(0.1)
+            group.create_task(fail())
+
+    assert first_attempt(tmp_path, body) == 60
+
+
+def test_a_saga_that_has_ended_no_longer_needs_its_step(tmp_path):
+    async def body(ctx):
+        async with saga(ctx):
+            await give_up(ctx.run(stubborn))
+        await ctx.run(fail, [])
+
+    assert first_attempt(tmp_path, body) == 60
+
+
+def test_a_given_up_step_goes_on_while_a_wanted_one_delays_the_retry_anyway(tmp_path):
+    async def body(ctx):
+        await give_up(ctx.run(stubborn))
+        await asyncio.gather(ctx.run(fail, []), ctx.run(asyncio.sleep, 100))
+
+    assert first_attempt(tmp_path, body) == 160
+
+
+def test_a_given_up_step_goes_on_if_the_retry_is_given_up_too(tmp_path):
+    async def body(ctx):
+        await give_up(ctx.run(stubborn))
+        with suppress(TimeoutError):
+            await asyncio.wait_for(ctx.run(fail, []), 10)
+        await ctx.sleep(90)
+        await ctx.run(fail, [])
+
+    assert first_attempt(tmp_path, body) == 160
+
+
+@pytest.mark.parametrize("has_data", [True, False], ids=["retry", "pause"])
+def test_a_loop_that_keeps_giving_up_steps_does_not_extend_the_wait(tmp_path, has_data):
+    async def body(ctx):
+        ctx.run(fail, [] if has_data else None)
+        while True:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(ctx.run(stubborn), 2)
+
+    assert first_attempt(tmp_path, body) == 60
+
+
+# ---------------------------------------------------------------- what runs one at a time
+
+
+def builds(tmp_path, guard, *, is_thread=False, cleanup=10, stop="cancel", then=None):
+    """Stop a build after a second, while the next one is queued. Return the second of each event."""
+    service, times, rigs = (VirtualObject if guard == "key" else Service)("sites"), {}, []
+    one = Limit(1, "builds")
+
+    def note(what):
+        times.setdefault(what, round(rigs[0]._loop.time()))
+
+    async def build(is_first: bool) -> None:
+        if not is_first:
+            return note("next")
+        try:
+            await asyncio.sleep(LONG)
+        finally:
+            await asyncio.sleep(cleanup)
+            note("cleaned")
+
+    def build_in_thread(is_first: bool) -> None:
+        if not is_first:
+            return note("next")
+        rigs[0].threads.sleep(1 + cleanup)
+        return note("cleaned")
+
+    @service.handler(**({"limit": one} if guard == "handler's limit" else {}))
+    async def rebuild(ctx, is_first: bool) -> None:
+        step = ctx.step(limit=one) if guard == "step's limit" else ctx.run
+        async with ctx.hold(one) if guard == "hold" else nullcontext():
+            try:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(1 if stop == "timeout" and is_first else None):
+                        await step(build_in_thread if is_thread else build, is_first)
+            except Cancelled:
+                if then == "sleep":
+                    await ctx.sleep(2)
+                elif then == "send":
+                    ctx.send(tell)
+                raise
+
+    others = Service("others")
+
+    @others.handler
+    async def tell(ctx: Context) -> None:
+        await ctx.run(note, "told")
+
+    async def scenario(rig):
+        rigs.append(rig)
+        await rig.deploy([service, others], take_over=False)
+        target = rebuild["shop"] if guard == "key" else rebuild
+        first = await (rig.client.options(deadline=1) if stop == "deadline" else rig.client).send(target, True)
+        await asyncio.sleep(0.1)
+        await rig.client.send(target, False)
+        await asyncio.sleep(1)
+        if stop == "cancel":
+            await first.cancel()
+        if then in ("cancel", "kill", "reconnect"):
+            await asyncio.sleep(4)
+            if then == "reconnect":
+                asyncio.get_running_loop().call_soon(rig.app.cut_sessions)
+            else:
+                await (first.cancel() if then == "cancel" else rig.kill(first.id))
+        with suppress(TerminalError):
+            await first.result()
+        note("answered")
+        await seconds_until(lambda: {"next", "cleaned"} <= times.keys())
+
+    play(scenario, 0, tmp_path)
+    return times
+
+
+@pytest.mark.parametrize("stop", ["cancel", "deadline", "timeout"])
+@pytest.mark.parametrize("guard", ["key", "handler's limit", "step's limit", "hold"])
+def test_the_next_run_begins_after_the_cleanup_of_a_coroutine(tmp_path, guard, stop):
+    assert builds(tmp_path, guard, stop=stop) == {"cleaned": 11, "next": 11, "answered": 11}
+
+
+@pytest.mark.parametrize(
+    ("guard", "stop", "answered", "next_run"),
+    [
+        ("key", "cancel", 11, 11),
+        ("key", "deadline", 1, 1),
+        ("key", "timeout", 1, 1),
+        ("handler's limit", "cancel", 1, 11),
+        ("step's limit", "deadline", 1, 11),
+        (None, "cancel", 1, 0),
+    ],
+)
+def test_a_thread_delays_only_the_answer_of_a_cancelled_object(tmp_path, guard, stop, answered, next_run):
+    assert builds(tmp_path, guard, is_thread=True, stop=stop) == {"cleaned": 11, "next": next_run, "answered": answered}
+
+
+@pytest.mark.parametrize("is_thread", [False, True])
+@pytest.mark.parametrize(("then", "second"), [(None, 31), ("cancel", 5), ("kill", 5), ("reconnect", 35)])
+def test_the_wait_for_a_long_cleanup_ends_and_leaves_it_running(tmp_path, is_thread, then, second):
+    times = builds(tmp_path, "key", is_thread=is_thread, cleanup=100, then=then)
+    assert times == pytest.approx({"cleaned": 101, "next": second, "answered": second}, abs=1)
+
+
+def test_the_end_does_not_interrupt_a_cleanup_that_has_begun(tmp_path):
+    assert builds(tmp_path, "key", then="sleep") == {"cleaned": 11, "next": 11, "answered": 11}
+
+
+def test_the_last_commands_of_the_handler_do_not_wait(tmp_path):
+    assert builds(tmp_path, "key", then="send") == {"told": 1, "cleaned": 11, "next": 11, "answered": 11}
+
+
+@pytest.mark.parametrize("is_thread", [False, True])
+def test_a_schedule_starts_the_next_run_after_the_cancelled_step(tmp_path, is_thread):
+    service, starts, rigs = Service("sites", inactivity_timeout=2, abort_timeout=2), [], []
+
+    async def build() -> None:
+        starts.append(now())
+        try:
+            await asyncio.sleep(LONG)
+        finally:
+            await asyncio.sleep(20)
+
+    def build_in_thread() -> None:
+        starts.append(rigs[0]._loop.time())
+        rigs[0].threads.sleep(80)
+
+    @service.handler
+    async def rebuild(ctx: Context) -> None:
+        attempts.append(ctx.attempt)
+        await ctx.run(build_in_thread if is_thread else build)
+
+    async def scenario(rig):
+        rigs.append(rig)
+        await rig.deploy([service], take_over=False)
+        await seconds_until(lambda: len(starts) > 1)
+
+    attempts = []
+    service.schedule(rebuild, every="1m", overlap="cancel")
+    play(scenario, 0, tmp_path)
+    assert (round(starts[1] - starts[0]), attempts) == (80, [1, 1])

@@ -26,6 +26,8 @@ FIFTH = "cc24cdc6"
 """The release that writes format 5, version 0.5.0."""
 SIXTH = "d6391448"
 """The release that writes format 6, version 0.6.0."""
+SEVENTH = "b24fb76d"
+"""Version 0.7.0. It writes the same format as this code, so no test of a format upgrade starts from it."""
 PREVIOUS = SIXTH
 """The only release whose nodes can share a cluster with this one's."""
 RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH)

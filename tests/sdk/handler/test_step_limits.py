@@ -193,7 +193,7 @@ def test_step_abandoned_while_waiting_for_a_permit_releases_it() -> None:
     executor.cancel.side_effect = Step.cancel
     limited, beside = step(1, policy=StepPolicy(limit=Limit(1, "bank"))), step(2)
     steps.start([limited, beside])
-    steps.admitted(1)
+    steps.gate.admitted(1)
     limited.finish(None, OSError("busy"))
     _, again = executor.call_later.call_args.args
     again()

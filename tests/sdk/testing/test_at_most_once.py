@@ -20,7 +20,7 @@ from holdfast import (
     VirtualObject,
     needs,
 )
-from holdfast._handler.steps.attempt.attempt_steps import AttemptSteps
+from holdfast._handler.steps.attempt.start_gate import StartGate
 from holdfast.replaying import replay
 from holdfast.testing import Engine, HandlerFailed
 from holdfast_partition_processor.model import command as c
@@ -109,7 +109,7 @@ async def test_a_step_runs_if_the_answer_to_its_start_was_lost_with_the_node(how
     runs = []
     service, pay = serving(lambda: runs.append(1) or "paid")
     async with Engine([service]) as engine:
-        monkeypatch.setattr(AttemptSteps, "start_decided", lambda self, answer: False)
+        monkeypatch.setattr(StartGate, "start_decided", lambda self, answer: False)
         handle = await engine.send(pay)
         await engine.settle()
         assert (len(step_records(engine)), runs) == (1, [])

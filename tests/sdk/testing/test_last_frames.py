@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from holdfast import Context, OutcomeUnknown, RetryPolicy, Service, TerminalError
-from holdfast._handler.steps.attempt.attempt_steps import AttemptSteps
+from holdfast._handler.steps.attempt.start_gate import StartGate
 from holdfast.testing import Engine
 from tests.sdk.testing.step_tools import pass_time
 from tests.sdk.testing.test_detached_steps import interrupt, lose_frames
@@ -22,7 +22,7 @@ def session_of(engine: Engine):
 @pytest.mark.parametrize("form", ["future", "gather", "group"])
 @pytest.mark.parametrize("last_words", ["result", "request to start"])
 async def test_a_handler_fails_just_after_its_step_has_sent_something(form, last_words, monkeypatch) -> None:
-    runs, flaky, held, decided = [], Flaky(), [], AttemptSteps.start_decided
+    runs, flaky, held, decided = [], Flaky(), [], StartGate.start_decided
 
     async def pay() -> str:
         await until(lambda: held)
@@ -30,7 +30,7 @@ async def test_a_handler_fails_just_after_its_step_has_sent_something(form, last
         return "paid"
 
     if last_words == "request to start":
-        monkeypatch.setattr(AttemptSteps, "start_decided", lambda *args: flaky.has_failed and decided(*args))
+        monkeypatch.setattr(StartGate, "start_decided", lambda *args: flaky.has_failed and decided(*args))
     service, do = failing_beside(pay, flaky, form, at_most_once=last_words == "request to start")
     async with Engine([service], replay="never") as engine:
         handle = await engine.send(do)
@@ -46,7 +46,7 @@ async def test_a_handler_fails_just_after_its_step_has_sent_something(form, last
 
 @pytest.mark.parametrize("is_lost_again", [False, True])
 async def test_an_attempt_fails_in_its_replay_with_the_token_of_a_lost_one(is_lost_again, monkeypatch) -> None:
-    service, runs, answers, attempts, decided = Service("worker"), [], [], [], AttemptSteps.start_decided
+    service, runs, answers, attempts, decided = Service("worker"), [], [], [], StartGate.start_decided
 
     @service.handler
     async def do(ctx: Context) -> str:
@@ -58,7 +58,7 @@ async def test_an_attempt_fails_in_its_replay_with_the_token_of_a_lost_one(is_lo
             raise ConnectionError("the provider is down")
         return await payment
 
-    monkeypatch.setattr(AttemptSteps, "start_decided", lambda *args: decided(*args) if answers else answers.append(1))
+    monkeypatch.setattr(StartGate, "start_decided", lambda *args: decided(*args) if answers else answers.append(1))
     async with Engine([service], replay="never") as engine:
         handle = await engine.send(do)
         await until(lambda: answers)
@@ -100,7 +100,7 @@ async def test_a_draining_process_does_not_lose_the_failure_of_a_step() -> None:
 
 
 async def test_a_step_whose_permission_arrives_during_a_drain_is_withdrawn(monkeypatch) -> None:
-    service, began_in_drain, answers, decided = Service("worker"), [], [], AttemptSteps.start_decided
+    service, began_in_drain, answers, decided = Service("worker"), [], [], StartGate.start_decided
 
     async def pay() -> str:
         began_in_drain.append(session_of(engine).environment.steps.is_draining)
@@ -113,13 +113,13 @@ async def test_a_step_whose_permission_arrives_during_a_drain_is_withdrawn(monke
         except OutcomeUnknown:
             return "unknown"
 
-    def drain_first(steps: AttemptSteps, answer) -> bool:
+    def drain_first(steps: StartGate, answer) -> bool:
         if not answers:
             session_of(engine).environment.steps.drain()
         answers.append(answer)
         return decided(steps, answer)
 
-    monkeypatch.setattr(AttemptSteps, "start_decided", drain_first)
+    monkeypatch.setattr(StartGate, "start_decided", drain_first)
     async with Engine([service], replay="never") as engine:
         handle = await engine.send(do)
         await until(lambda: answers)

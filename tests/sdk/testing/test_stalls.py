@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from holdfast._handler.steps.attempt.attempt_steps import AttemptSteps
+from holdfast._handler.steps.attempt.start_gate import StartGate
 from holdfast._handler.steps.process import stalls
 from holdfast.testing import Engine
 from holdfast_partition_processor.model import command as c
@@ -42,7 +42,7 @@ async def test_after_a_stall_no_step_begins_before_the_unread_frames_are_read(
     kind, options, is_given_up, monkeypatch
 ) -> None:
     """The permission to start is the first thing that the process reads, and the end of the attempt the second."""
-    gate, decided, answered = Gate(), AttemptSteps.start_decided, []
+    gate, decided, answered = Gate(), StartGate.start_decided, []
     service, do = serving(getattr(gate, kind), {"at_most_once": True, **options})
     monkeypatch.setattr(stalls, "CATCH_UP_SECONDS", 1000 if is_given_up else 0.01)
 
@@ -51,7 +51,7 @@ async def test_after_a_stall_no_step_begins_before_the_unread_frames_are_read(
         answered.append(answer)
         return decided(steps, answer)
 
-    monkeypatch.setattr(AttemptSteps, "start_decided", decide_after_a_stall)
+    monkeypatch.setattr(StartGate, "start_decided", decide_after_a_stall)
     gate.open.set()
     async with Engine([service], replay="never") as engine:
         handle = await engine.send(do)

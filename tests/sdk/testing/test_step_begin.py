@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from holdfast import Context, Limit, OutcomeUnknown, RetryableError, RetryPolicy, Service, needs
-from holdfast._handler.steps.attempt.attempt_steps import AttemptSteps
+from holdfast._handler.steps.attempt.start_gate import StartGate
 from holdfast.testing import Engine, _app
 from tests.sdk.testing.step_tools import pass_time, step_records
 from tests.sdk.testing.test_detached_steps import Gate, interrupt, start
@@ -137,18 +137,18 @@ def failing_beside(function, go: asyncio.Event):
 
 
 async def test_an_attempt_that_fails_withdraws_the_start_of_a_step_that_has_not_begun(monkeypatch) -> None:
-    runs, go, decided = [], asyncio.Event(), AttemptSteps.start_decided
+    runs, go, decided = [], asyncio.Event(), StartGate.start_decided
     service, pay = failing_beside(lambda: runs.append(1) or "paid", go)
     go.set()
-    monkeypatch.setattr(AttemptSteps, "start_decided", lambda self, answer: not go.is_set() and decided(self, answer))
+    monkeypatch.setattr(StartGate, "start_decided", lambda self, answer: not go.is_set() and decided(self, answer))
     async with Engine([service], replay="never") as engine:
         assert (await engine.call(pay), runs) == ("paid", [1])
 
 
 async def test_a_withdrawal_does_not_clear_the_start_of_an_earlier_execution(monkeypatch) -> None:
-    gate, go, decided = Gate(), asyncio.Event(), AttemptSteps.start_decided
+    gate, go, decided = Gate(), asyncio.Event(), StartGate.start_decided
     service, pay = failing_beside(gate.waits, go)
-    monkeypatch.setattr(AttemptSteps, "start_decided", lambda self, answer: not go.is_set() and decided(self, answer))
+    monkeypatch.setattr(StartGate, "start_decided", lambda self, answer: not go.is_set() and decided(self, answer))
     async with Engine([service], replay="never") as engine:
         handle = await start(engine, pay, gate)
         go.set()
@@ -159,7 +159,7 @@ async def test_a_withdrawal_does_not_clear_the_start_of_an_earlier_execution(mon
 
 async def test_a_step_that_fails_before_it_has_asked_does_not_clear_another_start(monkeypatch) -> None:
     """It has the token of a request whose refusal was lost, and then its resource does not open."""
-    gate, decided, broken = Gate(), AttemptSteps.start_decided, []
+    gate, decided, broken = Gate(), StartGate.start_decided, []
 
     def connection() -> None:
         if broken:
@@ -172,11 +172,11 @@ async def test_a_step_that_fails_before_it_has_asked_does_not_clear_another_star
     async with Engine([service], replay="never") as engine:
         handle = await start(engine, pay, gate)
         refusals = []
-        monkeypatch.setattr(AttemptSteps, "start_decided", lambda self, answer: refusals.append(answer))
+        monkeypatch.setattr(StartGate, "start_decided", lambda self, answer: refusals.append(answer))
         await engine.crash("app")
         await pass_time(engine, 5)
         await until(lambda: refusals)
-        monkeypatch.setattr(AttemptSteps, "start_decided", decided)
+        monkeypatch.setattr(StartGate, "start_decided", decided)
         await engine._driver.app.steps.resources.close()
         broken.append(ConnectionError())
         await interrupt(engine, "session")

@@ -72,6 +72,7 @@ from holdfast._handler.runners.runner import Checks, Outcome, Runner
 from holdfast._handler.runners.thread_runner import ThreadRunner
 from holdfast._handler.steps.attempt.adoption import Adoption
 from holdfast._handler.steps.attempt.attempt_steps import AttemptSteps
+from holdfast._handler.steps.attempt.start_gate import StartGate
 from holdfast._handler.steps.model.issuer import StepIssuer
 from holdfast._handler.steps.model.step import Step
 from holdfast._handler.steps.model.wait_table import TABLE, Event
@@ -291,7 +292,7 @@ class Attempt:
             self._is_speculative = False
         elif code == MessageType.STEP_LIMIT:
             grant = ep.StepLimit.FromString(body)
-            if self._steps is None or self._steps.granted(grant):
+            if self._gate is None or self._gate.granted(grant):
                 self._release_step(code, grant.step)
         elif code == MessageType.STEP_REPORT:
             self._release_step(code, ep.StepReport.FromString(body).step)
@@ -302,8 +303,8 @@ class Attempt:
                 self._core.state.fetcher.receive(body)
             return False
         elif code == MessageType.STEP_START:
-            if self._steps is not None:
-                self._steps.start_decided(ep.StepStart.FromString(body))
+            if self._gate is not None:
+                self._gate.start_decided(ep.StepStart.FromString(body))
         elif code == MessageType.STEP_PROGRESS:
             if self._steps is not None and self._steps.progress is not None:
                 self._steps.progress.confirm(ep.StepProgress.FromString(body).step)
@@ -337,8 +338,9 @@ class Attempt:
             type(self._runner) is ThreadRunner and self._runner.is_aside
         ):
             self._deferred += ((code, step),)
-        elif self._steps is not None and code == MessageType.STEP_LIMIT:
-            self._steps.admitted(step)
+        elif code == MessageType.STEP_LIMIT:
+            if self._gate is not None:
+                self._gate.admitted(step)
         elif self._steps is not None and self._steps.retries is not None:
             self._steps.retries.release(step)
 
@@ -740,7 +742,7 @@ class Attempt:
             self._fail_unexpectedly(error)
 
     def _offer_thread(self, runner: ThreadRunner, capacity: Capacity) -> None:
-        if self._steps is None or not self._steps.awaiting_permit:
+        if self._gate is None or not self._gate.permits.unanswered:
             return
         if not (self.is_delayed(Event.SLOT_RELEASE) or runner.is_aside or self.has_input):
             capacity.handler_awaits_permits(self, runner.step_aside)
@@ -785,6 +787,10 @@ class Attempt:
             self.send_frames(self._journal.take_outgoing())
             self.end_if_idle()
 
+    @property
+    def _gate(self) -> StartGate | None:
+        return None if self._steps is None else self._steps.gate
+
     def _create_steps(self) -> AttemptSteps:
         if self._steps is None:
             executor, journal = self._environment.steps, self._journal
@@ -795,7 +801,7 @@ class Attempt:
                 self._steps.value_bytes_max, self._environment.codec, executor.loop, self._environment.blobs
             )
             if self._opening is not None and self._opening.request_response:
-                self._steps.postpones = self._opening.features >= HAND_BACK_FEATURES
+                self._steps.create_gate().postpones = self._opening.features >= HAND_BACK_FEATURES
         return self._steps
 
     def _adopt_steps(self, core: Core, outcome: Outcome | None) -> Adoption | None:
@@ -1085,7 +1091,7 @@ class Attempt:
             is_leaving = environment.steps.is_draining or self.has_withheld_steps
             if is_leaving and self._steps is not None and not self._steps.passes_barrier():
                 return  # Elsewhere, retries that begin meanwhile could put the suspension off for ever.
-            if self._steps is not None and self._steps.has_postponed and not self._awaits_proposal():
+            if self._gate is not None and self._gate.has_postponed and not self._awaits_proposal():
                 if not self.hand_back(NO_PLACE):  # No result would resume it after a suspension.
                     self._give_back(NO_PLACE)
             elif not (self._steps is not None and self._steps.has_withheld and self.hand_back(SHUTTING_DOWN)):
@@ -1097,8 +1103,8 @@ class Attempt:
         return any(waiter is not None and waiter.awaited for waiter in waiters)
 
     def _give_back(self, reason: str) -> None:
-        if self._steps is not None:
-            self._steps.release_permits()
+        if self._gate is not None:
+            self._gate.release_permits()
         self._end(_hand_back_frame(reason))
 
     def suspend(self) -> None:
@@ -1165,7 +1171,8 @@ class Attempt:
             or self._invocation.id in executor.cancelled_tasks.by_invocation
             or (executor.abandoned.threads and executor.abandoned.all_of(self._invocation.id))
         ):
-            self._end_after_steps(kind_of_end(self._core, has_step_permits=steps is not None and steps.has_permits))
+            has_permits = self._gate is not None and self._gate.has_permits
+            self._end_after_steps(kind_of_end(self._core, has_step_permits=has_permits))
         else:
             self._end(END)
 

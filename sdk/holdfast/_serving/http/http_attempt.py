@@ -44,11 +44,11 @@ class HttpAttempt(HandlerAttempt):
         """
         if self.phase is BROKEN:
             return  # As in `receive`, the node's answers start no step.
-        while self._steps is not None and (usable := granted.intersection(self._steps.awaiting_permit)):
+        while self._gate is not None and (usable := granted.intersection(self._gate.permits.unanswered)):
             granted.remove(step := min(usable))
-            self._steps.admitted(step)
-        starts[:] = [each for each in starts if self._steps is None or not self._steps.start_decided(each)]
-        if self._steps is not None and self.is_blocked and self._steps.only_awaits_permits:
+            self._gate.admitted(step)
+        starts[:] = [each for each in starts if self._gate is None or not self._gate.start_decided(each)]
+        if self._gate is not None and self.is_blocked and self._gate.only_awaits_permits:
             self._release_unused(granted)
             self._end(PARKED)
 

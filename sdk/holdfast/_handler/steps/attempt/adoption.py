@@ -6,6 +6,7 @@ from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.sameness.detached import is_same_step
 from holdfast._handler.steps.attempt.owner import StepOwner, StepSet
 from holdfast._handler.steps.attempt.retries import Retries
+from holdfast._handler.steps.attempt.start_gate import StartGate
 from holdfast._handler.steps.model.step import ADOPTABLE, CANCELLED, FINISHED, PROPOSED, Step
 from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast._handler.steps.reports.items import move_items
@@ -15,10 +16,13 @@ from holdfast_proto import endpoint_pb2 as ep
 class Adoption:
     """Created when an attempt finds detached steps. Call `match` after the replay, and then `resume`."""
 
-    __slots__ = ("_adopted", "_executor", "_owner", "_retries", "_steps", "unresumed")
+    __slots__ = ("_adopted", "_executor", "_gate", "_owner", "_retries", "_steps", "unresumed")
 
-    def __init__(self, steps: StepSet, retries: Retries, owner: StepOwner, executor: StepExecutor) -> None:
+    def __init__(
+        self, steps: StepSet, gate: StartGate, retries: Retries, owner: StepOwner, executor: StepExecutor
+    ) -> None:
         self._steps = steps
+        self._gate = gate
         self._retries = retries
         self._owner = owner
         self._executor = executor
@@ -40,7 +44,7 @@ class Adoption:
             if old.phase is CANCELLED:
                 new.set_start_token(old.start_token)
                 if new.start_token:  # The step may have to queue again, or this attempt may end before it starts.
-                    self._steps.withdraw_start(new)
+                    self._gate.withdraw_start(new)
             elif old.error and old.failures > new.failures and not new.is_settled:
                 self._retries.inherit_failure(unmatched.pop(new.completion_id), old)
         adoptable = [old for old in same if _is_adoptable(old) and _pass_on(old, unmatched.get(old.completion_id))]
@@ -72,7 +76,7 @@ class Adoption:
             elif step.phase is FINISHED:
                 step.deliver_outcome(self._steps)
             elif step.policy.limit is not None and step.policy.limit.name:
-                self._steps.claim_permit(step)
+                self._gate.permits.adopt(step)
 
     def close(self) -> None:
         for step in self._adopted:

@@ -13,7 +13,6 @@ from operator import attrgetter
 from typing import Any
 
 from holdfast._handler.attempt.invocation import Invocation
-from holdfast._handler.attempt.node_features import UNTIL_UPGRADED
 from holdfast._handler.diagnostics.failure import is_programming_error, with_advice
 from holdfast._handler.journal import commands
 from holdfast._handler.journal.size import LARGE_VALUE_BYTES, warn_of_large_value
@@ -21,11 +20,10 @@ from holdfast._handler.steps.attempt import final_failures, proposals
 from holdfast._handler.steps.attempt.adoption import Adoption
 from holdfast._handler.steps.attempt.barrier import Barrier
 from holdfast._handler.steps.attempt.owner import StepOwner
-from holdfast._handler.steps.attempt.permits import PermitRequests
 from holdfast._handler.steps.attempt.retries import Retries
 from holdfast._handler.steps.attempt.retry_arguments import RetryArguments
 from holdfast._handler.steps.attempt.saga_threads import SagaThreads
-from holdfast._handler.steps.attempt.start_requests import StartRequests
+from holdfast._handler.steps.attempt.start_gate import StartGate
 from holdfast._handler.steps.attempt.time_limit import TimeLimit
 from holdfast._handler.steps.model import at_most_once
 from holdfast._handler.steps.model.interruption import Interrupted
@@ -58,8 +56,6 @@ from holdfast_proto.framing import (
 
 logger = SdkLogger()
 
-UNINFORMED_WAIT_MS_MAX = 100
-"""In request-response mode no cancellation can arrive, so a step that has waited longer begins in a further request."""
 _COMPLETION_ID = attrgetter("completion_id")
 _UNBEGUN = (AWAITING_PERMIT, QUEUED, AWAITING_START)
 
@@ -75,22 +71,19 @@ class AttemptSteps:
         "_frame_bytes_max",
         "_grace",
         "_invocation",
-        "_issued_index",
         "_keep_result",
         "_late_proposals",
         "_owner",
-        "_permits",
         "_proposed",
         "_rules",
         "_saga_threads",
-        "_starts",
         "_waiting_for_others",
         "adoption",
         "barrier",
         "executing",
-        "has_postponed",
+        "gate",
         "has_withheld",
-        "postpones",
+        "issued_index",
         "progress",
         "retries",
         "value_bytes_max",
@@ -121,18 +114,15 @@ class AttemptSteps:
         self.executing: set[Step] = set()
         """The steps that run, or wait to run again."""
         self._waiting_for_others: list[Step] = []  # steps whose `after` steps still run
-        self._permits: PermitRequests | None = None
         self._proposed: deque[Step] = deque()  # results sent, but perhaps not recorded yet
         self.retries: Retries | None = None
         self.adoption: Adoption | None = None
-        self._starts: StartRequests | None = None
-        self._issued_index = 0  # of a command that reaches the node ahead of any further frame
+        self.gate: StartGate | None = None
+        self.issued_index = 0
+        """The index of a command that reaches the node ahead of any further frame."""
         self._late_proposals: set[int] | None = None  # completion ids; None until the attempt is failing
         self._grace: TimeLimit | None = None  # of the wait for the steps that the handler has given up
         self.barrier: Barrier | None = None
-        self.postpones = False
-        """Whether `UNINFORMED_WAIT_MS_MAX` applies."""
-        self.has_postponed = False
         self.has_withheld = False
         """Whether steps were left to the next attempt, because this process drains or Ctrl-C has interrupted them."""
         self.progress: ProgressSender | None = None
@@ -143,7 +133,7 @@ class AttemptSteps:
     def delay(self, event: Event) -> float:
         """Return for how many seconds the steps may delay the event; 0 if it can happen now. See `wait_table`."""
         stages, seconds = TABLE[event]
-        longest, failed = 0.0, self._backing_off
+        longest, failed = 0.0, self.backing_off
         if len(self.executing) > len(failed):
             for step in self.executing:
                 if step.completion_id not in failed and step.stage in stages:
@@ -176,7 +166,7 @@ class AttemptSteps:
 
     def _drop_given_up(self, seconds: float) -> None:
         steps = sorted(
-            (each for each in self.executing if each.completion_id not in self._backing_off), key=_COMPLETION_ID
+            (each for each in self.executing if each.completion_id not in self.backing_off), key=_COMPLETION_ID
         )
         self._cancel_all(steps)
         for step in steps:
@@ -196,7 +186,7 @@ class AttemptSteps:
         return demand_of(is_settled=step.is_settled, is_of_saga=self._is_of_saga(step) and self._owner.has_open_saga)
 
     @property
-    def _backing_off(self) -> Collection[int]:
+    def backing_off(self) -> Collection[int]:
         """The completion ids of the failed steps that wait for the node's permission to run again."""
         return () if self.retries is None else self.retries.waiting
 
@@ -212,7 +202,7 @@ class AttemptSteps:
     @property
     def risks_unknown_outcome(self) -> bool:
         """Whether a crash would leave the outcome of a step unknown, because it runs at most once."""
-        if self._starts is not None and any(step.policy.at_most_once for step in self._starts.unanswered.values()):
+        if self.gate is not None and any(step.policy.at_most_once for step in self.gate.starts.unanswered.values()):
             return True
         if any(step.policy.at_most_once and not step.is_settled for step in self._proposed):
             return True
@@ -220,28 +210,10 @@ class AttemptSteps:
             step.policy.at_most_once and (step.is_start_allowed or step.phase is RUNNING) for step in self.executing
         )
 
-    @property
-    def has_permits(self) -> bool:
-        """Whether an unfinished step holds or has requested a permit under a cluster-wide limit."""
-        return self._permits is not None and any(step in self._permits for step in self.executing)
-
-    @property
-    def awaiting_permit(self) -> list[int]:
-        """The completion ids of the steps whose requests for a permit are not granted yet."""
-        return [] if self._permits is None else self._permits.unanswered
-
-    @property
-    def only_awaits_permits(self) -> bool:
-        """Whether steps wait for permits, or for the permission to start, while no step runs."""
-        turns = self._owner.turns
-        asking = set[int](() if self._starts is None else self._starts.unanswered)
-        asking.update(() if turns is None else turns.awaiting_request)
-        waiting = {*self.awaiting_permit, *asking}
-        if not waiting:
-            return False
-        waiting.update(self._backing_off, () if self._permits is None else self._permits.unsent)
-        # A queued step may be waiting for a thread or a limit that a step in AWAITING_START holds.
-        return all(step.completion_id in waiting or (asking and step.phase is QUEUED) for step in self.executing)
+    def create_gate(self) -> StartGate:
+        if self.gate is None:
+            self.gate = StartGate(self, self._owner, self._executor)
+        return self.gate
 
     def create_retries(self) -> Retries:
         if self.retries is None:
@@ -249,7 +221,7 @@ class AttemptSteps:
         return self.retries
 
     def create_adoption(self) -> Adoption:
-        self.adoption = Adoption(self, self.create_retries(), self._owner, self._executor)
+        self.adoption = Adoption(self, self.create_gate(), self.create_retries(), self._owner, self._executor)
         return self.adoption
 
     def add(self, step: Step) -> None:
@@ -259,7 +231,7 @@ class AttemptSteps:
     def start(self, steps: list[Step]) -> None:
         if self._proposed:
             self.release_recorded()
-        self._issued_index = steps[-1].command_index
+        self.issued_index = steps[-1].command_index
         for step in steps:
             if step.after:
                 steps = self._without_waiting(steps)
@@ -311,7 +283,7 @@ class AttemptSteps:
             self._executor.cancel(step)  # All of them first, so that none gets the place of another.
         for step in sorted(unbegun, key=_COMPLETION_ID):
             self.release_permit(step)
-            self._withhold(step)
+            self.withhold(step)
 
     @property
     def has_late_proposals(self) -> bool:
@@ -355,10 +327,9 @@ class AttemptSteps:
     def begin_nothing_more(self, failed: Step | None) -> None:
         """Drop all steps but those that `finish_running` has chosen, and those that back off."""
         self.withhold_new()
-        if self._permits is not None:
-            self._permits.drop_unsent()
-        if self._starts is not None:
-            self._starts.forget_unanswered()
+        if self.gate is not None:
+            self.gate.permits.drop_unsent()
+            self.gate.starts.forget_unanswered()
         self._keep_result = None  # The node sends further results back whole.
         self._waiting_for_others.clear()
         dropped = [
@@ -381,10 +352,10 @@ class AttemptSteps:
         for step in threads:
             self._owner.report_thread(step)
         for step in sorted(dropped, key=_COMPLETION_ID):
-            if self._starts is not None:
-                self._starts.forget(step)
+            if self.gate is not None:
+                self.gate.starts.forget(step)
             if step.start_token:
-                self.withdraw_start(step)
+                self.create_gate().withdraw_start(step)
             self.release_permit(step)
 
     def drop_running(self, steps: list[Step]) -> None:
@@ -396,14 +367,14 @@ class AttemptSteps:
 
     def _must_withhold(self, step: Step) -> bool:
         """A step that has asked to start waits for the answer, which says whether the request can be withdrawn."""
-        return not step.start_token and self._is_for_another_process(step)
+        return not step.start_token and self.is_for_another_process(step)
 
-    def _is_for_another_process(self, step: Step) -> bool:
+    def is_for_another_process(self, step: Step) -> bool:
         if not self._executor.is_draining or not self._owner.is_returnable:
             return False
         return not (self._executor.may_finish(step) and self._owner.has_begun)
 
-    def _withhold(self, step: Step) -> None:
+    def withhold(self, step: Step) -> None:
         self.has_withheld = True
         self._executor.cancel(step)
         self.remove(step)
@@ -412,105 +383,19 @@ class AttemptSteps:
         """Request what the next execution of a step needs, unless that is left to another attempt."""
         limit = step.policy.limit
         if self._late_proposals is not None or (self._executor.is_draining and self._must_withhold(step)):
-            self._withhold(step)
+            self.withhold(step)
         elif limit is not None and limit.name:
             step.await_permit()
-            self._create_permits().request(step)
+            self.create_gate().permits.request(step)
         else:
-            self._executor.start(step, self)
-
-    def _create_permits(self) -> PermitRequests:
-        if self._permits is None:
-            self._permits = PermitRequests(self._owner)
-        return self._permits
-
-    def granted(self, grant: ep.StepLimit) -> bool:
-        """Note the arrival of a grant. Return whether `admitted` must follow, which it need not after a renewal."""
-        if self._permits is None or not self._executor.renews_grants:
-            return True
-        step = self._permits.receive(grant, self._executor.now_ms())
-        if step is not None:
-            self._executor.call_later(grant.delay_ms, partial(self._begin_renewed, step))
-        return step is None
-
-    def _begin_renewed(self, step: Step) -> None:
-        if step.phase is AWAITING_START and self._permits is not None and step in self._permits:
-            assert step.execution is not None, "it is in AWAITING_START"
-            self._permits.mark_used(step)
-            if self.may_begin(step):
-                step.execution.permit_start()
-
-    def admitted(self, number: int) -> None:
-        """Execute the step to which the node has granted a permit."""
-        step = None if self._permits is None else self._permits.grant(number)
-        if step is not None and step.phase is not CANCELLED:
             self._executor.start(step, self)
 
     def may_begin(self, step: Step) -> bool:
-        """Return whether a step that has its thread and permits may begin. Some must ask the node first."""
-        if self.postpones and self._postpone(step):
-            return False
-        if self._permits is not None and not self._permits.use(step, self._executor.now_ms()):
-            return False
-        is_limited = step.retry is not None and step.retry.max_attempts is not None
-        if (is_limited or self._owner.turns is not None) and not self._has_turn(step):
-            return False
-        if not ((step.durable_first or step.policy.at_most_once) and self._must_ask(step)):
+        """See `StartGate.may_begin`. Most attempts need no gate."""
+        must_ask = step.durable_first or step.policy.at_most_once or self._owner.turns is not None
+        if self.gate is None and not must_ask and (step.retry is None or not is_last_execution(step)):
             return True
-        step.await_start()
-        self._request_start(step)
-        return False
-
-    def _must_ask(self, step: Step) -> bool:
-        """The node answers a request to start once it is durable, and with it the commands before it."""
-        if step.policy.at_most_once:
-            return True
-        if step.durable_first <= (0 if self._starts is None else self._starts.durable_index):
-            return False
-        has_permit = step.policy.limit is not None and bool(step.policy.limit.name)  # Its grant has shown the same.
-        return not has_permit and self._owner.has_step_extensions
-
-    def _postpone(self, step: Step) -> bool:
-        """Drop a step that has waited so long that its invocation may have been cancelled. Return whether it has."""
-        if step.queued_ms is None or step.policy.at_most_once:  # That one asks the node anyway.
-            return False
-        if self._executor.now_ms() - step.queued_ms <= UNINFORMED_WAIT_MS_MAX:
-            return False
-        self.has_postponed = True
-        _refuse_start(step, NotBegun())
-        return True
-
-    def _has_turn(self, step: Step) -> bool:
-        """Return whether the step may run, as far as crashes are concerned. If not, it is in AWAITING_START."""
-        turns = self._owner.create_turns() if is_last_execution(step) else self._owner.turns
-        if turns is None:
-            return True
-        if (failure := turns.exhaustion(step, self._executor.now_ms())) is not None:
-            _refuse_start(step, at_most_once.unknown_if_commit(step, failure))
-            return False
-        is_only_step = self._detached.invocations == len(self.executing) == 1
-        return turns.may_begin(step, partial(self._begin_turn, step), is_only_step)
-
-    def _begin_turn(self, step: Step) -> None:
-        assert step.execution is not None, "it is in AWAITING_START"
-        if self._must_ask(step):
-            self._request_start(step)
-        else:
-            step.execution.permit_start()
-
-    def _request_start(self, step: Step) -> None:
-        if not self._owner.has_step_extensions:  # This may be a callback, so the error is not raised.
-            self._owner.fail(RetryableError(f"cannot run a step at most once {UNTIL_UPGRADED}"))
-            return
-        if step.policy.at_most_once and self._executor.isolation.holds_back(step, partial(self._request_start, step)):
-            return
-        self._starts = self._starts or StartRequests(self._owner)
-        self._starts.request(step, max(step.command_index, self._issued_index))
-
-    def withdraw_start(self, step: Step) -> None:
-        self._starts = self._starts or StartRequests(self._owner)  # The step may have asked in an earlier attempt.
-        if self._starts.withdraw(step):
-            self.require_barrier()
+        return self.create_gate().may_begin(step)
 
     def cancel_unbegun(self) -> list[bytes]:
         """Cancel the steps that have asked to start, as the attempt ends. Return the withdrawals of those not begun."""
@@ -520,37 +405,9 @@ class AttemptSteps:
         frames = [at_most_once.token_withdrawal_frame(step) for step in asked if step.start_token]
         return frames if self._owner.has_withdrawals else []
 
-    def start_decided(self, answer: ep.StepStart) -> bool:
-        """Execute or fail a step that has asked to start, as the node answers. Return whether it was waiting."""
-        step = None if self._starts is None else self._starts.take_answer(answer)
-        if step is None:
-            return False
-        assert step.execution is not None, "it is in AWAITING_START"
-        if answer.refused and step.policy.at_most_once:
-            step.set_start_token(0)
-            step.execution.refuse_start(at_most_once.StartRefused())
-        elif answer.revocable and self._is_for_another_process(step):
-            self.withdraw_start(step)
-            self.release_permit(step)
-            self._withhold(step)
-        else:
-            step.allow_start()
-            step.execution.permit_start()
-        return True
-
-    def claim_permit(self, step: Step) -> None:
-        self._create_permits().adopt(step)
-
     def release_permit(self, step: Step) -> None:
-        if self._permits is not None:
-            self._permits.release(step)
-
-    def release_permits(self) -> None:
-        """Give up all permits and requests for them, because the attempt is about to be handed back."""
-        if self._permits is not None:
-            self._permits.drop_unsent()
-            for step in sorted(self.executing, key=_COMPLETION_ID):
-                self._permits.release(step)
+        if self.gate is not None:
+            self.gate.permits.release(step)
 
     def _without_waiting(self, steps: list[Step]) -> list[Step]:
         return [step for step in steps if not (step.after and self._must_wait(step))]
@@ -565,8 +422,8 @@ class AttemptSteps:
                 self.executing.discard(other)
                 if self.retries is not None:
                     self.retries.forget(other)
-                if self._starts is not None:
-                    self._starts.forget(other)
+                if self.gate is not None:
+                    self.gate.starts.forget(other)
                 self.release_permit(other)
         if all(other.phase is CANCELLED for other in others):
             return False
@@ -576,8 +433,8 @@ class AttemptSteps:
     def remove(self, step: Step) -> None:
         """Forget a step that has ended, and start those that have waited for it."""
         self.executing.discard(step)
-        if self._permits is not None:
-            self._permits.forget(step)
+        if self.gate is not None:
+            self.gate.permits.forget(step)
         if self._waiting_for_others:
             self._start_followers()
 
@@ -613,7 +470,7 @@ class AttemptSteps:
         A thread goes on anyway, so it can still be adopted if it does not ask `step_cancelled` meanwhile. That excludes
         one under a cluster-wide limit, whose permit the node has released."""
         for step in [step for step in self.executing if step.phase is RUNNING]:
-            if step.has_begun and step.thread_runs and (self._permits is None or step not in self._permits):
+            if step.has_begun and step.thread_runs and (self.gate is None or step not in self.gate.permits):
                 step.doubt()
             else:
                 self._executor.cancel(step)
@@ -632,14 +489,14 @@ class AttemptSteps:
             self.adoption.close()
         retained = [step for step in self._proposed if not step.is_settled] if detach else []
         for step in self.executing:
-            if detach and (step.phase in ADOPTABLE or step.completion_id in self._backing_off):
+            if detach and (step.phase in ADOPTABLE or step.completion_id in self.backing_off):
                 retained.append(step)  # Of a step that backs off, only its failures are passed on.
             else:
                 self._executor.cancel(step)
                 if detach and step.start_token and step.policy.at_most_once:
                     retained.append(step)  # Only its token is passed on.
-        if detach and self._starts is not None:
-            for step in self._starts.withdrawn:
+        if detach and self.gate is not None:
+            for step in self.gate.starts.withdrawn:
                 if step.start_token and step.policy.at_most_once and step not in self.executing:
                     self._executor.cancel(step)
                     retained.append(step)
@@ -649,10 +506,10 @@ class AttemptSteps:
             self.progress.close()
         if self._grace is not None:
             self._grace.cancel()
-        if self._permits is not None:
-            self._permits.close()
-        if self._starts is not None:
-            self._starts.forget_unanswered()
+        if self.gate is not None:
+            self.gate.permits.close()
+            self.gate.starts.forget_unanswered()
+            self.gate = None  # It refers back to this object.
         self.executing.clear()
         self._waiting_for_others.clear()
         self._proposed.clear()
@@ -851,9 +708,3 @@ class AttemptSteps:
         if self._arguments is None:
             self._arguments = RetryArguments(self._owner.definition.function)
         return self._arguments
-
-
-def _refuse_start(step: Step, error: BaseException) -> None:
-    step.await_start()
-    assert step.execution is not None, "it is in AWAITING_START"
-    step.execution.refuse_start(error)

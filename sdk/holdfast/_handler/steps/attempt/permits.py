@@ -14,8 +14,6 @@ PERMIT_REQUESTS_MAX = 100
 
 
 class PermitRequests:
-    """Created when a step of the attempt first needs a permit."""
-
     __slots__ = ("_owner", "_renewing", "_sent", "_unsent", "_valid_until_ms")
 
     def __init__(self, owner: StepOwner) -> None:

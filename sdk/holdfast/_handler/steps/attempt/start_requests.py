@@ -9,7 +9,7 @@ from holdfast_proto import endpoint_pb2 as ep
 
 
 class StartRequests:
-    """Created when a step of the attempt first asks. Only its own methods change it."""
+    """Only its own methods change it."""
 
     __slots__ = ("_owner", "_sent_indexes", "durable_index", "unanswered", "withdrawn")
 

@@ -15,6 +15,7 @@ from time import monotonic
 
 from holdfast._handler.capacity.threads import Job
 from holdfast._handler.steps.model.step import RUNNING, Step
+from holdfast._handler.steps.model.wait_table import Demand, demand_of
 from holdfast._handler.steps.process.abandoned_threads import AbandonedThreads, UnwantedThread
 from holdfast._handler.steps.process.detached import DetachedSteps
 
@@ -89,9 +90,9 @@ class HardLimit:
         """Yield the threads of cancelled steps whose handlers go on. The end of the attempt abandons them."""
         for attempt in self._detached.owners.values():
             for step in attempt.running_steps:
-                if not step.is_settled or (job := step.thread) is None:
-                    continue
-                if step.is_interruptible and not (step.is_commit or attempt.works_for_saga):
+                is_of_saga = not step.is_interruptible or step.is_commit or attempt.works_for_saga
+                demand = demand_of(is_settled=step.is_settled, is_of_saga=is_of_saga)
+                if demand is Demand.GIVEN_UP and (job := step.thread) is not None:
                     yield job, UnwantedThread.of(step)
 
     def _update_announcement(self, now: float, tolerance_seconds: float) -> None:

@@ -8,12 +8,25 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from holdfast import Context, Limit, RetryPolicy, Service, TerminalError, needs, saga, serve
+from holdfast import (
+    Context,
+    Limit,
+    ObjectContext,
+    RetryPolicy,
+    Service,
+    TerminalError,
+    VirtualObject,
+    needs,
+    saga,
+    serve,
+)
+from holdfast._handler.steps.model.wait_table import TABLE, Event
 from holdfast._handler.steps.process import retry_rules
 from holdfast._serving.process import lifetime
 
 LEDGER = Path(os.environ["LEDGER"])
 service = Service(os.environ["SERVICE"])
+sites = VirtualObject(f"{service.name}sites")
 ONE = Limit(1, f"{service.name}-one")
 ONCE = RetryPolicy(max_attempts=1)
 
@@ -113,7 +126,16 @@ async def compute(ctx: Context, seconds: int, limit: float | None) -> int:
     return await run(hold_gil, seconds)
 
 
+@sites.handler
+async def build(ctx: ObjectContext) -> None:
+    try:
+        await ctx.run(wait_for, "hang")
+    finally:
+        await ctx.run(note, "cancelled")
+
+
 if __name__ == "__main__":
     retry_rules.THREAD_WAIT_SECONDS_MIN = retry_rules.THREAD_WAIT_TIMEOUTS = 0  # Neither may end a retry's wait.
+    TABLE[Event.EXCLUSIVE_CANCELLATION] = TABLE[Event.EXCLUSIVE_CANCELLATION]._replace(seconds=(3600,) * 3)
     lifetime.HUNG_WARNING_SECONDS = 0.1
-    serve([service], shutdown_deadline=1)
+    serve([service, sites], shutdown_deadline=1)

@@ -234,3 +234,19 @@ def test_the_variable_overrides_the_argument():
 def test_a_bad_limit_is_refused(given):
     with pytest.raises(DefinitionError, match="replace_hung_after"):
         process_options(None, None, None, {}, given)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("end", ["hard limit", "shutdown"])
+def test_the_end_of_the_process_ends_the_wait_for_a_cancelled_thread(app, end):
+    first = app.start(HOLDFAST_REPLACE_HUNG_AFTER="2s" if end == "hard limit" else "1h")
+    build = app.client.send_by_name(f"{app.service}sites", "build", key="shop")
+    app.wait("hang")
+    build.cancel()
+    app.wait("cancelled")
+    if end == "shutdown":
+        eventually(lambda: "still runs" in app.process.log.read_text(), "the handler has ended")
+        app.process.end(signal.SIGTERM, 30)
+    with pytest.raises(TerminalError, match="cancelled"):
+        build.result()
+    eventually(lambda: has_exited(first), "the process has exited")

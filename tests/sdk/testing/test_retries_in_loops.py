@@ -156,14 +156,14 @@ async def test_work_that_a_failed_execution_has_left_can_not_reach_its_retry(lef
 
     def step(ctx, row):
         async def closure():
-            await book(row, lambda: convert(row))
+            await book(row, lambda: may_go_on.wait(60) and convert(row))
             return row["cents"]
 
         return ctx.run(closure) if leftover == "thread with a closure" else ctx.run(book, row)
 
     with ThreadPoolExecutor(1) as pool, pytest.MonkeyPatch.context() as patch:
-        patch.setitem(globals(), "BOOK", book)  # Like a function of the module, it outlives a replay.
-        patch.setitem(globals(), "CONVERT", convert)
+        for name, value in {"BOOK": book, "CONVERT": convert, "MAY_GO_ON": may_go_on}.items():
+            patch.setitem(globals(), name, value)  # The variables of the module outlive a replay.
         assert await run_loop(step) == ({2500}, 3)
 
 

@@ -228,3 +228,16 @@ def test_a_step_that_began_alone_is_protected_during_a_cleanup(house: Warehouse)
             await asyncio.gather(loaded, ctx.run(house.work, 20))
 
     assert house.run(body, cancel_at=2) == [(0, 250), (2, "work"), (22, 250)]
+
+
+def test_a_reader_that_has_changed_its_data_is_replayed_before_a_neighbour_begins(house: Warehouse) -> None:
+    async def body(ctx: Context) -> None:
+        await ctx.run(house.load, [250], 1)
+        await ctx.run(setattr, house, "failures", 1)
+        loaded = ctx.run(house.load, [2500])
+        await ctx.sleep(0.5)
+        await asyncio.gather(loaded, ctx.run(house.work, 20))
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(globals(), "HOUSE", house)
+        assert house.run(body)[-1] == (2, 250)

@@ -1,13 +1,17 @@
 """Each cell of the table of waits, as a program meets it. The steps run on virtual time."""
 
 import asyncio
+import threading
 from contextlib import nullcontext, suppress
 
 import pytest
 
 from holdfast import Cancelled, Context, Limit, RetryPolicy, Service, TerminalError, VirtualObject, saga
 from holdfast._handler.steps.model.wait_table import TABLE, Event
+from holdfast.adapters import StepThreads
+from holdfast.testing import Engine
 from tests.cluster.troubles.watched_rig import play
+from tests.waiting import until
 
 LONG = 200
 """The duration of the step that the event may wait for."""
@@ -221,8 +225,8 @@ def builds(tmp_path, guard, *, is_thread=False, cleanup=10, stop="cancel", then=
                     async with asyncio.timeout(1 if stop == "timeout" and is_first else None):
                         await step(build_in_thread if is_thread else build, is_first)
             except Cancelled:
-                if then == "sleep":
-                    await ctx.sleep(2)
+                if then in ("sleep", "sleep and cancel"):
+                    await ctx.sleep(6)
                 elif then == "send":
                     ctx.send(tell)
                 raise
@@ -243,12 +247,12 @@ def builds(tmp_path, guard, *, is_thread=False, cleanup=10, stop="cancel", then=
         await asyncio.sleep(1)
         if stop == "cancel":
             await first.cancel()
-        if then in ("cancel", "kill", "reconnect"):
+        if then in ("cancel", "sleep and cancel", "kill", "reconnect"):
             await asyncio.sleep(4)
             if then == "reconnect":
                 asyncio.get_running_loop().call_soon(rig.app.cut_sessions)
             else:
-                await (first.cancel() if then == "cancel" else rig.kill(first.id))
+                await (rig.kill(first.id) if then == "kill" else first.cancel())
         with suppress(TerminalError):
             await first.result()
         note("answered")
@@ -290,6 +294,15 @@ def test_the_end_does_not_interrupt_a_cleanup_that_has_begun(tmp_path):
     assert builds(tmp_path, "key", then="sleep") == {"cleaned": 11, "next": 11, "answered": 11}
 
 
+def test_no_wait_begins_after_a_second_cancellation(tmp_path):
+    assert builds(tmp_path, "key", is_thread=True, then="sleep and cancel") == {"cleaned": 11, "next": 5, "answered": 5}
+
+
+@pytest.mark.parametrize(("stop", "answered"), [("cancel", 11), ("timeout", 1)])
+def test_a_plain_service_waits_for_a_cleanup_only_after_a_cancellation(tmp_path, stop, answered):
+    assert builds(tmp_path, None, stop=stop)["answered"] == answered
+
+
 def test_the_last_commands_of_the_handler_do_not_wait(tmp_path):
     assert builds(tmp_path, "key", then="send") == {"told": 1, "cleaned": 11, "next": 11, "answered": 11}
 
@@ -323,3 +336,74 @@ def test_a_schedule_starts_the_next_run_after_the_cancelled_step(tmp_path, is_th
     service.schedule(rebuild, every="1m", overlap="cancel")
     play(scenario, 0, tmp_path)
     assert (round(starts[1] - starts[0]), attempts) == (80, [1, 1])
+
+
+@pytest.mark.parametrize(("guard", "second"), [("step's limit", LONG), ("hold", 60)])
+def test_a_dropped_step_passes_its_permit_on_when_it_has_ended(tmp_path, guard, second):
+    service, one, rigs = Service("jobs", retry=SOON), Limit(1, "one"), []
+
+    @service.handler
+    async def job(ctx: Context) -> None:
+        if guard == "hold":
+            async with ctx.hold(one):
+                await give_up(ctx.run(asyncio.sleep, LONG))
+        else:
+            await give_up(ctx.step(limit=one)(rigs[0].threads.sleep, LONG))
+        await ctx.run(fail)
+
+    @service.handler
+    async def rival(ctx: Context) -> None:
+        await ctx.step(limit=one)(asyncio.sleep, 0)
+
+    async def scenario(rig):
+        rigs.append(rig)
+        await rig.deploy([service], take_over=False)
+        await rig.client.send(job)
+        await asyncio.sleep(1)
+        await asyncio.wait_for(rig.client.call(rival), 2 * LONG)
+        assert round(now(), -1) == second
+
+    play(scenario, 0, tmp_path)
+
+
+def test_the_end_does_not_wait_again_for_a_thread_that_a_saga_has_left(tmp_path):
+    service, rigs = VirtualObject("orders"), []
+
+    @service.handler
+    async def order(ctx) -> None:
+        async with saga(ctx) as steps:
+            steps.undo(asyncio.sleep, 0)
+            await ctx.step(timeout=1, retry=RetryPolicy(max_attempts=1))(rigs[0].threads.sleep, 1_000)
+
+    async def scenario(rig):
+        rigs.append(rig)
+        await rig.deploy([service], take_over=False)
+        sent = await rig.client.send(order["a"])
+        await asyncio.sleep(0.5)
+        await sent.cancel()
+        with pytest.raises(TerminalError):
+            await sent.result()
+        assert round(now(), -1) == 300
+
+    play(scenario, 0, tmp_path)
+
+
+async def test_the_engine_waits_for_the_thread_of_a_cancelled_tool():
+    service, ledger, may_end = VirtualObject("chats"), [], threading.Event()
+
+    def tool() -> None:
+        ledger.append("began")
+        may_end.wait(60)
+        ledger.append("ended")
+
+    @service.handler
+    async def turn(ctx) -> None:
+        await ctx.run(StepThreads("tools").to_thread, tool)
+
+    async with Engine([service]) as engine:
+        sent = await engine.send(turn["a"])
+        await until(lambda: ledger)
+        await sent.cancel()
+        asyncio.get_running_loop().call_later(0.2, may_end.set)
+        await engine.settle()
+        assert ledger == ["began", "ended"]

@@ -35,7 +35,7 @@ from holdfast_partition_processor.model.command import PEER_FORMAT_MIN, Deployme
 from holdfast_partition_processor.model.invocation import OWN_PROTOCOL, Invocation
 from holdfast_partition_processor.model.release import SDK_RULES_BY_FORMAT
 from holdfast_partition_processor.model.scope import split
-from holdfast_partition_processor.model.tables import StepRecord, state_value
+from holdfast_partition_processor.model.tables import StepRecord, clamp_time, state_value
 from holdfast_partition_processor.model.trace import Spans
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
@@ -276,8 +276,8 @@ def _open_message(row: Invocation, text_id: str, key: str, state: EagerState, no
     elif row.failed_steps:  # Step 0 stands for all other steps: for them, only the crashes count.
         reported = max(failed.failures for failed in row.failed_steps)
         opening.failed_steps.add(step=0, failures=max(0, row.retry_count - row.unreached - reported))
-    if row.permits_held or row.excludes_others:
-        opening.excludes_others = True
+    if row.flow is not None:
+        opening.holds_permits, opening.deadline_at_ms = row.permits_held > 0, clamp_time(row.deadline_at_ms)
     if row.awakeables:
         opening.awakeables = row.awakeables
     if row.extras is not None:

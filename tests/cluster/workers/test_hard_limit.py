@@ -239,7 +239,7 @@ def test_a_bad_limit_is_refused(given):
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["hard limit", "shutdown"])
 def test_the_end_of_the_process_ends_the_wait_for_a_cancelled_thread(app, end):
-    first = app.start(HOLDFAST_REPLACE_HUNG_AFTER="2s" if end == "hard limit" else "1h")
+    first = app.start(HOLDFAST_REPLACE_HUNG_AFTER="2s" if end == "hard limit" else "")
     build = app.client.send_by_name(f"{app.service}sites", "build", key="shop")
     app.wait("hang")
     build.cancel()

@@ -31,12 +31,14 @@ from werkzeug.datastructures import FileStorage
 from holdfast._handler.sameness.fingerprint import (
     BYTES_PER_MEMBER,
     LARGE_MEMBERS_MAX,
+    DefaultFingerprints,
     Fingerprints,
     explicit_arguments,
     may_have_changed,
     name_of,
 )
 from holdfast._handler.sameness.mutable_data import holds_mutable_data
+from holdfast._handler.sameness.snapshot import Snapshot
 from holdfast._values.classes.handles import retried_in_place
 
 
@@ -188,3 +190,20 @@ def test_a_step_with_a_working_copy_needs_no_replay() -> None:
 )
 def test_arguments_are_named_after_their_parameters(function: Any, names: list[str]) -> None:
     assert [name_of(each, function) for each in fingerprints().of(explicit_arguments(function, ([],), {}), {})] == names
+
+
+def test_a_snapshot_has_the_attributes_of_a_table() -> None:
+    table = pd.DataFrame({"cents": [1]})
+    snapshot = Snapshot([load, table], "tests", (), 1_000)
+    assert snapshot.is_unchanged()
+    table.attrs["scale"] = 100
+    assert not snapshot.is_unchanged()
+
+
+@pytest.mark.parametrize("kind", [np.array, pd.Series])
+def test_a_default_that_is_too_large_is_compared_by_its_first_rows(kind) -> None:
+    cents = kind(np.ones(100_000))
+    [default] = DefaultFingerprints("tests", lambda _: True).of(explicit_arguments(load, (cents,), {}), {})
+    assert not may_have_changed(default, "tests")
+    cents *= 100
+    assert may_have_changed(default, "tests")

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -109,3 +111,37 @@ def test_a_loops_own_executor_is_told_from_the_applications(module) -> None:
         assert not has_custom_executor(loop)
         loop.set_default_executor(ThreadPoolExecutor(200))
         assert has_custom_executor(loop)
+
+
+EXITING = """
+import atexit, threading, time
+from holdfast import Service
+from holdfast._handler.steps.process.exit_wait import EXIT_WAIT
+from holdfast.adapters import StepThreads
+from holdfast.testing import SyncEngine
+
+service, began, is_exiting = Service("chats"), threading.Event(), threading.Event()
+
+def tool():
+    began.set()
+    is_exiting.wait()
+    time.sleep({work})
+    print("finished", flush=True)
+
+@service.handler
+async def turn(ctx) -> None:
+    ctx.run(StepThreads("tools").to_thread, tool)
+    await ctx.run(began.wait)
+
+with SyncEngine([service], replay="never") as engine:
+    engine.call(turn)
+EXIT_WAIT.limit({deadline})
+atexit.register(is_exiting.set)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("work", "deadline", "output"), [(1, 600, "finished\n"), (600, 0.1, "")])
+def test_the_exit_waits_for_an_abandoned_call_until_the_shutdown_deadline(work, deadline, output):
+    command = [sys.executable, "-c", EXITING.format(work=work, deadline=deadline)]
+    assert subprocess.run(command, capture_output=True, text=True, timeout=120, check=True).stdout == output

@@ -188,3 +188,20 @@ async def test_a_step_that_changes_its_data_when_it_succeeds_is_no_reader():
         return row["sent"]
 
     assert await run_loop(lambda ctx, row: ctx.run(mark, row)) == ({2500}, 1 + len(FAILING))
+
+
+@pytest.mark.parametrize("attempts", [3, None])
+async def test_a_reader_that_keeps_failing_gets_a_replay(attempts):
+    files = set()
+
+    def upload(row):
+        files.remove(row["n"])
+        return push(row)
+
+    def step(ctx, row):
+        files.add(row["n"])
+        return ctx.step(retry=RetryPolicy(0.01, max_attempts=attempts, max_duration=1))(upload, row)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(globals(), "FILES", files)
+        assert await run_loop(step) == ({2500}, 1 + len(FAILING))

@@ -241,3 +241,26 @@ def test_a_reader_that_has_changed_its_data_is_replayed_before_a_neighbour_begin
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(globals(), "HOUSE", house)
         assert house.run(body)[-1] == (2, 250)
+
+
+@pytest.mark.parametrize(
+    ("extra", "divisor", "second"),
+    [
+        ({}.items, 1, 1),
+        ({}.items, 10, 20),
+        (lambda: [0] * 600_000, 1, 1),
+        (lambda: [0] * 600_000, 10, 20),
+        ([].__iter__, 1, 20),
+    ],
+    ids=["opaque", "opaque and changed", "large", "large and changed", "iterator"],
+)
+def test_a_default_that_is_read_in_part_holds_a_retry_if_that_has_changed(house, extra, divisor, second) -> None:
+    async def body(ctx: Context) -> None:
+        sale = [250 * divisor, extra()]
+
+        async def load(amounts: list[int] = sale) -> None:
+            await house.load(amounts, divisor)
+
+        await asyncio.gather(ctx.run(load), ctx.run(house.work, 20))
+
+    assert house.run(body)[-1] == (second, 250)

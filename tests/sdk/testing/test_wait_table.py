@@ -24,7 +24,7 @@ SECONDS = {
     Event.FAILURE: (LONG, 0, 0),
     Event.GROUP_FAILURE: (LONG, 60, 60),
     Event.END: (0, 0, 0),
-    Event.ORDERLY_END: (30, 30, 30),
+    Event.CANCELLATION: (30, 30, 30),
     Event.EXCLUSIVE_CANCELLATION: (30, 30, 30),
     Event.HAND_BACK: (LONG, LONG, LONG),
     Event.SLOT_RELEASE: (LONG, LONG, LONG),
@@ -98,6 +98,7 @@ ACTS = {
     Event.SUSPENSION: suspend,
     Event.PAUSE: lambda rig, sent, _: rig.pause(sent.id, paused=True),
     Event.DRAIN: drain,
+    Event.CANCELLATION: lambda rig, sent, _: sent.cancel(),
     Event.EXCLUSIVE_CANCELLATION: lambda rig, sent, _: sent.cancel(),
 }
 IS_OVER = {
@@ -127,10 +128,10 @@ def test_how_long_an_event_waits_for_a_step(tmp_path, event, demand):
         elif event is Event.GROUP_FAILURE:
             async with asyncio.TaskGroup() as group:
                 group.create_task(fail())
-        elif event not in (Event.END, Event.ORDERLY_END):
+        elif event is not Event.END:
             await ctx.signal("never", bool)
 
-    is_object = event in (Event.ORDERLY_END, Event.EXCLUSIVE_CANCELLATION)
+    is_object = event in (Event.END, Event.EXCLUSIVE_CANCELLATION)
     body = beside_a_step(demand, then)
     seconds = first_attempt(tmp_path, body, is_object=is_object, act=ACTS.get(event), is_over=IS_OVER.get(event))
     assert seconds == SECONDS[event][DEMANDS.index(demand)]
@@ -149,6 +150,16 @@ def test_a_step_that_a_task_group_has_cancelled_gets_a_minute(tmp_path):
             group.create_task(fail())
 
     assert first_attempt(tmp_path, body) == 60
+
+
+@pytest.mark.parametrize(("changes", "seconds"), [([True, False], LONG), ([True, False, True], 80)])
+def test_only_a_pause_that_still_stands_drops_a_step(tmp_path, changes, seconds):
+    async def act(rig, sent, _):
+        for paused in changes:
+            await rig.pause(sent.id, paused)
+            await asyncio.sleep(10)
+
+    assert first_attempt(tmp_path, beside_a_step("given up", lambda ctx: ctx.sleep(999)), act=act) == seconds
 
 
 def test_a_saga_that_has_ended_no_longer_needs_its_step(tmp_path):
@@ -241,7 +252,8 @@ def builds(tmp_path, guard, *, is_thread=False, cleanup=10, stop="cancel", then=
         rigs.append(rig)
         await rig.deploy([service, others], take_over=False)
         target = rebuild["shop"] if guard == "key" else rebuild
-        first = await (rig.client.options(deadline=1) if stop == "deadline" else rig.client).send(target, True)
+        deadline = 1 if stop == "deadline" else 5 if then == "deadline" else None
+        first = await rig.client.options(deadline=deadline).send(target, True)
         await asyncio.sleep(0.1)
         await rig.client.send(target, False)
         await asyncio.sleep(1)
@@ -262,7 +274,7 @@ def builds(tmp_path, guard, *, is_thread=False, cleanup=10, stop="cancel", then=
     return times
 
 
-@pytest.mark.parametrize("stop", ["cancel", "deadline", "timeout"])
+@pytest.mark.parametrize("stop", ["cancel", "deadline"])
 @pytest.mark.parametrize("guard", ["key", "handler's limit", "step's limit", "hold"])
 def test_the_next_run_begins_after_the_cleanup_of_a_coroutine(tmp_path, guard, stop):
     assert builds(tmp_path, guard, stop=stop) == {"cleaned": 11, "next": 11, "answered": 11}
@@ -298,9 +310,13 @@ def test_no_wait_begins_after_a_second_cancellation(tmp_path):
     assert builds(tmp_path, "key", is_thread=True, then="sleep and cancel") == {"cleaned": 11, "next": 5, "answered": 5}
 
 
-@pytest.mark.parametrize(("stop", "answered"), [("cancel", 11), ("timeout", 1)])
-def test_a_plain_service_waits_for_a_cleanup_only_after_a_cancellation(tmp_path, stop, answered):
-    assert builds(tmp_path, None, stop=stop)["answered"] == answered
+@pytest.mark.parametrize("guard", ["key", "handler's limit"])
+def test_a_handler_that_has_given_up_a_step_answers_on_time(tmp_path, guard):
+    assert builds(tmp_path, guard, stop="timeout")["answered"] == 1
+
+
+def test_a_deadline_ends_the_wait_for_a_cancelled_thread(tmp_path):
+    assert builds(tmp_path, "key", is_thread=True, then="deadline")["answered"] == 5
 
 
 def test_the_last_commands_of_the_handler_do_not_wait(tmp_path):
@@ -407,3 +423,45 @@ async def test_the_engine_waits_for_the_thread_of_a_cancelled_tool():
         asyncio.get_running_loop().call_later(0.2, may_end.set)
         await engine.settle()
         assert ledger == ["began", "ended"]
+
+
+async def test_a_test_may_block_a_cancelled_step_until_it_has_seen_the_end(monkeypatch):
+    monkeypatch.setattr("holdfast.testing._driver.CLEANUP_SECONDS_MAX", 0.01)
+    monkeypatch.setattr("holdfast.testing._driver.SETTLE_SECONDS_MAX", 20)
+    service, began, may_end = VirtualObject("sites"), [], threading.Event()
+
+    @service.handler
+    async def build(ctx) -> None:
+        await ctx.run(lambda: began.append(1) or may_end.wait(60))
+
+    async with Engine([service]) as engine:
+        sent = await engine.send(build["a"])
+        await until(lambda: began)
+        await sent.cancel()
+        await engine.settle()
+        with pytest.raises(TerminalError, match="cancelled"):
+            await sent.result()
+        may_end.set()
+
+
+@pytest.mark.parametrize(("options", "tries"), [({}, 1), ({"limit": 1}, 2)])
+def test_a_changed_default_never_queues_its_retry_behind_its_own_thread(tmp_path, options, tries):
+    service, rigs, outages = Service("jobs", **options), [], [ConnectionError()]
+
+    @service.handler
+    async def job(ctx: Context) -> int:
+        async def mark(marks: list = []) -> int:  # noqa: B006
+            marks.append(1)
+            if outages:
+                raise outages.pop()
+            return len(marks)
+
+        await give_up(ctx.run(rigs[0].threads.sleep, LONG))
+        return await ctx.run(mark)
+
+    async def scenario(rig):
+        rigs.append(rig)
+        await rig.deploy([service], take_over=False)
+        assert (await rig.client.call(job), round(now(), -1)) == (tries, 60)
+
+    play(scenario, 0, tmp_path)

@@ -240,7 +240,7 @@ class Attempt:
         self._context: Context | None = None
         self._failure: pb.ErrorMessage | None = None  # in FAILING and BROKEN
         self._output: HeldOutput | None = None  # in ENDING
-        self._awaited_event: Event | None = None  # with `_suspend_by_ms`, if the suspension is a pause or a replay
+        self._awaited_event: Event | None = None  # with `_suspend_by_ms`: what the node or the journal has asked for
         self.phase = LOADING
         self.is_queued = self._is_speculative = is_queued
         """A queued attempt waits for its predecessor's state. It stays speculative until the node confirms it."""
@@ -278,10 +278,8 @@ class Attempt:
                         warn_of_large_value(self._definition.path, "its input", size, self._journal.command_bytes_max)
             elif self.phase is FAILING:
                 self._receive_while_failing(code, body)
-            elif self.phase is ENDING and code == MessageType.SIGNAL:
-                self._journal.receive(code, body)
-                if self._journal.cancels_received > 1:
-                    self.release_output()
+            elif self.phase is ENDING and _is_cancellation(code, body):
+                self.release_output()
         elif code == _STEP_ACK:
             self._journal.acknowledge(body)
         elif is_notification(code):
@@ -328,7 +326,7 @@ class Attempt:
         elif code == MessageType.BARRIER and self._steps.barrier is not None:
             self._steps.barrier.answered()
             self._fail_if_idle()
-        elif code == MessageType.SIGNAL and pb.Notification.FromString(body).signal_id == SIGNAL_CANCEL:
+        elif _is_cancellation(code, body):
             self._send_failure()  # Only the next attempt can raise the cancellation.
 
     def _release_step(self, code: int, step: int) -> None:
@@ -347,16 +345,18 @@ class Attempt:
     def release_retry(self, step: int) -> None:
         if self.phase is RUNNING:
             self._release_step(MessageType.STEP_REPORT, step)
-            self.advance()
+            self._environment.loop.call_soon(self.advance)
 
     def inherit(self, state: StateSnapshot) -> None:
         """Let a queued attempt start with the next `advance`, on this state."""
         self._inherited, self.is_queued = state, False
 
-    def half_close(self, pauses: bool = False) -> None:
-        """Handle the node's request to suspend as soon as the handler is blocked and no step runs."""
-        if pauses:
-            self._awaited_event = Event.PAUSE
+    def receive_half_close(self, message: ep.HalfClose) -> None:
+        self._awaited_event = Event.PAUSE if message.pauses else Event.SUSPENSION
+        self.half_close()
+
+    def half_close(self) -> None:
+        """Handle a request to suspend as soon as the handler is blocked and no step runs."""
         self._suspend_by_ms = self._environment.monotonic_ms() + SUSPEND_GRACE_MS
         self._may_await_retry = False
         if self.turns is not None:
@@ -473,6 +473,11 @@ class Attempt:
     @property
     def has_open_saga(self) -> bool:
         return self._core is not None and (self.works_for_saga or bool(self._core.calls.blocks))
+
+    @property
+    def has_scarce_place(self) -> bool:
+        slots = None if self._capacity is None else self._capacity.slots
+        return (self._opening is not None and self._opening.holds_permits) or (slots is not None and slots.size == 1)
 
     @property
     def awaits_left_threads(self) -> bool:
@@ -1073,7 +1078,10 @@ class Attempt:
     def _limit_delay(self) -> None:
         steps = self._steps
         assert steps is not None
-        steps.limit_delay(self._awaited_event or (None if steps.retries is None else steps.retries.awaited_event))
+        event = self._awaited_event
+        if event is None or event is Event.SUSPENSION:
+            event = None if steps.retries is None else steps.retries.awaited_event
+        steps.limit_delay(event)
 
     def _suspend_if_idle(self, runner: Runner) -> None:
         """Suspend, as the node, a retry or a handler that needs a thread has requested."""
@@ -1165,20 +1173,15 @@ class Attempt:
             self._environment.telemetry.end(self._invocation, failure)
         for function in self._core.at_end:
             function()
-        steps, executor = self._steps, self._environment.steps
-        if (
-            (steps is not None and steps.executing)
-            or self._invocation.id in executor.cancelled_tasks.by_invocation
-            or (executor.abandoned.threads and executor.abandoned.all_of(self._invocation.id))
-        ):
-            has_permits = self._gate is not None and self._gate.has_permits
-            self._end_after_steps(kind_of_end(self._core, has_step_permits=has_permits))
+        if self._journal.cancels or self._journal.notifications:  # A cancellation may still be queued.
+            self._end_after_steps(self._core, kind_of_end(self._core))
         else:
             self._end(END)
 
-    def _end_after_steps(self, event: Event) -> None:
+    def _end_after_steps(self, core: Core, event: Event) -> None:
         """Cancel the steps and send the handler's last commands, but hold its output if the event waits for steps."""
-        if self.phase is not RUNNING or not any(TABLE[event].seconds):
+        has_steps = bool(self.unfinished_steps) or self._environment.steps.has_leftovers(self._invocation.id)
+        if self.phase is not RUNNING or not (has_steps and any(TABLE[event].seconds)):
             self._end(END)
             return
         self.phase = ENDING
@@ -1186,9 +1189,7 @@ class Attempt:
         interrupted = [] if self._steps is None else self._steps.take_interrupted()
         frames = self._last_frames(withdraws=True)
         self._close_steps(detach=False)
-        self._output = HeldOutput(
-            output, event, self._invocation.id, interrupted, self._environment.steps, self.release_output
-        )
+        self._output = HeldOutput(output, event, core, interrupted, self.release_output)
         if frames:
             self.send_frames(frames)
         self._output.release_when_ended()
@@ -1337,6 +1338,10 @@ class Attempt:
             self.turns.close()
         if steps is not None:
             steps.close(detach)
+
+
+def _is_cancellation(code: int, body: bytes) -> bool:
+    return code == MessageType.SIGNAL and pb.Notification.FromString(body).signal_id == SIGNAL_CANCEL
 
 
 def _hand_back_frame(reason: str) -> bytes:

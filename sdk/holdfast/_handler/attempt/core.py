@@ -73,7 +73,6 @@ class Core(msgspec.Struct, eq=False):
     epilogue: Epilogue | None = None
     after_replay: Callable[[], None] | None = None
     at_end: tuple[Callable[[], None], ...] = ()
-    has_holds: bool = False  # whether the handler has asked for a semaphore or a lock
     adapter_runs: int = 0  # how many `AdapterRun` objects the handler has created
     attribute_names: frozenset[str] = frozenset()  # those that `ctx.set_attributes` has set in this journal
 

@@ -1,4 +1,4 @@
-"""Holds an invocation's output back until its cancelled steps have ended.
+"""Holds the output of a cancelled invocation back until its steps have ended.
 
 With the output, the node gives the invocation's key, permits and schedule to the next run. A cancelled step that still
 cleans up would then undo that run's work. The wait is not recorded, so it leaves the journal as it is.
@@ -10,24 +10,27 @@ from collections.abc import Callable
 
 from holdfast._handler.attempt.core import Core
 from holdfast._handler.steps.model.step import Step
-from holdfast._handler.steps.model.wait_table import Demand, Event, Stage, wait_seconds
-from holdfast._handler.steps.process.executor import StepExecutor
+from holdfast._handler.steps.model.wait_table import UNLIMITED, Demand, Event, Stage, wait_seconds
 from holdfast.handler import HandlerType
 from holdfast_proto.endings import DEADLINE_KEY, StandingWork
 from holdfast_proto.identifiers import SCHEDULE_HEADER
 
 
-def kind_of_end(core: Core, *, has_step_permits: bool) -> Event:
+def kind_of_end(core: Core) -> Event:
     """Return the row of `wait_table` for an invocation whose handler has ended."""
     journal, invocation = core.journal, core.invocation
-    cancellations = journal.cancels_received
-    if cancellations > 1 or invocation.standing_work & StandingWork.ABANDONED_STEP:  # A saga has waited in vain.
-        return Event.END
+    if journal.cancels_received != 1 or invocation.standing_work & StandingWork.ABANDONED_STEP:
+        return Event.END  # With that flag, a saga has waited in vain.
     runs_alone = core.definition.type is HandlerType.EXCLUSIVE or SCHEDULE_HEADER in invocation.headers
-    if runs_alone and cancellations and DEADLINE_KEY not in journal.cancellation().metadata:
+    if runs_alone and DEADLINE_KEY not in journal.cancellation().metadata and _seconds_to_deadline(core) > 0:
         return Event.EXCLUSIVE_CANCELLATION
-    has_permits = has_step_permits or core.has_holds or core.opening.excludes_others
-    return Event.ORDERLY_END if cancellations or runs_alone or has_permits else Event.END
+    return Event.CANCELLATION
+
+
+def _seconds_to_deadline(core: Core) -> float:
+    """The node sends no signal for a deadline that follows a cancellation closely."""
+    at_ms = core.opening.deadline_at_ms
+    return (at_ms - core.environment.clock.now_ms()) / 1000 if at_ms else UNLIMITED
 
 
 class HeldOutput:
@@ -37,20 +40,22 @@ class HeldOutput:
         self,
         frames: list[bytes],
         event: Event,
-        invocation_id: str,
+        core: Core,
         interrupted: list[Step],
-        executor: StepExecutor,
         release: Callable[[], None],
     ) -> None:
         """The ``interrupted`` steps have had their CancelledError. Another would cut their cleanup short, so they get
         it only from `close`."""
         self.frames = frames
         self._awaits_threads = wait_seconds(event, Stage.CANCELLED_THREAD, Demand.GIVEN_UP) > 0
-        self._invocation_id = invocation_id
+        self._invocation_id = core.invocation.id
         self._interrupted = interrupted
-        self._executor = executor
+        self._executor = executor = core.environment.steps
         self._release: Callable[[], None] | None = release  # None once it is closed
-        self._timer = executor.loop.call_later(wait_seconds(event, Stage.CANCELLED_TASK, Demand.GIVEN_UP), release)
+        seconds = min(wait_seconds(event, Stage.CANCELLED_TASK, Demand.GIVEN_UP), executor.cleanup_seconds_max)
+        if self._awaits_threads:
+            seconds = min(seconds, _seconds_to_deadline(core))
+        self._timer = executor.loop.call_later(seconds, release)
         for step in interrupted:
             executor.cancelled_tasks.add(step)
 

@@ -92,7 +92,6 @@ class Holds:
         self._steps = core.steps
         self.is_async = core.definition.is_async
         core.steps.wrap(_join_step)
-        core.has_holds = True
 
     def acquire(self, limit: Limit, indexes: int, timeout_ms: int | None) -> tuple[HoldBlock, Future[int]]:
         journal = self._journal

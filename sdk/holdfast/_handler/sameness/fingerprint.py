@@ -9,12 +9,12 @@ Pickling would be faster, but runs the application's code, which may query a dat
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from functools import partial
 from hashlib import sha256
 from inspect import Parameter
 from io import BytesIO, IOBase, StringIO
-from itertools import chain, groupby
+from itertools import chain, groupby, islice
 from types import BuiltinMethodType, FunctionType, MethodType, MethodWrapperType
 from typing import Any, NamedTuple
 
@@ -36,10 +36,16 @@ LARGE_MEMBERS_MAX = 500_000
 """Limit on all larger arguments of one attempt together, since a loop may pass one table to thousands of steps."""
 BYTES_PER_MEMBER = 64
 """Hashing this much of an array takes about as long as reading one member of a list."""
+SAMPLE_MEMBERS = 32
+"""A `Sample` has the first members of each container, and the first rows of each table."""
 _MEMBERS_PER_OBJECT, _MEMBERS_PER_COLUMN, _LABEL_BYTES = 8, 64, 8
 
 Fingerprint = list[Any] | None
 """None for a value that is too large, or whose state can't be read. It always counts as changed."""
+
+
+class Sample(list[Any]):
+    """The fingerprint of those parts of a value that can be read quickly."""
 
 
 class Argument(NamedTuple):
@@ -76,6 +82,17 @@ class Fingerprints:
         return found
 
 
+class DefaultFingerprints(Fingerprints):
+    """For defaults. One that can't be read whole does not count as changed, since earlier releases never held a retry
+    for it."""
+
+    def take(self, value: Any) -> Fingerprint:
+        if (whole := super().take(value)) is not None:
+            return whole
+        sample = _SampleReader(self._app, SMALL_MEMBERS_MAX).read(value)
+        return None if sample is None else Sample(sample)
+
+
 def explicit_arguments(function: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> list[Argument]:
     """Return those that are no scalars, without fingerprints."""
     if is_retried_in_place(function):
@@ -109,7 +126,8 @@ def bound_defaults(function: Any, explicit: list[Argument]) -> list[Argument]:
 def may_have_changed(argument: Argument, app: str) -> bool:
     if (before := argument.fingerprint) is None:
         return True
-    return not are_equal(before, Reader(app, LARGE_MEMBERS_MAX).read(argument.value), app)
+    reader = _SampleReader(app, SMALL_MEMBERS_MAX) if type(before) is Sample else Reader(app, LARGE_MEMBERS_MAX)
+    return not are_equal(before, reader.read(argument.value), app)
 
 
 def are_equal(before: list[Any], now: Fingerprint, app: str) -> bool:
@@ -160,7 +178,7 @@ class Reader:
                 each for each in set(map(class_of, level)) if nature_of_class(each, self._app) != "constant"
             }:
                 new = {id(each): each for each in level if type(each) in kinds and id(each) not in seen}
-                self._count(_MEMBERS_PER_OBJECT * len(new))
+                self._count_objects(len(new))
                 seen.update(new)
                 level = []
                 for _, values in groupby(new.values(), class_of):
@@ -169,6 +187,9 @@ class Reader:
         except Exception:  # noqa: BLE001 - it is too large, has no buffer, or is being changed by a thread
             return None
         return self._found
+
+    def _count_objects(self, objects: int) -> None:
+        self._count(_MEMBERS_PER_OBJECT * objects)
 
     def _count(self, members: int) -> None:
         """Raises OverflowError, before those members are read."""
@@ -241,3 +262,30 @@ class Reader:
     def _digest(self, array: Any) -> bytes:
         self._count(array.nbytes // BYTES_PER_MEMBER)
         return sha256(array.tobytes()).digest()
+
+
+class _SampleReader(Reader):
+    """Leaves out what is too large or has no readable state. It fails only at an iterator, which any use changes."""
+
+    def _count_objects(self, objects: int) -> None:
+        """They were counted as members."""
+
+    def _members_of_all(self, values: list[Any]) -> list[Any]:
+        members: list[Any] = []
+        for value in values:
+            try:
+                members += super()._members_of_all([self._first_part(value)])
+            except Exception:
+                if issubclass(class_of(value), Iterator | AsyncIterator):
+                    raise
+        return members
+
+    def _first_part(self, value: Any) -> Any:
+        kind = class_of(value)
+        if kind is tuple or nature_of_class(kind, self._app) == "container":
+            self._found.append(len(value))
+            values = islice(value.values(), SAMPLE_MEMBERS) if dict in kind.__mro__ else ()
+            return [*islice(value, SAMPLE_MEMBERS), *values]
+        if package_of(kind) == "pandas":
+            return value.head(SAMPLE_MEMBERS)
+        return value.flat[:SAMPLE_MEMBERS] if package_of(kind) == "numpy" else value

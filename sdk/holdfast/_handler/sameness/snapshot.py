@@ -96,3 +96,6 @@ class _WholeReader(Reader):
         if nature_of(value, self._app) == "handle" or (is_file(value) and not isinstance(value, BytesIO | StringIO)):
             raise TypeError("its state is outside of this process's objects")
         return super()._members(value)
+
+    def _table_state(self, table: Any) -> list[Any]:
+        return [*super()._table_state(table), table.attrs]

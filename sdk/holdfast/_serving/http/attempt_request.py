@@ -174,7 +174,7 @@ class AttemptRequest:
                 raise ProtocolError(f"message type 0x{code:04x} instead of Open")
             self._attempt = self._open(ep.Open.FromString(body))
         elif code == MessageType.HALF_CLOSE:
-            self._attempt.half_close(ep.HalfClose.FromString(body).pauses)
+            self._attempt.receive_half_close(ep.HalfClose.FromString(body))
         elif code == MessageType.STEP_LIMIT and not self._head.is_bidirectional:
             self._granted.add(ep.StepLimit.FromString(body).step)
         elif code == MessageType.STEP_START and not self._head.is_bidirectional:

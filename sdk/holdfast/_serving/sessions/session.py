@@ -300,7 +300,7 @@ class AttemptStream:
                         raise ProtocolError(f"message type 0x{code:04x} before the stream is opened")
                     break  # The attempt ended while this frame was in flight.
                 elif code == _HALF_CLOSE:
-                    self.attempt.half_close(ep.HalfClose.FromString(body).pauses)
+                    self.attempt.receive_half_close(ep.HalfClose.FromString(body))
                     advances = True
                 else:
                     advances |= self.attempt.receive(code, body)

@@ -25,6 +25,7 @@ from holdfast._handler.steps.attempt.time_limit import TimeLimit
 from holdfast._handler.steps.model.step import CANCELLED, Step
 from holdfast._handler.steps.model.wait_table import UNLIMITED, Event
 from holdfast._handler.steps.process.executor import StepExecutor
+from holdfast._handler.steps.process.isolation import is_last_execution
 from holdfast._handler.steps.process.retry_rules import own_delay_ms
 from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import RetryableError
@@ -37,6 +38,8 @@ logger = SdkLogger()
 DOUBT_SECONDS = 60.0
 """How long a `RetryArguments.doubtful_argument` holds a retry. Earlier releases retried such a step at once, so a
 program's other steps may wait for it."""
+READER_RETRIES_MAX = 2
+"""Most retries in place of a step with mutable data. By default, any step is replayed from its third failure on."""
 
 
 class _Phase(Enum):
@@ -128,7 +131,8 @@ class Retries:
             return
         retry, arguments = _Retry(step), self._steps.arguments
         if arguments.has_mutable_data(step):
-            retry.phase = IF_UNTOUCHED if arguments.has_only_read(step) else AFTER_REPLAY
+            is_reader = not self._keeps_failing(step) and arguments.has_only_read(step)
+            retry.phase = IF_UNTOUCHED if is_reader else AFTER_REPLAY
         message = self._owner.describe_failure(error, step, own_delay_ms(step, self._elapsed_ms(step)))
         if step.phase is CANCELLED:
             return  # An observer of the failure has ended the attempt.
@@ -138,6 +142,13 @@ class Retries:
         self._steps.release_permit(step)
         self._report_failure(step)
         self._owner.end_if_idle()
+
+    def _keeps_failing(self, step: Step) -> bool:
+        """Return whether a reader should have a replay after all, before its attempts are used up. It may have broken
+        something that no snapshot shows, such as a file that the handler has written."""
+        if step.failures == 1:
+            return False
+        return step.failures > READER_RETRIES_MAX or is_last_execution(step) or not self._steps.allows_retry(step)
 
     def continue_back_offs(self, issued: list[Step], recorded: Sequence[ep.StepReport]) -> list[Step]:
         """Resume the back-offs that an earlier attempt started. Return the other issued steps."""
@@ -236,15 +247,27 @@ class Retries:
         return argument
 
     def _time_doubt(self, retry: _Retry) -> None:
-        retry.doubt = TimeLimit(self._executor.loop, DOUBT_SECONDS, partial(self._end_doubt, retry))
+        retry.doubt = TimeLimit(self._executor.loop, DOUBT_SECONDS, partial(self._doubt_expired, retry))
 
-    def _end_doubt(self, retry: _Retry) -> None:
-        step = retry.step
-        if step.is_settled:
+    def _doubt_expired(self, retry: _Retry) -> None:
+        if retry.step.is_settled:
             return
         if self._steps.delay(Event.PAUSE) < UNLIMITED:  # Whatever delays the replay now has a limit of its own.
             self._time_doubt(retry)
-            return
+        else:
+            self._end_doubt(retry)
+
+    def end_doubts(self) -> bool:
+        """Run the retries that wait because of a doubtful argument. Return whether there were any."""
+        doubtful = [each for each in self._overdue.values() if each.doubt is not None and not each.step.is_settled]
+        for retry in doubtful:
+            self._end_doubt(retry)
+        return bool(doubtful)
+
+    def _end_doubt(self, retry: _Retry) -> None:
+        step = retry.step
+        assert retry.doubt is not None
+        retry.doubt.cancel()
         logger.warning(
             "step %s of %s (%s) is retried beside other steps, although its argument %r may have changed: let it "
             "change a copy",
@@ -254,7 +277,7 @@ class Retries:
             retry.argument,
         )
         self._past_doubt.add(step.completion_id)
-        del self._overdue[step.completion_id]
+        self._overdue.pop(step.completion_id, None)
         retry.phase, retry.argument, retry.doubt = AFTER_REPLAY, "", None
         self._owner.release_retry(step.completion_id)
 

@@ -33,6 +33,7 @@ from holdfast._handler.sameness.fingerprint import (
     LARGE_MEMBERS_MAX,
     SMALL_MEMBERS_MAX,
     Argument,
+    DefaultFingerprints,
     Fingerprint,
     Fingerprints,
     bound_defaults,
@@ -59,7 +60,7 @@ class RetryArguments:
         self._outlives_replay = partial(_outlives_replay, handler=handler)
         # Each has its own limit on large values, so that defaults never keep an explicit argument from being compared.
         self._explicit = Fingerprints(self._app, self._outlives_replay)
-        self._defaults = Fingerprints(self._app, self._outlives_replay)
+        self._defaults = DefaultFingerprints(self._app, self._outlives_replay)
         self._large_members_left = LARGE_MEMBERS_MAX  # that limit for snapshots
         self._is_reader: dict[object, bool] = {}  # by `_identity`
 

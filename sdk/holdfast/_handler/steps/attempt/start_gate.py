@@ -42,11 +42,6 @@ class StartGate:
         self.has_postponed = False
 
     @property
-    def has_permits(self) -> bool:
-        """Whether an unfinished step holds or has requested a permit under a cluster-wide limit."""
-        return any(step in self.permits for step in self._steps.executing)
-
-    @property
     def only_awaits_permits(self) -> bool:
         """Whether steps wait for permits, or for the permission to start, while no step runs."""
         turns = self._owner.turns

@@ -70,10 +70,10 @@ class Event(IntEnum):
     GROUP_FAILURE = auto()
     """Likewise for a task group, which has given up its steps only because of the error."""
     END = auto()
-    """The invocation ends, which cancels all its steps. This row also applies after a second cancellation."""
-    ORDERLY_END = auto()
-    """It ends after a cancellation or a deadline, or passes a key, a schedule or a permit on. Threads don't delay
-    that, so that time limits answer on time. The node keeps their permits."""
+    """The invocation ends, which cancels all its steps. A handler that has given one up must answer on time. This
+    row also applies after a second cancellation."""
+    CANCELLATION = auto()
+    """It ends after a cancellation or a deadline. Threads don't delay that, and the node keeps their permits."""
     EXCLUSIVE_CANCELLATION = auto()
     """It was cancelled, but not by its deadline, and passes a key or a schedule on."""
     HAND_BACK = auto()
@@ -104,7 +104,7 @@ TABLE: dict[Event, Row] = {
     Event.FAILURE:                Row(_BEGUN,     (UNLIMITED,       0,                0)),
     Event.GROUP_FAILURE:          Row(_BEGUN,     (UNLIMITED,       GIVEN_UP_SECONDS, GIVEN_UP_SECONDS)),
     Event.END:                    Row(_CANCELLED, (0,               0,                0)),
-    Event.ORDERLY_END:            Row(_TASKS,     (CLEANUP_SECONDS, CLEANUP_SECONDS,  CLEANUP_SECONDS)),
+    Event.CANCELLATION:           Row(_TASKS,     (CLEANUP_SECONDS, CLEANUP_SECONDS,  CLEANUP_SECONDS)),
     Event.EXCLUSIVE_CANCELLATION: Row(_CANCELLED, (CLEANUP_SECONDS, CLEANUP_SECONDS,  CLEANUP_SECONDS)),
     Event.HAND_BACK:              Row(_AT_RISK,   (UNLIMITED,       UNLIMITED,        UNLIMITED)),
     Event.SLOT_RELEASE:           Row(_WORKING,   (UNLIMITED,       UNLIMITED,        UNLIMITED)),

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from holdfast._handler.attempt.invocation import CURRENT
 from holdfast._handler.capacity.threads import Job, WorkerThreads
+from holdfast._handler.steps.process.exit_wait import EXIT_WAIT
 from holdfast_proto.asyncio_internals import has_custom_executor, running_loop
 
 if TYPE_CHECKING:  # A client imports this module for its blobs, and needs no steps.
@@ -97,6 +98,8 @@ class _Call(Future[T]):
     def run(self, function: Callable[[], T], depth: int, _job: Job) -> None:
         if not self.set_running_or_notify_cancel():
             return
+        EXIT_WAIT.calls.add(self)
+        self.add_done_callback(EXIT_WAIT.calls.discard)
         try:
             if (context := _context_of(function)) is not None:
                 context.run(_DEPTH.set, depth)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextvars import Context
+from math import inf
 from typing import Protocol
 
 from holdfast._handler.capacity.pool import Pool
@@ -39,6 +40,8 @@ class StepExecutor:
 
     renews_grants = True
     """Whether a step that has waited here with its permit asks its rate again."""
+    cleanup_seconds_max = inf
+    """A further limit on the wait of a cancelled invocation for its steps."""
 
     def __init__(
         self,
@@ -108,6 +111,10 @@ class StepExecutor:
         execution = (GuardedExecution if is_guarded else self._unguarded)(self, step, context, done)
         step.queue(holder, execution)
         execution.start()
+
+    def has_leftovers(self, invocation_id: str) -> bool:
+        """Return whether cancelled or timed-out steps of the invocation still run."""
+        return invocation_id in self.cancelled_tasks.by_invocation or bool(self.abandoned.all_of(invocation_id))
 
     def drain(self) -> None:
         self.is_draining = True

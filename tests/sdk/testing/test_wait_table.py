@@ -404,7 +404,8 @@ def test_the_end_does_not_wait_again_for_a_thread_that_a_saga_has_left(tmp_path)
     play(scenario, 0, tmp_path)
 
 
-async def test_the_engine_waits_for_the_thread_of_a_cancelled_tool():
+async def test_the_engine_waits_for_the_thread_of_a_cancelled_tool(monkeypatch):
+    monkeypatch.setattr("holdfast.testing._driver.CLEANUP_SECONDS_MAX", 60)
     service, ledger, may_end = VirtualObject("chats"), [], threading.Event()
 
     def tool() -> None:

@@ -70,7 +70,14 @@ def _may_see_changes(program: Program, step: Step) -> bool:
     return is_unnoticed and _may_have_neighbours(program, step)
 
 
+def _has_lost_its_permit(program: Program) -> bool:
+    """A thread keeps its permits, so no replay can begin beside one that hangs under a limit of 1."""
+    return program.guard == "limit" and any(step.pace == "hangs" and not step.is_async for step in program.steps)
+
+
 def _ending(program: Program, ledger: Ledger) -> Faults:
+    if ledger.outcome == "without a permit" and _has_lost_its_permit(program):
+        return
     awaited = {step.awaits for step in program.steps}
     blocking = [step for step in program.steps if step.name in awaited and not ledger.find("booked", step.name)]
     if ledger.outcome == "held" and any(not step.only_reads and ledger.find("failed", step.name) for step in blocking):
@@ -100,7 +107,7 @@ def _arguments(program: Program, ledger: Ledger) -> Faults:
         wrong = next((each for each in reads if each.value != PASSED), None)
         if wrong is None or _may_see_changes(program, step):
             continue
-        is_awaited = any(each.awaits == step.name for each in program.steps)
+        is_awaited = _has_lost_its_permit(program) or any(each.awaits == step.name for each in program.steps)
         is_doubtful = step.argument in DEFAULTS or step.pace == "until cleanup"  # That one may have begun uncompared.
         if not (is_doubtful and is_awaited and _has_waited(reads[0], wrong, RETRY_WAIT_SECONDS)):
             yield "arguments", f"{step} read {wrong.value} instead of {PASSED}"
@@ -148,12 +155,12 @@ def _undos(program: Program, ledger: Ledger) -> Faults:
 
 
 def _replays(program: Program, ledger: Ledger) -> Faults:
-    """Count the replays while a loop's steps only read. A closure of mutable data is always built again."""
+    """Count the replays while a loop's steps only read."""
     if program.guard == "limit":
         return  # The handler gives up its permit, and so its attempt, for each retry.
     for stage in program.stages:
         readers = list(itertools.takewhile(lambda step: step.only_reads and "timeout" not in step.faults, stage.steps))
-        if stage.kind != "loop" or len(readers) < 2 or readers[0].argument == "closure":
+        if stage.kind != "loop" or len(readers) < 2:
             continue
         replays = 0
         for step in readers:
@@ -182,7 +189,7 @@ def _summary(program: Program, ledger: Ledger) -> dict[str, object]:
 
 def changes(program: Program, earlier: Ledger, ledger: Ledger) -> Faults:
     """Yield what differs from the earlier ledger, if that is correct."""
-    if earlier.outcome != "held" and not any(faults_of(program, earlier)):
+    if earlier.outcome not in ("held", "without a permit") and not any(faults_of(program, earlier)):
         now = _summary(program, ledger)
         for what, value in _summary(program, earlier).items():
             if now.get(what) != value:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -76,8 +76,8 @@ async def _insist(run: InvocationHandle[Any], program: Program) -> None:
             raise
 
 
-async def _follow(client: Client, program: Program, ledger: Ledger, held: Container[str] = ()) -> None:
-    """Run a program, and note its outcome. ``held`` has the programs that have the trouble of a held retry."""
+async def _follow(client: Client, program: Program, ledger: Ledger, held: Mapping[str, str]) -> None:
+    """Run a program, and note its outcome. ``held`` has the outcomes of the programs that have a trouble."""
     ledger.note("call")
     calling, outcome = asyncio.create_task(_call(client, program, ledger)), ""
     while not outcome:
@@ -88,25 +88,28 @@ async def _follow(client: Client, program: Program, ledger: Ledger, held: Contai
         if calling.done():
             outcome = repr(calling.exception()) if calling.exception() else calling.result()
         elif silence > TROUBLE_SECONDS and program.name in held:
-            outcome = "held"
+            outcome = held[program.name]
         elif silence > SILENCE_SECONDS_MAX or time.monotonic() - max(firsts.values()) > 2 * SILENCE_SECONDS_MAX:
             outcome = "stuck"
     calling.cancel()
     ledger.note("outcome", value=outcome)
 
 
-def _held_programs(site: Site) -> list[str]:
+def _held_programs(site: Site) -> dict[str, str]:
     with site.admin() as admin:
         troubles = admin.ListTroubles(admin_pb2.ListTroublesRequest(), timeout=SECONDS_MAX).troubles
-    return [each.service for each in troubles if each.kind == admin_pb2.Trouble.RETRY_WAITING]
+    outcomes = {admin_pb2.Trouble.LIMIT_STUCK: "without a permit", admin_pb2.Trouble.RETRY_WAITING: "held"}
+    return {each.service: outcome for kind, outcome in outcomes.items() for each in troubles if each.kind == kind}
 
 
 async def _call_worker(site: Site, programs: Sequence[Program], ledgers: Sequence[Ledger]) -> None:
-    held: list[str] = []
+    held: dict[str, str] = {}
     async with Client(site.address, timeout=None) as client:
         calls = asyncio.gather(*(_follow(client, *each, held) for each in zip(programs, ledgers, strict=True)))
         while (await asyncio.wait([calls], timeout=5))[1]:
-            held[:] = await asyncio.to_thread(_held_programs, site)
+            latest = await asyncio.to_thread(_held_programs, site)
+            held.clear()
+            held.update(latest)
         await calls
 
 
@@ -139,13 +142,15 @@ def run_programs(
 
 async def _call_engines(directory: Path, programs: Sequence[Program]) -> None:
     """An engine's clock stands still while a step runs. So each program has its own engine, and no step hangs."""
-    from holdfast.testing import Engine  # A worker does without the server's modules.
+    from holdfast.testing import Engine, _driver  # A worker does without the server's modules.
+
+    _driver.CLEANUP_SECONDS_MAX = SILENCE_SECONDS_MAX  # The engine's short limit would turn a stall into an overlap.
 
     async def run(program: Program) -> None:
         ledger = Ledger(directory, program.name)
         replay = "always" if len(program.steps) % 2 else "never"
         async with Engine([service_of(program, ledger, 2 * SLOW_SECONDS)], replay=replay, timeout=None) as engine:
-            await _follow(engine, program, ledger)
+            await _follow(engine, program, ledger, {})
 
     await asyncio.gather(*map(run, programs))
 

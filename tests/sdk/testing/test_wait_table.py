@@ -6,11 +6,12 @@ from contextlib import nullcontext, suppress
 
 import pytest
 
-from holdfast import Cancelled, Context, Limit, RetryPolicy, Service, TerminalError, VirtualObject, saga
+from holdfast import Cancelled, Context, Limit, RetryPolicy, Service, TerminalError, VirtualObject, saga, step_cancelled
 from holdfast._handler.steps.model.wait_table import TABLE, Event
 from holdfast.adapters import StepThreads
 from holdfast.testing import Engine
 from tests.cluster.troubles.watched_rig import play
+from tests.programs.pairs.virtual_loop import LockstepThreads
 from tests.waiting import until
 
 LONG = 200
@@ -162,6 +163,19 @@ def test_only_a_pause_that_still_stands_drops_a_step(tmp_path, changes, seconds)
     assert first_attempt(tmp_path, beside_a_step("given up", lambda ctx: ctx.sleep(999)), act=act) == seconds
 
 
+@pytest.mark.parametrize(("demand", "seconds"), [("saga", LONG), ("given up", 60)])
+def test_a_handler_does_not_go_on_while_its_pause_waits_for_a_step(tmp_path, demand, seconds):
+    payments = []
+
+    async def pay_in_rates(ctx):
+        while True:
+            await ctx.sleep(10)
+            await ctx.run(payments.append, 1)
+
+    assert first_attempt(tmp_path, beside_a_step(demand, pay_in_rates), act=ACTS[Event.PAUSE]) == seconds
+    assert not payments
+
+
 def test_a_saga_that_has_ended_no_longer_needs_its_step(tmp_path):
     async def body(ctx):
         async with saga(ctx):
@@ -204,7 +218,7 @@ def test_a_loop_that_keeps_giving_up_steps_does_not_extend_the_wait(tmp_path, ha
 # ---------------------------------------------------------------- what runs one at a time
 
 
-def builds(tmp_path, guard, *, is_thread=False, cleanup=10, stop="cancel", then=None):
+def builds(tmp_path, guard, *, is_thread=False, is_awaited=False, cleanup=10, stop="cancel", then=None):
     """Stop a build after a second, while the next one is queued. Return the second of each event."""
     service, times, rigs = (VirtualObject if guard == "key" else Service)("sites"), {}, []
     one = Limit(1, "builds")
@@ -225,6 +239,7 @@ def builds(tmp_path, guard, *, is_thread=False, cleanup=10, stop="cancel", then=
         if not is_first:
             return note("next")
         rigs[0].threads.sleep(1 + cleanup)
+        assert step_cancelled()
         return note("cleaned")
 
     @service.handler(**({"limit": one} if guard == "handler's limit" else {}))
@@ -234,7 +249,8 @@ def builds(tmp_path, guard, *, is_thread=False, cleanup=10, stop="cancel", then=
             try:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(1 if stop == "timeout" and is_first else None):
-                        await step(build_in_thread if is_thread else build, is_first)
+                        awaited = [StepThreads("tools").to_thread] if is_awaited else []
+                        await step(*awaited, build_in_thread if is_thread else build, is_first)
             except Cancelled:
                 if then in ("sleep", "sleep and cancel"):
                     await ctx.sleep(6)
@@ -250,6 +266,8 @@ def builds(tmp_path, guard, *, is_thread=False, cleanup=10, stop="cancel", then=
 
     async def scenario(rig):
         rigs.append(rig)
+        if is_awaited:
+            rig.threads = LockstepThreads(rig._loop, rig.app.steps.threads.part("tools", 1))
         await rig.deploy([service, others], take_over=False)
         target = rebuild["shop"] if guard == "key" else rebuild
         deadline = 1 if stop == "deadline" else 5 if then == "deadline" else None
@@ -300,6 +318,14 @@ def test_a_thread_delays_only_the_answer_of_a_cancelled_object(tmp_path, guard, 
 def test_the_wait_for_a_long_cleanup_ends_and_leaves_it_running(tmp_path, is_thread, then, second):
     times = builds(tmp_path, "key", is_thread=is_thread, cleanup=100, then=then)
     assert times == pytest.approx({"cleaned": 101, "next": second, "answered": second}, abs=1)
+
+
+@pytest.mark.parametrize(("cleanup", "next_run"), [(10, 11), (100, 31)])
+@pytest.mark.parametrize(("stop", "then"), [("cancel", None), ("cancel", "sleep"), ("deadline", None)])
+@pytest.mark.parametrize("guard", ["handler's limit", "step's limit", "hold"])
+def test_the_thread_of_a_cancelled_tool_keeps_its_permits_for_a_time(tmp_path, guard, stop, then, cleanup, next_run):
+    times = builds(tmp_path, guard, is_thread=True, is_awaited=True, cleanup=cleanup, stop=stop, then=then)
+    assert times == {"cleaned": 1 + cleanup, "next": next_run, "answered": 7 if then else 1}
 
 
 def test_the_end_does_not_interrupt_a_cleanup_that_has_begun(tmp_path):

@@ -403,6 +403,9 @@ class Attempt:
             if self.phase is FAILING and self._emitter is not None and not self._stream.congested:
                 self._emitter.flush()
             return False
+        if self._awaited_event is not None and self._is_held_for_pause():
+            self.end_if_idle()
+            return False
         if self._journal.size > self._warning_bytes and self._opening is not None:
             bytes_max = self._opening.journal_bytes_max or JOURNAL_BYTES_DEFAULT
             warn_of_large_journal(self._invocation.path, self._invocation.id, bytes_max)
@@ -433,6 +436,14 @@ class Attempt:
         except Exception as error:  # noqa: BLE001 - it is reported
             self._fail_unexpectedly(error)
         return self._async_runner is not None
+
+    def _is_held_for_pause(self) -> bool:
+        """Return whether the attempt would have paused by now, but for steps that the handler no longer awaits.
+
+        The handler then gets no further notifications, or it could go on working for as long as those steps run."""
+        if self._awaited_event is not Event.PAUSE or self._steps is None or not self.is_blocked:
+            return False
+        return self._environment.monotonic_ms() >= (self._suspend_by_ms or 0) and self._steps.runs_only_unwanted
 
     def _may_replay(self, turns: AttemptTurns) -> bool:
         invocation = self._invocation
@@ -940,14 +951,19 @@ class Attempt:
         self.send_frames([encode_frame(MessageType.STEP_LIMIT, message.SerializeToString())])
 
     def report_thread(self, step: Step) -> None:
-        if frames := self._thread_reports([step]):
+        if frames := self._thread_reports([step.completion_id]):
             self.send_cleanup(frames)
 
-    def _thread_reports(self, steps: list[Step]) -> list[bytes]:
+    def report_awaited_threads(self, step: int = 0) -> None:
+        steps = self._environment.steps.abandoned.retain_awaited(self._environment.loop, self._invocation.id, step)
+        if frames := self._thread_reports(steps):
+            self.send_cleanup(frames)
+
+    def _thread_reports(self, steps: list[int]) -> list[bytes]:
         """Return the frames that report the steps' threads as still running, if the node understands them."""
         if self._opening is None or self._opening.features < THREAD_REPORT_FEATURES:
             return []
-        reports = (ep.StepLimit(step=step.completion_id, thread_runs=True) for step in steps)
+        reports = (ep.StepLimit(step=step, thread_runs=True) for step in steps)
         return [encode_frame(MessageType.STEP_LIMIT, report.SerializeToString()) for report in reports]
 
     def send_heartbeat(self) -> None:
@@ -1189,10 +1205,14 @@ class Attempt:
         interrupted = [] if self._steps is None else self._steps.take_interrupted()
         frames = self._last_frames(withdraws=True)
         self._close_steps(detach=False)
-        self._output = HeldOutput(output, event, core, interrupted, self.release_output)
+        self._output = HeldOutput(output, event, core, interrupted, self._end_wait)
         if frames:
             self.send_frames(frames)
         self._output.release_when_ended()
+
+    def _end_wait(self) -> None:
+        self.report_awaited_threads()
+        self.release_output()
 
     def release_output(self) -> None:
         """End an attempt that is ENDING, whether or not its steps have ended."""
@@ -1285,7 +1305,7 @@ class Attempt:
         if self.turns is not None:
             self.turns.close()  # It must not send anything ahead of these frames.
         if self._steps is not None and self._steps.executing:
-            frames = self._thread_reports(self._steps.with_running_threads()) + frames
+            frames = self._thread_reports([step.completion_id for step in self._steps.with_running_threads()]) + frames
             if withdraws:
                 frames += self._steps.cancel_unbegun()
         return frames

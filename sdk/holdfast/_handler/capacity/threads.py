@@ -54,6 +54,11 @@ class Job:
     def abandon(self) -> None:
         self.abandoned = True
 
+    def end(self) -> None:
+        self.has_ended = True
+        while self.on_end:
+            self.on_end.pop(0)()
+
 
 Work = Callable[[Job], None]
 """Runs in a thread; must not raise."""
@@ -203,10 +208,8 @@ class WorkerThreads:
                 del self._jobs[job]
                 self.ended += 1
                 self.held_seconds += self._loop.time() - job.since
-            job.has_ended = True
             try:
-                while job.on_end:
-                    job.on_end.pop(0)()
+                job.end()
                 done()
             finally:
                 if self._waiting:

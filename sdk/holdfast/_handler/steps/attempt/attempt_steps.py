@@ -196,6 +196,12 @@ class AttemptSteps:
         return () if self.retries is None else self.retries.waiting
 
     @property
+    def runs_only_unwanted(self) -> bool:
+        """Whether steps are unfinished, and the handler has stopped waiting for all of them."""
+        open_steps = (step for step in self.executing if step.completion_id not in self.backing_off)
+        return len(self.executing) > len(self.backing_off) and all(step.is_settled for step in open_steps)
+
+    @property
     def has_saga_threads(self) -> bool:
         return self._saga_threads is not None and self._saga_threads.running > 0
 
@@ -548,9 +554,11 @@ class AttemptSteps:
 
         If a user's serde or exception class raises here, the step fails with that error, so that it is never lost.
         """
-        if step.is_told_to_stop and (not step.is_settled or isinstance(error, CancelledError)):
-            self.drop(step)
-            return
+        if step.is_told_to_stop:
+            self._owner.report_awaited_threads(step.completion_id)
+            if not step.is_settled or isinstance(error, CancelledError):
+                self.drop(step)
+                return
         if step.origin is not None and step.origin.refusal is not None:
             error = step.origin.refusal
             if not isinstance(error, UsageError):  # The next execution may succeed.

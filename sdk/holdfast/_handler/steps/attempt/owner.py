@@ -109,6 +109,10 @@ class StepOwner(ActiveAttempt, AttachedAttempt, Protocol):
         """Report that the step has ended but its thread still runs, so that the thread retains its permits."""
         ...
 
+    def report_awaited_threads(self, step: int = 0) -> None:
+        """Likewise for the threads that a cancelled ``async def`` step has awaited. Step 0 stands for all steps."""
+        ...
+
     def fail(self, error: BaseException, step: Step | None = None, retry_ms: int | None = None) -> None: ...
 
     def describe_failure(self, error: BaseException, step: Step | None, retry_ms: int | None) -> pb.ErrorMessage:

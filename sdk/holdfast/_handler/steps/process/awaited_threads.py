@@ -14,6 +14,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
+from threading import local
 from types import BuiltinMethodType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
@@ -39,6 +40,14 @@ STEP_POOL: ContextVar[tuple[WorkerThreads, AbandonedThreads, str] | None] = Cont
 """The threads of the process whose step runs in this context, and that step's name."""
 _DEPTH: ContextVar[int] = ContextVar("holdfast_thread_depth", default=0)
 """The number of awaited threads that have led to this code, and may be waiting for it."""
+_thread_state = local()
+"""Holds the ``job`` that the current thread is running, or has run last."""
+
+
+def is_call_abandoned() -> bool:
+    """Return whether this thread runs a call that its step no longer awaits."""
+    job: Job | None = getattr(_thread_state, "job", None)
+    return job is not None and job.abandoned
 
 
 class StepThreads(ThreadPoolExecutor):
@@ -71,11 +80,11 @@ class StepThreads(ThreadPoolExecutor):
         """Schedule a call, like any executor."""
         if (found := _step_pool()) is None:
             return super().submit(fn, *args, **kwargs)
-        (pool, abandoned, step_name), invocation, depth = found, CURRENT.get()[0], _DEPTH.get()
+        (pool, abandoned, step_name), (invocation, _, step), depth = found, CURRENT.get(), _DEPTH.get()
         assert invocation is not None, "a step is running"
         part = pool.part(f"{self._purpose}-{depth}" if depth else self._purpose, self._threads_min)
         job = Job(step_name)
-        call = _Call[T](part, job, partial(abandoned.add_awaited, invocation, step_name))
+        call = _Call[T](part, job, partial(abandoned.add_awaited, invocation, step, step_name))
         part.submit(job, partial(call.run, partial(fn, *args, **kwargs), min(depth + 1, DEPTH_MAX)), lambda: None)
         return call
 
@@ -95,9 +104,10 @@ class _Call(Future[T]):
         self._job = job
         self._on_abandoned = on_abandoned
 
-    def run(self, function: Callable[[], T], depth: int, _job: Job) -> None:
+    def run(self, function: Callable[[], T], depth: int, job: Job) -> None:
         if not self.set_running_or_notify_cancel():
             return
+        _thread_state.job = job
         EXIT_WAIT.calls.add(self)
         self.add_done_callback(EXIT_WAIT.calls.discard)
         try:

@@ -45,6 +45,7 @@ from holdfast._handler.steps.model.resources import (
 )
 from holdfast._handler.steps.model.step import CANCELLED, Step, StepDone
 from holdfast._handler.steps.process.abandoned_threads import AbandonedThreads
+from holdfast._handler.steps.process.awaited_threads import is_call_abandoned
 from holdfast._handler.steps.process.hard_limit import HardLimit
 from holdfast._handler.steps.process.local_limits import LocalLimit, LocalLimits
 from holdfast._handler.steps.process.retry_rules import thread_wait_seconds
@@ -94,9 +95,11 @@ def step_cancelled() -> bool:
     An ``async def`` step is cancelled like any asyncio task, unless a saga waits for it.
     """
     step: Step | None = getattr(_thread_state, "step", None)
-    if step is not None and (step.is_in_doubt or step.is_settled):
+    if step is None:
+        return is_call_abandoned()
+    if step.is_in_doubt or step.is_settled:
         step.tell_to_stop()
-    return step is not None and (_thread_state.job.abandoned or step.is_told_to_stop)
+    return bool(_thread_state.job.abandoned or step.is_told_to_stop)
 
 
 def is_thread_abandoned() -> bool:

@@ -1102,9 +1102,8 @@ class Attempt:
     def _suspend_if_idle(self, runner: Runner) -> None:
         """Suspend, as the node, a retry or a handler that needs a thread has requested."""
         environment = self._environment
-        if runner.is_blocked and not self.is_delayed(
-            Event.DRAIN if environment.steps.is_draining else Event.SUSPENSION
-        ):
+        event = Event.DRAIN if environment.steps.is_draining else Event.SUSPENSION
+        if runner.is_blocked and not self.is_delayed(event):
             retries = None if self._steps is None else self._steps.retries
             if self._may_await_retry and not runner.should_suspend and retries and retries.keeps_attempt_open:
                 return

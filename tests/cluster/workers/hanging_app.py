@@ -23,6 +23,7 @@ from holdfast import (
 from holdfast._handler.steps.model.wait_table import TABLE, Event
 from holdfast._handler.steps.process import retry_rules
 from holdfast._serving.process import lifetime
+from holdfast.adapters import StepThreads
 
 LEDGER = Path(os.environ["LEDGER"])
 service = Service(os.environ["SERVICE"])
@@ -126,6 +127,17 @@ async def compute(ctx: Context, seconds: int, limit: float | None) -> int:
     return await run(hold_gil, seconds)
 
 
+def use_tool() -> None:
+    wait_for("tool")
+    time.sleep(1)
+    note("returned")
+
+
+@service.handler
+async def chat(ctx: Context) -> None:
+    await ctx.run(StepThreads("tools").to_thread, use_tool)
+
+
 @sites.handler
 async def build(ctx: ObjectContext) -> None:
     try:
@@ -138,4 +150,5 @@ if __name__ == "__main__":
     retry_rules.THREAD_WAIT_SECONDS_MIN = retry_rules.THREAD_WAIT_TIMEOUTS = 0  # Neither may end a retry's wait.
     TABLE[Event.EXCLUSIVE_CANCELLATION] = TABLE[Event.EXCLUSIVE_CANCELLATION]._replace(seconds=(3600,) * 3)
     lifetime.HUNG_WARNING_SECONDS = 0.1
-    serve([service, sites], shutdown_deadline=1)
+    serve([service, sites], shutdown_deadline=os.environ.get("DEADLINE", "1s"))
+    note("served")

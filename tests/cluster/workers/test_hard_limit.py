@@ -250,3 +250,16 @@ def test_the_end_of_the_process_ends_the_wait_for_a_cancelled_thread(app, end):
     with pytest.raises(TerminalError, match="cancelled"):
         build.result()
     eventually(lambda: has_exited(first), "the process has exited")
+
+
+@pytest.mark.slow
+def test_serve_returns_only_after_the_thread_of_a_cancelled_tool(app):
+    app.start(HOLDFAST_REPLACE_HUNG_AFTER="", DEADLINE="1m")
+    chat = app.send("chat")
+    app.wait("tool")
+    chat.cancel()
+    with pytest.raises(TerminalError, match="cancelled"):
+        chat.result()
+    app.let_end("tool")
+    app.process.end(signal.SIGTERM, 30)
+    assert (app.directory / "ledger").read_text().split()[::2] == ["tool", "returned", "served"]

@@ -163,17 +163,31 @@ def test_only_a_pause_that_still_stands_drops_a_step(tmp_path, changes, seconds)
     assert first_attempt(tmp_path, beside_a_step("given up", lambda ctx: ctx.sleep(999)), act=act) == seconds
 
 
-@pytest.mark.parametrize(("demand", "seconds"), [("saga", LONG), ("given up", 60)])
-def test_a_handler_does_not_go_on_while_its_pause_waits_for_a_step(tmp_path, demand, seconds):
+@pytest.mark.parametrize(("demand", "goes_on"), [("saga", True), ("given up", False)])
+def test_a_handler_stands_still_while_its_pause_waits_only_for_a_given_up_step(tmp_path, demand, goes_on):
     payments = []
 
-    async def pay_in_rates(ctx):
+    async def pay_instalments(ctx):
         while True:
             await ctx.sleep(10)
             await ctx.run(payments.append, 1)
 
-    assert first_attempt(tmp_path, beside_a_step(demand, pay_in_rates), act=ACTS[Event.PAUSE]) == seconds
-    assert not payments
+    seconds = first_attempt(tmp_path, beside_a_step(demand, pay_instalments), act=ACTS[Event.PAUSE])
+    assert (seconds, bool(payments)) == (LONG if goes_on else 60, goes_on)
+
+
+def test_a_cancellation_reaches_a_handler_while_the_cluster_pauses(tmp_path):
+    async def body(ctx):
+        await give_up(ctx.run(asyncio.sleep, LONG))
+        await ctx.signal("never", bool)
+
+    async def act(rig, sent, _):
+        for invoker in rig._node.invokers.values():
+            invoker.wind_down()
+        await asyncio.sleep(20)
+        await sent.cancel()
+
+    assert first_attempt(tmp_path, body, act=act) == 20
 
 
 def test_a_saga_that_has_ended_no_longer_needs_its_step(tmp_path):

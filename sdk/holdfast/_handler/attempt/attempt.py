@@ -75,7 +75,7 @@ from holdfast._handler.steps.attempt.attempt_steps import AttemptSteps
 from holdfast._handler.steps.attempt.start_gate import StartGate
 from holdfast._handler.steps.model.issuer import StepIssuer
 from holdfast._handler.steps.model.step import Step
-from holdfast._handler.steps.model.wait_table import TABLE, Event
+from holdfast._handler.steps.model.wait_table import TABLE, UNLIMITED, Event
 from holdfast._handler.steps.process.isolation import AttemptTurns
 from holdfast._handler.steps.process.retry_rules import restore_failures
 from holdfast._handler.steps.reports.progress_sender import ProgressSender, increment_bytes_max
@@ -438,12 +438,15 @@ class Attempt:
         return self._async_runner is not None
 
     def _is_held_for_pause(self) -> bool:
-        """Return whether the attempt would have paused by now, but for steps that the handler no longer awaits.
+        """Return whether the attempt would have paused by now, but for steps that the handler has given up.
 
-        The handler then gets no further notifications, or it could go on working for as long as those steps run."""
+        The handler then gets no further notifications, or it could go on working for as long as those steps run. A
+        cancellation still reaches it, because that stops them."""
         if self._awaited_event is not Event.PAUSE or self._steps is None or not self.is_blocked:
             return False
-        return self._environment.monotonic_ms() >= (self._suspend_by_ms or 0) and self._steps.runs_only_unwanted
+        if self._environment.monotonic_ms() < (self._suspend_by_ms or 0) or self._journal.cancels_received:
+            return False
+        return 0 < self._steps.delay(Event.PAUSE) < UNLIMITED
 
     def _may_replay(self, turns: AttemptTurns) -> bool:
         invocation = self._invocation

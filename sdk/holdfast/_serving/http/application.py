@@ -25,6 +25,7 @@ from google.protobuf.message import DecodeError
 
 from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._handler.steps.process.executor import StepExecutor
+from holdfast._handler.steps.process.exit_wait import EXIT_WAIT, SHUTDOWN_SECONDS
 from holdfast._registration import ServiceBase
 from holdfast._sdk_logger import SdkLogger
 from holdfast._serving.http.attempt_request import CLOSE_SECONDS_MAX, AttemptRequest, RequestHead, too_large
@@ -137,7 +138,9 @@ class Application:
     async def _follow_lifespan(self, receive: Receive, send: Send) -> None:
         while (await receive())["type"] == "lifespan.startup":
             await send({"type": "lifespan.startup.complete"})
+        EXIT_WAIT.limit(SHUTDOWN_SECONDS)
         await self.close()
+        await EXIT_WAIT.wait_on_loop()
         await send({"type": "lifespan.shutdown.complete"})
 
     async def _route(self, scope: Scope, headers: dict[bytes, bytes], receive: Receive, send: Send) -> None:

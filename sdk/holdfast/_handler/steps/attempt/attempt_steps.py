@@ -196,12 +196,6 @@ class AttemptSteps:
         return () if self.retries is None else self.retries.waiting
 
     @property
-    def runs_only_unwanted(self) -> bool:
-        """Whether steps are unfinished, and the handler has stopped waiting for all of them."""
-        open_steps = (step for step in self.executing if step.completion_id not in self.backing_off)
-        return len(self.executing) > len(self.backing_off) and all(step.is_settled for step in open_steps)
-
-    @property
     def has_saga_threads(self) -> bool:
         return self._saga_threads is not None and self._saga_threads.running > 0
 

@@ -15,6 +15,7 @@ from holdfast_cluster.admin.ui.pages import Pages
 from holdfast_cluster.admin.ui.sign_in import SignIn
 from holdfast_cluster.admin.workers.grpc_api import WorkersServicer
 from holdfast_cluster.admin.workers.relay import Relay
+from holdfast_cluster.admin.workers.roster_wait import RosterWait
 from holdfast_cluster.core.config.config import Config
 from holdfast_cluster.core.config.origins import parse_origins
 from holdfast_cluster.core.http.message import HttpLimits
@@ -37,7 +38,6 @@ from holdfast_cluster.node.processes.layout import ProcessLayout
 from holdfast_cluster.node.processes.log_proxy import LogProxy
 from holdfast_cluster.node.processes.sibling_status import SiblingStatus
 from holdfast_cluster.node.ui_audit import AuditedIngress
-from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
 
 IDLE_CONNECTION_GRACE_SECONDS = 1.0
 """Time for which a stopping node of a cluster leaves idle connections open; see `HttpServer.close`."""
@@ -71,7 +71,7 @@ class Listeners:
         self._workers = WorkersServicer(
             core,
             deployments=administration.deployments,
-            relay=_relay(base, core.sessions),
+            relay=_relay(base, core),
             tokens=tokens,
             audit_log=audit,
         )
@@ -150,10 +150,11 @@ def _ingress_server(base: Foundation, calls: IngressHttp) -> HttpServer:
     return HttpServer("ingress", handler, within_share(_http_limits(base.config), Shares.of(open_files_max()).http))
 
 
-def _relay(base: Foundation, sessions: EndpointSessions) -> Relay | None:
+def _relay(base: Foundation, core: NodeCore) -> Relay | None:
     if base.fabric is None:
         return None
-    return Relay(base.fabric.links, sessions)
+    wait = RosterWait(core.name, base.log.peers, lambda nodes: core.metadata.view.is_majority(nodes))
+    return Relay(base.fabric.links, core.sessions, wait)
 
 
 def _sign_in(base: Foundation, deployments: CatalogCache, sessions: Sessions | None) -> SignIn:

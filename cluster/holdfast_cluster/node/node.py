@@ -43,6 +43,8 @@ from holdfast_cluster.core.coordination.coordination import Coordination
 from holdfast_cluster.core.http.server import HttpServer
 from holdfast_cluster.core.ingress.ingress import Ingress, IngressOptions
 from holdfast_cluster.core.ingress.spans import open_traces
+from holdfast_cluster.core.placement.contact_watch import ContactWatch, present_contacts
+from holdfast_cluster.core.placement.contacts import Contacts
 from holdfast_cluster.core.placement.reconciler import Reconciler, ReconcilerOptions, leader_of_log
 from holdfast_cluster.core.public_log.public_logs import PublicLogs, public_log_options
 from holdfast_cluster.core.routing.catalog_cache import CatalogCache
@@ -119,9 +121,18 @@ class Node:
             traces=self.traces,
             clock_check=self._clocks,
         )
+        contacts = Contacts()
+        self._contact_watch = _build_contact_watch(base, core, contacts)
         options = ReconcilerOptions(replace_after_ms=config.cluster.replace_after_ms)
         self._reconciler = Reconciler(
-            core.name, base.log, self._host, self.metadata, clock_ms=clock_ms, current_steps=steps, options=options
+            core.name,
+            base.log,
+            self._host,
+            self.metadata,
+            contacts=contacts,
+            clock_ms=clock_ms,
+            current_steps=steps,
+            options=options,
         )
         collectors = readings.Collectors()
         write_troubles = WriteTroubles(base.log, logs, core.processors.values())
@@ -269,7 +280,7 @@ class Node:
 
     async def _lead(self) -> None:
         """Start the processors and the log, and wait until every partition has a leader or has failed."""
-        base, deployments = self.base, self.core.deployments
+        deployments = self.core.deployments
         deployments.when_loaded(self.apps.sessions.catalog_loaded)  # first, so that no attempt starts before it
         for processor in self.processors.values():
             processor.start()
@@ -279,7 +290,8 @@ class Node:
         if self._process is not None:
             self._process.start(self.log, self.metadata)
         await self.log.start()
-        if base.fabric is not None:
+        if self._contact_watch is not None:
+            self._contact_watch.start()
             self._reconciler.start()
         if (sharing := self._listeners.session_sharing) is not None:
             sharing.start()
@@ -288,17 +300,17 @@ class Node:
                 raise self.fatal.result()
             self._changed.clear()
             await self._changed.wait()
-        await self.grpc.set_ready(self.router.ready)
+        await self.grpc.set_ready(self.router.wants_clients)
         self._watch = asyncio.get_running_loop().create_task(self._update_health())
         self.administration.start()
 
     async def _update_health(self) -> None:
         """Keep the gRPC health status in step with the router's readiness."""
-        ready = self.router.ready
+        ready = self.router.wants_clients
         while True:
             self._changed.clear()
-            if self.router.ready is not ready:
-                ready = self.router.ready
+            if self.router.wants_clients is not ready:
+                ready = self.router.wants_clients
                 await self.grpc.set_ready(ready)
             await self._changed.wait()
 
@@ -319,6 +331,8 @@ class Node:
             await sharing.close()
         self.core.deployments.close()
         await self._reconciler.close()
+        if self._contact_watch is not None:
+            self._contact_watch.close()
         self.log.retire()
         self.apps.sessions.begin_stop()
         grace = self.base.config.node.stop_grace_ms / 1000
@@ -384,6 +398,12 @@ def _build_clock_watch(base: Foundation, core: NodeCore) -> ClockWatch:
     return watch
 
 
+def _build_contact_watch(base: Foundation, core: NodeCore, contacts: Contacts) -> ContactWatch | None:
+    if base.fabric is None:
+        return None
+    return ContactWatch(contacts, partial(present_contacts, base.log, base.fabric.links), core.metadata, core.router)
+
+
 def _build_backup(config: Config, core: NodeCore) -> NodeBackup | None:
     if not config.backup.url:
         return None
@@ -425,7 +445,7 @@ def _readiness(core: NodeCore) -> tuple[bool, dict[str, str]]:
     majority.
     """
     recovered = {number: core.log.group(number).recovered for number in core.processors}
-    return core.router.ready and all(recovered.values()), {
+    return core.router.wants_clients and all(recovered.values()), {
         str(number): str(processor.failure)
         if processor.failure
         else role(processor.is_leading, processor.leader, recovered=recovered[number])

@@ -95,6 +95,11 @@ async def test_a_public_log_that_is_being_rebuilt_fails_readiness(node: Node, mo
     assert await probes(node) == ([503, 200, 200], "log 0 can't rely on this node's vote yet")
 
 
+async def test_a_flapping_node_fails_both_readiness_probes(node: Node) -> None:
+    node.router.set_flapping(True, are_others_better=True)
+    assert await probes(node) == ([503, 503, 200], "")
+
+
 async def test_an_unknown_purpose_is_refused(node: Node) -> None:
     async with connect(node.admin.port) as probe:
         assert (await probe.ask("GET", "/ready?for=routng")).status == 400

@@ -144,3 +144,12 @@ def test_every_sequence_of_steps_is_safe_and_reaches_the_desired_placement(
     if not desired_voters & away and not voters & away:
         assert (voters, learners, step.description) == (desired_voters, frozenset(), "")
         assert leader == (wanted.leader or leader)
+
+
+@pytest.mark.parametrize(("returning", "successor"), [("b", "c"), ("bc", "b")])
+def test_a_leader_that_must_leave_avoids_returning_nodes_but_waits_for_none(returning: str, successor: str) -> None:
+    progress = dict.fromkeys("abc", MemberProgress(1, ProgressState.REPLICATE, alive=True))
+    state = GroupState(0, "a", frozenset("abc"), frozenset(), False, 1, progress, returning=frozenset(returning))
+    step = next_step(state, DesiredPlacement(("b", "c"), "b"))
+    assert isinstance(step, HandOver)
+    assert step.to == successor

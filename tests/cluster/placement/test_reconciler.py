@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from holdfast_cluster.core.coordination.changes import SetState
-from holdfast_cluster.core.coordination.metadata import NodeState
+from holdfast_cluster.core.coordination.changes import Announce, SetAlive, SetPlacements, SetState
+from holdfast_cluster.core.coordination.metadata import Addresses, DesiredPlacement, NodeState
 from tests.cluster.placement.world import OPTIONS, PlacementWorld
 from tests.log.cluster import other_than
 
@@ -183,3 +183,65 @@ def test_a_restarted_cluster_follows_no_placement_until_it_has_a_controller(foun
     world.settle()
     assert hosted(world)["b"] > 0
     world.check()
+
+
+def choose_leader(world: PlacementWorld, name: str) -> None:
+    world.metadata.change(SetPlacements({0: DesiredPlacement(("a", "b", "c"), name, held=True)}, world.view.version))
+
+
+def restart_after_a_while(world: PlacementWorld, name: str) -> None:
+    world.crash(name)
+    world.cluster.run(2 * OPTIONS.steady_seconds)
+    world.start(name)
+
+
+def leads_within(world: PlacementWorld, name: str, seconds: float) -> bool:
+    return world.cluster.time.run_until(lambda: name in led(world), seconds)
+
+
+@pytest.mark.parametrize("was_chosen", [False, True])
+def test_a_returning_node_leads_after_ten_seconds_of_unbroken_contact(found: Found, was_chosen: bool) -> None:
+    world = found(partitions=3)
+    world.settle()
+    if was_chosen:
+        choose_leader(world, "c")
+        world.settle()
+        world.cluster.run(1)
+    restart_after_a_while(world, "c")
+    assert not leads_within(world, "c", 8)
+    for other in "ab":
+        world.cluster.network.disconnect("c", other)
+        world.cluster.network.reconnect("c", other)
+    assert not leads_within(world, "c", 10)
+    assert leads_within(world, "c", 2)
+
+
+def test_leaders_that_started_during_its_absence_wait_for_a_returning_node_too(found: Found) -> None:
+    world = found(partitions=3)
+    world.settle()
+    world.crash("c")
+    for name in "ab":
+        world.crash(name)
+        world.start(name)
+    world.cluster.run(2 * OPTIONS.steady_seconds)
+    world.start("c")
+    assert not leads_within(world, "c", 10)
+    assert leads_within(world, "c", 2)
+
+
+def test_an_operator_need_not_wait_for_a_returning_node(found: Found) -> None:
+    world = found(partitions=3)
+    world.settle()
+    restart_after_a_while(world, "c")
+    choose_leader(world, "c")
+    assert leads_within(world, "c", 2)
+
+
+def test_a_node_that_starts_for_the_first_time_need_not_wait(found: Found) -> None:
+    world = found(partitions=4)
+    world.settle()
+    world.metadata.change(Announce("d", Addresses("d:5122")))  # The row of a founder that is late.
+    world.metadata.change(SetAlive("d", False, world.now_ms()))
+    world.cluster.run(OPTIONS.steady_seconds)
+    world.start("d")
+    assert leads_within(world, "d", 8)

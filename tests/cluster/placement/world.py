@@ -6,8 +6,11 @@ from collections.abc import Collection
 
 from holdfast_cluster.core.coordination.changes import Announce, Found, SetAlive, SetState
 from holdfast_cluster.core.coordination.metadata import Addresses, ClusterView, DesiredPlacement, NodeState
+from holdfast_cluster.core.placement.contact_watch import ContactWatch
+from holdfast_cluster.core.placement.contacts import Contact, Contacts
 from holdfast_cluster.core.placement.planner import plan
 from holdfast_cluster.core.placement.reconciler import Reconciler, ReconcilerOptions
+from holdfast_cluster.core.routing.router import Router
 from holdfast_log.simulation.process import Process
 from tests.cluster.placement.metadata_memory import MemoryMetadata
 from tests.log.cluster import Cluster, Member
@@ -54,7 +57,7 @@ class PlacementWorld:
 
     def start(self, name: str) -> None:
         member = self.cluster.start(name)
-        self.metadata.change(Announce(name, Addresses(f"{name}:5122")))
+        self.metadata.change(Announce(name, Addresses(f"{name}:5122", grpc=f"{name}:8081")))
         self.metadata.change(SetAlive(name, True, self.now_ms()))
         process = self._processes[name] = Process(
             self.cluster.time,
@@ -64,8 +67,21 @@ class PlacementWorld:
             report=self._report,
             on_ran=lambda: None,
         )
+
+        def present() -> dict[str, Contact]:
+            return {peer: Contact(boot, raft, link=1) for peer, (boot, raft) in member.log.connections().items()}
+
+        contacts = Contacts()
+        process.run(ContactWatch(contacts, present, self.metadata, Router(0, alone=False)).start)
         reconciler = self.reconcilers[name] = Reconciler(
-            name, member.log, MemberHost(member), self.metadata, clock_ms=self.now_ms, current_steps={}, options=OPTIONS
+            name,
+            member.log,
+            MemberHost(member),
+            self.metadata,
+            contacts=contacts,
+            clock_ms=self.now_ms,
+            current_steps={},
+            options=OPTIONS,
         )
         process.run(reconciler.start)
 

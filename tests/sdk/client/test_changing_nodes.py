@@ -8,6 +8,7 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import closing, suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import grpc.aio
@@ -22,6 +23,8 @@ from holdfast_cluster.core.ingress import requests
 from holdfast_cluster.core.ingress.grpc_api import GrpcIngress
 from holdfast_cluster.core.ingress.ingress import Ingress
 from holdfast_cluster.core.routing import router
+from holdfast_cluster.core.routing.messages import Presence
+from holdfast_cluster.core.routing.remote_node import RemoteNode
 from holdfast_log.types import NotLeader
 from holdfast_partition_processor.model.action import Outcome
 from holdfast_proto import ingress_pb2 as pb
@@ -48,6 +51,18 @@ class Node:
         self.partition.stop_leading()
         for waiter in self.partition.waiters.take_all():
             waiter.lost(NotLeader(0, None))
+
+    def reroute(self, peer: str = "leader", term: int = 1) -> None:
+        """Open a connection that loses all requests. It replaces any earlier one to that peer, without a gap."""
+        routes = self.ingress.router
+        hole: Any = SimpleNamespace(send=lambda *_: True)
+        remote = routes.peers[peer] = RemoteNode(peer, hole, routes)
+        remote.presence = Presence({0: term})
+        self.partition.stop_leading()
+
+    async def has_request(self) -> requests.IngressRequest:
+        await until(lambda: self.ingress.outstanding == 1)
+        return next(iter(self.ingress.requests.waiting))
 
     async def has_commands(self, count: int) -> None:
         await until(lambda: len(self.partition.submitted) == count)
@@ -192,6 +207,64 @@ async def test_the_call_of_an_earlier_client_is_held(nodes: list[Node]) -> None:
         await node.has_commands(3)
         finish(node, "call")
         assert (await held).value == b"1"
+
+
+@pytest.mark.parametrize("kind", ["call", "send"])
+@pytest.mark.parametrize("known", [1, 2], ids=["one address", "two addresses"])
+async def test_a_request_that_loses_its_route_twice_is_repeated_by_its_client(
+    nodes: list[Node], kind: str, known: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ingress, "RETRY_SECONDS_MAX", 0)
+    sick, serving = nodes[0], nodes[known - 1]
+    sick.reroute()
+    async with Client(list_of(nodes[:known]), timeout=30) as client:
+        request = start(client, kind)
+        held = await sick.has_request()
+        sick.reroute()
+        held.route_lost_at -= 1.5
+        sick.reroute()
+        assert held.settled
+        sick.partition.lead_again()
+        await serving.has_commands(1)
+        assert serving.partition.invoke.id == held.id
+        finish(serving, kind)
+        await request
+
+
+@pytest.mark.parametrize("why", ["one outage", "long ago", "a new leader", "it can't move"])
+async def test_other_losses_release_no_request(nodes: list[Node], why: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(requests, "SECOND_LOSS_SECONDS_MIN", 20)
+    node = nodes[0]
+    node.reroute()
+    async with Client(list_of(nodes), timeout=30) as client:
+        request = start(client, "call")
+        held = await node.has_request()
+        held.can_move = why != "it can't move"
+        node.reroute()
+        held.route_lost_at -= {"one outage": 0, "long ago": 61}.get(why, 30)
+        node.reroute("another" if why == "a new leader" else "leader", term=2)
+        assert not held.settled
+        node.partition.lead_again()
+        await node.has_commands(1)
+        finish(node, "call")
+        await request
+
+
+@pytest.mark.parametrize("has_route", [True, False])
+async def test_a_flapping_node_releases_a_request_as_soon_as_it_lacks_a_route(
+    nodes: list[Node], has_route: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(requests, "RELEASE_SECONDS", 3600)
+    lose_route: Any = nodes[0].reroute if has_route else nodes[0].cut_off
+    lose_route()
+    async with Client(list_of(nodes), timeout=30) as client:
+        request = start(client, "call")
+        await nodes[0].has_request()
+        nodes[0].ingress.router.set_flapping(True, are_others_better=True)
+        lose_route()
+        await nodes[1].has_commands(1)
+        finish(nodes[1], "call")
+        await request
 
 
 async def rebalance(pool: Links) -> None:

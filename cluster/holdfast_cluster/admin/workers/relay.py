@@ -8,7 +8,7 @@ Messages pass through unparsed. Each direction of a tunnel has a window, so a sl
 node's memory nor the link that forwarded requests share.
 
 Nodes also tell each other which workers they have. A worker that has reached a linked node can reach this one through
-it, so a leader waits for that worker before it concludes that nobody has an invocation's steps.
+it, so a leader waits for that worker before it concludes that nobody has an invocation's steps; see also `roster_wait`.
 """
 
 from __future__ import annotations
@@ -19,14 +19,17 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
+from holdfast_cluster.admin.workers.roster_wait import RosterWait
 from holdfast_cluster.core.routing.links import Channel, Links
 from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
 
 WINDOW_BYTES = 2 * 1024 * 1024
 """A sender pauses while this many bytes are unacknowledged. Its last message may overdraw the window."""
-ROSTER_SECONDS = 1.0
-"""How often a node that has workers names them to the others."""
-ROSTER_VALID_SECONDS = 2.5 * ROSTER_SECONDS
+ROSTER_SECONDS = 0.7
+"""How often a node that has workers names them to the others. One that has just lost a worker must hear of it before
+it stops expecting that worker, which may be one tick short of `RETURN_SECONDS`.
+"""
+ROSTER_VALID_SECONDS = 2.5
 
 
 class _Message(msgspec.Struct, frozen=True, array_like=True):
@@ -122,9 +125,11 @@ class Tunnel:
 class Relay:
     """Opens tunnels to other nodes, and turns theirs into sessions. Implements `LinkReceiver`."""
 
-    def __init__(self, links: Links, sessions: EndpointSessions) -> None:
+    def __init__(self, links: Links, sessions: EndpointSessions, wait: RosterWait) -> None:
         self._links = links
         self._sessions = sessions
+        self._wait = wait
+        sessions.awaits_rosters = wait.is_pending
         self._numbers = itertools.count(1)
         self._tunnels: dict[_Key, Tunnel] = {}
         links.listen(Channel.WORKERS, self)
@@ -134,11 +139,14 @@ class Relay:
         if self._sessions.is_stopping:
             return
         asyncio.get_running_loop().call_later(ROSTER_SECONDS, self._send_roster)
-        pools = self._sessions.worker_pools
-        if workers := {address: names for address, pool in pools.items() if (names := pool.responsive_workers())}:
-            payload = _encode(_Roster(workers))
+        if (roster := self._roster()).workers:
+            payload = _encode(roster)
             for node in list(self._links.connected):
                 self._links.send(node, Channel.WORKERS, [payload])
+
+    def _roster(self) -> _Roster:
+        pools = self._sessions.worker_pools
+        return _Roster({address: names for address, pool in pools.items() if (names := pool.responsive_workers())})
 
     def _read_roster(self, roster: _Roster) -> None:
         for address, names in roster.workers.items():
@@ -156,9 +164,12 @@ class Relay:
         return Tunnel(self._links, (node, number, True), self._tunnels)
 
     def on_connected(self, node: str) -> None:
-        """Do nothing, because workers open their sessions again."""
+        """Send the roster even if it is empty, because ``node`` may be waiting for it."""
+        self._wait.linked(node)
+        self._links.send(node, Channel.WORKERS, [_encode(self._roster())])
 
     def on_disconnected(self, node: str) -> None:
+        self._wait.unlinked(node)
         for key, tunnel in list(self._tunnels.items()):
             if key[0] == node:
                 tunnel.close(f"the link between {self._links.node} and {node} was lost")
@@ -168,6 +179,7 @@ class Relay:
             message = _decode(payload)
             if isinstance(message, _Roster):
                 self._read_roster(message)
+                self._wait.heard(node)
                 continue
             key = (node, message.number, not message.from_relay)
             if isinstance(message, _Open):

@@ -10,7 +10,7 @@ actual voters are recorded in its own log. So a row that is late, lost or wrong 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from enum import Enum
 from types import MappingProxyType
 from typing import Protocol
@@ -102,6 +102,11 @@ class ClusterView(msgspec.Struct, frozen=True):
     def founded(self) -> bool:
         """Whether the cluster's first change, which creates the metadata, has been applied."""
         return self.partitions > 0
+
+    def is_majority(self, nodes: Iterable[str]) -> bool:
+        """Return whether these nodes belong to more than half of the cluster's servers."""
+        servers = {server_of(name) for name, row in self.nodes.items() if row.state is not NodeState.REMOVED}
+        return 2 * len(servers.intersection(map(server_of, nodes))) > len(servers)
 
     def machine_of(self, node: str) -> str:
         """Return the machine that the node's server declares, or else the server's name.

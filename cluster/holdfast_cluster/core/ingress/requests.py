@@ -40,6 +40,11 @@ LEADERLESS_SWEEP_SECONDS = 0.2
 """The same while a partition has no leader."""
 RELEASE_SECONDS = 2.0
 """Time without a leader after which requests are released to clients that can move. Most elections take less."""
+SECOND_LOSS_SECONDS_MIN = 1.0
+SECOND_LOSS_SECONDS_MAX = 60.0
+"""A request is also released if it loses its route twice, this far apart. Closer losses are one outage, which ends the
+direct route and then a relayed one. More distant ones are unrelated.
+"""
 RESUBMIT_SECONDS_MAX = 60.0
 """Time during which a call is resubmitted, after its leader or its first node has vanished. Later its result may have
 been purged and it would run twice, so the request only attaches to it.
@@ -134,7 +139,8 @@ class OutstandingRequests:
         for request in late:
             request.refuse(ingress_error.timed_out(seconds, request.id))
         router = self.router
-        if unled := {each for each in range(router.partitions) if router.leaderless_seconds(each) > RELEASE_SECONDS}:
+        patience = 0.0 if router.is_unreliable else RELEASE_SECONDS
+        if unled := {each for each in range(router.partitions) if router.leaderless_seconds(each) > patience}:
             for request in [each for each in self.waiting if each.can_move and each.partition in unled]:
                 request.release()
 
@@ -159,6 +165,7 @@ class IngressRequest(Request):
     """Whether a former leader may have accepted the request. If so, no error may claim that nothing was started."""
     can_move = False
     """Whether the client has declared that it repeats the request after a 503; see `release`."""
+    route_lost_at = -math.inf
     settled = False
     span: RequestSpan | None = None
     """The request's span, if it is traced."""
@@ -202,6 +209,16 @@ class IngressRequest(Request):
     def on_leader_unavailable(self, error: LogError, maybe_accepted: bool) -> None:
         if not self.settled:
             self._resend(error, maybe_accepted)
+
+    def on_route_lost(self) -> None:
+        """Release the request if this node keeps losing its routes, though it may never lack a leader for long."""
+        if self.settled or not self.can_move:
+            return
+        now = time.monotonic()
+        if now - self.route_lost_at > SECOND_LOSS_SECONDS_MAX:
+            self.route_lost_at = now
+        if now - self.route_lost_at >= SECOND_LOSS_SECONDS_MIN or self.outstanding.router.is_unreliable:
+            self.release()
 
     def may_resend(self) -> bool:
         """Return whether to resend the request. An old one must not restart an invocation that may have been purged."""

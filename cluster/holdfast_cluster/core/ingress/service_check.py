@@ -69,6 +69,9 @@ class ServiceCheck(Request):
         elif self._is_holding:
             self._router.resend(self)
 
+    def on_route_lost(self) -> None:
+        self._held.on_route_lost()
+
     def on_leader_overdue(self, maybe_accepted: bool) -> None:
         self._held.on_leader_overdue(maybe_accepted=False)
 

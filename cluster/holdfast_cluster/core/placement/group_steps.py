@@ -47,6 +47,8 @@ class GroupState(msgspec.Struct, frozen=True):
     """The phase of each member's disk. One that is not listed is healthy."""
     full: frozenset[str] = frozenset()
     """The members whose disks are so full that they would hand a leadership on at once."""
+    returning: frozenset[str] = frozenset()
+    """The members whose contact with the leader was broken a short while ago. Rebalancing waits for them."""
 
 
 class Step(msgspec.Struct, frozen=True):
@@ -119,6 +121,7 @@ def _replace(group: GroupState, target: frozenset[str], learners: frozenset[str]
     if group.leader not in target:
         successors = sorted(name for name in target & group.voters if _can_lead(group, name))
         if successors:
+            successors = [name for name in successors if name not in group.returning] or successors
             to = desired.leader if desired.leader in successors else successors[0]
             if not group.steady:
                 return Wait(f"leadership will move to {to} soon")
@@ -141,7 +144,7 @@ def _lead(group: GroupState, desired: DesiredPlacement) -> Step:
         return Wait(f"{desired.leader} will lead once its disk has recovered")
     if not _can_lead(group, desired.leader):
         return Wait(f"{desired.leader} will lead once it is reachable and has caught up")
-    if not group.steady:
+    if not group.steady or desired.leader in group.returning:
         return Wait(f"leadership will move to {desired.leader} soon")
     return HandOver(f"moving leadership to {desired.leader}", desired.leader)
 

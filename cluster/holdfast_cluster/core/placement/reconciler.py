@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from typing import Protocol
@@ -30,6 +31,7 @@ from holdfast_cluster.core.coordination.metadata import (
     NotCoordinated,
     StaleView,
 )
+from holdfast_cluster.core.placement.contacts import Contacts
 from holdfast_cluster.core.placement.group_steps import ChangeMembers, GroupState, HandOver, Step, next_step
 from holdfast_cluster.core.placement.planner import plan
 from holdfast_log.network.messages import SpaceLevel
@@ -82,6 +84,7 @@ class Reconciler:
         host: ReplicaHost,
         metadata: Metadata,
         *,
+        contacts: Contacts,
         clock_ms: Callable[[], int],
         current_steps: dict[int, str],
         options: ReconcilerOptions | None = None,
@@ -92,6 +95,7 @@ class Reconciler:
         self._log = log
         self._host = host
         self._metadata = metadata
+        self._contacts = contacts
         self._clock_ms = clock_ms
         self.options = options or ReconcilerOptions()
         self._tasks: list[asyncio.Task[None]] = []
@@ -99,6 +103,8 @@ class Reconciler:
         self._planned: tuple[int, float] = (-1, 0.0)  # the version last planned, and when
         # by partition: the term, and when it started or last tried a transfer
         self._led: dict[int, tuple[int, float]] = {}
+        # by partition: the leader that an operator has chosen, if any, and when; long ago if before this node's start
+        self._chosen: dict[int, tuple[str, float]] = {}
 
     def start(self) -> None:
         loop = asyncio.get_running_loop()
@@ -155,6 +161,7 @@ class Reconciler:
         """Take the next step in each group that this node leads, or report its members if it has no placement."""
         unknown: dict[int, DesiredPlacement] = {}
         now = asyncio.get_running_loop().time()
+        self._note_choices(view, now)
         for partition in self._host.hosted:
             replica = self._log.group(partition)
             if replica.raft.serves and self._led.get(partition, (0, now))[0] != replica.term:
@@ -168,6 +175,18 @@ class Reconciler:
                 unknown[partition] = DesiredPlacement(tuple(sorted(voters)), self._node)
         if unknown:
             await self._metadata.set_placements(unknown, seen=view.version)
+
+    def _note_choices(self, view: ClusterView, now: float) -> None:
+        for partition, desired in view.placements.items():
+            leader = desired.leader if desired.held else ""
+            if self._chosen.setdefault(partition, (leader, -math.inf))[0] != leader:
+                self._chosen[partition] = (leader, now)
+
+    def _returning(self, partition: int) -> frozenset[str]:
+        """Return the nodes that must wait for the leadership. One that an operator chose after its break need not."""
+        chosen, chosen_at = self._chosen[partition]
+        returning = self._contacts.returning(asyncio.get_running_loop().time())
+        return frozenset(name for name, lost_at in returning.items() if name != chosen or chosen_at < lost_at)
 
     def _matches_placement(self, replica: Replica, desired: DesiredPlacement | None) -> bool:
         """Return whether the group matches its placement. This is a cheap check, because there may be a thousand
@@ -215,6 +234,7 @@ class Reconciler:
             machines={name: self._metadata.view.machine_of(name) for name in members.members},
             disks={name: self._log.disks.phase_of(name) for name in members.members},
             full=frozenset(name for name in members.members if self._log.space.level_of(name) >= SpaceLevel.FULL),
+            returning=self._returning(replica.partition),
         )
 
     # ------------------------------------------------------------ as a node

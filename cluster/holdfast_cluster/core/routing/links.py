@@ -47,6 +47,8 @@ class Links:
     def __init__(self, transport: Transport, node: str) -> None:
         self.node = node
         self.connected: set[str] = set()
+        self.openings: dict[str, int] = {}
+        """How many connections each node has had with this one."""
         self.addresses: dict[str, str] = {}
         """The address that each connected node has given as its own."""
         self._transport = transport
@@ -94,6 +96,7 @@ class Links:
 
     def on_connected(self, peer: Hello) -> None:
         self.connected.add(peer.node)
+        self.openings[peer.node] = self.openings.get(peer.node, 0) + 1
         self.addresses[peer.node] = peer.address
         for receiver in self._receivers.values():
             self._guard(receiver.on_connected, peer.node)

@@ -200,6 +200,8 @@ class Presence(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Index of the entry of partition 0 as of which the sender has the catalog."""
     rates: dict[str, int] = {}
     """The sender's `Router.rates`. Nodes of 0.5.0 send none, and ignore them."""
+    is_flapping: bool | None = None
+    """The sender's `Router.is_flapping`. Releases up to 0.7.0 neither send nor read it."""
 
 
 class Asked(msgspec.Struct, frozen=True, array_like=True, tag=2):

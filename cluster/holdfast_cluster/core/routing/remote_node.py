@@ -99,6 +99,10 @@ class RemoteNode(RequestHolder):
     def rates(self) -> dict[str, int]:
         return self.presence.rates
 
+    @property
+    def is_flapping(self) -> bool | None:
+        return self.presence.is_flapping
+
     # ------------------------------------------------------------ requests to the peer
 
     def ask(self, request: Request) -> None:
@@ -349,7 +353,8 @@ class RemoteNodes:
 
     def _presence(self) -> Presence:
         catalog = -1 if self._catalog is None else self._catalog.index
-        return Presence(self._router.leads, self._router.reaches, self._grpc_address(), catalog, self._router.rates)
+        router = self._router
+        return Presence(router.leads, router.reaches, self._grpc_address(), catalog, router.rates, router.is_flapping)
 
 
 def _changes_only_rates(before: Presence, after: Presence) -> bool:

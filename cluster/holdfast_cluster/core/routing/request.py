@@ -86,6 +86,9 @@ class Request:
         """
         raise NotImplementedError
 
+    def on_route_lost(self) -> None:
+        """Learn, after `on_leader_unavailable`, that its cause was a broken connection and not a change of leader."""
+
     def may_resend(self) -> bool:
         """Return whether to resend a question that may have taken effect. False means that the request has given up."""
         return True

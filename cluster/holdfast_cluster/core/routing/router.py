@@ -12,6 +12,7 @@ lead, so requests are refused immediately.
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import Callable
 from typing import Protocol, TypeAlias, cast
@@ -24,6 +25,8 @@ from holdfast_log.types import NotLeader
 from holdfast_partition_processor.leader.ordered_sender import OnDurable
 from holdfast_partition_processor.model.command import Ingest
 from holdfast_partition_processor.model.ids import partition_of_id
+
+logger = logging.getLogger(__name__)
 
 RETRY_INTERVAL_SECONDS = 0.1
 """Interval at which parked requests are retried, in case a change of leader went unnoticed."""
@@ -47,6 +50,10 @@ class Peer(Protocol):
     @property
     def rates(self) -> dict[str, int]:
         """The peer's `Router.rates`."""
+
+    @property
+    def is_flapping(self) -> bool | None:
+        """The peer's `Router.is_flapping`, or None if it has not said."""
 
     def ask(self, request: Request) -> None:
         """Forward a request to the peer."""
@@ -74,7 +81,7 @@ class Router(RequestHolder):
     ) -> None:
         self.peers: dict[str, Peer] = {}
         self.routes_changed: Subscribers[[]] = Subscribers()
-        """Notified when the set of partitions that this node leads or reaches has changed."""
+        """Notified when the set of partitions that this node leads or reaches has changed, or `is_flapping`."""
         self.refreshed: Subscribers[[]] = Subscribers()
         """Notified after each refresh, when the leader of any partition may have changed."""
         self.rates: dict[str, int] = {}
@@ -86,6 +93,10 @@ class Router(RequestHolder):
         """Returns the disconnected nodes of a partition, if the others are too few to elect a leader."""
         self.alone = alone
         """Whether this is a single-node cluster, in which no other node can lead."""
+        self.is_flapping = False
+        """Whether this node's connections to most of the others keep breaking; see `placement.contacts`."""
+        self.is_unreliable = False
+        """Whether it is flapping while another node is not. If all are, clients have no better node to go to."""
         self._local: dict[int, LocalLeader] = {}
         self._leaders: list[Leader | None] = [None] * partitions
         self._started_at = time.monotonic()
@@ -105,6 +116,11 @@ class Router(RequestHolder):
     def ready(self) -> bool:
         """Whether every partition has a leader that this node can reach."""
         return None not in self._leaders
+
+    @property
+    def wants_clients(self) -> bool:
+        """Whether load balancers should send requests to this node."""
+        return self.ready and not self.is_unreliable
 
     @property
     def waiting(self) -> int:
@@ -153,6 +169,18 @@ class Router(RequestHolder):
     def set_rate(self, kind: str, per_second: int) -> None:
         self.rates[kind] = per_second
         self.rates_changed.notify()
+
+    def set_flapping(self, is_flapping: bool, *, are_others_better: bool) -> None:
+        if is_flapping != self.is_flapping:
+            self.is_flapping = is_flapping
+            self.routes_changed.notify()
+        if (is_unreliable := is_flapping and are_others_better) != self.is_unreliable:
+            self.is_unreliable = is_unreliable
+            if is_unreliable:
+                logger.warning("this node is not ready, because its connections to most other nodes keep breaking")
+            else:
+                logger.info("this node's connections are as steady as those of the other nodes again")
+            self.refreshed.notify()
 
     def host(self, replica: LocalLeader) -> None:
         """Register this node's replica of a partition, which receives the requests while it leads."""
@@ -203,6 +231,9 @@ class Router(RequestHolder):
             self._overdue.discard(partition)
             for request in waiting:
                 request.on_leader_unavailable(NotLeader(partition, None), maybe_accepted=True)
+            if waiting and before not in self.peers.values():
+                for request in waiting:
+                    request.on_route_lost()
             self._ask_parked(partition)
         if (self.leads, self.reaches) != before_all:
             self.routes_changed.notify()

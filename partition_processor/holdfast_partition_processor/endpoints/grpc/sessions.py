@@ -346,6 +346,8 @@ class EndpointSessions:
         """The workers of each version, by the address of its deployment."""
         self.outcomes: OutcomeSource | None = None
         """The node sets this before it admits a worker."""
+        self.awaits_rosters: Callable[[], bool] = lambda: False
+        """Returns whether other nodes may have workers that this one has not heard of yet."""
         self.is_stopping = False
         self._closed = False
 
@@ -369,7 +371,8 @@ class EndpointSessions:
 
     def connected(self, address: str) -> tuple[list[Session], bool]:
         """Return the sessions that are up, also of draining workers, and whether others are about to connect."""
-        return self._endpoint(address).connected()
+        sessions, are_more_expected = self._endpoint(address).connected()
+        return sessions, are_more_expected or (address in self.worker_pools and self.awaits_rosters())
 
     def catalog_loaded(self) -> None:
         """Record that the node admits workers from now on. Until then, only other nodes could relay some to it."""

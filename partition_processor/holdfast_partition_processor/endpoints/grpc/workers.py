@@ -288,8 +288,11 @@ class WorkerPool:
         return session.is_staying and session.name in self.responsive_workers()
 
     def expect_workers(self, names: Iterable[str], seconds: float) -> None:
-        """Wait up to ``seconds`` for those of these workers that have no session here, but have one elsewhere."""
-        for name in set(names).difference(each.name for each in self.sessions if each.mux.ready):
+        """Wait up to ``seconds`` for those of these workers that respond elsewhere, but not here.
+
+        A stalled session does not count: after an outage, it is often one that the worker has long given up.
+        """
+        for name in set(names).difference(self.responsive_workers()):
             self._expect(name, max(seconds, self._expected.get(name, 0)))
 
     def begin_stop(self) -> None:

@@ -20,6 +20,8 @@ from obstore.store import from_url
 from holdfast_proto.text import one_line
 
 REQUEST_TIMEOUT = timedelta(seconds=60)
+CONNECT_TIMEOUT = timedelta(seconds=30)
+"""obstore includes the look-up of the name, for which a dead name server costs five seconds for each search domain."""
 SILENCE_TIMEOUT = timedelta(seconds=120)
 """Applies to requests with a longer timeout. It includes the time for sending one part of an upload."""
 RETRIES_MAX = 2
@@ -64,7 +66,7 @@ def new_client(url: str, *, checksums: bool, timeout: timedelta = REQUEST_TIMEOU
     scheme = url.partition(":")[0]
     endpoint = next(filter(None, map(os.environ.get, _ENDPOINT_VARIABLES[scheme])), "")
     options: dict[str, Any] = {}
-    http: Any = {"timeout": timeout, "read_timeout": SILENCE_TIMEOUT}
+    http: Any = {"timeout": timeout, "connect_timeout": CONNECT_TIMEOUT, "read_timeout": SILENCE_TIMEOUT}
     if scheme == "s3":
         session = botocore.session.get_session()
         endpoint = endpoint or session.get_scoped_config().get("endpoint_url", "")

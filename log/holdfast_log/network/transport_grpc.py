@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
+from urllib.parse import quote
 
 import google_crc32c
 import grpc
@@ -22,6 +23,7 @@ from holdfast_log.runtime.tls import Tls
 from holdfast_log.runtime.tls_grpc import channel_credentials, peer_names, server_credentials
 from holdfast_log.types import server_of
 from holdfast_proto import fabric_pb2, fabric_pb2_grpc
+from holdfast_proto.resolver import resolve
 from holdfast_proto.text import format_address
 
 Accept = Callable[[grpc.aio.ServicerContext[Any, Any]], Awaitable[None]]
@@ -82,8 +84,22 @@ def channel_options(options: TransportOptions) -> list[tuple[str, int]]:
         ("grpc.use_local_subchannel_pool", 1),  # otherwise a new channel inherits the previous one's back-off
         ("grpc.so_reuseport", 0),
         ("grpc.enable_http_proxy", 0),  # nodes connect directly, regardless of proxy variables
-        ("grpc.dns_min_time_between_resolutions_ms", 1_000),  # a rescheduled pod has a new address
     ]
+
+
+async def _resolved_target(address: str) -> str:
+    """Return a target that lists the host's IP addresses, since gRPC's look-up would use up the handshake's time."""
+    host, _, port = address.rpartition(":")
+    try:
+        found = await resolve(host.strip("[]"), redials=True)
+    except (OSError, UnicodeError) as error:
+        raise ConnectionError(str(error)) from error
+    if not any(":" in each for each in found):
+        return "ipv4:" + ",".join(f"{each}:{port}" for each in found)
+    # A list has one family, so IPv4 addresses are mapped.
+    return "ipv6:" + ",".join(
+        f"[{quote(each, safe=':') if ':' in each else '::ffff:' + each}]:{port}" for each in found
+    )
 
 
 class GrpcTransport(NetworkTransport):
@@ -100,7 +116,7 @@ class GrpcTransport(NetworkTransport):
             await self._server.stop(grace=None)
 
     async def _open(self, peer: str, address: str) -> None:
-        async with self._channel(peer, address) as channel:
+        async with self._channel(peer, address, await _resolved_target(address)) as channel:
             call = fabric_pb2_grpc.FabricStub(channel).Connect()
             try:
                 await self._greet(peer, _GrpcBatchStream(call))
@@ -111,15 +127,15 @@ class GrpcTransport(NetworkTransport):
             finally:
                 call.cancel()
 
-    def _channel(self, peer: str, address: str) -> grpc.aio.Channel:
+    def _channel(self, peer: str, address: str, target: str) -> grpc.aio.Channel:
         options = channel_options(self._options)
         if self._tls is None:
-            return grpc.aio.insecure_channel(address, options=options)
+            return grpc.aio.insecure_channel(target, options=[*options, ("grpc.default_authority", address)])
         named = [
             *options,
             ("grpc.ssl_target_name_override", server_of(peer)),
         ]  # the name that the certificate must carry
-        return grpc.aio.secure_channel(address, channel_credentials(self._tls), options=named)
+        return grpc.aio.secure_channel(target, channel_credentials(self._tls), options=named)
 
     async def _serve(self, context: Any) -> None:
         names = peer_names(context.auth_context()) if self._tls is not None else None

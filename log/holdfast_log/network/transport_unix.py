@@ -22,5 +22,6 @@ class UnixTransport(TcpTransport):
 
     async def _dial_stream(self, peer: str, address: str) -> TcpBatchStream:
         loop = asyncio.get_running_loop()
-        _, stream = await loop.create_unix_connection(lambda: TcpBatchStream(self._options), address)
+        async with asyncio.timeout(self._options.hello_seconds_max):
+            _, stream = await loop.create_unix_connection(lambda: TcpBatchStream(self._options), address)
         return stream

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import re
-import socket
 import ssl
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from ipaddress import ip_address
 
 import msgspec
 
 from holdfast_log.runtime import tls
-from holdfast_proto import http2
+from holdfast_proto import http2, resolver
 from holdfast_proto.grpc_wire import SETTINGS
 from holdfast_proto.http2 import Http2Protocol
 
@@ -124,10 +122,8 @@ Resolve = Callable[[str, int], Awaitable[AddressFamilies]]
 
 async def resolve(host: str, port: int) -> AddressFamilies:
     """Look up a host name. Raises OSError."""
-    # `loop.getaddrinfo` differs between loops, and can bypass a test's replacement of `socket.getaddrinfo`.
-    found = await asyncio.to_thread(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM)
-    families = (socket.AF_INET, socket.AF_INET6)
-    numbers = [tuple(sorted({str(row[4][0]) for row in found if row[0] is family})) for family in families]
+    found = sorted(await resolver.resolve(host))
+    numbers = [tuple(each for each in found if (":" in each) == is_ipv6) for is_ipv6 in (False, True)]
     return [family for family in numbers if family]
 
 
@@ -143,13 +139,14 @@ MakeTls = Callable[[], ssl.SSLContext]
 
 
 async def connect(
-    process_address: ProcessAddress, make_tls: MakeTls, keepalive_ms: int = KEEPALIVE_MS
+    process_address: ProcessAddress, make_tls: MakeTls, keepalive_ms: int = KEEPALIVE_MS, addresses: Sequence[str] = ()
 ) -> Http2Protocol:
     """Connect directly, ignoring proxy variables. The caller must set a timeout. Raises OSError."""
     host, _, port = process_address.target.rpartition(":")
     return await http2.connect(
         host.strip("[]"),
         int(port) if port.isdigit() else 0,
+        addresses=addresses,
         unix=process_address.target.removeprefix("unix:") if process_address.target.startswith("unix:") else "",
         tls=make_tls() if process_address.secure else None,
         server_name=process_address.server_authority.rpartition(":")[0].strip("[]"),

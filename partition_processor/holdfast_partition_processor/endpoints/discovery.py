@@ -26,6 +26,8 @@ from holdfast_partition_processor.endpoints.address import (
     MalformedAddress,
     connect,
     describe_os_error,
+    host_and_port,
+    literal_address,
     parse_address,
 )
 from holdfast_partition_processor.model.command import (
@@ -44,6 +46,7 @@ from holdfast_proto.grpc_wire import CallFailed, Code, unary_call
 from holdfast_proto.http2.protocol import NotHttp2
 from holdfast_proto.namespaces import qualify
 from holdfast_proto.readings import SHAPE_CHARACTERS_MAX
+from holdfast_proto.resolver import resolve
 from holdfast_proto.tls import client_context
 from holdfast_proto.workflow_messages import UPDATE_METADATA
 
@@ -122,8 +125,9 @@ async def discover(
         raise DiscoveryError(str(error)) from error
     target, protocol = place.name, None
     try:
+        addresses = [] if literal_address(address) else await resolve(host_and_port(address)[0])
         async with asyncio.timeout(timeout_s):
-            protocol = await connect(place, tls)
+            protocol = await connect(place, tls, addresses=addresses)
             request = ep.DiscoverRequest(schedule_inputs=inputs).SerializeToString()
             response = await unary_call(protocol, _DISCOVER_METHOD, place.server_authority, request, place.secure)
     except (CallFailed, OSError) as error:

@@ -6,11 +6,13 @@ import asyncio
 import socket
 import ssl
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import cast
 
+from holdfast_proto.dialling import create_connection
 from holdfast_proto.http2.connection import DEFAULT_SETTINGS, Connection, Http2Stream, Settings
 from holdfast_proto.http2.headers import Head
+from holdfast_proto.resolver import resolve
 
 ALPN = "h2"
 JOINED_BYTES_MAX = 64 * 1024
@@ -166,6 +168,7 @@ async def connect(
     host: str,
     port: int,
     *,
+    addresses: Sequence[str] = (),
     tls: ssl.SSLContext | None = None,
     server_name: str | None = None,
     unix: str = "",
@@ -175,6 +178,7 @@ async def connect(
 ) -> Http2Protocol:
     """Connect to a host, or to the Unix socket at the path ``unix``. Raises OSError. The caller must set a timeout.
 
+    Pass a name's ``addresses``, so that this timeout does not include their look-up.
     A ``tls`` context is changed to offer HTTP/2, and the server's certificate must name ``server_name``.
     """
     if tls is not None:
@@ -187,7 +191,8 @@ async def connect(
         if unix:
             transport, _ = await loop.create_unix_connection(lambda: protocol, unix, ssl=tls, server_hostname=name)
         else:
-            transport, _ = await loop.create_connection(lambda: protocol, host, port, ssl=tls, server_hostname=name)
+            addresses = addresses or await resolve(host)
+            transport, _ = await create_connection(lambda: protocol, addresses, port, ssl=tls, server_hostname=name)
     except BaseException:
         # If a timeout meets the end of the handshake, uvloop closes the socket and never calls `connection_lost`.
         protocol.abort("connecting has failed or was cancelled")

@@ -21,11 +21,13 @@ from typing import Any, Self
 import grpc
 import grpc.aio
 
-from holdfast._client.addresses import HTTPS_PORT, Address, candidates, first_connection
+from holdfast._client.addresses import HTTPS_PORT, Address, candidates
 from holdfast_proto import http2, text
+from holdfast_proto.dialling import first_connection
 from holdfast_proto.framing import FRAME_BYTES_MAX
 from holdfast_proto.grpc_wire import CallFailed, Code, GrpcCall, start_call
 from holdfast_proto.http2 import Head, Http2Protocol, Settings
+from holdfast_proto.resolver import resolve
 
 CONNECT_SECONDS_MAX = 5.0
 TIMEOUT_MS_MAX = 99_999_999
@@ -177,8 +179,10 @@ class ForkedChannel:
 
     async def _connect(self) -> Http2Protocol:
         async def attempt(address: Address) -> Http2Protocol:
+            host, _, path = parse_target(address.target)[0]
+            resolved = [] if path else await resolve(host)
             async with asyncio.timeout(CONNECT_SECONDS_MAX):
-                return await self._handshake(address)
+                return await self._handshake(address, resolved)
 
         async def discard(protocol: Http2Protocol) -> None:
             protocol.abort("the connection is not needed")
@@ -186,12 +190,13 @@ class ForkedChannel:
         self._protocol = await first_connection(candidates(self._target), attempt, discard)
         return self._protocol
 
-    async def _handshake(self, address: Address) -> Http2Protocol:
+    async def _handshake(self, address: Address, resolved: list[str]) -> Http2Protocol:
         host, port, path = parse_target(address.target)[0]
         name = (self._name or address.authority).rpartition(":")[0]
         protocol = await http2.connect(
             host,
             port,
+            addresses=resolved,
             unix=path,
             tls=self._tls,
             server_name=name or host or "localhost",

@@ -22,12 +22,14 @@ from typing import TYPE_CHECKING
 import grpc
 import grpc.aio
 
-from holdfast._client.addresses import RANDOM, Address, candidates, first_connection
+from holdfast._client.addresses import RANDOM, Address, candidates, host_names
 from holdfast._client.call_stream import CallStreams
 from holdfast._client.channels import Channels, authorized
 from holdfast_proto.admin_pb2_grpc import AdminStub
 from holdfast_proto.back_off import BackOff
+from holdfast_proto.dialling import first_connection
 from holdfast_proto.ingress_pb2_grpc import IngressStub
+from holdfast_proto.resolver import wait_for_names
 
 if TYPE_CHECKING:
     from holdfast_proto.admin_pb2_grpc import AdminAsyncStub
@@ -159,15 +161,18 @@ class Links:
             self.current.streams.retire()  # Their node may be stopping.
         self._waiting += 1
         try:
+            moving = self._move()
+            await wait_for_names(host_names(self._channels.target), moving)
             deadline = self._loop.time() + seconds
             while self._is_lost:
-                moving = self._move()
                 await asyncio.wait([moving], timeout=deadline - self._loop.time())
                 if not moving.done():
                     return False
                 if moving.cancelled():
                     raise RuntimeError("this client is closed")
                 moving.result()
+                if self._is_lost:
+                    moving = self._move()
         finally:
             self._waiting -= 1
         return True

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from holdfast._sdk_logger import SdkLogger
 from holdfast_proto import text
 from holdfast_proto.back_off import BackOff
+from holdfast_proto.resolver import resolve
 
 if TYPE_CHECKING:
     from holdfast._client.credentials import Credentials
@@ -55,7 +56,7 @@ async def register(
     credentials = with_defaults(credentials, namespace)
     while True:
         node = next(names)
-        address = advertised_address(bind, node, tls)
+        address = await advertised_address(bind, node, tls)
         try:
             async with open_channel(node, [("grpc.enable_http_proxy", 0)], credentials) as channel:
                 stub = AdminStub(authorized(channel, credentials))
@@ -77,7 +78,7 @@ async def register(
         return
 
 
-def advertised_address(bind: str, node: str, tls: bool) -> str:
+async def advertised_address(bind: str, node: str, tls: bool) -> str:
     """Return the address at which ``node`` can reach an app that listens on ``bind``. For a wildcard address, that is
     the local address on the route to the node.
     """
@@ -85,16 +86,17 @@ def advertised_address(bind: str, node: str, tls: bool) -> str:
         return bind
     host, _, port = bind.rpartition(":")
     if host in _WILDCARD_HOSTS:
-        host = _own_address(text.grpc_target(node)[0])
+        host = await _own_address(text.grpc_target(node)[0])
     return f"{'grpcs://' if tls else ''}{host}:{port}"
 
 
-def _own_address(node: str) -> str:
+async def _own_address(node: str) -> str:
     """Return the local address on the route to ``node``. Connecting a UDP socket selects it without
     sending anything."""
     host, _, port = node.rpartition(":")
     try:
-        family, kind, _, _, address = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_DGRAM)[0]
+        number = (await resolve(host.strip("[]")))[0]
+        family, kind, _, _, address = socket.getaddrinfo(number, int(port), type=socket.SOCK_DGRAM)[0]
         with socket.socket(family, kind) as probe:
             probe.connect(address)
             found = str(probe.getsockname()[0])

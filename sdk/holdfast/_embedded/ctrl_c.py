@@ -16,7 +16,6 @@ from functools import partial
 from typing import Any
 from weakref import ref
 
-from holdfast._client.native_threads import native_lock
 from holdfast._embedded.sigint_counter import SigintCounter
 from holdfast._embedded.spawning import observe_children
 from holdfast._handler.steps.model.interruption import STEP_CHILDREN, Interrupted
@@ -24,6 +23,7 @@ from holdfast._handler.steps.model.step import RUNNING, Step, StepDone
 from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast._sdk_logger import SdkLogger
 from holdfast_proto.asyncio_internals import running_loop
+from holdfast_proto.native_threads import native_lock
 
 logger = SdkLogger()
 

@@ -14,8 +14,8 @@ import sys
 from contextlib import suppress
 from os import posix_spawn  # `spawning` must not see this process.
 
-from holdfast._client.native_threads import native_lock
 from holdfast._sdk_logger import SdkLogger
+from holdfast_proto.native_threads import native_lock
 
 logger = SdkLogger()
 

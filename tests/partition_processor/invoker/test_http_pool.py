@@ -14,7 +14,7 @@ from holdfast_partition_processor.endpoints.http.uri import parse_uri
 @pytest.mark.parametrize("first_withdraws", [False, True])
 @pytest.mark.parametrize("http_1", [False, True])
 async def test_a_request_in_any_turn_of_a_failing_dial_is_answered(monkeypatch, http_1, first_withdraws):
-    async def refuse(_):
+    async def refuse(_, addresses):
         raise ConnectionRefusedError("nothing listens")
 
     monkeypatch.setattr(Origin, "_dial", refuse)

@@ -224,7 +224,6 @@ async def test_waiting_streams_fail_when_no_process_can_be_reached(pool: Pool) -
         ([], None, "pool.test: it resolves to no address"),
         ([], OSError("Name or service not known"), "pool.test: Name or service not known"),
         ([], UnicodeError("label too long"), "pool.test: label too long"),
-        ([], TimeoutError(), "pool.test: no answer within 2 s"),
     ],
 )
 async def test_a_failed_lookup_is_reported_with_the_name(

@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 
 from holdfast._client import addresses
-from holdfast._client.addresses import Address, candidates, first_connection, in_order, resolve
+from holdfast._client.addresses import Address, candidates, in_order, resolve
+from holdfast_proto.dialling import first_connection
 
 
 @pytest.mark.parametrize(
@@ -65,12 +66,12 @@ NODES = [("ipv6:[::1]:1", "nodes:1"), ("ipv4:127.0.0.2:1", "nodes:1")]
     ],
 )
 async def test_the_addresses_of_a_target(target: str, expected: object, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def look_up(host: str, port: int, **_: Any) -> list[Any]:
+    def look_up(host: str, port: int, **_: Any) -> list[Any]:
         if host == "unknown":
             raise socket.gaierror
         return [(0, 0, 0, "", (each, port)) for each in ("::1", "127.0.0.2", "127.0.0.2")]
 
-    monkeypatch.setattr(addresses, "getaddrinfo", look_up)
+    monkeypatch.setattr("socket.getaddrinfo", look_up)
     assert await resolve(target) == expected
 
 
@@ -90,7 +91,7 @@ async def test_the_addresses_of_a_target(target: str, expected: object, monkeypa
 async def test_the_first_connection_wins_and_nothing_else_stays_open(
     behaviours: str, outcome: str, attempts: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(addresses, "HEAD_START_SECONDS", 0.001)
+    monkeypatch.setattr("holdfast_proto.dialling.HEAD_START_SECONDS", 0.001)
     tried: list[str] = []
     connected: list[str] = []
     another, tasks = asyncio.Event(), asyncio.all_tasks()

@@ -16,7 +16,7 @@ import pytest
 import trustme
 
 from holdfast import Client, Credentials, Unavailable
-from holdfast._client import addresses, channels, ingress, links
+from holdfast._client import channels, ingress, links
 from holdfast._client.channels import Channels
 from holdfast._client.links import Links
 from holdfast_cluster.core.ingress import requests
@@ -330,11 +330,11 @@ async def test_a_key_leaves_a_failing_link_and_long_waits_keep_few_links_open(no
 async def test_tls_passes_a_silent_address_and_verifies_the_name_that_was_given(
     address: str, certified: str, connects: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def look_up(host: str, port: int, **_: Any) -> list[Any]:
+    def look_up(host: str, port: int, **_: Any) -> list[Any]:
         return [(0, 0, 0, "", ("127.0.0.1", port))]
 
     use_listed_order(monkeypatch, head_start_seconds=0.01)
-    monkeypatch.setattr(addresses, "getaddrinfo", look_up)
+    monkeypatch.setattr("socket.getaddrinfo", look_up)
     monkeypatch.setattr("holdfast._client.forked_channel.CONNECT_SECONDS_MAX", 3600)
     authority, server = trustme.CA(), grpc.aio.server()
     authority.cert_pem.write_to_path(tmp_path / "ca.crt")

@@ -267,12 +267,11 @@ class Endpoint:
         host, port = host_and_port(self._address)
         try:
             await asyncio.sleep(max(0.0, self._look_up_not_before - self._loop.time()))
-            async with asyncio.timeout(self._options.connect_timeout_s):
-                families = await self._resolver(host, port)
-        except (OSError, UnicodeError, TimeoutError) as error:  # UnicodeError: an invalid host name
+            families = await self._resolver(host, port)
+        except (OSError, UnicodeError) as error:  # UnicodeError: an invalid host name
             families = []
             self._look_up_not_before = self._loop.time() + self._options.back_off_max_s
-            problem = str(error) or f"no answer within {self._options.connect_timeout_s:g} s"
+            problem = str(error)
             if self.health.up is not False:  # Log only the first failure.
                 logger.warning("endpoint %s: %s can't be looked up: %s", self._address, host, problem)
         else:

@@ -29,8 +29,10 @@ from holdfast_partition_processor.endpoints.http import hypercorn
 from holdfast_partition_processor.endpoints.http.http1 import Http1Link
 from holdfast_partition_processor.endpoints.http.uri import Uri
 from holdfast_proto.back_off import BackOff
+from holdfast_proto.dialling import create_connection
 from holdfast_proto.http2 import ErrorCode, Head, Http2Protocol, Receiver, Settings, StreamLost, request_block
 from holdfast_proto.http2.headers import Fields
+from holdfast_proto.resolver import resolve, wait_for_names
 
 logger = logging.getLogger(__name__)
 
@@ -284,13 +286,18 @@ class Origin:
         if self._waiting and not task.cancelled():
             self._connect_soon()
 
+    @property
+    def host(self) -> str:
+        return self._uri.host
+
     async def _connect(self) -> None:
         await asyncio.sleep(max(0.0, self._not_before - self._loop.time()))
         if not self._waiting:
             return
         try:
+            addresses = await resolve(self._uri.host)
             async with asyncio.timeout(self._options.connect_timeout_s):
-                link = await self._dial()
+                link = await self._dial(addresses)
         except (OSError, UnicodeError, TimeoutError) as error:  # UnicodeError: an invalid host name
             reason = str(error) or f"no answer within {self._options.connect_timeout_s:g} s"
             self._not_before = self._loop.time() + self._back_off.next_pause(jitter=self._rng.uniform(0.5, 1.5))
@@ -311,7 +318,7 @@ class Origin:
         for replaced in [each for each in self._links if isinstance(each, Http2Link) and each.is_used_up]:
             replaced.close("another connection has replaced it")
 
-    async def _dial(self) -> OwnLink:
+    async def _dial(self, addresses: list[str]) -> OwnLink:
         """Open a connection. Over TLS, the server selects the HTTP version through ALPN."""
         uri, links = self._uri, list[OwnLink]()
 
@@ -328,11 +335,13 @@ class Origin:
             return other.protocol
 
         if not uri.secure:
-            await self._loop.create_connection(lambda: choose(None), uri.host, uri.port)
+            await create_connection(lambda: choose(None), addresses, uri.port)
             return links[0]
         context = self._tls()
         context.set_alpn_protocols(["http/1.1"] if self._http_1 else ["h2", "http/1.1"])
-        await self._loop.create_connection(lambda: _AlpnSelector(choose), uri.host, uri.port, ssl=context)
+        await create_connection(
+            lambda: _AlpnSelector(choose), addresses, uri.port, ssl=context, server_hostname=uri.host
+        )
         return links[0]
 
     def _fail_waiters(self, message: str) -> None:
@@ -476,9 +485,12 @@ async def fetch(
     collector = _ResponseCollector(origin, method, path, fields=fields, body=body, body_bytes_max=body_bytes_max)
     origin.connect(collector)
     try:
+        if isinstance(origin, Origin) and collector.exchange is None:
+            await wait_for_names([origin.host], collector.response)
         async with asyncio.timeout(timeout_s):
             return await collector.response
     except BaseException as error:
+        collector.response.cancel()
         origin.withdraw(collector)
         if collector.exchange is not None:
             collector.exchange.reset()

@@ -19,6 +19,7 @@ from holdfast_proto.followed_files import FollowedFiles
 from holdfast_proto.grpc_wire import SETTINGS, CallFailed, Code
 from holdfast_proto.http2 import Http2Protocol
 from holdfast_proto.namespaces import method_path
+from holdfast_proto.resolver import resolve
 from holdfast_proto.tls import Authorities, follow_authorities
 
 logger = SdkLogger()
@@ -80,14 +81,16 @@ class Dialer:
         return self._ca is not None
 
     async def connect(self, target: str, seconds_max: float = CONNECT_SECONDS_MAX) -> Http2Protocol:
-        """Raises OSError, which includes TimeoutError."""
+        """Raises OSError, which includes TimeoutError. ``seconds_max`` starts when the name is resolved."""
         path = _socket_path(target)
         host, _, port = ("localhost:0" if path else target).rpartition(":")
         try:
+            addresses = [] if path else await resolve(host.strip("[]"), redials=True)
             async with asyncio.timeout(seconds_max):
                 return await http2.connect(
                     host.strip("[]"),
                     int(port),
+                    addresses=addresses,
                     unix=path,
                     tls=self._tls_context(),
                     settings=SETTINGS,

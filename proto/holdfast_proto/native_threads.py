@@ -6,14 +6,10 @@ thread, so a second client could not start its loop, and Django would refuse que
 
 from __future__ import annotations
 
-import _socket
 import _thread
-import asyncio
-import socket
 import sys
 import threading
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
 
 
@@ -44,27 +40,6 @@ def start_thread(target: Callable[[], None], name: str) -> Callable[[], None]:
 
     _original("start_new_thread")(run, ())
     return join
-
-
-async def getaddrinfo(host: Any, port: Any, **options: Any) -> Any:
-    """Resolve a name in a thread of its own. The loop's executor may be full of threads that wait for the client."""
-    loop = asyncio.get_running_loop()
-    resolved: asyncio.Future[Any] = loop.create_future()
-    look_up: Callable[..., Any] = _socket.getaddrinfo if has_green_threads() else socket.getaddrinfo
-
-    def complete(setter: Callable[[Any], None], outcome: object) -> None:
-        if not resolved.done():
-            setter(outcome)
-
-    def resolve() -> None:
-        with suppress(RuntimeError):  # The loop was closed in the meantime.
-            try:
-                loop.call_soon_threadsafe(complete, resolved.set_result, look_up(host, port, **options))
-            except (OSError, UnicodeError) as error:
-                loop.call_soon_threadsafe(complete, resolved.set_exception, error)
-
-    start_thread(resolve, "holdfast resolver")
-    return await resolved
 
 
 def native_lock() -> _thread.LockType:

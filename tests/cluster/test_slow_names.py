@@ -1,0 +1,85 @@
+"""Everything that dials outlasts a look-up that takes longer than its limit for connecting."""
+
+import asyncio
+import random
+import ssl
+from unittest.mock import Mock, patch
+
+import pytest
+
+from holdfast._client.channels import Channels
+from holdfast._client.credentials import Credentials
+from holdfast._client.links import Links
+from holdfast._serving.worker.dialer import Dialer
+from holdfast_log.network.transport_grpc import GrpcTransport
+from holdfast_log.network.transport_tcp import TcpTransport
+from holdfast_partition_processor.endpoints.discovery import discover
+from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
+from holdfast_partition_processor.endpoints.http.client import HttpOptions, Origin, fetch
+from holdfast_partition_processor.endpoints.http.uri import parse_uri
+from tests.name_server import name_server  # noqa: F401
+
+
+async def worker(address):
+    (await Dialer([], Credentials()).connect(address)).abort("the test has ended")
+
+
+async def tcp_node(address):
+    await TcpTransport("c", "a")._open("b", address)
+
+
+async def grpc_node(address):
+    await GrpcTransport("c", "a")._open("b", address)
+
+
+async def forked_client(address):
+    links = Links(Channels(address, [], Credentials()), Mock())
+    try:
+        with patch("holdfast._client.channels.can_use_grpcio", return_value=False):
+            await links.connect(5)
+    finally:
+        await links.close()
+
+
+async def grpc_endpoint(address):
+    sessions, failed = EndpointSessions("a"), asyncio.Event()
+    try:
+        sessions.open(address, Mock(unreachable=lambda *_: failed.set()))
+        await failed.wait()
+    finally:
+        await sessions.close()
+
+
+async def http_endpoint(address):
+    origin = Origin(parse_uri(f"http://{address}"), False, HttpOptions(), ssl.create_default_context, random.Random())
+    try:
+        await fetch(origin, b"GET", b"/", [], timeout_s=10, body_bytes_max=1)
+    finally:
+        await origin.close()
+
+
+@pytest.mark.parametrize("dial", [worker, tcp_node, grpc_node, forked_client, grpc_endpoint, http_endpoint, discover])
+def test_a_look_up_of_half_a_minute_is_followed_by_a_connection(dial, name_server):  # noqa: F811
+    async def run():
+        loop, reached = asyncio.get_running_loop(), asyncio.Event()
+        name_server.addresses = ["::1", "127.0.0.1"]
+
+        def accept(_, writer):
+            reached.set()
+            writer.close()
+
+        async with await asyncio.start_server(accept, "127.0.0.1", 0) as server:
+            dialling = asyncio.create_task(dial(f"node.test:{server.sockets[0].getsockname()[1]}"))
+            await name_server.asked()
+            clock = loop.time
+            for tenths in range(300):
+                loop.time = lambda ahead=tenths / 10: clock() + ahead
+                await asyncio.sleep(0)
+            name_server.answering.set()
+            assert not dialling.done()
+            await asyncio.wait_for(reached.wait(), 30)
+            dialling.cancel()
+            await asyncio.gather(dialling, return_exceptions=True)
+
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+        runner.run(run())

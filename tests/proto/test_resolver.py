@@ -1,0 +1,83 @@
+"""Look-ups are shared and bounded, and hold up nothing else. A silent address does not hide the others."""
+
+import asyncio
+import socket
+import subprocess
+import sys
+
+import pytest
+
+from holdfast_proto import dialling, resolver
+from holdfast_proto.resolver import resolve
+from tests.name_server import name_server  # noqa: F401
+
+
+@pytest.fixture
+def names(name_server, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(resolver, "FRESH_ANSWER_SECONDS_MAX", 0)
+    return name_server
+
+
+async def test_callers_share_a_look_up_which_survives_the_cancellation_of_one(names):
+    first, *others = [asyncio.create_task(resolve("node.test")) for _ in range(50)]
+    await asyncio.sleep(0)
+    first.cancel()
+    assert "127.0.0.1" in await resolve("localhost")
+    names.answering.set()
+    assert (await asyncio.gather(*others), names.questions) == ([["127.0.0.1"]] * 49, 1)
+
+
+async def test_a_look_up_that_hangs_fails_and_is_not_shared_any_longer(names, monkeypatch):
+    monkeypatch.setattr(resolver, "RESOLVE_SECONDS_MAX", 0)
+    for count in (1, 2):
+        with pytest.raises(socket.gaierror):
+            await resolve("node.test")
+        await names.asked(count)
+
+
+@pytest.mark.parametrize(("error", "expected"), [(socket.EAI_AGAIN, ["127.0.0.1"]), (socket.EAI_NONAME, ["127.0.0.2"])])
+async def test_a_caller_that_redials_gets_the_previous_answer_unless_the_name_was_removed(names, error, expected):
+    names.answering.set()
+    await resolve("node.test")
+    names.error = error
+    with pytest.raises(socket.gaierror):
+        await resolve("node.test")
+    names.answering.clear()
+    names.error, names.addresses = 0, ["127.0.0.2"]
+    hurried, patient = (asyncio.create_task(resolve("node.test", redials=each)) for each in (True, False))
+    for _ in range(10):
+        await asyncio.sleep(0)
+    names.answering.set()
+    assert (await hurried, await patient) == (expected, ["127.0.0.2"])
+
+
+def test_a_process_exits_during_a_look_up():
+    program = """if True:
+        import asyncio, socket, time
+        from holdfast_proto.resolver import resolve
+        socket.getaddrinfo = lambda *_, **__: time.sleep(3600)
+        async def main():
+            await asyncio.wait([asyncio.create_task(resolve("node.test"))], timeout=0)
+        asyncio.run(main())
+    """
+    assert subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=60, check=True).stderr == b""
+
+
+async def test_a_silent_address_is_passed_and_its_socket_is_closed(monkeypatch):
+    loop, silent = asyncio.get_running_loop(), []
+    sock_connect = loop.sock_connect
+
+    async def connect(sock, address):
+        if address[0] == "127.0.0.2":
+            silent.append(sock)
+            await loop.create_future()
+        await sock_connect(sock, address)
+
+    monkeypatch.setattr(loop, "sock_connect", connect)
+    monkeypatch.setattr(dialling, "HEAD_START_SECONDS", 0)
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        port = server.getsockname()[1]
+        transport, _ = await dialling.create_connection(asyncio.Protocol, ["127.0.0.2", "127.0.0.1"], port)
+        assert transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
+        transport.abort()
+    assert [each.fileno() for each in silent] == [-1]

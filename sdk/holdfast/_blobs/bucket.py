@@ -16,14 +16,17 @@ from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import cache, lru_cache
-from itertools import chain, islice
+from itertools import chain
 
 import obstore
 from obstore.exceptions import AlreadyExistsError, PreconditionError
 from obstore.store import ObjectStore
 
+from holdfast._blobs.multipart import Buffer, MultipartUpload, Part, size_of, split
 from holdfast._blobs.stores import PIECE_BYTES, Missing, incoming_name
+from holdfast._blobs.upload_window import UploadWindow
 from holdfast.errors import UsageError
+from holdfast_proto import buckets
 from holdfast_proto.buckets import CLIENT_SECONDS_MAX, ERRORS, NOT_FOUND, delete_objects, describe_error, new_client
 from holdfast_proto.scratch import STORE_VARIABLE
 
@@ -31,17 +34,29 @@ PART_BYTES_MIN = 8 * 1024 * 1024
 PARTS_MAX = 9_000
 """S3 allows 10,000. The rest is room for what a codec adds."""
 PARTS_AT_ONCE = 4
-"""Bounds the memory of an upload."""
+"""The limit for one file. `UploadWindow` limits all files together."""
+SMALL_BYTES_MAX = 256 * 1024
+"""A blob up to this size waits for no other. Those of a worker's 64 steps together are as large as two parts."""
 S3_COPY_BYTES_MAX = 5 * 1024**3
 TRANSFER_TIMEOUT = timedelta(hours=6)
 """A download is one request. A server that falls silent is given up on much sooner."""
 COPY_SECONDS_MAX = 3_600
+
+_WINDOWS: dict[tuple[str, bool], UploadWindow] = {}
 
 
 @cache
 def _first_process() -> int:
     """obstore starts its threads once. A forked child lacks them, and would wait for ever."""
     return os.getpid()
+
+
+def _check_process() -> None:
+    if _first_process() != os.getpid():
+        raise UsageError(
+            "this process was forked from one that had used a bucket, whose client can't work after a fork: use "
+            "blobs only after the fork (with gunicorn's --preload, not during the import), or spawn the process"
+        )
 
 
 @lru_cache(maxsize=8)
@@ -56,38 +71,56 @@ class BucketStore:
         self.url = url
 
     def write(self, name: str, pieces: Iterable[bytes], *, size: int = 0, replaces: bool = True) -> bool:
-        rest = iter(pieces)
-        start = list(islice(rest, 2))
-        if len(start) < 2:
-            with self._request() as client, suppress(AlreadyExistsError):
-                mode: obstore.PutMode = "overwrite" if replaces else "create"
-                obstore.put(client, name, b"".join(start), mode=mode, use_multipart=False)
-                return True
-            return False
+        part_bytes = max(PART_BYTES_MIN, size // PARTS_MAX)
+        rest = split(pieces, part_bytes)
+        first = next(rest)
+        if size_of(first) < part_bytes:
+            return self._put_whole(name, first, "overwrite" if replaces else "create")
         if replaces:
-            self._upload(name, chain(start, rest), size)
+            self._upload(name, chain([first], rest), part_bytes)
             return True
         self._check_copy(name, size)
-        size = self._upload(incoming := incoming_name(), chain(start, rest), size)
+        size = self._upload(incoming := incoming_name(), chain([first], rest), part_bytes)
         try:
             self._check_copy(name, size)
             return self._copy_if_free(incoming, name, size)
         finally:
             self.delete([incoming])
 
-    def _upload(self, name: str, pieces: Iterable[bytes], expected_size: int) -> int:
-        """Return the size. The errors of ``pieces`` pass unchanged, and leave the upload incomplete."""
-        with self._request() as client:
-            part_bytes = max(PART_BYTES_MIN, expected_size // PARTS_MAX)
-            writer = obstore.open_writer(client, name, buffer_size=part_bytes, max_concurrency=PARTS_AT_ONCE)
-        size = 0
-        for piece in pieces:
-            with self._request():
-                writer.write(piece)
-            size += len(piece)
-        with self._request():
-            writer.close()
-        return size
+    def _put_whole(self, name: str, content: Part, mode: obstore.PutMode) -> bool:
+        with self._request() as client, self._turn(size_of(content)), suppress(AlreadyExistsError):
+            obstore.put(client, name, content, mode=mode, use_multipart=False)
+            return True
+        return False
+
+    @contextmanager
+    def _turn(self, size: int) -> Generator[None]:
+        """Hold a slot for a blob that takes one request, unless it is small."""
+        if size <= SMALL_BYTES_MAX:
+            yield
+            return
+        window, has_failed = self._window(for_parts=False), True
+        slot = window.request(size)
+        try:
+            window.wait(slot)
+            yield
+            has_failed = False
+        finally:
+            window.release(slot, has_failed=has_failed)
+
+    def _upload(self, name: str, parts: Iterable[Part], part_bytes: int) -> int:
+        """Return the size. The errors of ``parts`` pass unchanged."""
+
+        def put(buffers: Iterator[Buffer]) -> None:
+            with self._request() as client:
+                obstore.put(client, name, buffers, chunk_size=part_bytes, max_concurrency=PARTS_AT_ONCE)
+
+        _check_process()  # After a fork, the window's lock may be held for ever.
+        return MultipartUpload(put, self._window(for_parts=True)).send(parts)
+
+    def _window(self, *, for_parts: bool) -> UploadWindow:
+        """Blobs that take one request have a window of their own, so that they don't queue behind large files."""
+        return _WINDOWS.setdefault((self.url, for_parts), UploadWindow(buckets.SILENCE_TIMEOUT.total_seconds()))
 
     def _check_copy(self, name: str, size: int) -> None:
         if size > S3_COPY_BYTES_MAX and self.url.startswith("s3:"):
@@ -126,11 +159,7 @@ class BucketStore:
 
     @contextmanager
     def _request(self) -> Generator[ObjectStore]:
-        if _first_process() != os.getpid():
-            raise UsageError(
-                "this process was forked from one that had used a bucket, whose client can't work after a fork: use "
-                "blobs only after the fork (with gunicorn's --preload, not during the import), or spawn the process"
-            )
+        _check_process()
         try:
             yield _cached_client(self.url, time.monotonic() // CLIENT_SECONDS_MAX)
         except ERRORS as error:

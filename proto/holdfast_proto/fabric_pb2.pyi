@@ -44,6 +44,7 @@ class Hello(_message.Message):
     DISK_REPORTS_FIELD_NUMBER: _builtins.int
     STANDING_FIRST_FIELD_NUMBER: _builtins.int
     NODE_HEARTBEATS_FIELD_NUMBER: _builtins.int
+    PIECES_FIELD_NUMBER: _builtins.int
     protocol: _builtins.int
     """1; the connection is refused unless both versions are equal"""
     cluster: _builtins.str
@@ -76,6 +77,8 @@ class Hello(_message.Message):
     """the sender's Standing precedes its votes and acknowledgements"""
     node_heartbeats: _builtins.bool
     """the sender can receive NodeHeartbeats"""
+    pieces: _builtins.bool
+    """the sender can receive a Batch in pieces"""
     @_builtins.property
     def replaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """the clusters that the sender's was recovered from; their members must stop"""
@@ -101,10 +104,11 @@ class Hello(_message.Message):
         disk_reports: _builtins.bool = ...,
         standing_first: _builtins.bool = ...,
         node_heartbeats: _builtins.bool = ...,
+        pieces: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "boot", b"boot", "checksums", b"checksums", "cluster", b"cluster", "dialled", b"dialled", "disk_reports", b"disk_reports", "format", b"format", "fragments", b"fragments", "generation", b"generation", "incarnation", b"incarnation", "links", b"links", "node", b"node", "node_heartbeats", b"node_heartbeats", "partitions", b"partitions", "protocol", b"protocol", "replaces", b"replaces", "space_reports", b"space_reports", "standing_first", b"standing_first"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "boot", b"boot", "checksums", b"checksums", "cluster", b"cluster", "dialled", b"dialled", "disk_reports", b"disk_reports", "format", b"format", "fragments", b"fragments", "generation", b"generation", "incarnation", b"incarnation", "links", b"links", "node", b"node", "node_heartbeats", b"node_heartbeats", "partitions", b"partitions", "pieces", b"pieces", "protocol", b"protocol", "replaces", b"replaces", "space_reports", b"space_reports", "standing_first", b"standing_first"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -124,6 +128,8 @@ class Batch(_message.Message):
     FRAGMENT_FIELD_NUMBER: _builtins.int
     FRAGMENTED_FIELD_NUMBER: _builtins.int
     ANNOUNCED_BYTES_FIELD_NUMBER: _builtins.int
+    PIECE_FIELD_NUMBER: _builtins.int
+    MORE_PIECES_FIELD_NUMBER: _builtins.int
     refusal: _builtins.str
     """over plain TCP, the reason for closing the connection; gRPC uses the status instead"""
     sealed: _builtins.bytes
@@ -132,6 +138,11 @@ class Batch(_message.Message):
     """the CRC32C of `sealed`; over plain TCP the checksum is in the frame"""
     announced_bytes: _builtins.int
     """only in a Batch without messages: the sender is about to process this much at once"""
+    piece: _builtins.bytes
+    """Over gRPC, which hides the bytes of an incomplete message: a part of a large serialised Batch. Nothing comes between
+    the parts, and only `more_pieces` is set besides.
+    """
+    more_pieces: _builtins.bool
     @_builtins.property
     def hello(self) -> Global___Hello: ...
     @_builtins.property
@@ -157,10 +168,12 @@ class Batch(_message.Message):
         fragment: Global___Fragment | None = ...,
         fragmented: _abc.Iterable[_builtins.int] | None = ...,
         announced_bytes: _builtins.int = ...,
+        piece: _builtins.bytes = ...,
+        more_pieces: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["fragment", b"fragment", "hello", b"hello"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["announced_bytes", b"announced_bytes", "checksum", b"checksum", "fragment", b"fragment", "fragmented", b"fragmented", "hello", b"hello", "messages", b"messages", "refusal", b"refusal", "sealed", b"sealed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["announced_bytes", b"announced_bytes", "checksum", b"checksum", "fragment", b"fragment", "fragmented", b"fragmented", "hello", b"hello", "messages", b"messages", "more_pieces", b"more_pieces", "piece", b"piece", "refusal", b"refusal", "sealed", b"sealed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

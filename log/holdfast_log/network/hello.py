@@ -56,6 +56,8 @@ class Hello(msgspec.Struct, frozen=True):
     """Whether the sender's `Standing` precedes its votes and acknowledgements. All peers' do, but 0.6.0 still asks."""
     node_heartbeats: bool = False
     """Whether the sender can receive a `NodeHeartbeat`; earlier releases can't."""
+    pieces: bool = False
+    """Whether the sender can receive a Batch in pieces over gRPC; earlier releases can't."""
 
 
 def split_starts(boot: bytes) -> list[bytes]:

@@ -2,6 +2,8 @@
 
 It implements the service Fabric of fabric.proto. Each side streams Batches of messages, starting with its handshake
 (`Hello`). A checked Batch is *sealed*: serialised into an outer Batch, together with its checksum.
+
+grpcio shows only whole messages, so a large Batch travels in *pieces*. On a narrow link it would look like silence.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from urllib.parse import quote
 
 import google_crc32c
 import grpc
+from google.protobuf.message import DecodeError
 
 from holdfast_log.network.hello import HelloRefused
 from holdfast_log.network.message_codec import BadMessage, DamagedMessage
@@ -30,6 +33,8 @@ Accept = Callable[[grpc.aio.ServicerContext[Any, Any]], Awaitable[None]]
 """Handles one stream, by its context's `read` and `write`."""
 
 STREAMS_MAX = 1_024  # one per connection; far more than a cluster has nodes
+PIECE_BYTES = 64 * 1024
+"""A piece arrives within the silence limit at 0.2 Mbit/s. Smaller ones would cost much CPU on fast links."""
 
 
 class FabricServicer(fabric_pb2_grpc.FabricServicer):
@@ -148,19 +153,33 @@ class _GrpcBatchStream:
     def __init__(self, stream: Any) -> None:
         self.arrived = 0
         self._checked = False
+        self._joined_bytes_max = 0  # It is 0 unless both sides use pieces.
         self._stream = stream
         self._waiting: fabric_pb2.Batch | None = None
 
     async def read(self) -> fabric_pb2.Batch | None:
-        batch = await self._stream.read()
-        self.arrived += 1
-        if not isinstance(batch, fabric_pb2.Batch):
-            return None  # end of the stream
-        if not self._checked:
+        batch = await self._read_whole()
+        if batch is None or not self._checked:
             return batch
         if google_crc32c.value(batch.sealed) != batch.checksum:
             raise DamagedMessage("the checksum of a message does not match")
         return fabric_pb2.Batch.FromString(batch.sealed)
+
+    async def _read_whole(self) -> fabric_pb2.Batch | None:
+        joined = bytearray()
+        while isinstance(batch := await self._stream.read(), fabric_pb2.Batch):
+            self.arrived += 1
+            if not (piece := batch.piece) and not joined:
+                return batch
+            if not 0 < len(piece) <= self._joined_bytes_max - len(joined):
+                raise BadMessage(f"a message in pieces is incomplete, or exceeds {self._joined_bytes_max} bytes")
+            joined += piece
+            if not batch.more_pieces:
+                try:
+                    return fabric_pb2.Batch.FromString(bytes(joined))
+                except DecodeError as error:
+                    raise DamagedMessage(f"the pieces of a message can't be decoded: {error}") from error
+        return None  # end of the stream
 
     async def read_each(self, receive: Callable[[fabric_pb2.Batch], bool]) -> None:
         while (batch := await self.read()) is not None and receive(batch):
@@ -168,6 +187,9 @@ class _GrpcBatchStream:
 
     def check(self) -> None:
         self._checked = True
+
+    def use_pieces(self, bytes_max: int) -> None:
+        self._joined_bytes_max = bytes_max
 
     @property
     def ready(self) -> bool:
@@ -180,6 +202,12 @@ class _GrpcBatchStream:
         self._waiting = batch
 
     async def written(self) -> None:
-        if self._waiting is not None:
-            await self._stream.write(self._waiting)
-            self._waiting = None
+        if (batch := self._waiting) is None:
+            return
+        if self._joined_bytes_max and len(content := batch.SerializeToString()) > PIECE_BYTES:
+            for start in range(0, len(content), PIECE_BYTES):
+                end = start + PIECE_BYTES
+                await self._stream.write(fabric_pb2.Batch(piece=content[start:end], more_pieces=end < len(content)))
+        else:
+            await self._stream.write(batch)
+        self._waiting = None

@@ -2,7 +2,7 @@
 
 It runs on the scheduler's time. For each message, ``fate`` returns the delays after which it arrives: none, one or
 several. Messages can thus be lost, reordered and duplicated, which happens on a real network only when a connection
-breaks.
+breaks. A link can also have a bandwidth (`NarrowLink`).
 
 A `Parcel` is a message with the number of its Raft group. In the handshake (`Hello`), ``incarnation`` identifies a
 node's write-ahead log, and ``boot`` its process starts.
@@ -12,12 +12,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+import msgspec
 from msgspec.structs import replace
 
 from holdfast_log.network.hello import Hello, HelloRefused, check_hello
-from holdfast_log.network.message_codec import decode_batch, encode_batch
+from holdfast_log.network.message_codec import carries_bulk, decode_batch, encode_batch, message_bytes
 from holdfast_log.network.messages import Parcel
-from holdfast_log.network.transport import AddressSource, TransportEvents
+from holdfast_log.network.transport import AddressSource, TransportEvents, TransportOptions
 from holdfast_log.runtime.scheduler import Scheduler
 
 Fate = Callable[[str, str, Parcel], Sequence[float]]
@@ -30,12 +31,40 @@ def at_once(sender: str, to: str, parcel: Parcel) -> Sequence[float]:
     return (0.0,)
 
 
+class NarrowLink(msgspec.Struct):
+    """One direction of a connection that sends one message after another, from a queue as bounded as a real one."""
+
+    bytes_per_second: float
+    queue_bytes_max: int = TransportOptions().queue_bytes_max
+    sent_bytes: int = 0
+    _free_at: float = 0.0
+
+    def put(self, parcel: Parcel, now: float) -> float | None:
+        """Queue ``parcel`` and return the seconds until its last byte has left, or None if it is dropped."""
+        size, queued = message_bytes(parcel.message), self._queued_bytes(now)
+        if queued and queued + size > self.queue_bytes_max and carries_bulk(parcel.message):
+            return None
+        self.sent_bytes += size
+        self._free_at = max(self._free_at, now) + size / self.bytes_per_second
+        return self._free_at - now
+
+    def clear(self, now: float) -> None:
+        """Discard the queue of a connection that has ended."""
+        self.sent_bytes -= self._queued_bytes(now)
+        self._free_at = now
+
+    def _queued_bytes(self, now: float) -> int:
+        return int(max(0.0, self._free_at - now) * self.bytes_per_second)
+
+
 class MemoryNetwork:
     def __init__(self, scheduler: Scheduler, *, notice_seconds: float = 0.0) -> None:
         """``notice_seconds`` is how long a node takes to notice a new or lost connection."""
         self.fate: Fate = at_once
         self.through_codec: Callable[[], bool] = lambda: False
         """Returns whether to encode and decode the next message as a real transport would, to exercise the codec."""
+        self.narrow: dict[Link, NarrowLink] = {}
+        """The links with a limited bandwidth. The delays of ``fate`` begin when a message has left."""
         self.sent = 0
         self._scheduler = scheduler
         self._notice_seconds = notice_seconds
@@ -84,10 +113,7 @@ class MemoryNetwork:
         if transport is not None:
             transport.events = None
             for pair in [pair for pair in self._connections if node in pair]:
-                if noticed:
-                    self._end(pair)
-                else:
-                    del self._connections[pair]
+                self._end(pair, noticed=noticed)
 
     # ------------------------------------------------------------ for the transports
 
@@ -122,14 +148,21 @@ class MemoryNetwork:
         if (sender, to) in self._silent:
             return True
         arrivals: dict[float, list[Parcel]] = {}
+        link, dropped = self.narrow.get((sender, to)), []
         for parcel in parcels:
+            queued_seconds = 0.0 if link is None else link.put(parcel, self._scheduler.now())
+            if queued_seconds is None:
+                dropped.append(parcel.group)
+                continue
             if self.through_codec():
                 [parcel] = decode_batch(encode_batch([parcel]), sender, to)
             for seconds in self.fate(sender, to, parcel):
-                arrivals.setdefault(seconds, []).append(parcel)
+                arrivals.setdefault(queued_seconds + seconds, []).append(parcel)
         for seconds, together in arrivals.items():
             self._deliver(connection, sender, to, together, seconds)
-        return True
+        if dropped:
+            self._notify(self._nodes[sender], lambda events: events.on_dropped(to, dropped))
+        return not dropped
 
     def _deliver(self, connection: int, sender: str, to: str, parcels: list[Parcel], seconds: float) -> None:
         def arrive() -> None:
@@ -150,13 +183,15 @@ class MemoryNetwork:
             if other != node:
                 self.connect(node, other)
 
-    def _end(self, pair: frozenset[str]) -> None:
+    def _end(self, pair: frozenset[str], *, noticed: bool = True) -> None:
         if self._connections.pop(pair, None) is None:
             return
         one, other = sorted(pair)
         for own, theirs in ((one, other), (other, one)):
+            if (link := self.narrow.get((own, theirs))) is not None:
+                link.clear(self._scheduler.now())
             transport = self._nodes.get(own)
-            if transport is not None:
+            if transport is not None and noticed:
                 self._notify(transport, lambda events, theirs=theirs: events.on_disconnected(theirs))  # type: ignore[misc]
 
     def _notify(self, transport: MemoryTransport, what: Callable[[TransportEvents], None]) -> None:

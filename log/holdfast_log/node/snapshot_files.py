@@ -3,7 +3,7 @@
 ::
 
     request ──▶ peer ──▶ take ──▶ worker: check, write, sync periodically ──▶ request more ... ──▶ sync ──▶ ended
-     └── a few chunks ahead of the writes, so that neither side waits for the other
+     └── ahead of the writes, as far as the `snapshot_window` allows
 
 A download is complete only when the whole file is durable. After a lost connection or a crash it resumes from the
 partial file. Each chunk's checksum also covers all earlier chunks, so data from a different copy is detected, and the
@@ -70,25 +70,19 @@ def measure(disk: Disk, path: str) -> tuple[int, int, list[int]]:
     return handle, size, checksums
 
 
-WINDOW_CHUNKS = 4
-"""Maximum number of chunks that are requested but not yet written."""
-
 SYNC_CHUNKS = 16
 """Chunks written between two syncs. One large sync would delay the WAL's flushes."""
 
-RETRY_TICKS = 10
-"""Ticks without a response after which a request is repeated, as messages may be lost."""
-
-GIVE_UP_TICKS = 100
-"""Ticks without progress after which a download fails. The snapshot is offered again if it is still needed."""
-
 
 class SnapshotUnavailable(LogError):
-    """The peer no longer has the snapshot that it offered, or does not respond."""
+    """The peer no longer has the snapshot that it offered."""
 
 
 class SnapshotFetch:
-    """One download. ``ask`` requests the chunk at an offset. ``ended`` is called once, with an error or None."""
+    """One download. ``ask`` requests the chunk at an offset. ``ended`` is called once, with an error or None.
+
+    ``progressed`` is called whenever `ask_next` may be due.
+    """
 
     def __init__(
         self,
@@ -98,6 +92,7 @@ class SnapshotFetch:
         meta: SnapshotMeta,
         *,
         ask: Callable[[int], None],
+        progressed: Callable[[], None],
         ended: Callable[[BaseException | None], None],
     ) -> None:
         self.meta = meta
@@ -107,47 +102,64 @@ class SnapshotFetch:
         self._disk = disk
         self._submit = submit
         self._ask = ask
+        self._progressed = progressed
         self._ended: Callable[[BaseException | None], None] | None = ended
         self._handle = -1
         self._crc = 0  # checksum of the written bytes; owned by the worker
         self._written = 0
         self._taken = 0  # bytes passed to the worker
         self._asked = 0
-        self._ticks = 0  # ticks since the last chunk arrived
+        self._gap_at = -1  # offset of the last chunk that was requested again because a later one came first
         self._is_open = False
         self._restarted = False
+
+    @property
+    def missing_bytes(self) -> int:
+        return self.meta.size - self._taken
+
+    @property
+    def pending_chunks(self) -> int:
+        """The number of chunks that are requested and not yet written."""
+        return -((self._written - self._asked) // CHUNK_BYTES) if self._is_open else 0
+
+    @property
+    def awaits_chunk(self) -> bool:
+        return self._is_open and self._asked > self._taken
 
     def start(self) -> None:
         self._submit(self._open, self._opened)
 
     def take(self, chunk: SnapshotChunk) -> None:
-        """Write the next chunk. Duplicates, out-of-order chunks and chunks of other snapshots are ignored."""
+        """Write the next chunk. Any other is ignored, but a later one shows that the next was lost."""
         if self._ended is None or chunk.index != self.meta.index:
             return
         if chunk.refused:
             self._end(SnapshotUnavailable(chunk.refused))
             return
+        if chunk.offset > self._taken != self._gap_at:
+            self._gap_at = self._taken
+            self.forget_requests()
+            self._progressed()
         if chunk.offset != self._taken or not self._is_open:
             return
         if chunk.size != self.meta.size or len(chunk.content) != min(CHUNK_BYTES, self.meta.size - chunk.offset):
             self._end(SnapshotDamaged(f"the chunk at {chunk.offset} of snapshot {chunk.index} has the wrong size"))
             return
-        self._ticks = 0
         self._taken += len(chunk.content)
+        self._asked = max(self._asked, self._taken)
         self._submit(lambda: self._write(chunk), self._wrote)
 
-    def tick(self) -> None:
-        """Advance the timeouts by one tick (`LogOptions.tick_seconds`)."""
-        if self._ended is None or not self._is_open or self._taken == self.meta.size:
-            return
-        if self._taken > self._written:
-            return  # the delay is the worker's, which may be busy with other groups, not the peer's
-        self._ticks += 1
-        if self._ticks >= GIVE_UP_TICKS:
-            self._end(SnapshotUnavailable(f"no chunk of snapshot {self.meta.index} arrived for {GIVE_UP_TICKS} ticks"))
-        elif self._ticks % RETRY_TICKS == 0:
-            self._asked = self._taken
-            self._ask_ahead()
+    def ask_next(self) -> bool:
+        """Request one more chunk. Return False if there is none to request now."""
+        if not self._is_open or self._asked == self.meta.size:
+            return False
+        self._ask(self._asked)
+        self._asked = min(self.meta.size, self._asked + CHUNK_BYTES)
+        return True
+
+    def forget_requests(self) -> None:
+        """Let `ask_next` continue with the first chunk that has not arrived."""
+        self._asked = self._taken
 
     def cancel(self) -> None:
         """Stop without calling ``ended``. The partial file remains, so that a later download can resume."""
@@ -179,13 +191,7 @@ class SnapshotFetch:
             return
         if self._written == self.meta.size:
             self._submit(self._finish, lambda _, error: self._end(error))
-        else:
-            self._ask_ahead()
-
-    def _ask_ahead(self) -> None:
-        while self._asked < min(self.meta.size, self._written + WINDOW_CHUNKS * CHUNK_BYTES):
-            self._ask(self._asked)
-            self._asked += CHUNK_BYTES
+        self._progressed()
 
     def _end(self, error: BaseException | None) -> None:
         ended, self._ended = self._ended, None

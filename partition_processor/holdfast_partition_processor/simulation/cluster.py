@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from itertools import permutations
 
-from holdfast_log.network.transport_memory import MemoryNetwork
+from holdfast_log.network.transport_memory import MemoryNetwork, NarrowLink
 from holdfast_log.simulation.chance import NetworkFaults
 from holdfast_log.simulation.log_checks import GroupChecks
 from holdfast_partition_processor.catalog.catalog import Settings as HandlerSettings
@@ -45,6 +46,9 @@ class SimulatedCluster:
             )
             for number in range(settings.nodes)
         ]
+        if settings.link_bytes_per_second is not None:
+            for one, other in permutations(self.nodes, 2):
+                self.network.narrow[one.name, other.name] = NarrowLink(settings.link_bytes_per_second)
         for number in (*range(settings.partitions), LOG_GROUP):
             disks = {node.name: node.durable.group(number) for node in self.nodes}
             env.groups[number] = GroupChecks(number, disks, env.milestones)

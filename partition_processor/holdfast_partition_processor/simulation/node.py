@@ -367,7 +367,8 @@ class SimulatedNode:
         settings, fraction = self._env.settings, self._disk_rng.random()
         if worker == "tables":
             return settings.tables_ms * fraction / 500
-        return settings.disk_ms * fraction / 500 + (self.slow_seconds if worker == "wal" else 0.0)
+        factor = settings.disk_factors[self.number] if settings.disk_factors else 1.0
+        return settings.disk_ms * factor * fraction / 500 + (self.slow_seconds if worker == "wal" else 0.0)
 
     def _courier_delay(self) -> float:
         return self.courier_ms * self._courier_rng.random() / 500

@@ -60,6 +60,12 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=True):
     finish_after_ms: int | None = None
     """If set, the nodes begin on the previous release, and this is the rollback period of their upgrade."""
 
+    link_bytes_per_second: float | None = None
+    """The bandwidth of each link, in each direction."""
+
+    disk_factors: tuple[float, ...] = ()
+    """By node, the multiple of ``disk_ms`` that its disk takes. If it is empty, the disks are equal."""
+
 
 class ClientCall(msgspec.Struct, frozen=True, omit_defaults=True, tag="call"):
     """A client calls a handler and retries until it has the result. ``key`` is None for the unkeyed service."""

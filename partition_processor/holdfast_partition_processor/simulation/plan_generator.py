@@ -50,6 +50,7 @@ FAULTS_PER_SECOND_MAX = 1.5
 WORK_PER_SECOND_MAX = 10.0
 FILLING_SHARE = 0.2
 UPGRADE_SHARE = 0.2
+HARDWARE_SHARE = 0.2
 DEPTH_MAX = 2
 
 
@@ -88,8 +89,18 @@ def draw_plan(seed: int, steps: int, focus: Focus | None = None) -> p.Plan:
     rng = seeded_rng(seed, "upgrade")
     if focus.faults is None and rng.random() < UPGRADE_SHARE:
         plan = draw_upgrade(rng, plan)
+    rng = seeded_rng(seed, "hardware")
+    if focus.faults is None and rng.random() < HARDWARE_SHARE:
+        plan = draw_hardware(rng, plan)
     rng = seeded_rng(seed, "bursts")
     return draw_bursts(rng, plan) if rng.random() < 0.25 else plan
+
+
+def draw_hardware(rng: random.Random, plan: p.Plan) -> p.Plan:
+    """Give the links a bandwidth, and the disks unequal speeds."""
+    factors = tuple(rng.choice((0.25, 0.5, 1.0)) for _ in range(plan.settings.nodes))
+    settings = replace(plan.settings, link_bytes_per_second=rng.choice((2e5, 2e6)), disk_factors=factors)
+    return replace(plan, settings=settings)
 
 
 def draw_upgrade(rng: random.Random, plan: p.Plan) -> p.Plan:

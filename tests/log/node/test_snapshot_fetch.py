@@ -10,14 +10,12 @@ import pytest
 
 from holdfast_log.network.messages import CHUNK_BYTES, SnapshotChunk
 from holdfast_log.node.snapshot_files import (
-    GIVE_UP_TICKS,
-    RETRY_TICKS,
     SnapshotCopy,
     SnapshotDamaged,
     SnapshotFetch,
-    SnapshotUnavailable,
     measure,
 )
+from holdfast_log.node.snapshot_window import TIMEOUT_TICKS, WINDOW_CHUNKS_MAX, SnapshotWindow
 from holdfast_log.raft.membership import Configuration, SnapshotMeta
 from holdfast_log.runtime.files import read_file, write_file
 from holdfast_log.runtime.virtual_time import VirtualTime
@@ -51,7 +49,16 @@ class Receiver:
         self.time = VirtualTime(lambda worker: job_seconds)
         self.answer: Callable[[int], SnapshotChunk | None] = sender.chunk
         submit = self.time.worker("snapshots").submit
-        self.fetch = SnapshotFetch(disk, submit, INCOMING, sender.copy.meta, ask=self._ask, ended=self.ended.append)
+        self.window = SnapshotWindow()
+        self.fetch = self.window.fetches[0] = SnapshotFetch(
+            disk,
+            submit,
+            INCOMING,
+            sender.copy.meta,
+            ask=self._ask,
+            progressed=self.window.fill,
+            ended=self.ended.append,
+        )
         self.fetch.start()
 
     def _ask(self, offset: int) -> None:
@@ -61,12 +68,14 @@ class Receiver:
     def _arrive(self, offset: int) -> None:
         chunk = self.answer(offset)
         if chunk is not None:
+            self.window.chunk_arrived()
             self.fetch.take(chunk)
 
     def run(self, ticks: int = 0) -> None:
         self.time.run(1.0)
         for _ in range(ticks):
-            self.fetch.tick()
+            if self.window.tick():
+                self.window.ask_again()
             self.time.run(0.05)
 
 
@@ -81,11 +90,20 @@ def test_a_snapshot_of_any_size_arrives_and_is_durable(size: int) -> None:
     assert read_file(disk, INCOMING) == content
 
 
-def test_requests_in_flight_are_limited_to_the_window() -> None:
-    receiver = Receiver(SimulatedDisk(), Sender(bytes(40 * CHUNK_BYTES)))
-    receiver.answer = lambda offset: None
+def test_the_window_grows_while_chunks_arrive_up_to_its_limit() -> None:
+    sender = Sender(bytes(80 * CHUNK_BYTES))
+    receiver = Receiver(SimulatedDisk(), sender)
+    receiver.answer = lambda offset: sender.chunk(offset) if offset < 40 * CHUNK_BYTES else None
     receiver.run()
-    assert receiver.asked == [0, CHUNK_BYTES, 2 * CHUNK_BYTES, 3 * CHUNK_BYTES]
+    assert len(receiver.asked) == 40 + WINDOW_CHUNKS_MAX
+
+
+def test_a_gap_is_requested_again_at_once() -> None:
+    sender = Sender()
+    receiver = Receiver(SimulatedDisk(), sender)
+    receiver.answer = lambda offset: sender.chunk(offset) if offset or receiver.asked.count(0) > 1 else None
+    receiver.run()
+    assert receiver.ended == [None]
 
 
 def test_download_tolerates_lost_duplicated_and_reordered_chunks() -> None:
@@ -99,7 +117,7 @@ def test_download_tolerates_lost_duplicated_and_reordered_chunks() -> None:
         return sender.chunk(offset) if rng.random() < 0.5 else None
 
     receiver.answer = answer
-    for _ in range(GIVE_UP_TICKS * 3):
+    for _ in range(TIMEOUT_TICKS * 15):
         receiver.run(ticks=1)
     assert receiver.ended == [None]
     assert read_file(disk, INCOMING) == CONTENT
@@ -138,7 +156,7 @@ def test_a_partial_file_from_another_copy_is_detected_and_replaced() -> None:
     disk = SimulatedDisk()
     write_file(disk, INCOMING, random.Random(2).randbytes(2 * CHUNK_BYTES + 50))
     receiver = Receiver(disk, Sender())
-    receiver.run(ticks=2 * RETRY_TICKS)
+    receiver.run()
     assert receiver.fetch.resumed_at == 0
     assert receiver.ended == [None]
     assert read_file(disk, INCOMING) == CONTENT
@@ -149,7 +167,7 @@ def test_a_corrupted_complete_file_is_downloaded_again() -> None:
     write_file(disk, INCOMING, CONTENT)
     disk.flip(INCOMING, 1234)
     receiver = Receiver(disk, Sender())
-    receiver.run(ticks=2 * RETRY_TICKS)
+    receiver.run()
     assert receiver.ended == [None]
     assert read_file(disk, INCOMING) == CONTENT
 
@@ -183,12 +201,12 @@ def test_a_refusal_ends_the_fetch_with_its_reason() -> None:
     assert [str(error) for error in receiver.ended] == ["it was replaced by snapshot 12"]
 
 
-def test_download_times_out_if_the_peer_never_responds() -> None:
+def test_unanswered_requests_are_repeated_ever_more_rarely() -> None:
     receiver = Receiver(SimulatedDisk(), Sender())
     receiver.answer = lambda offset: None
-    receiver.run(ticks=GIVE_UP_TICKS)
-    assert [type(error) for error in receiver.ended] == [SnapshotUnavailable]
-    assert len(receiver.asked) == 4 * (GIVE_UP_TICKS // RETRY_TICKS)
+    receiver.run(ticks=(1 + 2 + 4) * TIMEOUT_TICKS)
+    assert receiver.ended == []
+    assert receiver.asked == [0, CHUNK_BYTES] * 4
 
 
 def test_a_slow_local_worker_does_not_time_out_the_download() -> None:

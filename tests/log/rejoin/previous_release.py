@@ -12,10 +12,14 @@ from tests.system.releases import PACKAGES, PREVIOUS, code_of
 
 MODULES = (
     "raft.following",
+    "raft.replication",
+    "raft.leadership",
     "raft.raft",
     "rejoin.trust",
     "rejoin.readmission",
     "node.replica",
+    "node.snapshot_files",
+    "node.snapshots",
     "node.hosting",
     "node.peers",
     "node.log_node",

@@ -23,6 +23,7 @@ from holdfast_partition_processor.catalog.limit_owners import check_exported_cal
 from holdfast_partition_processor.invoker.attempt_failure import FrameRefused
 from holdfast_partition_processor.invoker.attempt_stream import AttemptStream
 from holdfast_partition_processor.invoker.attempt_trace import AttemptTrace
+from holdfast_partition_processor.invoker.permit_requests import PermitRequests
 from holdfast_partition_processor.invoker.protocol_versions import WITH_ACKS
 from holdfast_partition_processor.machine.invocation.suspension import TooDeep
 from holdfast_partition_processor.machine.journal.validation import (
@@ -132,6 +133,7 @@ class FrameReader(msgspec.Struct, eq=False):
     unacknowledged_steps: int = 0  # Proposed outcomes that the endpoint retains until they are acknowledged.
     has_called: bool = False
     running: dict[int, ep.Running] | None = None  # By step, what a crash would be blamed on; None without any report.
+    permit_requests: PermitRequests | None = None  # Set with the first StepLimit.
     _is_acquitted: bool = False
     _awaiting_frames: int = 0  # AwaitingOn frames since the last other activity.
     _has_step_limits: bool = False  # One of the steps, or the handler, has requested a permit.
@@ -373,6 +375,11 @@ class FrameReader(msgspec.Struct, eq=False):
             if not (row.permits_held or row.steps or row.excludes_others or self._has_step_limits):
                 return None  # There is no permit to retain.
             received.running_threads.append(message.step)
+        requests = self.permit_requests = self.permit_requests or PermitRequests()
+        if message.limit or message.renews:
+            requests.add(message.step, frame)
+        else:
+            requests.withdraw(message.step)
         return frame
 
     def _read_acquisition(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:

@@ -20,7 +20,7 @@ import grpc.aio
 from google.protobuf.message import Message
 from msgspec.structs import replace
 
-from holdfast_cluster.admin import sole_namespace
+from holdfast_cluster.admin import sole_namespace, stale_catalog
 from holdfast_cluster.admin.access import namespace_rules, restrictions
 from holdfast_cluster.admin.access.enforcement import acting_in, run_restricted
 from holdfast_cluster.admin.access.redaction import redact
@@ -734,15 +734,15 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
     async def _run(self, operation: Operation[RequestT, ResponseT], request: RequestT, caller: Caller) -> ResponseT:
         """Run an operation on this node, or on the leader of the partition that it concerns."""
         if operation.takes_caller:
-            return await operation.implementation(self, request, caller)
+            return await self._implement(operation, request, caller)
         router = self._node.router
         # The partition is determined on a single node too, because that validates the request.
         partition = None if operation.leader_of is None else operation.leader_of(self, request)
         if partition is None:
-            return await operation.implementation(self, request)
+            return await self._implement(operation, request)
         if router.alone:
             check_started(self._node)
-            return await operation.implementation(self, request)
+            return await self._implement(operation, request)
         response = await at_leader(
             router,
             partition,
@@ -754,12 +754,17 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
         )
         return operation.response_type.FromString(response)
 
+    async def _implement(
+        self, operation: Operation[RequestT, ResponseT], request: RequestT, *caller: Caller
+    ) -> ResponseT:
+        return await stale_catalog.run_confirming(self._node, partial(operation.implementation, self, request, *caller))
+
     async def administration(self, method: str, request: bytes) -> bytes:
         """Run a request that a node has forwarded to this one as a partition's leader. Raises AdminError."""
         operation = OPERATIONS.get(method)
         if operation is None or operation.leader_of is None:
             return await self._node.methods.answer(method, request)
-        response: Message = await operation.implementation(self, operation.request_type.FromString(request))
+        response: Message = await self._implement(operation, operation.request_type.FromString(request))
         return response.SerializeToString()
 
     def grpc_handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:

@@ -159,7 +159,7 @@ def _state_changed(request: admin_pb2.EditStateRequest, found: str) -> Refused:
 def check_keyed(catalog: Catalog, service: str) -> None:
     registered = catalog.services.get(service)
     if registered is None:
-        raise NotFound(f"service {service[:80]!r} is not registered")
+        raise NotFound(f"service {service[:80]!r} is not registered", from_catalog=True)
     if registered.service.type is ServiceType.SERVICE:
         refused = Refused(f"{service!r} is a plain service: only virtual objects and workflows have state")
         refused.http_status = 400

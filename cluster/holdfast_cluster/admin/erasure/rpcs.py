@@ -42,7 +42,8 @@ class ErasureRpcs:
                 raise NotFound(
                     f"service {request.service[:80]!r} is not registered, and the key has no rows; if the service was "
                     "removed or its namespace deleted, pass --removed-service (removed_service in the API) to erase "
-                    "what remains in the files"
+                    "what remains in the files",
+                    from_catalog=True,
                 )
             check_keyed(self._node.catalog, request.service)
         extent.check_idle()

@@ -156,7 +156,9 @@ def _resolved(
         try:
             yield call.result_completion_id, catalog.call_of(call, key, row.protocol > 0, row.target.namespace)
         except CatalogError as error:
-            raise Refused(f"the call of {call.service_name} can't be repeated: {error.message}") from error
+            raise Refused(
+                f"the call of {call.service_name} can't be repeated: {error.message}", from_catalog=True
+            ) from error
 
 
 async def steer_batch(
@@ -338,7 +340,7 @@ def deployment_for(catalog: Catalog, row: Invocation, requested: str, valid_stat
             return catalog.resolve(service, handler).deployment.id
         return catalog.resolve_at(row.deployment if requested == KEEP else requested, service, handler).deployment.id
     except CatalogError as error:
-        refused = Refused(f"the invocation can't run on that deployment: {error.message}")
+        refused = Refused(f"the invocation can't run on that deployment: {error.message}", from_catalog=True)
         early = row.status in (Status.SCHEDULED, Status.INBOXED)
         # 425 if it has not started, 400 if only the deployment is at fault; 0 leaves the error's default status.
         refused.http_status = TOO_EARLY if early else 400 if row.status in valid_statuses else 0

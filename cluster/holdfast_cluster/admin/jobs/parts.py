@@ -12,7 +12,7 @@ from typing import TypeAlias
 import msgspec
 from msgspec.structs import replace
 
-from holdfast_cluster.admin import audit
+from holdfast_cluster.admin import audit, stale_catalog
 from holdfast_cluster.admin.commands import submit_command, submit_commands
 from holdfast_cluster.admin.invocations.listing import matches
 from holdfast_cluster.admin.invocations.resetting import reset_command, restart_as_reset
@@ -201,6 +201,8 @@ class JobParts:
 
     async def _run(self, processor: PartitionProcessor, step: Run) -> StepResult:
         job, request = step.job, request_of(step.job)
+        if request.action in (pb.Job.RESUME, pb.Job.RESET, pb.Job.RESTART):  # An item's refusal would be final.
+            await stale_catalog.confirm(self._node)
         method, invoker = action_of(request).rpc, self._node.invokers.get(processor.partition)
         examined_max = step.count_max if step.wave in (0, Wave.LAST) else ROWS_MAX  # In these waves, all items are due.
         pending, following = _pending(processor, job, step.start, examined_max)

@@ -166,7 +166,7 @@ class JobRpcs:
         """Start a job that applies an action to many invocations."""
         check_request(request, self._job_clock_ms())
         if caller.namespace and caller.namespace not in self._job_node.catalog.namespace_names:
-            raise NotFound(f"nothing is registered in the namespace {caller.namespace!r}")
+            raise NotFound(f"nothing is registered in the namespace {caller.namespace!r}", from_catalog=True)
         cutoffs_ms = await self._read_clocks()
         created_ms, named = cutoffs_ms[CATALOG_PARTITION], list(request.ids)
         if not named and has_listed_ids(request):

@@ -152,7 +152,7 @@ class ScheduleAdmin:
                 f"the last run of {request.name!r} is still active: {reply.detail}; this schedule allows no overlap"
             )
         if reply.outcome is Outcome.INVALID:
-            raise Refused(f"schedule {request.name!r}: {reply.detail}")
+            raise Refused(f"schedule {request.name!r}: {reply.detail}", from_catalog=call is None)
         started = reply.outcome is Outcome.DONE
         if started:
             await self._wait_for_delivery(request.name, decode_invocation_id(reply.detail))
@@ -180,7 +180,7 @@ class ScheduleAdmin:
         try:
             resolved = self._catalog().resolve(given.service, given.handler)
         except CatalogError as error:
-            raise NotFound(error.message) from None
+            raise NotFound(error.message, from_catalog=True) from None
         name = f"{given.service}/{given.handler}"
         try:
             check_input(resolved.handler.input, name, given.content_type or JSON, given.input)

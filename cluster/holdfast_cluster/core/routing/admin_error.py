@@ -19,11 +19,13 @@ class AdminError(Exception):
     http_status = 0
     """HTTP status to use where Restate's admin API is more specific than the gRPC status; otherwise 0."""
 
-    def __init__(self, message: str, *, reason: str = "") -> None:
+    def __init__(self, message: str, *, reason: str = "", from_catalog: bool = False) -> None:
         super().__init__(message)
         self.message = message
         self.reason = reason
         """A `holdfast_proto.refusals.Reason`, or nothing."""
+        self.from_catalog = from_catalog
+        """Whether nothing was done because this node's catalog lacks something; see `admin.stale_catalog`."""
 
 
 class InvalidRequest(AdminError):

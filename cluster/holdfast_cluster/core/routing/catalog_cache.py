@@ -114,14 +114,16 @@ class CatalogCache:
 
     async def confirm(self) -> bool:
         """Like `catch_up`, but return False if the leader of partition 0 does not send its catalog soon."""
-        if not self._router.is_led(CATALOG_PARTITION):
-            return False
+        return self._router.is_led(CATALOG_PARTITION) and await self.ask_leader(CONFIRM_SECONDS_MAX)
+
+    async def ask_leader(self, seconds_max: float) -> bool:
+        """Like `confirm`, but wait so long, also for an election."""
         answered: asyncio.Future[Answer | None] = asyncio.get_running_loop().create_future()
         request = _CatalogRequest(self._router, answered.set_result)
         request.question = Deployments(self.index)
         try:
             self._router.ask(request)
-            await asyncio.wait((answered,), timeout=CONFIRM_SECONDS_MAX)
+            await asyncio.wait((answered,), timeout=seconds_max)
         finally:
             request.withdraw()
         return answered.done() and self._accept(answered.result())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import random
 import subprocess
@@ -63,6 +64,16 @@ class NetLab:
             if other != machine:
                 self.cut(machine, other)
                 self.cut(other, machine)
+
+    def narrow(self, machine: int, mbit: float) -> None:
+        """Limit the bandwidth towards a machine, with a queue of 100 ms."""
+        shape = ("tbf", "rate", f"{mbit}mbit", "burst", "32k", "latency", "100ms")
+        run("tc", "qdisc", "add", "dev", f"{self._names[machine]}v", "root", *shape)
+
+    def bytes_to(self, machine: int) -> int:
+        """Return what has reached a machine since `narrow`, with the packets' headers."""
+        command = ["tc", "-json", "-statistics", "qdisc", "show", "dev", f"{self._names[machine]}v"]
+        return int(json.loads(subprocess.check_output(command))[0]["bytes"])
 
     def heal(self) -> None:
         for sender, receiver in self._cuts:

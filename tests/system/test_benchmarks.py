@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 import time
@@ -13,6 +14,7 @@ import pytest
 
 from benchmarks.systems.slow_motion import SlowMotion
 from examples.demo.processes import ROOT
+from tests.skips import needs_privileges
 
 pytestmark = [pytest.mark.long, pytest.mark.slow(15)]
 
@@ -252,6 +254,22 @@ def test_bad_disks_prints_its_row() -> None:
     ((row,), _) = run_benchmark("bad_disks --rate 10 --seconds 1 --after 1")
     assert row["slow_p99_ms"] > 80
     assert row["longest_wait_in_hang_ms"] > 1_000
+
+
+@pytest.mark.needs("cc")
+def test_unequal_disks_prints_its_row() -> None:
+    ((row,), _) = run_benchmark("unequal_disks --rate 20 --seconds 1 --rounds 1")
+    assert 2 < row["median_ms"] <= row["p99_ms"]
+    assert row["saturated_per_s"] > 0
+
+
+@pytest.mark.needs("tc")
+def test_rebuild_prints_its_row() -> None:
+    if os.geteuid():
+        needs_privileges("creating network namespaces needs root")
+    ((row,), _) = run_benchmark("rebuild --megabytes 12")
+    assert 1 <= row["times_data"] < 2
+    assert row["seconds"] > row["link_seconds"]
 
 
 def test_peers_explains_how_to_install_the_other_systems(tmp_path: Path) -> None:

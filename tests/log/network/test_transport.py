@@ -434,3 +434,14 @@ async def test_dialling_an_address_that_another_node_has_taken_over_ends_no_conn
     a.connect("c", real_net._addresses["b"])
     await until(lambda: "dialled node 'c' but reached node 'b'" in caplog.text)
     assert at_b.calls == ["connected a"]
+
+
+@pytest.mark.parametrize("announced", [True, False])
+async def test_only_a_peer_that_has_announced_pieces_gets_them(grpc_net: Net, announced: bool) -> None:
+    b, at_b = await grpc_net.node("b")
+    b._hello = replace(b._hello, pieces=announced)
+    a, at_a = await grpc_net.node("a")
+    await until(connected((at_a, 1), (at_b, 1)))
+    a.send("b", [entries("a", "b", 1_000_000)])
+    await until(lambda: at_b.parcels)
+    assert (b._connections["a"]._stream.arrived > 15) == announced

@@ -142,3 +142,18 @@ def test_a_probe_that_is_only_slow_does_not_carry_its_entries_again():
     cluster.propose(ENTRY)
     cluster.settle()
     assert link.sent_bytes < 2 * len(ENTRY)
+
+
+def test_a_member_without_room_is_offered_a_newer_snapshot(monkeypatch):
+    monkeypatch.setattr("holdfast_log.node.snapshots.IDLE_TICKS_MAX", 20)
+    rebuild = Rebuild(1000, partitions=1, megabytes=1)
+    cluster, tables = rebuild.cluster, rebuild.node.tables[0]
+    disk = cluster.disks["c"]
+    disk.capacity_bytes = disk.used_bytes() + MB // 2
+    cluster.run(1.0)
+    cluster.propose(b"purge")
+    index = cluster.nodes["a"].group().last_index
+    cluster.run(8.0)
+    disk.capacity_bytes += 100 * MB
+    cluster.settle()
+    assert tables.installed == [index]

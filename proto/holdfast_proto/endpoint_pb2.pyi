@@ -607,6 +607,8 @@ class SessionFlush(_message.Message):
     MESSAGES_READ_FIELD_NUMBER: _builtins.int
     AUTHORIZATION_FIELD_NUMBER: _builtins.int
     AFFINITY_FIELD_NUMBER: _builtins.int
+    FRAGMENT_FIELD_NUMBER: _builtins.int
+    RECEIPTS_FIELD_NUMBER: _builtins.int
     silence_ms: _builtins.int
     """Endpoint only: from now on, it may send nothing for this long after any message, because a step with that much of
     its timeout left may keep the process from running anything else. 0 ends that. Earlier releases ignore it.
@@ -619,6 +621,8 @@ class SessionFlush(_message.Message):
     """From a worker, after its hello and as the only field of a message: its new value for the call's `authorization`
     metadata. The node that has received the call neither relays nor counts that message. Earlier releases ignore it.
     """
+    receipts: _builtins.int
+    """how many fragments with wants_receipt have arrived since the sender last set this field"""
     @_builtins.property
     def stream_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -637,6 +641,10 @@ class SessionFlush(_message.Message):
         because it keeps something for them. Each session starts without any. Earlier releases ignore it.
         """
 
+    @_builtins.property
+    def fragment(self) -> Global___Fragment:
+        """The next two are sent only if both Hellos have `fragments`, and in messages without frames."""
+
     def __init__(
         self,
         *,
@@ -648,16 +656,54 @@ class SessionFlush(_message.Message):
         messages_read: _builtins.int = ...,
         authorization: _builtins.str = ...,
         affinity: _abc.Mapping[_builtins.str, _builtins.bool] | None = ...,
+        fragment: Global___Fragment | None = ...,
+        receipts: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_silence_ms", b"_silence_ms", "hello", b"hello", "silence_ms", b"silence_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_silence_ms", b"_silence_ms", "fragment", b"fragment", "hello", b"hello", "silence_ms", b"silence_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_silence_ms", b"_silence_ms", "affinity", b"affinity", "authorization", b"authorization", "call_times", b"call_times", "frames", b"frames", "hello", b"hello", "messages_read", b"messages_read", "silence_ms", b"silence_ms", "stream_ids", b"stream_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_silence_ms", b"_silence_ms", "affinity", b"affinity", "authorization", b"authorization", "call_times", b"call_times", "fragment", b"fragment", "frames", b"frames", "hello", b"hello", "messages_read", b"messages_read", "receipts", b"receipts", "silence_ms", b"silence_ms", "stream_ids", b"stream_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__silence_ms: _TypeAlias = _typing.Literal["silence_ms"]  # noqa: Y015
     _WhichOneofArgType__silence_ms: _TypeAlias = _typing.Literal["_silence_ms", b"_silence_ms"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__silence_ms) -> _WhichOneofReturnType__silence_ms | None: ...
 
 Global___SessionFlush: _TypeAlias = SessionFlush  # noqa: Y015
+
+@_typing.final
+class Fragment(_message.Message):
+    """A part of an encoded SessionFlush, which has at most 64 MiB and no fragment of its own. Only messages without frames
+    may come between its parts.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DATA_FIELD_NUMBER: _builtins.int
+    IS_LAST_FIELD_NUMBER: _builtins.int
+    CONTINUES_FIELD_NUMBER: _builtins.int
+    WANTS_RECEIPT_FIELD_NUMBER: _builtins.int
+    data: _builtins.bytes
+    """at least 1 KiB, unless is_last"""
+    is_last: _builtins.bool
+    """it completes the message"""
+    continues: _builtins.bool
+    """further fragments wait, of this message or of a later one"""
+    wants_receipt: _builtins.bool
+    """the receiver answers at once, with SessionFlush.receipts"""
+    def __init__(
+        self,
+        *,
+        data: _builtins.bytes = ...,
+        is_last: _builtins.bool = ...,
+        continues: _builtins.bool = ...,
+        wants_receipt: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["continues", b"continues", "data", b"data", "is_last", b"is_last", "wants_receipt", b"wants_receipt"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Fragment: _TypeAlias = Fragment  # noqa: Y015
 
 @_typing.final
 class CallTime(_message.Message):
@@ -713,6 +759,7 @@ class Hello(_message.Message):
     HEARTBEATS_FIELD_NUMBER: _builtins.int
     READS_OUTCOMES_FIELD_NUMBER: _builtins.int
     RULES_FIELD_NUMBER: _builtins.int
+    FRAGMENTS_FIELD_NUMBER: _builtins.int
     INVITATIONS_FIELD_NUMBER: _builtins.int
     CONCURRENCY_FIELD_NUMBER: _builtins.int
     session_version: _builtins.int
@@ -750,6 +797,8 @@ class Hello(_message.Message):
     """worker only: it understands OutcomeReport"""
     rules: _builtins.int
     """endpoint only: the newest rules that it can replay; see Open.rules"""
+    fragments: _builtins.bool
+    """it understands SessionFlush.fragment and SessionFlush.receipts"""
     invitations: _builtins.bool
     """it understands Waiting, Invite and Capacity"""
     concurrency: _builtins.int
@@ -777,12 +826,13 @@ class Hello(_message.Message):
         heartbeats: _builtins.bool = ...,
         reads_outcomes: _builtins.bool = ...,
         rules: _builtins.int = ...,
+        fragments: _builtins.bool = ...,
         invitations: _builtins.bool = ...,
         concurrency: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "checks_journals", b"checks_journals", "concurrency", b"concurrency", "fetches_state", b"fetches_state", "finds_steps", b"finds_steps", "frame_bytes_max", b"frame_bytes_max", "heartbeats", b"heartbeats", "invitations", b"invitations", "isolates_suspects", b"isolates_suspects", "lists_held", b"lists_held", "log_level", b"log_level", "peer", b"peer", "pipelines", b"pipelines", "reads_outcomes", b"reads_outcomes", "rules", b"rules", "session_credit_bytes", b"session_credit_bytes", "session_version", b"session_version", "stream_credit_bytes", b"stream_credit_bytes", "streams_max", b"streams_max", "watches_threads", b"watches_threads"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "checks_journals", b"checks_journals", "concurrency", b"concurrency", "fetches_state", b"fetches_state", "finds_steps", b"finds_steps", "fragments", b"fragments", "frame_bytes_max", b"frame_bytes_max", "heartbeats", b"heartbeats", "invitations", b"invitations", "isolates_suspects", b"isolates_suspects", "lists_held", b"lists_held", "log_level", b"log_level", "peer", b"peer", "pipelines", b"pipelines", "reads_outcomes", b"reads_outcomes", "rules", b"rules", "session_credit_bytes", b"session_credit_bytes", "session_version", b"session_version", "stream_credit_bytes", b"stream_credit_bytes", "streams_max", b"streams_max", "watches_threads", b"watches_threads"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

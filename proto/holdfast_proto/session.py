@@ -17,7 +17,7 @@ send only what their balance covers, and send a frame larger than the window onl
 `settle` returns the remainder once everything received has been consumed.
 
 Each stream carries one attempt. A *flush* is one message on the connection; it holds *pieces*, each a run of whole
-frames of one stream.
+frames of one stream. A large flush travels in fragments if both ends announce that; see `session_fragments`.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from time import monotonic
 from typing import Protocol
 
 import msgspec
@@ -41,6 +42,7 @@ from holdfast_proto.framing import (
     split_frames,
 )
 from holdfast_proto.session_flush import join_flush, split_flush
+from holdfast_proto.session_fragments import UNPACED_BYTES_MAX, BadFragment, Fragmenter, Reassembler
 
 logger = logging.getLogger(__name__)
 
@@ -109,6 +111,7 @@ class Limits(msgspec.Struct, frozen=True):
     reads_outcomes: bool = False  # Whether an app understands OutcomeReport.
     heartbeats: bool = False  # Whether a node sends its worker a message in each heartbeat interval.
     rules: int = 0  # The newest rules that an app can replay; 0 if it does not say.
+    fragments: bool = False  # Whether it understands fragments and receipts.
 
 
 class StreamUser(Protocol):
@@ -388,6 +391,11 @@ class Session(Flow):
         self.flush_now: Callable[[], None] = lambda: None
         self.wake = wake
         self.on_capacity = on_capacity
+        self.is_paced = False
+        """Whether large messages leave in fragments. An owner that can no longer wait for receipts clears it."""
+        self.clock: Callable[[], float] = monotonic
+        """The time by which fragments are paced. The transport sets its own."""
+        self._fragmenter, self._reassembler = Fragmenter(), Reassembler()
         self._queue: deque[SessionStream] = deque()  # Streams that have a backlog and stream credit.
         self._ids: list[int] = []  # The stream id of each pending piece in `_frames`.
         self._frames: list[bytes] = []
@@ -414,6 +422,7 @@ class Session(Flow):
             reads_outcomes=own.reads_outcomes,
             heartbeats=own.heartbeats,
             rules=own.rules,
+            fragments=own.fragments,
         )
         self.common_rules = 0
         """The newest rules that all workers of the peer's version can replay; 0 unless the peer is a worker."""
@@ -462,6 +471,19 @@ class Session(Flow):
     def is_held_up(self) -> bool:
         """Whether the peer is silent now, as it has announced."""
         return self._silent_seconds > HELD_UP_SECONDS_MIN and self.may_be_silent
+
+    @property
+    def is_backed_up(self) -> bool:
+        """Whether frames in either direction wait behind a slow transfer that still advances."""
+        sent, received = self._fragmenter.transfer, self._reassembler.transfer
+        if not (sent.is_open or received.is_open):
+            return False
+        return sent.is_slow(self.clock()) or received.is_slow(self.clock())
+
+    @property
+    def is_delayed(self) -> bool:
+        """Whether a new attempt would have to wait, although the peer is healthy."""
+        return self.is_held_up or self.is_backed_up
 
     # ------------------------------------------------------------ streams
 
@@ -519,14 +541,24 @@ class Session(Flow):
 
     @property
     def has_outgoing(self) -> bool:
-        """Whether pieces wait for `take`."""
-        return bool(self._ids)
+        """Whether anything waits for `take`."""
+        return bool(self._ids or self._fragmenter.message or self._own_affinity)
+
+    @property
+    def is_inside_message(self) -> bool:
+        """Whether fragments wait for `take`."""
+        return bool(self._fragmenter.message)
+
+    @property
+    def is_delivering(self) -> bool:
+        """Whether fragments are on their way to the peer, and advance."""
+        return self._fragmenter.transfer.is_moving(self.clock())
 
     @property
     def can_gather(self) -> bool:
         """Whether the pending pieces may wait for more. A full message would gain nothing, and a draining process
         may exit soon."""
-        if self._is_urgent or self._has_sent_drain:
+        if self._is_urgent or self._has_sent_drain or self._fragmenter.message or self._reassembler.receipts:
             return False
         return 0 < sum(map(len, self._frames)) < FLUSH_BYTES_MAX
 
@@ -556,7 +588,9 @@ class Session(Flow):
                 stream._ready = False
 
     def take(self) -> bytes | None:
-        """Return the next message to send, or None if nothing is pending."""
+        """Return the next message to send, or None if nothing can be sent now."""
+        if self._fragmenter.message or (self._reassembler.receipts and self._hello is None):
+            return self._take_paced()
         ids, frames, hello = self._ids, self._frames, self._hello
         silence_ms, affinity = self._own_silence_ms, self._own_affinity
         has_only_frames = hello is None and silence_ms is None and affinity is None
@@ -580,20 +614,41 @@ class Session(Flow):
             self._is_urgent = False
         # A large message carries no times, so that it is not copied.
         times = None if self.take_call_times is None or size > UNCOPIED_BYTES else self.take_call_times()
+        if is_paced := size > UNPACED_BYTES_MAX and self.is_paced and hello is None:
+            self._own_silence_ms, silence_ms = silence_ms, None  # It goes ahead of the fragments.
         if has_only_frames and times is None and size > JOINED_PIECE_BYTES * len(ids):
-            return join_flush(ids, frames)
-        flush = ep.SessionFlush(
-            stream_ids=ids, frames=frames, hello=hello, silence_ms=silence_ms, call_times=times, affinity=affinity
-        )
-        return flush.SerializeToString()
+            message = join_flush(ids, frames)
+        else:
+            message = ep.SessionFlush(
+                stream_ids=ids, frames=frames, hello=hello, silence_ms=silence_ms, call_times=times, affinity=affinity
+            ).SerializeToString()
+        if not is_paced:
+            return message
+        self._fragmenter.message = message
+        return self._take_paced()
+
+    def _take_paced(self) -> bytes | None:
+        """Return the receipts and the announced silence, which wait for nothing, or else the next fragment."""
+        if self._reassembler.receipts or self._own_silence_ms is not None:
+            flush = ep.SessionFlush(receipts=self._reassembler.receipts, silence_ms=self._own_silence_ms)
+            self._reassembler.receipts, self._own_silence_ms = 0, None
+            return flush.SerializeToString()
+        if not self.is_paced:
+            return self._fragmenter.take_rest()
+        return self._fragmenter.take(self.clock(), has_successor=sum(map(len, self._frames)) > UNPACED_BYTES_MAX)
 
     # ------------------------------------------------------------ incoming
 
     def receive(self, data: bytes) -> None:
         """Dispatch a received message to its streams. Raises SessionViolation."""
+        self._silent_seconds = 0.0
+        if (whole := self._dispatch(data)) is not None and self._dispatch(whole) is not None:
+            raise SessionViolation("a fragmented message contains a fragment")
+
+    def _dispatch(self, data: bytes) -> bytes | None:
+        """Process a message. If it is the last fragment of another, return that."""
         ids: Sequence[int]
         frames: Sequence[bytes]
-        self._silent_seconds = 0.0
         if len(data) > UNCOPIED_BYTES and self.ready and (split := split_flush(data)) is not None:
             ids, frames = split
         else:
@@ -612,6 +667,8 @@ class Session(Flow):
             if self.on_messages_read is not None and flush.messages_read:
                 self.on_messages_read(flush.messages_read)
             ids, frames = flush.stream_ids[:], flush.frames[:]  # Each pass over a repeated field would copy it.
+            if not (ids or frames):
+                return self._receive_paced(flush)
         if len(ids) != len(frames):
             raise SessionViolation(f"a flush has {len(ids)} stream ids for {len(frames)} pieces of frames")
         self._outstanding += sum(map(len, frames))
@@ -629,6 +686,18 @@ class Session(Flow):
             stream = streams.get(id) or self._unknown_stream(id, piece)
             if stream is not None:
                 stream.take(piece)
+        return None
+
+    def _receive_paced(self, flush: ep.SessionFlush) -> bytes | None:
+        try:
+            if flush.receipts:
+                self._fragmenter.on_receipts(flush.receipts, self.clock())
+            whole = self._reassembler.add(flush.fragment, self.clock()) if flush.HasField("fragment") else None
+        except BadFragment as error:
+            raise SessionViolation(str(error)) from error
+        if flush.receipts or self._reassembler.receipts:
+            self.wake()
+        return whole
 
     def _take_hello(self, flush: ep.SessionFlush) -> None:
         if not flush.HasField("hello"):
@@ -658,7 +727,9 @@ class Session(Flow):
             reads_outcomes=hello.reads_outcomes,
             heartbeats=hello.heartbeats,
             rules=hello.rules,
+            fragments=hello.fragments,
         )
+        self.is_paced = self.own.fragments and hello.fragments
         self.peer_name = hello.peer
         self.piece_bytes_max = min(PIECE_BYTES_MAX, self.peer.frame_bytes_max)
         self.credit += self.peer.session_credit_bytes

@@ -15,7 +15,7 @@ def open_with_affinity(sessions: Sessions, address: str, attempt: Attempt) -> No
     if asking := [each for each in sessions.connected(address)[0] if each.peer_affinity]:
         invocation_id = encode_invocation_id(attempt.invocation.id)
         for session in asking:
-            is_unwell = session.peer_is_draining or session.is_stalled or session.is_held_up or session.violations
+            is_unwell = session.peer_is_draining or session.is_stalled or session.is_delayed or session.violations
             if invocation_id in session.peer_affinity and session.has_capacity and not is_unwell:
                 session.open(attempt)
                 return

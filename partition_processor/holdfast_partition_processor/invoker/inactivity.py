@@ -69,6 +69,10 @@ class InactivityMonitor:
         if (session := attempt.session) is not None and session.is_held_up and not attempt.must_suspend:
             attempt.excuse_silence(self.now_ms)  # A step keeps its process from sending heartbeats.
             return
+        if session is not None and session.is_backed_up and not attempt.must_suspend:
+            # Only this tick is excused. Otherwise occasional large messages would hide a stuck handler forever.
+            attempt.excuse_silence(attempt.quiet_since_ms + int(self._tick_seconds * 1000))
+            return
         settings = attempt.resolved.settings
         quiet_ms = self.now_ms - attempt.quiet_since_ms
         if attempt.half_closed:

@@ -89,6 +89,8 @@ class Inventory:
         question = self._questions.get(session)
         if question is None:
             return Progress.IMPOSSIBLE
+        if session.is_backed_up:
+            question.asked_at = self._seconds  # The question or its answer waits behind a large message.
         is_overdue = self._seconds - question.asked_at >= step_search.ANSWER_SECONDS_MAX and not session.may_be_silent
         return Progress.COMPLETE if question.progress is Progress.PENDING and is_overdue else question.progress
 

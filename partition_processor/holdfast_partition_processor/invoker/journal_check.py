@@ -27,6 +27,7 @@ from holdfast_proto.identifiers import encode_invocation_id, seed_of
 from holdfast_proto.namespaces import local_name
 from holdfast_proto.session import FrameTooLarge, Session, SessionStream
 
+POLL_SECONDS = 0.5
 ANSWER_SECONDS = 5.0
 """How long a check may take, besides the time for its entries."""
 ENTRIES_PER_SECOND_MIN = 2_000
@@ -100,8 +101,7 @@ async def check_journal(session: Session, frames: bytes, entries: int) -> ep.Jou
     session.open(question)
     try:
         question.stream.send(frames)
-        async with asyncio.timeout(seconds):
-            answer = await question.answer
+        answer = await _await_answer(question, session, seconds)
     except FrameTooLarge as error:
         raise CheckFailed(f"the journal can't be sent: {error}") from None
     except TimeoutError:
@@ -112,6 +112,17 @@ async def check_journal(session: Session, frames: bytes, entries: int) -> ep.Jou
     if isinstance(answer, str):
         raise CheckFailed(answer)
     return answer
+
+
+async def _await_answer(question: _Question, session: Session, seconds: float) -> ep.JournalChecked | str:
+    """Raises TimeoutError after ``seconds``, not counting the time that a slow link takes."""
+    while seconds > 0:
+        await asyncio.wait((question.answer,), timeout=min(seconds, POLL_SECONDS))
+        if question.answer.done():
+            return question.answer.result()
+        if not session.is_backed_up:
+            seconds -= POLL_SECONDS
+    raise TimeoutError
 
 
 class _Question:

@@ -137,6 +137,8 @@ class StepSearches:
         session = question.stream.session
         if session.may_be_silent:
             return True  # A step keeps that process from answering, and it may be one of this invocation.
+        if session.is_backed_up:
+            question.asked_at = self._now  # The question or its answer waits behind a large message.
         if self._now - question.asked_at >= ANSWER_SECONDS_MAX:
             self._overdue.setdefault(session, question)
         return session not in self._overdue

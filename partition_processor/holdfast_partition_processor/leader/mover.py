@@ -322,7 +322,7 @@ class Mover:
             self._refuse(row, target, "its SDK is too old to check journals")
         if not able:
             return None
-        session = min(able, key=lambda each: (each.is_held_up, len(each.streams)))
+        session = min(able, key=lambda each: (each.is_delayed, len(each.streams)))
         lacked = self._catalog().newer_fields
         newer_fields = fields_for_move(lacked.get(source.id, ()), lacked.get(target.id, ()))
         is_rollback = target.first_seen_ms < source.first_seen_ms

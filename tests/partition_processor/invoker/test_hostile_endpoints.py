@@ -5,6 +5,7 @@ by its policy, and other attempts on the session continue.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import struct
 
 import pytest
@@ -27,8 +28,8 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto import session
 from holdfast_proto.framing import FRAME_BYTES_MAX
 from holdfast_proto.framing import MessageType as M
-from holdfast_proto.grpc_wire import MESSAGE_BYTES_MAX
 from holdfast_proto.session import MIB
+from holdfast_proto.session_fragments import MESSAGE_BYTES_MAX
 from tests.steady_loop import stall
 
 from .conftest import INPUT, NOW_MS, SETTINGS, Bench, deployment
@@ -264,6 +265,23 @@ async def test_waiting_for_the_log_is_not_inactivity_of_the_endpoint(bench: Benc
     assert len(bench.host.of(row.id)) == 1
     assert M.HALF_CLOSE not in bench.endpoint.opened[0].codes()
     bench.stored(command)  # From here on, the node waits for the endpoint.
+    assert (await bench.failure(row.id)).failure.code == 504
+
+
+async def test_a_slow_transfer_is_not_inactivity_of_the_endpoint(bench: Bench, monkeypatch) -> None:
+    async def waits(connection: Connection, seen: Seen) -> None: ...
+
+    monkeypatch.setattr("holdfast_proto.session.Session.is_backed_up", True)
+    bench.set_options(HandlerOptions(inactivity_timeout_ms=60, abort_timeout_ms=60))
+    bench.endpoint.scripts["quiet"] = waits
+    row = bench.row("quiet")
+    bench.start(row, INPUT)
+    await bench.until(lambda: bool(bench.endpoint.opened))
+    await asyncio.sleep(0.2)
+    assert bench.invoker.attempt(row.id).session.own.fragments
+    assert M.HALF_CLOSE not in bench.endpoint.opened[0].codes()
+    now_and_then = itertools.cycle((True, False))
+    monkeypatch.setattr("holdfast_proto.session.Session.is_backed_up", property(lambda _: next(now_and_then)))
     assert (await bench.failure(row.id)).failure.code == 504
 
 

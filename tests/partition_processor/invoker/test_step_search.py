@@ -183,6 +183,15 @@ async def test_the_search_waits_for_a_process_whose_step_keeps_it_from_answering
     assert search.went_to == [holder.node]
 
 
+async def test_the_search_waits_for_an_answer_behind_a_slow_transfer(monkeypatch):
+    monkeypatch.setattr(step_search, "ANSWER_SECONDS_MAX", step_search.POLL_SECONDS)
+    monkeypatch.setattr(Session, "is_backed_up", True)
+    search = Search(Process(), holder := Process())
+    await asyncio.sleep(3 * step_search.POLL_SECONDS)
+    holder.answer(has_steps=True)
+    assert search.went_to == [holder.node]
+
+
 async def test_a_stall_of_the_node_does_not_use_up_the_time_of_a_process(monkeypatch):
     monkeypatch.setattr(step_search, "ANSWER_SECONDS_MAX", 6 * step_search.POLL_SECONDS)
     monkeypatch.setattr(step_search, "SEARCH_SECONDS_MAX", 6 * step_search.POLL_SECONDS)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from types import SimpleNamespace
 
@@ -111,7 +112,9 @@ async def test_steps_of_a_purged_invocation_with_the_same_id_do_not_attract_the_
     assert await site.inherit([row], Process(replace(row, created_ms=7)), Process(row)) == [[], [row.id]]
 
 
-@pytest.mark.parametrize("awaited", ["silent", "announced silence", "absent", "absent from a stopping node"])
+@pytest.mark.parametrize(
+    "awaited", ["silent", "announced silence", "silent behind a transfer", "absent", "absent from a stopping node"]
+)
 async def test_nothing_is_cleared_while_a_process_is_awaited(site, monkeypatch, awaited):
     row = site.row()
     other, holder = Process(), Process(row, is_silent="silen" in awaited)
@@ -120,10 +123,14 @@ async def test_nothing_is_cleared_while_a_process_is_awaited(site, monkeypatch, 
         monkeypatch.setattr(step_search, "ANSWER_SECONDS_MAX", 0)
         holder.announce_silence(60_000)
         holder.exchange()
+    elif "transfer" in awaited:
+        monkeypatch.setattr(step_search, "ANSWER_SECONDS_MAX", step_search.POLL_SECONDS)
+        monkeypatch.setattr("holdfast_proto.session.Session.is_backed_up", True)
     elif "stopping" in awaited:
         monkeypatch.setattr(step_search, "SEARCH_SECONDS_MAX", 0)
         site.is_stopping = True
     await site.inherit([row], other, *[holder] * holder.is_silent)
+    await asyncio.sleep(2 * step_search.POLL_SECONDS)
     assert site.invoker.attempt(row.id).is_set_aside
     if holder.is_silent:
         holder.answer()

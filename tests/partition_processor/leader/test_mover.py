@@ -34,7 +34,7 @@ def version(name, revision, *, is_lost=False):
 
 def process(*, is_draining=False):
     peer = Limits(checks_journals=True)
-    return SimpleNamespace(peer=peer, peer_is_draining=is_draining, is_held_up=False, streams={}, name=object())
+    return SimpleNamespace(peer=peer, peer_is_draining=is_draining, is_delayed=False, streams={}, name=object())
 
 
 class Moving(Fixture):

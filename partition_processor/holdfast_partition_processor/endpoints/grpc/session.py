@@ -84,7 +84,7 @@ class EndpointSession:
         """Dial and exchange hellos. Raises SessionFailed."""
         protocol = None
         greeted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        mux = Session(options.limits, node, on_capacity=on_capacity)
+        mux = Session(msgspec.structs.replace(options.limits, fragments=True), node, on_capacity=on_capacity)
 
         def receive(flush: bytes) -> None:
             try:

@@ -164,7 +164,7 @@ class Endpoint:
             process = up[(self._round_robin + number) % len(up)]
             session = process.session
             if session is not None and session.mux.has_capacity:
-                load = (session.mux.is_held_up, bool(session.mux.announced) or session.mux.peer_is_full, session.load)
+                load = (session.mux.is_delayed, bool(session.mux.announced) or session.mux.peer_is_full, session.load)
                 if best is None or load < lowest:
                     best, lowest = process, load
         return best

@@ -78,7 +78,7 @@ class WorkerSession:
         """
         self.name = name
         self.relay = relay
-        self.mux = Session(replace(pool.limits, heartbeats=True), pool.node, wake, self._on_capacity)
+        self.mux = Session(replace(pool.limits, heartbeats=True, fragments=True), pool.node, wake, self._on_capacity)
         self.mux.on_drain = self._on_drain
         self.mux.on_call_times = pool.on_call_times
         self.connected_at_ms = wall_clock_ms()
@@ -87,6 +87,7 @@ class WorkerSession:
         self._pool = pool
         self._wake = wake
         self._loop = asyncio.get_running_loop()
+        self.mux.clock = self._loop.time
         self._ticks = 0
         self._silent_ticks = 0
         self._heartbeat_due = False
@@ -107,7 +108,7 @@ class WorkerSession:
         """Whether another call would join a message that is not sent yet, and the worker could start it at once."""
         mux = self.mux
         is_full = mux.peer_is_full or mux.announced or 0 < mux.peer.concurrency <= len(mux.streams)
-        is_unwell = mux.is_stalled or mux.is_held_up or mux.violations
+        is_unwell = mux.is_stalled or mux.is_delayed or mux.violations
         return mux.has_outgoing and mux.has_capacity and not (is_full or is_unwell)
 
     def receive(self, message: bytes) -> None:
@@ -456,7 +457,7 @@ class WorkerPool:
             session = sessions[(self._round_robin + number) % len(sessions)]
             if session.mux.has_capacity:
                 load = (
-                    session.is_stalled or session.mux.is_held_up,
+                    session.is_stalled or session.mux.is_delayed,
                     bool(session.mux.announced) or session.mux.peer_is_full,
                     len(session.mux.streams) + session.mux.violations,
                 )

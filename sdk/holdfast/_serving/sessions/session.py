@@ -62,6 +62,7 @@ LIMITS = Limits(
     checks_journals=True,
     isolates_suspects=True,
     fetches_state=True,
+    fragments=True,
 )
 """The limits that an app announces in its Hello. A node that sends a journal larger than the stream's credit waits for
 more credit in between.

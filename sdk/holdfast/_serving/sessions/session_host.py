@@ -100,6 +100,7 @@ class SessionHost(ABC):
         for server in self._servers:
             server.close()
         for session, call in list(self._sessions.items()):
+            session.is_paced = False
             session.close(503, "this endpoint was shut down")
             if session.drain_stays:
                 session.send_drain()
@@ -117,7 +118,8 @@ class SessionHost(ABC):
         steps = self._environment.steps
         if steps.hard_limit is not None and steps.hard_limit.must_exit:
             return await self._hung_drain.advance(steps.hard_limit)
-        return not (self.attempts or steps.detached.awaits_adoption)
+        is_delivering = any(session.is_delivering for session in self._sessions)
+        return not (self.attempts or steps.detached.awaits_adoption or is_delivering)
 
     @property
     def _poll_seconds(self) -> float:

@@ -393,6 +393,8 @@ class Session(Flow):
         self.on_capacity = on_capacity
         self.is_paced = False
         """Whether large messages leave in fragments. An owner that can no longer wait for receipts clears it."""
+        self.is_yielding = False
+        """Whether fragments and receipts are held back, to leave the link to another session."""
         self.clock: Callable[[], float] = monotonic
         """The time by which fragments are paced. The transport sets its own."""
         self._fragmenter, self._reassembler = Fragmenter(), Reassembler()
@@ -472,13 +474,32 @@ class Session(Flow):
         """Whether the peer is silent now, as it has announced."""
         return self._silent_seconds > HELD_UP_SECONDS_MIN and self.may_be_silent
 
+    # ------------------------------------------------------------ transfers of large messages
+
+    @property
+    def has_transfer(self) -> bool:
+        """Whether fragments are under way in either direction, even if they are stuck."""
+        return self._fragmenter.transfer.is_open or self._reassembler.transfer.is_open
+
     @property
     def is_backed_up(self) -> bool:
         """Whether frames in either direction wait behind a slow transfer that still advances."""
-        sent, received = self._fragmenter.transfer, self._reassembler.transfer
-        if not (sent.is_open or received.is_open):
+        if not self.has_transfer:
             return False
-        return sent.is_slow(self.clock()) or received.is_slow(self.clock())
+        return self._fragmenter.transfer.is_slow(self.clock()) or self._reassembler.transfer.is_slow(self.clock())
+
+    @property
+    def is_starving(self) -> bool:
+        """Whether a transfer has recently stopped advancing, although this end does not hold it back."""
+        transfers = (self._fragmenter.transfer, self._reassembler.transfer)
+        return not self.is_yielding and any(each.is_starving(self.clock()) for each in transfers)
+
+    def set_yielding(self, is_yielding: bool) -> None:
+        was_yielding, self.is_yielding = self.is_yielding, is_yielding
+        if was_yielding and not is_yielding:
+            for transfer in (self._fragmenter.transfer, self._reassembler.transfer):
+                transfer.advance(self.clock())  # The pause was not the link's fault.
+            self.wake()
 
     @property
     def is_delayed(self) -> bool:
@@ -552,7 +573,7 @@ class Session(Flow):
     @property
     def is_delivering(self) -> bool:
         """Whether fragments are on their way to the peer, and advance."""
-        return self._fragmenter.transfer.is_moving(self.clock())
+        return self.is_yielding or self._fragmenter.transfer.is_moving(self.clock())
 
     @property
     def can_gather(self) -> bool:
@@ -589,7 +610,7 @@ class Session(Flow):
 
     def take(self) -> bytes | None:
         """Return the next message to send, or None if nothing can be sent now."""
-        if self._fragmenter.message or (self._reassembler.receipts and self._hello is None):
+        if self._fragmenter.message or (self._reassembler.receipts and self._hello is None and not self.is_yielding):
             return self._take_paced()
         ids, frames, hello = self._ids, self._frames, self._hello
         silence_ms, affinity = self._own_silence_ms, self._own_affinity
@@ -628,13 +649,15 @@ class Session(Flow):
         return self._take_paced()
 
     def _take_paced(self) -> bytes | None:
-        """Return the receipts and the announced silence, which wait for nothing, or else the next fragment."""
-        if self._reassembler.receipts or self._own_silence_ms is not None:
+        """Return the receipts and the announced silence, which pass the window, or else the next fragment."""
+        if (self._reassembler.receipts and not self.is_yielding) or self._own_silence_ms is not None:
             flush = ep.SessionFlush(receipts=self._reassembler.receipts, silence_ms=self._own_silence_ms)
             self._reassembler.receipts, self._own_silence_ms = 0, None
             return flush.SerializeToString()
         if not self.is_paced:
             return self._fragmenter.take_rest()
+        if self.is_yielding:
+            return None
         return self._fragmenter.take(self.clock(), has_successor=sum(map(len, self._frames)) > UNPACED_BYTES_MAX)
 
     # ------------------------------------------------------------ incoming

@@ -25,10 +25,11 @@ slightly oversized frame is still read and fails only its own handler's run.
 """
 UNPACED_BYTES_MAX = 16 * 1024
 """A message with at most this many bytes of frames is neither split nor counted."""
-WINDOW_BYTES_MIN, WINDOW_SECONDS = 128 * 1024, 1.0
+WINDOW_BYTES_MIN, WINDOW_SECONDS = 64 * 1024, 1.0
 """This many bytes may lack their receipts, plus as many as were confirmed within this time."""
 RECEIPTS_PER_WINDOW = 4
-"""It makes the smallest fragments 32 KiB, which arrive within a heartbeat interval at 130 kbit/s."""
+FRAGMENTS_PER_WINDOW = 8
+"""The smallest fragments have 8 KiB, because TCP may leave one of a full link's connections a few packets a second."""
 RECEIPT_BYTES_MAX = 2 * 1024 * 1024
 """A receipt is requested after this many bytes at the latest, in case a fast link has become slow."""
 FRAGMENT_BYTES_MAX = 384 * 1024
@@ -37,6 +38,8 @@ FRAGMENT_BYTES_MIN = 1024
 """Only a message's last fragment may be smaller. That bounds the number of parts that a receiver holds."""
 SLOW_SECONDS = 0.5
 """A transfer that has lasted this long delays the session's other messages noticeably."""
+STARVING_SECONDS = 1.0
+"""A transfer that has not advanced for this long may have lost its share of the link to another."""
 STUCK_SECONDS = 5.0
 """A transfer that has not advanced for this long is no longer a reason to wait."""
 
@@ -65,6 +68,9 @@ class Transfer:
     def is_moving(self, now: float) -> bool:
         return self.is_open and now - self._advanced_at < STUCK_SECONDS
 
+    def is_starving(self, now: float) -> bool:
+        return self.is_moving(now) and now - self._advanced_at >= STARVING_SECONDS
+
     def is_slow(self, now: float) -> bool:
         return self.is_moving(now) and now - self._began_at >= SLOW_SECONDS
 
@@ -91,7 +97,7 @@ class Fragmenter:
         if sum(self._unconfirmed) >= self._window_bytes:
             return None
         receipt_bytes = min(self._window_bytes // RECEIPTS_PER_WINDOW, RECEIPT_BYTES_MAX)
-        data = self._cut(min(receipt_bytes, FRAGMENT_BYTES_MAX))
+        data = self._cut(min(self._window_bytes // FRAGMENTS_PER_WINDOW, FRAGMENT_BYTES_MAX))
         is_first, self._continues = not self._continues, bool(self.message) or has_successor
         self._unrequested_bytes += len(data)
         is_receipt_due = self._unrequested_bytes >= receipt_bytes

@@ -17,20 +17,20 @@ pytestmark = [pytest.mark.slow, pytest.mark.discards_work]
 async def test_a_stopping_worker_delivers_its_last_result(real, key, monkeypatch, receipts):
     service, withheld, on_receipts = Service(f"s{key}"), [], Fragmenter.on_receipts
     monkeypatch.setattr(Fragmenter, "on_receipts", lambda *arguments: withheld.append(arguments))
+    monkeypatch.setattr("holdfast._serving.worker.connector.ACKNOWLEDGE_SECONDS_MAX", 0)
     monkeypatch.setattr("holdfast_proto.session_fragments.STUCK_SECONDS", 60 if receipts == "are late" else 0)
-    monkeypatch.setattr("holdfast._serving.sessions.session_host.CLOSE_SECONDS_MAX", 10)
 
     @service.handler
     async def echo(ctx: Context, text: str) -> str:
         return text
 
-    async with Client(real.address) as client, worker(real, key, service) as endpoint:
-        handle = await client.send(echo, "x" * MIB)
-        await until(lambda: withheld)
-        if receipts == "are late":
-            assert not await endpoint._servicer._is_drained()
-            monkeypatch.setattr(Fragmenter, "on_receipts", on_receipts)
-            for arguments in withheld:
-                on_receipts(*arguments)
-        await endpoint._servicer.drain(30)
-        assert len(await asyncio.wait_for(handle.result(), 10)) == MIB
+    async with Client(real.address) as client:
+        async with worker(real, key, service) as endpoint:
+            handle = await client.send(echo, "x" * MIB)
+            await until(lambda: withheld)
+            if receipts == "are late":
+                assert not await endpoint._servicer._is_drained()
+                monkeypatch.setattr(Fragmenter, "on_receipts", on_receipts)
+                for arguments in withheld:
+                    on_receipts(*arguments)
+        assert len(await asyncio.wait_for(handle.result(), 30)) == MIB

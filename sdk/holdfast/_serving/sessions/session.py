@@ -175,6 +175,11 @@ class Session(sessions.Session):
         return not self.pipelines.ready and all(attempt.is_blocked for attempt in self._attempts)
 
     @property
+    def shares_full_link(self) -> bool:
+        """Whether another session of this process has a slow transfer that advances."""
+        return any(other.is_backed_up for other in self._siblings if other is not self)
+
+    @property
     def calls(self) -> int:
         """The number of attempts in memory."""
         return len(self.streams)

@@ -19,6 +19,7 @@ from holdfast._serving.protocol import STEP_HEARTBEAT_SECONDS
 from holdfast._serving.schedule_inputs import with_encoded_inputs
 from holdfast._serving.sessions.hung_drain import HungDrain
 from holdfast._serving.sessions.invitations import Invitations
+from holdfast._serving.sessions.link_sharing import LinkSharing
 from holdfast._serving.sessions.readiness import ReceivedReport, find_failure
 from holdfast._serving.sessions.session import Handlers, Session
 from holdfast_proto import endpoint_pb2 as ep
@@ -49,6 +50,7 @@ class SessionHost(ABC):
         assert environment.capacity is not None
         self._invitations = Invitations(environment.capacity)
         self._hung_drain = HungDrain(environment.steps, self._sessions.keys())
+        self._link_sharing = LinkSharing(self._sessions.keys())
         _HOSTS.add(self)
         environment.steps.stalls.watch(self._announce_silence)
         environment.affinity.on_change = self._announce_affinity
@@ -196,6 +198,7 @@ class SessionHost(ABC):
 
         def send_heartbeat() -> None:
             nonlocal heartbeat
+            self._link_sharing.watch()
             session.send_heartbeat()
             session.report_capacity()
             heartbeat = loop.call_later(STEP_HEARTBEAT_SECONDS, send_heartbeat)

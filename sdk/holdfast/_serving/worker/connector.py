@@ -434,13 +434,23 @@ def _is_relayed(call: GrpcCall) -> bool:
     return workers.RELAYED_METADATA.encode() in call.metadata
 
 
+def _is_crowded_out(session: Session, call: GrpcCall) -> bool:
+    """Return whether a session's transfer competes with another's for a full link. TCP may then starve it for many
+    seconds, and a new route would only start the transfer again."""
+    return (session.has_transfer or call.has_partial_message) and session.shares_full_link
+
+
 async def _stays_silent(link: _Link) -> bool:
     """Return whether an open session misses its next heartbeat. The time is counted in checks, so that a stall of this
     process is not blamed on the route."""
     received_bytes = link.call.received_bytes
     for _ in range(SUSPECT_CHECKS):
         await asyncio.wait((link.running,), timeout=workers.HEARTBEAT_SECONDS / 2)
-        if link.running.done() or link.call.received_bytes != received_bytes:
+        if (
+            link.running.done()
+            or link.call.received_bytes != received_bytes
+            or _is_crowded_out(link.session, link.call)
+        ):
             return False
     return True
 
@@ -459,7 +469,7 @@ async def _exchange_heartbeats(session: Session, call: GrpcCall, ended: asyncio.
         sent_bytes, received_bytes = call.sent_bytes, call.received_bytes
         await asyncio.wait((ended,), timeout=workers.HEARTBEAT_SECONDS)
         silent_ticks = silent_ticks + 1 if call.received_bytes == received_bytes else 0
-        ticks_max = RELAY_LOST_TICKS if _is_relayed(call) else LOST_TICKS
+        ticks_max = RELAY_LOST_TICKS if _is_relayed(call) and not _is_crowded_out(session, call) else LOST_TICKS
         if silent_ticks >= (ticks_max if session.ready else HELLO_TICKS):
             call.protocol.abort(f"the node was silent for {silent_ticks * workers.HEARTBEAT_SECONDS:g} s")
         elif call.sent_bytes == sent_bytes and call.writable and not ended.done():

@@ -34,10 +34,10 @@ def split(pieces: Iterable[bytes], part_bytes: int) -> Iterator[Part]:
     """Yield parts of exactly ``part_bytes``, and then a shorter one, which may be empty."""
     part: Part = []
     room = part_bytes
-    for piece in map(memoryview, pieces):
+    for piece in pieces:
         start = 0
         while size := min(room, len(piece) - start):
-            _append(part, piece[start : start + size])
+            _append(part, memoryview(piece)[start : start + size])
             start, room = start + size, room - size
             if not room:
                 yield part

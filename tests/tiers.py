@@ -56,6 +56,7 @@ PARTS: dict[str, dict[str, tuple[str, ...]]] = {
         "system": ("tests/system",),
         "faults": ("tests/system/cluster", "tests/system/log"),
         "effects": ("tests/system/backup", "tests/system/effects"),
+        "network": ("tests/system/network",),
         "shop": ("tests/system/shop", "tests/system/workers"),
         "blobs": ("tests/system/blobs",),
         "benchmarks": ("tests/system/test_benchmarks.py", "tests/cluster/cli/test_bench.py"),

@@ -58,7 +58,9 @@ TABLE: tuple[Row, ...] = (
     Debian("postgresql", "postgresql", _PG_CTL),
     Debian("prometheus", "prometheus"),
     Debian("promtool", "prometheus"),
+    Debian("ss", "iproute2"),
     Debian("systemd-analyze", "systemd"),
+    Debian("tc", "iproute2"),
     #
     # Languages
     Pinned("image-python", conda(f"python={dockerfile.PYTHON_VERSION}"), f"bin/python{dockerfile.PYTHON_VERSION}"),

@@ -60,3 +60,17 @@ def test_the_deferred_flush_starts_although_the_consumer_proposes_nothing():
     cluster.until(lambda: slow.group(0).raft.durable_index == index - 1)
     cluster.run(0.0)
     assert slow.log.busy()
+
+
+def test_the_deferred_flush_starts_although_the_consumer_has_become_unwritable():
+    cluster = busy_cluster((2, 2, 8))
+    cluster.run(2.0)
+    slow, leader = cluster.nodes["c"], cluster.nodes["a"].group(0)
+    slow.group(2).propose(b"own")
+    cluster.until(slow.log.busy)
+    assert not slow.group(2).writable
+    leader.propose(b"of a peer")
+    slow.tables[2].on_committed = lambda entries: slow.group(2).raft.transfer_leadership("a")
+    cluster.time.run_until(lambda: slow.group(2).raft.transferring)
+    cluster.time.run(0.0)
+    assert slow.log.busy()

@@ -152,7 +152,7 @@ class ScheduleAdmin:
                 f"the last run of {request.name!r} is still active: {reply.detail}; this schedule allows no overlap"
             )
         if reply.outcome is Outcome.INVALID:
-            raise Refused(f"schedule {request.name!r}: {reply.detail}", from_catalog=call is None)
+            raise Refused(f"schedule {request.name!r}: {reply.detail}")
         started = reply.outcome is Outcome.DONE
         if started:
             await self._wait_for_delivery(request.name, decode_invocation_id(reply.detail))

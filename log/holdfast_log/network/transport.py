@@ -87,6 +87,9 @@ class Transport(Protocol):
     def patience_seconds(self) -> float:
         """How much longer than usual a connected peer may be silent now; see `patience`."""
 
+    def poll_slow_senders(self) -> list[str]:
+        """Return the peers from which only parts of a message have arrived lately. Call this once for each tick."""
+
     def start(self, events: TransportEvents, incarnation: bytes, boot: bytes = b"") -> None:
         """Start reporting to ``events`` and dialling the peers that were passed to `connect`."""
 

@@ -38,6 +38,7 @@ class NarrowLink(msgspec.Struct):
     queue_bytes_max: int = TransportOptions().queue_bytes_max
     sent_bytes: int = 0
     _free_at: float = 0.0
+    has_delivered: bool = False  # since the last `poll_arrival`
 
     def put(self, parcel: Parcel, now: float) -> float | None:
         """Queue ``parcel`` and return the seconds until its last byte has left, or None if it is dropped."""
@@ -47,6 +48,11 @@ class NarrowLink(msgspec.Struct):
         self.sent_bytes += size
         self._free_at = max(self._free_at, now) + size / self.bytes_per_second
         return self._free_at - now
+
+    def poll_arrival(self, now: float) -> bool:
+        """Like `Arrival.poll`."""
+        has_delivered, self.has_delivered = self.has_delivered, False
+        return self._free_at > now and not has_delivered
 
     def clear(self, now: float) -> None:
         """Discard the queue of a connection that has ended."""
@@ -164,6 +170,10 @@ class MemoryNetwork:
             self._notify(self._nodes[sender], lambda events: events.on_dropped(to, dropped))
         return not dropped
 
+    def poll_slow_senders(self, to: str) -> list[str]:
+        links = (link for link in self.narrow if link[1] == to and link not in self._silent)
+        return [link[0] for link in links if self.narrow[link].poll_arrival(self._scheduler.now())]
+
     def _deliver(self, connection: int, sender: str, to: str, parcels: list[Parcel], seconds: float) -> None:
         def arrive() -> None:
             receiver = self._nodes.get(to)
@@ -174,6 +184,8 @@ class MemoryNetwork:
                 and same_connection
                 and (sender, to) not in self._silent
             ):
+                if (link := self.narrow.get((sender, to))) is not None:
+                    link.has_delivered = True
                 receiver.events.on_messages(sender, parcels)
 
         self._scheduler.call_later(seconds + self._notice_seconds, arrive)
@@ -239,6 +251,9 @@ class MemoryTransport:
     def forget(self, peer: str) -> None:
         self.peers.pop(peer, None)
         self._network.end(self.node, peer)
+
+    def poll_slow_senders(self) -> list[str]:
+        return self._network.poll_slow_senders(self.node)
 
     def announce(self, size: int) -> None:
         """Do nothing, since processing takes no time here."""

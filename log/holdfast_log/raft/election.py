@@ -51,6 +51,9 @@ class ElectionTimer:
         if self._timeout < self._ticks_min:  # `expire_soon` was called, but the leader is alive after all
             self.restart()
 
+    def excuse_tick(self) -> None:
+        self._elapsed = max(0, self._elapsed - 1)
+
     def lost_contact(self) -> None:
         """Note that there is no leader that an election would disrupt."""
         self.contact = False

@@ -152,6 +152,9 @@ class ProcessTransport:
     def forget(self, peer: str) -> None:
         self._inner.forget(peer)
 
+    def poll_slow_senders(self) -> list[str]:
+        return self._inner.poll_slow_senders()
+
     def announce(self, size: int) -> None:
         """Do nothing, since processing takes no time here."""
 

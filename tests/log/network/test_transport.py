@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from examples.demo.processes import free_ports
 from holdfast_log import Entry, EntryKind
+from holdfast_log.network.arrival import STILL_POLLS_MAX
 from holdfast_log.network.hello import Hello
 from holdfast_log.network.messages import Parcel
 from holdfast_log.network.transport import AddressSource, Transport, TransportOptions
@@ -445,3 +446,25 @@ async def test_only_a_peer_that_has_announced_pieces_gets_them(grpc_net: Net, an
     a.send("b", [entries("a", "b", 1_000_000)])
     await until(lambda: at_b.parcels)
     assert (b._connections["a"]._stream.arrived > 15) == announced
+
+
+async def test_a_peer_is_a_slow_sender_only_while_parts_of_its_message_keep_arriving(real_net: Net) -> None:
+    without_pings = replace(OPTIONS, silence_seconds_max=3600)
+    a, at_a = await real_net.node("a", options=without_pings)
+    b, at_b = await real_net.node("b", options=without_pings)
+    await until(connected((at_a, 1), (at_b, 1)))
+    sending, receiving = a._connections["b"]._stream, b._connections["a"]._stream
+
+    async def send(**fields):
+        before = receiving.arrived
+        sending.write(fabric_pb2.Batch(**fields))
+        await sending.written()
+        await until(lambda: receiving.arrived > before)
+
+    await send()
+    assert [b.poll_slow_senders() for _ in range(2)] == [[], []]
+    await send(fragment={"content": b"x", "size": 10})
+    assert [b.poll_slow_senders() for _ in range(STILL_POLLS_MAX + 1)] == [["a"]] * STILL_POLLS_MAX + [[]]
+    await send()
+    await send(fragment={"content": b"x"})
+    assert [b.poll_slow_senders() for _ in range(2)] == [[], ["a"]]

@@ -1,6 +1,8 @@
-"""A node whose disk was replaced gets its data about once, however narrow its links are."""
+"""However narrow the links are, snapshots and entries cross them about once."""
 
 from __future__ import annotations
+
+from itertools import permutations
 
 import pytest
 from msgspec.structs import replace
@@ -157,3 +159,46 @@ def test_a_member_without_room_is_offered_a_newer_snapshot(monkeypatch):
     disk.capacity_bytes += 100 * MB
     cluster.settle()
     assert tables.installed == [index]
+
+
+def cluster_with_large_entry(narrow_nodes):
+    """Each node leads a group, and an entry of node a needs 8 s to cross a link of the ``narrow_nodes``."""
+    cluster = Cluster(partitions=3, options=OPTIONS)
+    cluster.run(2.0)
+    for link in permutations(cluster.names, 2):
+        if set(link) & set(narrow_nodes):
+            cluster.network.narrow[link] = NarrowLink(MBIT)
+    cluster.nodes["a"].group(0).propose(bytes(MB))
+    return cluster
+
+
+def test_a_leader_that_alone_has_narrow_links_is_replaced():
+    cluster = cluster_with_large_entry("a")
+    cluster.until(lambda: cluster.leader() in ("b", "c"), 1.5)
+
+
+def test_if_all_links_are_narrow_the_second_leader_delivers_the_entry():
+    cluster = cluster_with_large_entry("abc")
+    cluster.until(lambda: cluster.leader() in ("b", "c"))
+    leader = cluster.nodes[cluster.leader()].group()
+    term, index = leader.propose(bytes(MB))
+    cluster.until(lambda: leader.commit_index >= index, 9.0)
+    assert (leader.is_leader, leader.term) == (True, term)
+
+
+def test_the_last_two_voters_hold_no_election_over_a_slow_entry():
+    cluster = cluster_with_large_entry("a")
+    cluster.crash("c")
+    cluster.run(10.0)
+    assert cluster.payloads()["b"] == [bytes(MB)]
+    assert [(cluster.leader(group), cluster.nodes["b"].group(group).term) for group in (0, 1)] == [("a", 1), ("b", 1)]
+
+
+def test_a_leader_that_is_lost_within_a_slow_entry_is_missed_in_time():
+    cluster = cluster_with_large_entry("a")
+    cluster.crash("c")
+    cluster.run(2.0)
+    follower = cluster.nodes["b"].group()
+    assert follower.leader == "a"
+    cluster.network.isolate("a")
+    cluster.until(lambda: follower.leader is None, 1.1)

@@ -10,10 +10,14 @@ grpcio and relays pass on only whole messages, so a peer would seem silent for a
 Only about a second's worth of fragments is under way. Otherwise the buffers along the route would keep delivering long
 after the sender has frozen, and heartbeats, pings and other sessions would wait behind them. Fragments grow with the
 rate, since each costs a node one read. This module does no IO.
+
+Until a late receipt shows that the link is narrow, a *burst* leaves without waiting. A result that stayed in its
+process for some round trips could be lost in another call's crash, or wait for a step that holds the GIL.
 """
 
 from __future__ import annotations
 
+import math
 from collections import deque
 
 from holdfast_proto import endpoint_pb2 as ep
@@ -27,6 +31,10 @@ UNPACED_BYTES_MAX = 16 * 1024
 """A message with at most this many bytes of frames is neither split nor counted."""
 WINDOW_BYTES_MIN, WINDOW_SECONDS = 64 * 1024, 1.0
 """This many bytes may lack their receipts, plus as many as were confirmed within this time."""
+BURST_BYTES = 1280 * 1024
+"""A little more than a connection writes in one loop iteration."""
+NARROW_SECONDS = 60.0
+"""For this long after a receipt that took `WINDOW_SECONDS`, there are no bursts."""
 RECEIPTS_PER_WINDOW = 4
 FRAGMENTS_PER_WINDOW = 8
 """The smallest fragments have 8 KiB, because TCP may leave one of a full link's connections a few packets a second."""
@@ -85,19 +93,22 @@ class Fragmenter:
         self._position = 0  # The bytes of `message` that are sent.
         self._continues = False  # `Fragment.continues` of the latest fragment.
         self._unrequested_bytes = 0  # Those sent since the latest request for a receipt.
-        self._unconfirmed: deque[int] = deque()  # The bytes that each awaited receipt stands for.
+        self._unconfirmed: deque[tuple[float, int]] = deque()  # When each receipt was requested, and its bytes.
         self._confirmed: deque[tuple[float, int]] = deque()  # The times and bytes of the receipts in the window.
         self._window_bytes = WINDOW_BYTES_MIN
+        self._proven_bytes = 0  # The largest window since the latest late receipt, up to a burst.
+        self._narrow_until = -math.inf
 
     def take(self, now: float, *, has_successor: bool) -> bytes | None:
         """Return what to send next of `message`, or None while receipts are awaited. ``has_successor`` says that
         another large message waits."""
-        while self._confirmed and self._confirmed[0][0] <= now - WINDOW_SECONDS:
-            self._window_bytes -= self._confirmed.popleft()[1]
-        if sum(self._unconfirmed) >= self._window_bytes:
+        self._expire_receipts(now)
+        window_bytes = max(self._window_bytes, self._proven_bytes)
+        burst_bytes = 0 if now < self._narrow_until else BURST_BYTES
+        if sum(size for _, size in self._unconfirmed) >= max(window_bytes, burst_bytes):
             return None
-        receipt_bytes = min(self._window_bytes // RECEIPTS_PER_WINDOW, RECEIPT_BYTES_MAX)
-        data = self._cut(min(self._window_bytes // FRAGMENTS_PER_WINDOW, FRAGMENT_BYTES_MAX))
+        receipt_bytes = min(window_bytes // RECEIPTS_PER_WINDOW, RECEIPT_BYTES_MAX)
+        data = self._cut(min(window_bytes // FRAGMENTS_PER_WINDOW, FRAGMENT_BYTES_MAX))
         is_first, self._continues = not self._continues, bool(self.message) or has_successor
         self._unrequested_bytes += len(data)
         is_receipt_due = self._unrequested_bytes >= receipt_bytes
@@ -106,7 +117,7 @@ class Fragmenter:
                 return data  # The whole message needs no envelope.
             self.transfer.begin(now)
         if wants_receipt := is_receipt_due or not self._continues:
-            self._unconfirmed.append(self._unrequested_bytes)
+            self._unconfirmed.append((now, self._unrequested_bytes))
             self._unrequested_bytes = 0
         return self._encode(data, wants_receipt=wants_receipt)
 
@@ -119,13 +130,23 @@ class Fragmenter:
         """Raises BadFragment."""
         if count > len(self._unconfirmed):
             raise BadFragment(f"{count} receipts, but {len(self._unconfirmed)} were requested")
-        size = sum(self._unconfirmed.popleft() for _ in range(count))
+        is_late = now - self._unconfirmed[0][0] >= WINDOW_SECONDS
+        size = sum(self._unconfirmed.popleft()[1] for _ in range(count))
         self._confirmed.append((now, size))
         self._window_bytes += size
+        self._expire_receipts(now)
+        if is_late:
+            self._narrow_until, self._proven_bytes = now + NARROW_SECONDS, 0
+        else:
+            self._proven_bytes = max(self._proven_bytes, min(self._window_bytes, BURST_BYTES))
         if self._unconfirmed or self._continues:
             self.transfer.advance(now)
         else:
             self.transfer.end()
+
+    def _expire_receipts(self, now: float) -> None:
+        while self._confirmed and self._confirmed[0][0] <= now - WINDOW_SECONDS:
+            self._window_bytes -= self._confirmed.popleft()[1]
 
     def _cut(self, size: int) -> bytes:
         data = self.message[self._position : self._position + size]

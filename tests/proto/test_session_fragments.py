@@ -5,7 +5,15 @@ import pytest
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import session_fragments
 from holdfast_proto.session import MIB, Limits, Session, SessionViolation
-from holdfast_proto.session_fragments import FRAGMENT_BYTES_MAX, SLOW_SECONDS, STUCK_SECONDS, WINDOW_BYTES_MIN
+from holdfast_proto.session_fragments import (
+    BURST_BYTES,
+    FRAGMENT_BYTES_MAX,
+    NARROW_SECONDS,
+    SLOW_SECONDS,
+    STUCK_SECONDS,
+    WINDOW_BYTES_MIN,
+    WINDOW_SECONDS,
+)
 
 
 class End(Session):
@@ -73,21 +81,32 @@ def test_small_messages_need_no_receipts():
     assert (len(receiver.pieces), receiver.take()) == (100, None)
 
 
-def test_fragments_grow_on_a_fast_link_and_start_small_after_a_pause():
+def test_fragments_grow_on_a_fast_link_and_stay_large_after_a_pause():
     sender, receiver = connected()
     sender.put(1, bytes(8 * MIB))
     assert max(map(len, deliver_all(sender, receiver))) == pytest.approx(FRAGMENT_BYTES_MAX, abs=20)
-    sender.put(1, bytes(200_000))
-    assert (len(deliver(sender, receiver)), receiver.take()) == (1, None)
     sender.now += 2
+    sender.put(1, bytes(100_000))
+    assert (len(deliver(sender, receiver)), receiver.take()) == (1, None)
+
+
+@pytest.mark.parametrize(("pause", "window"), [(2, WINDOW_BYTES_MIN), (NARROW_SECONDS, BURST_BYTES)])
+def test_a_burst_needs_no_receipt_unless_one_was_recently_late(pause, window):
+    sender, receiver = connected()
     sender.put(1, bytes(MIB))
-    assert sum(map(len, deliver(sender, receiver))) < 1.1 * WINDOW_BYTES_MIN
+    deliver(sender, receiver)
+    assert list(map(len, receiver.pieces)) == [MIB]
+    sender.now += WINDOW_SECONDS
+    deliver(receiver, sender)
+    sender.now += pause
+    sender.put(1, bytes(4 * MIB))
+    assert window <= sum(map(len, deliver(sender, receiver))) < 1.1 * window
 
 
 @pytest.mark.parametrize("has_begun", [False, True])
 def test_an_announced_silence_passes_a_large_message(has_begun):
     sender, receiver = connected()
-    sender.put(1, bytes(MIB))
+    sender.put(1, bytes(4 * MIB))
     if has_begun:
         deliver(sender, receiver)
     sender.announce_silence(60_000)
@@ -97,7 +116,7 @@ def test_an_announced_silence_passes_a_large_message(has_begun):
 
 def test_neither_fragments_nor_receipts_wait_for_frames_to_gather():
     sender, receiver = connected()
-    sender.put(1, bytes(MIB))
+    sender.put(1, bytes(4 * MIB))
     deliver(sender, receiver)
     for end in (sender, receiver):
         end.put(2, b"small")
@@ -111,7 +130,7 @@ def test_both_ends_are_backed_up_only_while_a_slow_transfer_advances():
         sender.now = receiver.now = sender.now + seconds
         return {sender.is_backed_up, receiver.is_backed_up}
 
-    sender.put(1, bytes(MIB))
+    sender.put(1, bytes(4 * MIB))
     deliver(sender, receiver)
     assert [backed_up_after(each) for each in (0, SLOW_SECONDS, STUCK_SECONDS)] == [{False}, {True}, {False}]
     deliver(receiver, sender)
@@ -124,12 +143,12 @@ def test_both_ends_are_backed_up_only_while_a_slow_transfer_advances():
 
 def test_an_end_that_stops_pacing_sends_the_rest_at_once():
     sender, receiver = connected()
-    sender.put(1, bytes(MIB))
-    sender.put(2, bytes(MIB))
+    sender.put(1, bytes(4 * MIB))
+    sender.put(2, bytes(4 * MIB))
     deliver(sender, receiver)
     sender.is_paced = False
     deliver(sender, receiver)
-    assert list(map(len, receiver.pieces)) == [MIB, MIB]
+    assert list(map(len, receiver.pieces)) == [4 * MIB, 4 * MIB]
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,9 @@ from tests.proto.test_session_fragments import connected, deliver
 @pytest.mark.parametrize("app", [0, 1], ids=["up", "down"])
 @pytest.mark.parametrize("then", ["advances", "stays stuck"])
 @on_virtual_time
-async def test_a_transfer_gives_way_to_a_starving_one_for_a_limited_time(app, then):
+async def test_a_transfer_gives_way_to_a_starving_one_for_a_limited_time(app, then, monkeypatch):
+    monkeypatch.setattr("holdfast_proto.session_fragments.BURST_BYTES", 0)
+
     async def advances(sender, receiver):
         deliver(receiver, sender)
         sent = deliver(sender, receiver)

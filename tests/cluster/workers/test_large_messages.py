@@ -26,11 +26,11 @@ async def test_a_stopping_worker_delivers_its_last_result(real, key, monkeypatch
 
     async with Client(real.address) as client:
         async with worker(real, key, service) as endpoint:
-            handle = await client.send(echo, "x" * MIB)
+            handle = await client.send(echo, "x" * 2 * MIB)
             await until(lambda: withheld)
             if receipts == "are late":
                 assert not await endpoint._servicer._is_drained()
                 monkeypatch.setattr(Fragmenter, "on_receipts", on_receipts)
                 for arguments in withheld:
                     on_receipts(*arguments)
-        assert len(await asyncio.wait_for(handle.result(), 30)) == MIB
+        assert len(await asyncio.wait_for(handle.result(), 30)) == 2 * MIB

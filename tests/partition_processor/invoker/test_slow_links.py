@@ -10,6 +10,7 @@ from holdfast_partition_processor.endpoints.grpc.workers import LOST_TICKS, Work
 from holdfast_partition_processor.invoker import journal_check
 from holdfast_proto.framing import MessageType, encode_frame
 from holdfast_proto.session import MIB, Limits, Session
+from holdfast_proto.session_fragments import BURST_BYTES
 from holdfast_proto.workers import HEARTBEAT_SECONDS
 from tests.partition_processor.invoker.test_worker_pool import connect, opened
 from tests.programs.pairs.virtual_loop import on_virtual_time
@@ -65,14 +66,18 @@ class Worker(Session):
 @pytest.mark.parametrize("direction", ["up", "down"])
 @pytest.mark.parametrize("busy", [1, 2])
 @on_virtual_time
-async def test_none_of_three_sessions_on_a_full_link_stalls(sizes, direction, busy):
+async def test_three_sessions_survive_the_first_bursts_on_a_full_link_and_never_stall_afterwards(
+    sizes, direction, busy
+):
     up, down = Line(), Line()
     workers = [Worker(up, down) for _ in range(3)]
     for worker in workers[:busy]:
         for number, size in enumerate(sizes, 1):
             (worker if direction == "up" else worker.node.mux).put(number, bytes(size))
-    await asyncio.sleep(3)
-    for _ in range(busy * sum(sizes) // BYTES_PER_SECOND - 10):
+    bursts_seconds = busy * BURST_BYTES // BYTES_PER_SECOND
+    await asyncio.sleep(bursts_seconds + 3)
+    assert [each.node.ended for each in workers] == [None] * 3
+    for _ in range(busy * sum(sizes) // BYTES_PER_SECOND - bursts_seconds - 10):
         assert [each.node.is_stalled for each in workers] == [False] * 3
         assert [each.node.mux.is_backed_up for each in workers] == [True] * busy + [False] * (3 - busy)
         await asyncio.sleep(1)

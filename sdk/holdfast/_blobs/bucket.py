@@ -113,10 +113,29 @@ class BucketStore:
 
         def put(buffers: Iterator[Buffer]) -> None:
             with self._request() as client:
-                obstore.put(client, name, buffers, chunk_size=part_bytes, max_concurrency=PARTS_AT_ONCE)
+                try:
+                    obstore.put(client, name, buffers, chunk_size=part_bytes, max_concurrency=PARTS_AT_ONCE)
+                except ERRORS as error:
+                    if "Error performing DELETE" not in str(error):  # Only the text says which request has failed.
+                        raise
+                    raise OSError(f"a part failed, and so did the abort, which hides the cause: {error}") from None
 
         _check_process()  # After a fork, the window's lock may be held for ever.
-        return MultipartUpload(put, self._window(for_parts=True)).send(parts)
+        upload = MultipartUpload(put, self._window(for_parts=True))
+        return upload.send(parts) if upload.start() else self._upload_without_thread(name, parts, part_bytes)
+
+    def _upload_without_thread(self, name: str, parts: Iterable[Part], part_bytes: int) -> int:
+        """obstore's writer can't abort, or show when a part ends. So it sends one at a time, outside the window."""
+        with self._request() as client:
+            writer = obstore.open_writer(client, name, buffer_size=part_bytes, max_concurrency=1)
+        size = 0
+        for part in parts:
+            with self._request():
+                writer.write(b"".join(part))
+            size += size_of(part)
+        with self._request():
+            writer.close()
+        return size
 
     def _window(self, *, for_parts: bool) -> UploadWindow:
         """Blobs that take one request have a window of their own, so that they don't queue behind large files."""

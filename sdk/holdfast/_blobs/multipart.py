@@ -66,11 +66,18 @@ class MultipartUpload:
         self._error: BaseException | None = None
         self._is_given_up = False
 
+    def start(self) -> bool:
+        """Return False if no thread can start, as in an `atexit` function. Otherwise `send` must follow."""
+        self._running.acquire()
+        try:
+            start_thread(self._run, "holdfast-upload")
+        except RuntimeError:
+            return False
+        return True
+
     def send(self, parts: Iterable[Part]) -> int:
         """Send and empty the parts, and return their size. The errors of ``parts`` pass unchanged."""
         size = 0
-        self._running.acquire()
-        start_thread(self._run, "holdfast-upload")
         try:
             for part in filter(None, parts):
                 size += size_of(part)

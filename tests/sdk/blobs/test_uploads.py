@@ -30,7 +30,8 @@ class Handler(BaseHTTPRequestHandler):
                 self.server.proceed.wait()
         elif "uploadId" in query:
             self.server.endings.append("aborted" if self.command == "DELETE" else "completed")
-        self.send_response(403 if is_put and name == "refused" else 200)
+        refused = {"refused": ["PUT"], "refused-twice": ["PUT", "DELETE"]}.get(name, [])
+        self.send_response(403 if self.command in refused else 200)
         self.send_header("etag", '"x"')
         self.end_headers()
         if self.command == "POST":
@@ -47,6 +48,7 @@ def s3(monkeypatch):
     monkeypatch.setattr(bucket, "_WINDOWS", {})
     monkeypatch.setattr(multipart, "JOINED_BYTES_MAX", 10)
     monkeypatch.setattr(upload_window, "FIRST_BYTES", 2 * PART)
+    monkeypatch.setattr(upload_window, "PROBE_SECONDS", 3_600)
     for name in [name for name in os.environ if name.startswith("AWS_")]:
         monkeypatch.delenv(name)
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server, ThreadPoolExecutor(10) as server.pool:
@@ -107,8 +109,49 @@ def test_the_error_of_a_source_aborts_the_upload_and_passes_unchanged(s3, error)
 
 @pytest.mark.parametrize("parts", [1, 20])
 def test_a_refused_part_aborts_the_upload_and_leaves_the_window_as_it_was(s3, parts):
-    with pytest.raises(OSError, match="403"):
+    with pytest.raises(OSError, match=r"^(?!.*abort).*403"):
         STORE.write("refused", [bytes(PART)] * parts)
     assert s3.endings == ["aborted"]
     window = STORE._window(for_parts=True)
     assert [window.request(PART).undecided.locked() for _ in range(3)] == [False, False, True]
+
+
+def test_a_refused_abort_is_not_reported_as_the_cause(s3):
+    with pytest.raises(OSError, match=r"a part failed.*abort.*403"):
+        STORE.write("refused-twice", [bytes(PART)] * 20)
+
+
+@pytest.mark.parametrize("size", [PART - 1, PART])
+async def test_an_upload_passes_unanswered_requests_that_fill_the_window(s3, monkeypatch, size):
+    monkeypatch.setattr(upload_window, "PROBE_SECONDS", 0.1)
+    held = [s3.pool.submit(STORE.write, f"held-{number}", [bytes(size)]) for number in range(2)]
+    await until(lambda: len(s3.bodies) == 2)
+    assert s3.pool.submit(STORE.write, "file", [bytes(size)]).result(30)
+    s3.proceed.set()
+    assert all(upload.result(30) for upload in held)
+
+
+def test_an_upload_works_where_no_thread_can_start_even_if_its_source_uses_the_store(s3, monkeypatch):
+    def refuse(*_):
+        raise RuntimeError("can't create new thread at interpreter shutdown")
+
+    def source():
+        yield content
+        STORE.write("inner", [])
+
+    content = os.urandom(3 * PART + 1)
+    monkeypatch.setattr(multipart, "start_thread", refuse)
+    assert STORE.write("file", source())
+    assert (b"".join(body for _, body in sorted(s3.bodies.items())), s3.endings) == (content, ["completed"])
+
+
+def test_a_part_takes_no_slot_before_obstore_has_had_a_chance_to_wait_for_earlier_parts():
+    window, seen = upload_window.UploadWindow(120), []
+
+    def put(buffers):
+        seen.extend((bytes(each), len(window._in_flight)) for each in buffers)
+
+    upload = multipart.MultipartUpload(put, window)
+    assert upload.start()
+    upload.send([[bytearray(b"part")]])
+    assert seen == [(b"", 0), (b"part", 1)]

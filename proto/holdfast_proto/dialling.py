@@ -20,7 +20,7 @@ ATTEMPTS_PER_ADDRESS_MAX = 3
 
 
 async def create_connection(
-    make: Callable[[], P], addresses: Sequence[str], port: int, **tls: Any
+    make: Callable[[], P], addresses: Sequence[tuple[str, int]], **tls: Any
 ) -> tuple[asyncio.Transport, P]:
     """Like the loop's method, but for a host's IP addresses. Raises OSError. The caller must set a timeout.
 
@@ -28,20 +28,20 @@ async def create_connection(
     """
     loop = asyncio.get_running_loop()
     if len(addresses) == 1:
-        return await loop.create_connection(make, addresses[0], port, **tls)
-    return await loop.create_connection(make, sock=await _first_socket(addresses, port), **tls)
+        return await loop.create_connection(make, *addresses[0], **tls)
+    return await loop.create_connection(make, sock=await _first_socket(addresses), **tls)
 
 
-async def _first_socket(addresses: Sequence[str], port: int) -> socket.socket:
-    failures: dict[str, OSError] = {}
+async def _first_socket(addresses: Sequence[tuple[str, int]]) -> socket.socket:
+    failures: dict[tuple[str, int], OSError] = {}
 
-    async def offered() -> AsyncGenerator[str]:
+    async def offered() -> AsyncGenerator[tuple[str, int]]:
         for address in addresses:
             yield address
 
-    async def connect(address: str) -> socket.socket:
+    async def connect(address: tuple[str, int]) -> socket.socket:
         try:
-            return await _connected_socket(address, port)
+            return await _connected_socket(*address)
         except OSError as error:
             failures[address] = error
             raise

@@ -29,28 +29,30 @@ REMEMBERED_NAMES_MAX = 1_024
 
 @dataclass(frozen=True)
 class _LookUp:
-    outcome: asyncio.Future[list[str] | Exception]
+    outcome: asyncio.Future[list[tuple[str, int]] | Exception]
     started_at: float
 
     def seconds_left(self, seconds_max: float) -> float:
         return self.started_at + seconds_max - self.outcome.get_loop().time()
 
 
-_under_way: dict[tuple[asyncio.AbstractEventLoop, str], _LookUp] = {}
+_under_way: dict[tuple[asyncio.AbstractEventLoop, str, int], _LookUp] = {}
 
 
-async def resolve(host: str, *, redials: bool = False) -> list[str]:
+async def resolve(host: str, port: int, *, redials: bool = False) -> list[tuple[str, int]]:
     """Return the host's IP addresses in the system's order. Raises OSError, and UnicodeError for an invalid name.
+
+    Each comes with its port, which a program's replacement of `socket.getaddrinfo` may have changed.
 
     A caller that ``redials`` until it succeeds gets the previous answer while the resolver is slow. A worker must be
     back within seconds, or its steps run again. The look-up continues, so a later call gets a changed address.
     """
     if _is_address(host):
-        return [host]
-    look_up = _look_up(host)
+        return [(host, port)]
+    look_up = _look_up(host, port)
     if redials:
         await asyncio.wait([look_up.outcome], timeout=look_up.seconds_left(FRESH_ANSWER_SECONDS_MAX))
-        if not look_up.outcome.done() and (previous := list(_last_answer(host))):
+        if not look_up.outcome.done() and (previous := list(_last_answer(host, port))):
             return previous
     await asyncio.wait([look_up.outcome], timeout=look_up.seconds_left(RESOLVE_SECONDS_MAX))
     if not look_up.outcome.done():
@@ -60,9 +62,9 @@ async def resolve(host: str, *, redials: bool = False) -> list[str]:
     return outcome
 
 
-async def wait_for_names(hosts: Iterable[str], work: asyncio.Future[Any]) -> None:
+async def wait_for_names(hosts: Iterable[tuple[str, int]], work: asyncio.Future[Any]) -> None:
     """Wait while the hosts are being looked up for ``work``, so that its timeout can start afterwards."""
-    for look_up in [_look_up(host) for host in hosts if not _is_address(host)]:
+    for look_up in [_look_up(host, port) for host, port in hosts if not _is_address(host)]:
         seconds = look_up.seconds_left(RESOLVE_SECONDS_MAX)
         await asyncio.wait([look_up.outcome, work], timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
 
@@ -76,39 +78,40 @@ def _is_address(host: str) -> bool:
 
 
 @lru_cache(maxsize=REMEMBERED_NAMES_MAX)
-def _last_answer(host: str) -> list[str]:
+def _last_answer(host: str, port: int) -> list[tuple[str, int]]:
     """Return the list in which the host's addresses are remembered."""
     return []
 
 
-def _look_up(host: str) -> _LookUp:
+def _look_up(host: str, port: int) -> _LookUp:
     """Return the look-up that is under way, or start one."""
     loop = asyncio.get_running_loop()
-    if (shared := _under_way.get((loop, host))) is not None and shared.seconds_left(RESOLVE_SECONDS_MAX) > 0:
+    if (shared := _under_way.get((loop, host, port))) is not None and shared.seconds_left(RESOLVE_SECONDS_MAX) > 0:
         return shared
-    look_up = _under_way[loop, host] = _LookUp(loop.create_future(), loop.time())
+    look_up = _under_way[loop, host, port] = _LookUp(loop.create_future(), loop.time())
 
-    def finish(outcome: list[str] | Exception) -> None:
-        _under_way.pop((loop, host), None)
+    def finish(outcome: list[tuple[str, int]] | Exception) -> None:
+        if _under_way.get((loop, host, port)) is look_up:  # One that took too long may have a successor.
+            del _under_way[loop, host, port]
         with suppress(RuntimeError):  # The loop was closed in the meantime.
             loop.call_soon_threadsafe(look_up.outcome.set_result, outcome)
 
     try:
-        start_thread(lambda: finish(_ask_system(host)), "holdfast resolver")
+        start_thread(lambda: finish(_ask_system(host, port)), "holdfast resolver")
     except RuntimeError as error:  # The interpreter is exiting, or has too many threads.
         finish(OSError(f"{host} can't be looked up: {error}"))
     return look_up
 
 
-def _ask_system(host: str) -> list[str] | Exception:
+def _ask_system(host: str, port: int) -> list[tuple[str, int]] | Exception:
     getaddrinfo: Any = _socket.getaddrinfo if has_green_threads() else socket.getaddrinfo
     try:
-        places = [row[4] for row in getaddrinfo(host, 0, type=socket.SOCK_STREAM)]
+        places = [row[4] for row in getaddrinfo(host, port, type=socket.SOCK_STREAM)]
     except Exception as error:  # noqa: BLE001 - `resolve` raises it
         if getattr(error, "errno", None) != socket.EAI_AGAIN:  # The name is gone.
-            _last_answer(host).clear()
+            _last_answer(host, port).clear()
         return error
     # The fourth item is the interface of a link-local IPv6 address.
-    addresses = list(dict.fromkeys(f"{each[0]}%{each[3]}" if any(each[3:]) else each[0] for each in places))
-    _last_answer(host)[:] = addresses
+    addresses = list(dict.fromkeys((f"{ip}%{rest[1]}" if any(rest[1:]) else ip, at) for ip, at, *rest in places))
+    _last_answer(host, port)[:] = addresses
     return addresses

@@ -2,11 +2,13 @@
 
 import asyncio
 import random
+import socket
 import ssl
 from unittest.mock import Mock, patch
 
 import pytest
 
+from holdfast import Client, Context, Service, Unavailable
 from holdfast._client.channels import Channels
 from holdfast._client.credentials import Credentials
 from holdfast._client.links import Links
@@ -82,4 +84,34 @@ def test_a_look_up_of_half_a_minute_is_followed_by_a_connection(dial, name_serve
             await asyncio.gather(dialling, return_exceptions=True)
 
     with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+        runner.run(run())
+
+
+async def test_a_replaced_getaddrinfo_sees_the_port_and_may_change_it(monkeypatch):
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        system, routes = socket.getaddrinfo, {("node.test", 1): server.getsockname()}
+        monkeypatch.setattr(socket, "getaddrinfo", lambda *place, **options: system(*routes[place], **options))
+        await worker("node.test:1")
+        server.settimeout(30)
+        with server.accept()[0] as accepted:
+            assert accepted.getsockname() == server.getsockname()
+
+
+@pytest.mark.parametrize(("seconds", "ending"), [(0, "within 0 s$"), (20, "within 0 s, after 20 s spent looking up")])
+def test_a_client_that_finds_no_node_mentions_only_a_slow_look_up(seconds, ending, name_server, monkeypatch):  # noqa: F811
+    @Service("s").handler
+    async def greet(ctx: Context) -> None:
+        """No call arrives."""
+
+    async def look_up(*_):
+        asyncio.get_running_loop().time = lambda: seconds
+
+    async def run():
+        asyncio.get_running_loop().time = lambda: 0
+        async with Client("node.test:1") as client:
+            await client.call(greet)
+
+    monkeypatch.setattr("holdfast._client.links.wait_for_names", look_up)
+    monkeypatch.setattr("holdfast._client.ingress.CONNECT_SECONDS_MAX", 0)
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner, pytest.raises(Unavailable, match=ending):
         runner.run(run())

@@ -96,7 +96,7 @@ async def _resolved_target(address: str) -> str:
     """Return a target that lists the host's IP addresses, since gRPC's look-up would use up the handshake's time."""
     host, _, port = address.rpartition(":")
     try:
-        found = await resolve(host.strip("[]"), redials=True)
+        found = [each for each, _ in await resolve(host.strip("[]"), int(port), redials=True)]
     except (OSError, UnicodeError) as error:
         raise ConnectionError(str(error)) from error
     if not any(":" in each for each in found):

@@ -122,7 +122,7 @@ Resolve = Callable[[str, int], Awaitable[AddressFamilies]]
 
 async def resolve(host: str, port: int) -> AddressFamilies:
     """Look up a host name. Raises OSError."""
-    found = sorted(await resolver.resolve(host))
+    found = sorted({each for each, _ in await resolver.resolve(host, port)})
     numbers = [tuple(each for each in found if (":" in each) == is_ipv6) for is_ipv6 in (False, True)]
     return [family for family in numbers if family]
 
@@ -139,7 +139,10 @@ MakeTls = Callable[[], ssl.SSLContext]
 
 
 async def connect(
-    process_address: ProcessAddress, make_tls: MakeTls, keepalive_ms: int = KEEPALIVE_MS, addresses: Sequence[str] = ()
+    process_address: ProcessAddress,
+    make_tls: MakeTls,
+    keepalive_ms: int = KEEPALIVE_MS,
+    addresses: Sequence[tuple[str, int]] = (),
 ) -> Http2Protocol:
     """Connect directly, ignoring proxy variables. The caller must set a timeout. Raises OSError."""
     host, _, port = process_address.target.rpartition(":")

@@ -125,7 +125,7 @@ async def discover(
         raise DiscoveryError(str(error)) from error
     target, protocol = place.name, None
     try:
-        addresses = [] if literal_address(address) else await resolve(host_and_port(address)[0])
+        addresses = [] if literal_address(address) else await resolve(*host_and_port(address))
         async with asyncio.timeout(timeout_s):
             protocol = await connect(place, tls, addresses=addresses)
             request = ep.DiscoverRequest(schedule_inputs=inputs).SerializeToString()

@@ -168,7 +168,7 @@ async def connect(
     host: str,
     port: int,
     *,
-    addresses: Sequence[str] = (),
+    addresses: Sequence[tuple[str, int]] = (),
     tls: ssl.SSLContext | None = None,
     server_name: str | None = None,
     unix: str = "",
@@ -191,8 +191,8 @@ async def connect(
         if unix:
             transport, _ = await loop.create_unix_connection(lambda: protocol, unix, ssl=tls, server_hostname=name)
         else:
-            addresses = addresses or await resolve(host)
-            transport, _ = await create_connection(lambda: protocol, addresses, port, ssl=tls, server_hostname=name)
+            addresses = addresses or await resolve(host, port)
+            transport, _ = await create_connection(lambda: protocol, addresses, ssl=tls, server_hostname=name)
     except BaseException:
         # If a timeout meets the end of the handshake, uvloop closes the socket and never calls `connection_lost`.
         protocol.abort("connecting has failed or was cancelled")

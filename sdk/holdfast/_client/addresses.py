@@ -40,9 +40,10 @@ async def resolve(target: str) -> list[Address]:
     return [address for found in await asyncio.gather(*map(_resolve_member, members)) for address in found]
 
 
-def host_names(target: str) -> list[str]:
-    """Return the names that `resolve` looks up."""
-    return [name.rpartition(":")[0] for name in map(_dns_name, text.listed_targets(target)) if name]
+def host_names(target: str) -> list[tuple[str, int]]:
+    """Return the names that `resolve` looks up, with their ports."""
+    names = [name.rpartition(":") for name in map(_dns_name, text.listed_targets(target)) if name]
+    return [(host, int(port)) for host, _, port in names]
 
 
 async def _resolve_member(target: str) -> list[Address]:
@@ -52,7 +53,7 @@ async def _resolve_member(target: str) -> list[Address]:
     host, _, port = name.rpartition(":")
     try:
         async with asyncio.timeout(SYSTEM_RESOLVER_SECONDS_MAX):
-            hosts = await resolver.resolve(host)
+            hosts = dict.fromkeys(each for each, _ in await resolver.resolve(host, int(port)))
     except (OSError, UnicodeError):
         return [Address(target)]
     return [Address(f"ipv6:[{each}]:{port}" if ":" in each else f"ipv4:{each}:{port}", name) for each in hosts]

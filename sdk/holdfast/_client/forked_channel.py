@@ -179,8 +179,8 @@ class ForkedChannel:
 
     async def _connect(self) -> Http2Protocol:
         async def attempt(address: Address) -> Http2Protocol:
-            host, _, path = parse_target(address.target)[0]
-            resolved = [] if path else await resolve(host)
+            host, port, path = parse_target(address.target)[0]
+            resolved = [] if path else await resolve(host, port)
             async with asyncio.timeout(CONNECT_SECONDS_MAX):
                 return await self._handshake(address, resolved)
 
@@ -190,7 +190,7 @@ class ForkedChannel:
         self._protocol = await first_connection(candidates(self._target), attempt, discard)
         return self._protocol
 
-    async def _handshake(self, address: Address, resolved: list[str]) -> Http2Protocol:
+    async def _handshake(self, address: Address, resolved: list[tuple[str, int]]) -> Http2Protocol:
         host, port, path = parse_target(address.target)[0]
         name = (self._name or address.authority).rpartition(":")[0]
         protocol = await http2.connect(

@@ -126,6 +126,14 @@ class _KeyCalls:
     count: int = 0
 
 
+class NoAnswer(Exception):
+    """No address has answered in time. The time began after ``look_up_seconds``."""
+
+    def __init__(self, look_up_seconds: float) -> None:
+        super().__init__(look_up_seconds)
+        self.look_up_seconds = look_up_seconds
+
+
 class Links:
     """The links of one client on one event loop."""
 
@@ -148,26 +156,28 @@ class Links:
         """It exists once `connect` has succeeded."""
         return self._links[-1]
 
-    async def connect(self, seconds: float) -> bool:
-        """Wait until the current link is connected. Return False if no address has answered within ``seconds``."""
+    async def connect(self, seconds: float) -> None:
+        """Wait until the current link is connected. Raises NoAnswer if no address has answered within ``seconds``."""
         if not self._is_lost:
             if self._links[-1].is_connected:
                 if self._loop.time() >= self._rebalance_at:
                     self._failed.clear()
                     self._move()
-                return True
+                return
             self._is_lost = True
             self._note_failure(self.current.address)
             self.current.streams.retire()  # Their node may be stopping.
         self._waiting += 1
         try:
             moving = self._move()
+            started_at = self._loop.time()
             await wait_for_names(host_names(self._channels.target), moving)
+            look_up_seconds = self._loop.time() - started_at
             deadline = self._loop.time() + seconds
             while self._is_lost:
                 await asyncio.wait([moving], timeout=deadline - self._loop.time())
                 if not moving.done():
-                    return False
+                    raise NoAnswer(look_up_seconds)
                 if moving.cancelled():
                     raise RuntimeError("this client is closed")
                 moving.result()
@@ -175,7 +185,6 @@ class Links:
                     moving = self._move()
         finally:
             self._waiting -= 1
-        return True
 
     def take(self, key: Key | None = None) -> Link:
         """Return the link for a request, which stays open until `release`."""

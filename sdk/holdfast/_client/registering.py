@@ -95,7 +95,7 @@ async def _own_address(node: str) -> str:
     sending anything."""
     host, _, port = node.rpartition(":")
     try:
-        number = (await resolve(host.strip("[]")))[0]
+        number, _ = (await resolve(host.strip("[]"), int(port)))[0]
         family, kind, _, _, address = socket.getaddrinfo(number, int(port), type=socket.SOCK_DGRAM)[0]
         with socket.socket(family, kind) as probe:
             probe.connect(address)

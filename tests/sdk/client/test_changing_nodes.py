@@ -6,7 +6,7 @@ import asyncio
 import gc
 import socket
 from collections.abc import AsyncIterator
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -18,7 +18,7 @@ import trustme
 from holdfast import Client, Credentials, Unavailable
 from holdfast._client import channels, ingress, links
 from holdfast._client.channels import Channels
-from holdfast._client.links import Links
+from holdfast._client.links import Links, NoAnswer
 from holdfast_cluster.core.ingress import requests
 from holdfast_cluster.core.ingress.grpc_api import GrpcIngress
 from holdfast_cluster.core.ingress.ingress import Ingress
@@ -269,7 +269,7 @@ async def test_a_flapping_node_releases_a_request_as_soon_as_it_lacks_a_route(
 
 async def rebalance(pool: Links) -> None:
     pool._rebalance_at = 0
-    assert await pool.connect(30)
+    await pool.connect(30)
     await pool.moved()
 
 
@@ -304,7 +304,7 @@ async def test_rebalancing_disturbs_no_call_and_keeps_those_to_one_key_together(
 
 async def test_a_key_leaves_a_failing_link_and_long_waits_keep_few_links_open(nodes: list[Node]) -> None:
     pool, key = Links(Channels(list_of(nodes), ingress.CHANNEL_OPTIONS, Credentials()), lambda _: None), ("s", "k")
-    assert await pool.connect(30)
+    await pool.connect(30)
     used = {first := pool.take(key)}
     pool.leave(first, key)
     await pool.moved()
@@ -345,7 +345,8 @@ async def test_tls_passes_a_silent_address_and_verifies_the_name_that_was_given(
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = address.format(silent=silent.getsockname()[1], port=port)
         pool = Links(Channels(address, ingress.CHANNEL_OPTIONS, Credentials(str(tmp_path / "ca.crt"))), lambda _: None)
-        assert await pool.connect(30 if connects else 0.3) is connects
+        with nullcontext() if connects else pytest.raises(NoAnswer):
+            await pool.connect(30 if connects else 0.3)
         closing = asyncio.create_task(pool.close())
         for _ in range(100):
             await asyncio.sleep(0)

@@ -287,15 +287,15 @@ class Origin:
             self._connect_soon()
 
     @property
-    def host(self) -> str:
-        return self._uri.host
+    def host_and_port(self) -> tuple[str, int]:
+        return self._uri.host, self._uri.port
 
     async def _connect(self) -> None:
         await asyncio.sleep(max(0.0, self._not_before - self._loop.time()))
         if not self._waiting:
             return
         try:
-            addresses = await resolve(self._uri.host)
+            addresses = await resolve(*self.host_and_port)
             async with asyncio.timeout(self._options.connect_timeout_s):
                 link = await self._dial(addresses)
         except (OSError, UnicodeError, TimeoutError) as error:  # UnicodeError: an invalid host name
@@ -318,7 +318,7 @@ class Origin:
         for replaced in [each for each in self._links if isinstance(each, Http2Link) and each.is_used_up]:
             replaced.close("another connection has replaced it")
 
-    async def _dial(self, addresses: list[str]) -> OwnLink:
+    async def _dial(self, addresses: list[tuple[str, int]]) -> OwnLink:
         """Open a connection. Over TLS, the server selects the HTTP version through ALPN."""
         uri, links = self._uri, list[OwnLink]()
 
@@ -335,13 +335,11 @@ class Origin:
             return other.protocol
 
         if not uri.secure:
-            await create_connection(lambda: choose(None), addresses, uri.port)
+            await create_connection(lambda: choose(None), addresses)
             return links[0]
         context = self._tls()
         context.set_alpn_protocols(["http/1.1"] if self._http_1 else ["h2", "http/1.1"])
-        await create_connection(
-            lambda: _AlpnSelector(choose), addresses, uri.port, ssl=context, server_hostname=uri.host
-        )
+        await create_connection(lambda: _AlpnSelector(choose), addresses, ssl=context, server_hostname=uri.host)
         return links[0]
 
     def _fail_waiters(self, message: str) -> None:
@@ -486,7 +484,7 @@ async def fetch(
     origin.connect(collector)
     try:
         if isinstance(origin, Origin) and collector.exchange is None:
-            await wait_for_names([origin.host], collector.response)
+            await wait_for_names([origin.host_and_port], collector.response)
         async with asyncio.timeout(timeout_s):
             return await collector.response
     except BaseException as error:

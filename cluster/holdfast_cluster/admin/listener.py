@@ -56,10 +56,14 @@ class NodeStatus:
     readings: Callable[[], list[Reading]]
     why_waiting: Callable[[], str] | None = None
     """Returns why the node does not start its log, or an empty string."""
+    is_electing: Callable[[], bool] = lambda: False
+    """Returns whether ``readiness`` overlooks an election. Requests wait for that, but no other node should stop."""
 
     def write_problems(self) -> list[str]:
         """Describe the troubles that fail ``/ready``."""
         problems = failing(Probe.READY, self.troubles.find())
+        if self.is_electing():
+            problems = [*problems, "a partition is electing its leader"]
         return [reason, *problems] if self.why_waiting and (reason := self.why_waiting()) else problems
 
 

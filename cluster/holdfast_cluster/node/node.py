@@ -42,6 +42,7 @@ from holdfast_cluster.core.config.rules import parse_members
 from holdfast_cluster.core.coordination.coordination import Coordination
 from holdfast_cluster.core.http.server import HttpServer
 from holdfast_cluster.core.ingress.ingress import Ingress, IngressOptions
+from holdfast_cluster.core.ingress.requests import RELEASE_SECONDS
 from holdfast_cluster.core.ingress.spans import open_traces
 from holdfast_cluster.core.placement.contact_watch import ContactWatch, present_contacts
 from holdfast_cluster.core.placement.contacts import Contacts
@@ -322,6 +323,7 @@ class Node:
 
     async def stop(self) -> None:
         """Finish the requests that can still finish, write back the tables and close the write-ahead log."""
+        self.router.is_stopping = True
         if self._watch is not None:
             self._watch.cancel()
         if (provider := self.base.security.provider) is not None:
@@ -426,6 +428,7 @@ def _build_status(base: Foundation, core: NodeCore, collectors: readings.Collect
         fatal=base.fatal,
         ingress_url=base.addresses.ingress_url,
         readiness=partial(_readiness, core),
+        is_electing=partial(_is_electing, core),
         troubles=base.troubles,
         readings=collectors.read,
         why_waiting=lambda: founding.public_reason,
@@ -438,6 +441,14 @@ def _stopped_partitions(core: NodeCore) -> Iterator[pb.Trouble]:
             yield pb.Trouble(kind=pb.Trouble.PARTITION_STOPPED, reason=str(processor.failure))
 
 
+def _is_electing(core: NodeCore) -> bool:
+    """Return whether a well-connected node only waits for an election. All such nodes do, so none is better off."""
+    router = core.router
+    if router.alone or router.is_unreliable or not router.has_just_lost_leaders(RELEASE_SECONDS):
+        return False
+    return core.metadata.view.is_majority([core.name, *router.peers])
+
+
 def _readiness(core: NodeCore) -> tuple[bool, dict[str, str]]:
     """Return whether the node is ready, and its role in each partition.
 
@@ -445,7 +456,8 @@ def _readiness(core: NodeCore) -> tuple[bool, dict[str, str]]:
     majority.
     """
     recovered = {number: core.log.group(number).recovered for number in core.processors}
-    return core.router.wants_clients and all(recovered.values()), {
+    serves = (core.router.wants_clients or _is_electing(core)) and not core.router.is_stopping
+    return serves and all(recovered.values()), {
         str(number): str(processor.failure)
         if processor.failure
         else role(processor.is_leading, processor.leader, recovered=recovered[number])

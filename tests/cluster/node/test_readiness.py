@@ -21,6 +21,7 @@ from holdfast_log.runtime.files import write_all
 from holdfast_log.wal.wal import Wal
 from holdfast_partition_processor.tables.errors import StoreFull
 from tests.cluster.ingress.raw_http import connect
+from tests.cluster.node.local_nodes import LocalNodes
 from tests.waiting import until
 
 
@@ -103,3 +104,36 @@ async def test_a_flapping_node_fails_both_readiness_probes(node: Node) -> None:
 async def test_an_unknown_purpose_is_refused(node: Node) -> None:
     async with connect(node.admin.port) as probe:
         assert (await probe.ask("GET", "/ready?for=routng")).status == 400
+
+
+async def test_a_node_fails_both_probes_while_it_finishes_its_last_requests(tmp_path, monkeypatch):
+    async with LocalNodes(tmp_path, 1) as local:
+        local.start()
+        [node] = await local.ready()
+        drain, seen = node._listeners.drain, []
+
+        async def probe_and_drain(grace):
+            seen.append((await probes(node))[0])
+            await drain(grace)
+
+        monkeypatch.setattr(node._listeners, "drain", probe_and_drain)
+    assert seen == [[503, 503, 200]]
+
+
+@pytest.mark.slow
+async def test_a_short_election_keeps_a_well_connected_node_in_its_load_balancer(tmp_path, monkeypatch):
+    async with LocalNodes(tmp_path, 2) as local:
+        local.start()
+        node, _ = await local.ready()
+        await until(lambda: node.status.readiness()[0] and node.metadata.view.founded and node.router.peers)
+        monkeypatch.setattr(node.router, "_leader", lambda partition: None)
+        node.router.refresh()
+        for patience, routing in ((0, 503), (3600, 200)):
+            monkeypatch.setattr("holdfast_cluster.node.node.RELEASE_SECONDS", patience)
+            assert (await probes(node))[0] == [503, routing, 200]
+        for name, value in {"peers": {}, "is_unreliable": True, "_leaderless_since": [node.router._started_at]}.items():
+            with monkeypatch.context() as patch:
+                patch.setattr(node.router, name, value)
+                assert not node.status.readiness()[0], name
+        monkeypatch.undo()
+        node.router.refresh()

@@ -97,6 +97,7 @@ class Router(RequestHolder):
         """Whether this node's connections to most of the others keep breaking; see `placement.contacts`."""
         self.is_unreliable = False
         """Whether it is flapping while another node is not. If all are, clients have no better node to go to."""
+        self.is_stopping = False
         self._local: dict[int, LocalLeader] = {}
         self._leaders: list[Leader | None] = [None] * partitions
         self._started_at = time.monotonic()
@@ -121,6 +122,11 @@ class Router(RequestHolder):
     def wants_clients(self) -> bool:
         """Whether load balancers should send requests to this node."""
         return self.ready and not self.is_unreliable
+
+    def has_just_lost_leaders(self, seconds: float) -> bool:
+        """Return whether some partitions have no leader, and each of them had one less than ``seconds`` ago."""
+        lost_at = [since for each, since in enumerate(self._leaderless_since) if not self.is_led(each)]
+        return bool(lost_at) and min(lost_at) > max(self._started_at, time.monotonic() - seconds)
 
     @property
     def waiting(self) -> int:

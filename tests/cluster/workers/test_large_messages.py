@@ -25,7 +25,7 @@ async def test_a_stopping_worker_delivers_its_last_result(real, key, monkeypatch
         return text
 
     async with Client(real.address) as client:
-        async with worker(real, key, service, shutdown_deadline=60 if receipts == "are late" else 1) as endpoint:
+        async with worker(real, key, service) as endpoint:
             handle = await client.send(echo, "x" * 2 * MIB)
             await until(lambda: withheld)
             if receipts == "are late":

@@ -18,6 +18,7 @@ async def test_a_stopping_worker_delivers_its_last_result(real, key, monkeypatch
     service, withheld, on_receipts = Service(f"s{key}"), [], Fragmenter.on_receipts
     monkeypatch.setattr(Fragmenter, "on_receipts", lambda *arguments: withheld.append(arguments))
     monkeypatch.setattr("holdfast._serving.worker.connector.ACKNOWLEDGE_SECONDS_MAX", 0)
+    monkeypatch.setattr("holdfast._serving.sessions.session_host.CLOSE_SECONDS_MAX", 10)
     monkeypatch.setattr("holdfast_proto.session_fragments.STUCK_SECONDS", 60 if receipts == "are late" else 0)
 
     @service.handler

@@ -42,7 +42,8 @@ def rebuild(bed: Testbed) -> None:
 def narrow_workers(bed: Testbed) -> None:
     """A result takes longer to upload than a worker may be silent."""
     with bed.lab.narrowed(*WORKERS, mbit=4):
-        bed.expect_results(1, 10 * MB)
+        # One crossing takes 22 s. Each change of leader adds up to two, since the next attempt replays the result.
+        bed.expect_results(1, 10 * MB, within=150)
         bed.expect_progress()
 
 

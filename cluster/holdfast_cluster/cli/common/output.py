@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import re
 import sys
 import time
 from collections.abc import Iterable, Iterator, Sequence
@@ -24,6 +25,8 @@ GAP_COLUMNS = 3
 LONG_TABLE_ROWS = 200
 LAST_COLUMNS_MIN = 16
 """The last column is wrapped only if at least this much terminal width remains for it."""
+_COMMAND = re.compile(r"""`(holdfast (?:[^`'"]|'[^']*'|"[^"]*")+)`[,;.:]?""")
+"""A command in backticks, with the punctuation after it. A name in the shell's quotes may contain backticks."""
 
 
 def advice(text: str, address: str = "") -> str:
@@ -40,6 +43,22 @@ def advice(text: str, address: str = "") -> str:
             text, context.meta.get(NAMESPACE_VARIABLE) or context.meta.get(FOUND_IN_HEADER, "")
         )
     return with_address_option(text, address)
+
+
+def commands_apart(line: str, indent: str = "", *, err: bool = False) -> str:
+    """Return a line of advice, ready to print. On a terminal, each command stands alone on a line, to be copied.
+
+    ``indent`` precedes the further lines, and ``err`` says that the result goes to stderr. Call `advice` first, which
+    needs the backticks. Don't pass an app's error, since a command that it quotes would look like advice.
+    """
+    line = printable(line)
+    if not (sys.stderr if err else sys.stdout).isatty():
+        return line
+    first, *rest = _COMMAND.split(line)
+    lines = [first.rstrip()]
+    for command, words in zip(rest[::2], rest[1::2], strict=True):
+        lines += [f"{indent}  {command}", indent + words.strip()]
+    return "\n".join(each for each in lines if each.strip())
 
 
 def print_json(document: Any) -> None:

@@ -2616,19 +2616,81 @@ class InvocationResponse(_message.Message):
     """The invocation was notified, and stops by itself."""
 
     OUTCOME_FIELD_NUMBER: _builtins.int
+    CHECK_FIELD_NUMBER: _builtins.int
     outcome: Global___InvocationResponse.Outcome.ValueType
+    @_builtins.property
+    def check(self) -> Global___CodeCheck:
+        """After resuming on "auto". A leader before 0.8.0 moves without a check, and leaves it out."""
+
     def __init__(
         self,
         *,
         outcome: Global___InvocationResponse.Outcome.ValueType = ...,
+        check: Global___CodeCheck | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["outcome", b"outcome"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "outcome", b"outcome"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___InvocationResponse: _TypeAlias = InvocationResponse  # noqa: Y015
+
+@_typing.final
+class CodeCheck(_message.Message):
+    """Whether the latest deployment's code fits the journal of an invocation that was resumed on "auto"."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Result:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _ResultEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[CodeCheck._Result.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        RESULT_UNSPECIFIED: CodeCheck._Result.ValueType  # 0
+        NOT_NEEDED: CodeCheck._Result.ValueType  # 1
+        """The invocation was not to move."""
+        FITS: CodeCheck._Result.ValueType  # 2
+        """It has moved."""
+        DIFFERS: CodeCheck._Result.ValueType  # 3
+        """It was resumed on its own deployment."""
+        UNANSWERED: CodeCheck._Result.ValueType  # 4
+        """It was resumed on its own deployment, because several tries gave no result."""
+        UNSUPPORTED: CodeCheck._Result.ValueType  # 5
+        """It has moved to an app that can't check journals."""
+
+    class Result(_Result, metaclass=_ResultEnumTypeWrapper): ...
+    RESULT_UNSPECIFIED: CodeCheck.Result.ValueType  # 0
+    NOT_NEEDED: CodeCheck.Result.ValueType  # 1
+    """The invocation was not to move."""
+    FITS: CodeCheck.Result.ValueType  # 2
+    """It has moved."""
+    DIFFERS: CodeCheck.Result.ValueType  # 3
+    """It was resumed on its own deployment."""
+    UNANSWERED: CodeCheck.Result.ValueType  # 4
+    """It was resumed on its own deployment, because several tries gave no result."""
+    UNSUPPORTED: CodeCheck.Result.ValueType  # 5
+    """It has moved to an app that can't check journals."""
+
+    RESULT_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    result: Global___CodeCheck.Result.ValueType
+    reason: _builtins.str
+    """For the last three results, human-readable."""
+    def __init__(
+        self,
+        *,
+        result: Global___CodeCheck.Result.ValueType = ...,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason", "result", b"result"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CodeCheck: _TypeAlias = CodeCheck  # noqa: Y015
 
 @_typing.final
 class SteerInvocationsRequest(_message.Message):
@@ -2690,6 +2752,7 @@ class SteeredInvocation(_message.Message):
     STATUS_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     LATER_WAVE_FIELD_NUMBER: _builtins.int
+    CHECK_FIELD_NUMBER: _builtins.int
     outcome: Global___InvocationResponse.Outcome.ValueType
     new_id: _builtins.str
     """The id of the new invocation, after a restart."""
@@ -2699,6 +2762,10 @@ class SteeredInvocation(_message.Message):
     """The reason for the failure."""
     later_wave: _builtins.int
     """If not 0, the invocation was not ended, because it belongs to this later wave."""
+    @_builtins.property
+    def check(self) -> Global___CodeCheck:
+        """As in InvocationResponse."""
+
     def __init__(
         self,
         *,
@@ -2707,10 +2774,11 @@ class SteeredInvocation(_message.Message):
         status: _builtins.int = ...,
         message: _builtins.str = ...,
         later_wave: _builtins.int = ...,
+        check: Global___CodeCheck | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["later_wave", b"later_wave", "message", b"message", "new_id", b"new_id", "outcome", b"outcome", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "later_wave", b"later_wave", "message", b"message", "new_id", b"new_id", "outcome", b"outcome", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2940,7 +3008,7 @@ class JobPreview(_message.Message):
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """How many were cancelled or held, and what a purge deletes. Human-readable."""
+        """How many were cancelled or held, what a purge deletes, and what a reset leaves out. Human-readable."""
 
     def __init__(
         self,
@@ -3191,6 +3259,7 @@ class JobItem(_message.Message):
     NEW_ID_FIELD_NUMBER: _builtins.int
     STATUS_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
+    CHECK_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The id of the invocation."""
     result: Global___JobItem.Result.ValueType
@@ -3202,6 +3271,10 @@ class JobItem(_message.Message):
     """If skipped or failed, the gRPC status code that a single request would have got."""
     message: _builtins.str
     """The reason for skipping or failing."""
+    @_builtins.property
+    def check(self) -> Global___CodeCheck:
+        """As in InvocationResponse, as long as the partition's leader remembers it."""
+
     def __init__(
         self,
         *,
@@ -3211,10 +3284,11 @@ class JobItem(_message.Message):
         new_id: _builtins.str = ...,
         status: _builtins.int = ...,
         message: _builtins.str = ...,
+        check: Global___CodeCheck | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["appended", b"appended", "id", b"id", "message", b"message", "new_id", b"new_id", "result", b"result", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["appended", b"appended", "check", b"check", "id", b"id", "message", b"message", "new_id", b"new_id", "result", b"result", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4001,7 +4075,7 @@ class ResumeInvocationRequest(_message.Message):
     id: _builtins.str
     deployment: _builtins.str
     """Where it continues: "keep" (the default), "latest", the id of a deployment, or "auto", which is the latest unless
-    its handler is pinned or it is on a canary.
+    its handler is pinned, it is on a canary, or the latest code does not fit its journal.
     """
     def __init__(
         self,
@@ -5447,6 +5521,7 @@ class Trouble(_message.Message):
     SUMMARY_FIELD_NUMBER: _builtins.int
     REMEDY_FIELD_NUMBER: _builtins.int
     REPAIR_FIELD_NUMBER: _builtins.int
+    REPAIR_NAMESPACES_FIELD_NUMBER: _builtins.int
     FAILURE_CODE_FIELD_NUMBER: _builtins.int
     FAILED_STEP_FIELD_NUMBER: _builtins.int
     INVOCATIONS_WITH_CAUSE_FIELD_NUMBER: _builtins.int
@@ -5526,6 +5601,10 @@ class Trouble(_message.Message):
         """The action on invocations that remedy names, if it names one."""
 
     @_builtins.property
+    def repair_namespaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For a disk, the namespaces in which to apply repair. Empty if the reader sees only the default one."""
+
+    @_builtins.property
     def nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The nodes that observe the problem."""
 
@@ -5548,6 +5627,7 @@ class Trouble(_message.Message):
         summary: _builtins.str = ...,
         remedy: _builtins.str = ...,
         repair: Global___Remedy | None = ...,
+        repair_namespaces: _abc.Iterable[_builtins.str] | None = ...,
         failure_code: _builtins.int | None = ...,
         failed_step: _builtins.str | None = ...,
         invocations_with_cause: _builtins.int = ...,
@@ -5575,7 +5655,7 @@ class Trouble(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_failed_step", b"_failed_step", "_failure_code", b"_failure_code", "failed_step", b"failed_step", "failure_code", b"failure_code", "repair", b"repair"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_failed_step", b"_failed_step", "_failure_code", b"_failure_code", "address", b"address", "argument", b"argument", "circumstance", b"circumstance", "deployment_id", b"deployment_id", "ended_invocations", b"ended_invocations", "failed_step", b"failed_step", "failure_code", b"failure_code", "handler", b"handler", "invocation_id", b"invocation_id", "invocations", b"invocations", "invocations_with_cause", b"invocations_with_cause", "involved", b"involved", "is_latest", b"is_latest", "kind", b"kind", "limit", b"limit", "namespace", b"namespace", "nodes", b"nodes", "partitions", b"partitions", "previous_version", b"previous_version", "reason", b"reason", "remedy", b"remedy", "repair", b"repair", "schedule", b"schedule", "schedules", b"schedules", "service", b"service", "severity", b"severity", "since_ms", b"since_ms", "source", b"source", "step", b"step", "subject", b"subject", "summary", b"summary", "waiting_since_ms", b"waiting_since_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_failed_step", b"_failed_step", "_failure_code", b"_failure_code", "address", b"address", "argument", b"argument", "circumstance", b"circumstance", "deployment_id", b"deployment_id", "ended_invocations", b"ended_invocations", "failed_step", b"failed_step", "failure_code", b"failure_code", "handler", b"handler", "invocation_id", b"invocation_id", "invocations", b"invocations", "invocations_with_cause", b"invocations_with_cause", "involved", b"involved", "is_latest", b"is_latest", "kind", b"kind", "limit", b"limit", "namespace", b"namespace", "nodes", b"nodes", "partitions", b"partitions", "previous_version", b"previous_version", "reason", b"reason", "remedy", b"remedy", "repair", b"repair", "repair_namespaces", b"repair_namespaces", "schedule", b"schedule", "schedules", b"schedules", "service", b"service", "severity", b"severity", "since_ms", b"since_ms", "source", b"source", "step", b"step", "subject", b"subject", "summary", b"summary", "waiting_since_ms", b"waiting_since_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__failed_step: _TypeAlias = _typing.Literal["failed_step"]  # noqa: Y015
     _WhichOneofArgType__failed_step: _TypeAlias = _typing.Literal["_failed_step", b"_failed_step"]  # noqa: Y015

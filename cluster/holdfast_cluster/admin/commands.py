@@ -42,13 +42,17 @@ async def submit_commands(
     *,
     seconds_max: float = REPLY_SECONDS_MAX,
     applied: Callable[[], None] | None = None,
+    preceded_by: Sequence[Command] = (),
 ) -> list[Reply]:
     """Submit several commands together and return their replies. If this raises, some may have been applied.
 
-    ``applied`` is called for each command when it is applied, even if this wait has ended by then."""
+    ``applied`` is called for each command when it is applied, even if this wait has ended by then.
+    ``preceded_by`` are commands without a reply, which are submitted first."""
     waiter = _Waiter(asyncio.get_running_loop().create_future(), len(commands_of))
     requests: list[int] = []
     try:
+        for command in preceded_by:
+            processor.submit(command)
         for command_of in commands_of:
             requests.append(processor.next_request(waiter))
             processor.submit(command_of(requests[-1]), *([applied] if applied else []))

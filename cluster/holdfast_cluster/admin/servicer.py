@@ -67,12 +67,12 @@ from holdfast_cluster.admin.erasure.tracker import ErasureTracker
 from holdfast_cluster.admin.invocations.gone import FIND_GONE, answer_gone, find_gone, gone_among
 from holdfast_cluster.admin.invocations.listing import first_partition, list_invocations
 from holdfast_cluster.admin.invocations.resetting import reset, restart_as_reset
+from holdfast_cluster.admin.invocations.resuming import resume
 from holdfast_cluster.admin.invocations.scratch_claims import SURVEY_CLAIMS, answer_survey, find_claims
 from holdfast_cluster.admin.invocations.steering import (
     COMMANDS,
     decode_id,
     restart,
-    resume,
     steer,
     steer_batch,
     steer_many,
@@ -322,7 +322,8 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
     async def ResumeInvocation(self, request: pb.ResumeInvocationRequest) -> pb.InvocationResponse:
         invocation_id, partition = self._locate(request.id)
         row = _row(partition.storage, invocation_id, request.id)
-        return await resume(partition, self._node.catalog, row, request)
+        mover = self._node.movers.get(partition.partition)
+        return await resume(partition, self._node.catalog, row, request, None if mover is None else mover.checks)
 
     @operation(OPERATE, restriction=restrictions.onto_deployment, leader_of=_partition_of_invocation, idempotent=False)
     async def RestartInvocation(self, request: pb.RestartInvocationRequest) -> pb.RestartInvocationResponse:

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from holdfast_cluster.admin.commands import submit_commands
 from holdfast_cluster.admin.invocations.listing import PAGE_MAX, list_invocations
-from holdfast_cluster.admin.invocations.steering import resume_command
+from holdfast_cluster.admin.invocations.resuming import resume_command
 from holdfast_cluster.core.backup.object_store import BackupError
 from holdfast_cluster.core.config.config import Config
 from holdfast_cluster.core.config.loading import ConfigError, describe, load

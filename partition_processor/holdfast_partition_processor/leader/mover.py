@@ -33,17 +33,26 @@ from holdfast_log.types import LogFull, NotLeader, Overloaded
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, is_pinned
 from holdfast_partition_processor.catalog.in_use import is_replaced, renaming_version
 from holdfast_partition_processor.catalog.journal_shape import has_same_shape
-from holdfast_partition_processor.catalog.newer_fields import fields_for_move
-from holdfast_partition_processor.invoker.added_members import MemberFilter, reads_added_members
 from holdfast_partition_processor.invoker.host import InvokerHost, Sessions
-from holdfast_partition_processor.invoker.journal_check import CheckFailed, check_journal, request_frames
+from holdfast_partition_processor.invoker.journal_check import CheckFailed, check_journal
 from holdfast_partition_processor.invoker.leader_term import LeaderTerm
 from holdfast_partition_processor.invoker.step_search import may_have_steps
 from holdfast_partition_processor.invoker.thread_watch import DetachedStops
+from holdfast_partition_processor.leader.move_checks import (
+    NO_REASON,
+    SDK_TOO_OLD,
+    SERVED_OVER_HTTP,
+    MoveChecks,
+    checker_among,
+    move_of,
+    name_of,
+    other_kind,
+    reason_in,
+)
 from holdfast_partition_processor.leader.pace import Pace
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.command import Deployment, MoveInvocation
+from holdfast_partition_processor.model.command import Deployment
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_proto import legacy_texts
 from holdfast_proto.session import Session
@@ -64,7 +73,6 @@ UNANSWERED_MAX = 3
 """An invocation is reported after this many checks in a row got no answer."""
 RETRY_SECONDS = 1.0
 """The pause after such a check. It doubles each time, because the replay may be what ends or blocks the worker."""
-DIFFERENCE_CHARACTERS_MAX = 1_000
 AFTER_ERROR_SECONDS = 60.0
 
 
@@ -113,6 +121,7 @@ class Mover:
     ) -> None:
         self._term = term
         self._processor = processor
+        self.checks = MoveChecks(processor, host, sessions, catalog)
         self._host = host
         self._sessions = sessions
         self._catalog = catalog
@@ -289,13 +298,13 @@ class Mover:
         elif new.deployment.has_lost_workers or is_pinned(new):
             self._keep(row, Stay(stay.origin))
         elif new.handler.type is not target.type:
-            self._refuse(row, new.deployment, f"{target.service}/{target.handler} has become another kind of handler")
+            self._refuse(row, new.deployment, other_kind(row))
         elif row.commands <= 1 or has_same_shape(old, new):
             return _Move(row, new.deployment)
         elif new.deployment.http is not None:
-            self._refuse(row, new.deployment, "it is served over HTTP, where nodes can't have a journal checked")
+            self._refuse(row, new.deployment, SERVED_OVER_HTTP)
         else:
-            return self._plan_check(row, old.deployment, new.deployment, stay)
+            return self._plan_check(row, new.deployment, stay)
         return None
 
     def _old_worker_may_continue(self, row: Invocation, source: Deployment) -> bool:
@@ -312,24 +321,16 @@ class Mover:
         answers = await asyncio.gather(*(may_have_steps(each, row, source.id, self._term) for each in asked))
         return any(answers) or any(each not in asked for each in self._sessions.connected(source.address)[0])
 
-    def _plan_check(self, row: Invocation, source: Deployment, target: Deployment, stay: Stay) -> _Move | None:
-        connected = [each for each in self._sessions.connected(target.address)[0] if not each.peer_is_draining]
+    def _plan_check(self, row: Invocation, target: Deployment, stay: Stay) -> _Move | None:
+        connected = self.checks.serving(target)
         is_unchanged = stay.session in connected and stay.journal_length == row.journal_length
         if stay.target_id == target.id and (is_unchanged or stay.unanswered) and self._loop.time() < stay.until:
             return None
-        able = [session for session in connected if session.peer.checks_journals]
-        if connected and not able:
-            self._refuse(row, target, "its SDK is too old to check journals")
-        if not able:
-            return None
-        session = min(able, key=lambda each: (each.is_delayed, len(each.streams)))
-        lacked = self._catalog().newer_fields
-        newer_fields = fields_for_move(lacked.get(source.id, ()), lacked.get(target.id, ()))
-        is_rollback = target.first_seen_ms < source.first_seen_ms
-        frames = request_frames(self._host, row, newer_fields, is_rollback=is_rollback)
-        if not reads_added_members(session):
-            frames = MemberFilter(row, frames).apply(frames)
-        return _Move(row, target, session, frames)
+        if (session := checker_among(connected)) is not None:
+            return _Move(row, target, session, self.checks.request(row, target, session))
+        if connected:
+            self._refuse(row, target, SDK_TOO_OLD)
+        return None
 
     # ------------------------------------------------------------ moving
 
@@ -344,17 +345,9 @@ class Mover:
             return
         if not self._is_left(row) or self._old_worker_may_continue(row, source):
             return
-        command = MoveInvocation(
-            row.id,
-            deployment=move.target.id,
-            source=row.deployment,
-            incarnation=row.incarnation,
-            attempt=row.attempt,
-            commands=row.commands,
-        )
         settled = asyncio.Event()
         try:
-            self._processor.submit(command, settled.set, settled.set)
+            self._processor.submit(move_of(row, move.target.id), settled.set, settled.set)
         except (NotLeader, Overloaded, LogFull):
             return  # It stays, so this leader or the next one comes back to it.
         await settled.wait()
@@ -365,7 +358,7 @@ class Mover:
         self._forget(row.id)
         if source.id != move.target.id:
             self._processor.counts.moved += 1
-            self._unlogged[_name(source), _name(move.target)] += 1
+            self._unlogged[name_of(source), name_of(move.target)] += 1
         if row.may_have_detached_steps:
             self._stops.ended(source.address, row)
 
@@ -375,7 +368,7 @@ class Mover:
             answer = await check_journal(session, move.request, row.journal_length)
             if answer.fits:
                 return True
-            difference, seconds = answer.difference or "its worker gives no reason", REFUSAL_SECONDS
+            difference, seconds = answer.difference or NO_REASON, REFUSAL_SECONDS
             has_field = answer.HasField("mismatched_command")
             command = answer.mismatched_command if has_field else legacy_texts.mismatched_command(difference)
         except CheckFailed as failure:
@@ -457,11 +450,6 @@ def _successor(catalog: Catalog, source: Deployment, service: str) -> Deployment
     return next((each for each in others if not each.has_lost_workers), renaming_version(source, catalog.uses))
 
 
-def _name(deployment: Deployment) -> str:
-    version = version_at(deployment.address)
-    return f"deployment {deployment.id}" if version is None else f"version {version}"
-
-
 def _reason(target: Deployment, difference: str) -> str:
     """The text is interned, because most stranded invocations have the same."""
-    return sys.intern(f"in {_name(target)}: {difference[:DIFFERENCE_CHARACTERS_MAX]}")
+    return sys.intern(reason_in(target, difference))

@@ -31,7 +31,7 @@ from holdfast_cluster.admin.schedules.management import unknown_schedule
 from holdfast_cluster.core.ingress.service_check import BEYOND_THE_JOURNAL
 from holdfast_cluster.core.routing.admin_error import AdminError, Forbidden, NotFound
 from holdfast_cluster.core.security.caller import HIDDEN, Caller
-from holdfast_cluster.core.troubles.kinds import describe, is_of_work
+from holdfast_cluster.core.troubles.kinds import advise_in, describe, is_of_work
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.namespaces import namespace_of, reference_to
@@ -103,6 +103,7 @@ async def set_limit(call: RestrictedCall, request: pb.SetLimitRequest) -> Any:
 def confine_trouble(caller: Caller, catalog: Catalog, trouble: pb.Trouble) -> bool:
     """Return whether a trouble concerns the caller, and remove from it what concerns others."""
     if not is_of_work(trouble):
+        advise_in(trouble, (each for each in catalog.namespace_names if caller.rights_in(each) is not None))
         return caller.reaches_cluster
     caller = caller.moved_to(trouble.namespace)
     if caller.reach is not None:  # The grants for its namespace may show other payloads than those of the request.

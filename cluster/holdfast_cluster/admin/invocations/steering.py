@@ -1,5 +1,5 @@
-"""Cancels, kills, pauses, resumes, restarts and purges invocations, singly or in bulk. The admin API calls this
-*steering*.
+"""Cancels, kills, pauses, restarts and purges invocations, singly or in bulk. The admin API calls this
+*steering*. Resuming and resetting one invocation have their own modules.
 
 Each action is a command in the log of the invocation's partition, whose reply reports the outcome. The commands of a
 bulk request are submitted in batches. A bulk kill or cancel runs in ordered rounds, called *waves*; `waves` explains
@@ -41,7 +41,6 @@ from holdfast_partition_processor.model.command import (
     Purge,
     ResolvedCall,
     RestartInvocation,
-    ResumeInvocation,
 )
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES
 from holdfast_partition_processor.model.invocation import Invocation, Status
@@ -69,7 +68,6 @@ COMMANDS: Mapping[str, Callable[[bytes, int], JobAction]] = {
 }
 """The command for each rpc that needs only the invocation's id and a request number."""
 TOO_EARLY = 425
-INACTIVE_STATUSES = frozenset({Status.BACKING_OFF, Status.SUSPENDED, Status.PAUSED})
 ENDED = frozenset({Status.COMPLETED})
 ALREADY_RUNNING_STATUS = 200
 """The HTTP status for resuming an invocation that is running, which is not an error for Restate's clients."""
@@ -82,30 +80,16 @@ async def steer(
 
     ``text`` is the id as the request spelled it, and ``early`` the HTTP status if the invocation has not started.
     """
-    return _response_of(await submit_command(partition, command_of), text, early)
+    return response_of(await submit_command(partition, command_of), text, early)
 
 
-def _response_of(reply: Reply, text: str, early: int = 0) -> pb.InvocationResponse:
+def response_of(reply: Reply, text: str, early: int = 0) -> pb.InvocationResponse:
     """Convert a reply to the rpc's response. Raises AdminError."""
     if reply.outcome is Outcome.IN_PROGRESS:
         return pb.InvocationResponse(outcome=pb.InvocationResponse.APPENDED)
     if reply.outcome is not Outcome.DONE:
         raise refusal_of(reply, text, early)
     return pb.InvocationResponse(outcome=pb.InvocationResponse.DONE)
-
-
-async def resume(
-    partition: PartitionProcessor, catalog: Catalog, row: Invocation, request: pb.ResumeInvocationRequest
-) -> pb.InvocationResponse:
-    """Start an invocation's next attempt, optionally on another deployment. Raises AdminError."""
-    command = resume_command(catalog, row, request.deployment)
-    return await steer(partition, request.id, lambda number: replace(command, request=number), TOO_EARLY)
-
-
-def resume_command(catalog: Catalog, row: Invocation, deployment: str) -> ResumeInvocation:
-    """``deployment`` is as in the rpc's request. Raises Refused."""
-    is_kept = deployment in ("", KEEP) or (deployment == AUTO and not row.deployment)
-    return ResumeInvocation(row.id, "" if is_kept else deployment_for(catalog, row, deployment, INACTIVE_STATUSES))
 
 
 async def restart(
@@ -180,7 +164,7 @@ async def steer_batch(
             partition.unfreeze(due.values())
     for text, reply in zip(due, replies, strict=True):
         try:
-            found[text] = pb.SteeredInvocation(outcome=_response_of(reply, text).outcome)
+            found[text] = pb.SteeredInvocation(outcome=response_of(reply, text).outcome)
         except AdminError as error:
             found[text] = _refused(error)
     return pb.SteerInvocationsResponse(invocations=[found[text] for text in request.ids])
@@ -219,7 +203,7 @@ async def steer_many(
             return pb.SteeredInvocation(outcome=pb.InvocationResponse.DONE, new_id=answer.invocation_id)
         if isinstance(answer, pb.ResetInvocationResponse):
             return pb.SteeredInvocation(outcome=pb.InvocationResponse.DONE)
-        return pb.SteeredInvocation(outcome=answer.outcome)
+        return pb.SteeredInvocation(outcome=answer.outcome, check=answer.check if answer.HasField("check") else None)
 
     if method not in COMMANDS:
         return pb.SteerInvocationsResponse(invocations=await run_in_batches(ids, one))

@@ -140,11 +140,13 @@ def result_of(item: JobItem) -> pb.JobItem.Result.ValueType:
     return pb.JobItem.SKIPPED if outcome in SKIPPED_OUTCOMES else pb.JobItem.FAILED
 
 
-def item_message(invocation_id: bytes, item: JobItem) -> pb.JobItem:
+def item_message(invocation_id: bytes, item: JobItem, check: bytes = b"") -> pb.JobItem:
     message = pb.JobItem(id=encode_invocation_id(invocation_id), result=result_of(item))
     if message.result == pb.JobItem.DONE:
         message.appended = Outcome(item.outcome) is Outcome.IN_PROGRESS
         message.new_id = encode_invocation_id(item.new_id) if item.new_id else ""
+        if check:
+            message.check.ParseFromString(check)
     elif message.result != pb.JobItem.PENDING:
         error = refusal_of(Reply(request=0, outcome=Outcome(item.outcome), detail=item.detail), message.id)
         message.status, message.message = error.status.value[0], error.message

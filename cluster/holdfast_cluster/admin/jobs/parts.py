@@ -6,6 +6,7 @@ Each step does a few milliseconds of work and returns the position of the next o
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Sequence
 from functools import partial
 from typing import TypeAlias
 
@@ -16,14 +17,15 @@ from holdfast_cluster.admin import audit, stale_catalog
 from holdfast_cluster.admin.commands import submit_command, submit_commands
 from holdfast_cluster.admin.invocations.listing import matches
 from holdfast_cluster.admin.invocations.resetting import reset_command, restart_as_reset
+from holdfast_cluster.admin.invocations.resuming import after_check, check_message, resume_command
 from holdfast_cluster.admin.invocations.steering import (
     COMMANDS,
     names_deployment,
     no_deployment_of,
     restart_command,
-    resume_command,
 )
 from holdfast_cluster.admin.invocations.waves import Wave, later_waves
+from holdfast_cluster.admin.jobs.code_checks import JobChecks
 from holdfast_cluster.admin.jobs.messages import (
     action_of,
     filter_of,
@@ -34,14 +36,14 @@ from holdfast_cluster.admin.jobs.messages import (
 from holdfast_cluster.admin.node_core import NodeCore
 from holdfast_cluster.admin.node_methods import NodeMethod, as_msgpack
 from holdfast_cluster.core.ingress.id_generator import IdGenerator
-from holdfast_cluster.core.routing.admin_error import Refused
+from holdfast_cluster.core.routing.admin_error import Refused, Unavailable
 from holdfast_cluster.core.security.caller import Caller
 from holdfast_partition_processor.leader.pace import Pace
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.invocation.detailed_status import unselected_decision
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
-from holdfast_partition_processor.model.command import JobAction, RunJobItem
+from holdfast_partition_processor.model.command import JobAction, MoveInvocation, RunJobItem
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.job import (
     AddJobItems,
@@ -56,6 +58,7 @@ from holdfast_partition_processor.model.release import HELD_PAUSES_FORMAT
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.invocation_filter import InvocationFilter
 from holdfast_proto.namespaces import qualify
+from holdfast_proto.remedy import AUTO
 
 ROWS_MAX = 150
 """Rows that one step examines."""
@@ -119,6 +122,8 @@ class StepResult(msgspec.Struct, frozen=True):
     later_wave: int = 0
     """The earliest wave of the items that were not due; 0 if there were none."""
     items: tuple[tuple[bytes, JobItem], ...] = ()
+    checks: dict[bytes, bytes] = {}
+    """The serialized ``CodeCheck`` of those items that have one."""
     knows_resets: bool = False  # Set with the time, for release 0.4.0, which refuses such a job otherwise.
     knows_repeats: bool = False  # Likewise.
     has_passed: bool = False
@@ -136,6 +141,7 @@ class JobParts:
     def __init__(self, node: NodeCore, new_id: IdGenerator) -> None:
         self._node = node
         self._new_id = new_id
+        self._checks = JobChecks()
 
     async def step(self, partition: int, step: Step) -> StepResult:
         """Carry out a step on a partition's leader. Raises AdminError."""
@@ -179,7 +185,8 @@ class JobParts:
                 scanned, following = _scan(processor, t.JOB_ITEMS, step.job.encode(), step.start)
                 found = [(sub, item) for sub, item in scanned if step.result in (0, result_of(item))]
                 items = tuple((t.from_sortable_id(sub), item) for sub, item in found[: step.count_max])
-                return StepResult(found[step.count_max][0] if len(found) > step.count_max else following, items=items)
+                following = found[step.count_max][0] if len(found) > step.count_max else following
+                return StepResult(following, items=items, checks=self._checks.results(step.job, dict(items)))
 
     async def _select(self, processor: PartitionProcessor, step: Select) -> StepResult:
         job, invoker = step.job, self._node.invokers.get(processor.partition)
@@ -213,13 +220,36 @@ class JobParts:
         if due:
             selection = filter_of(request, job.created_ms)
             statuses = selection.statuses if selection.detailed_statuses else ()
-            commands = [self._command(processor, job, request, each, row, statuses=statuses) for each, row in due]
-            replies = await submit_commands(processor, [partial(_with_request, each) for each in commands])
-            applied = [each.id for each, reply in zip(commands, replies, strict=True) if reply.outcome is Outcome.DONE]
-            _log(processor, job, method, applied)
+            if request.action != pb.Job.RESUME or request.deployment != AUTO:
+                commands = [self._command(processor, job, request, each, row, statuses=statuses) for each, row in due]
+                await _apply(processor, job, commands)
+            elif not await self._resume_checked(processor, job, dict(due), statuses):
+                return StepResult(step.start, _progress(processor, job.id))
         return StepResult(
             following, _progress(processor, job.id), applied=len(due), later_wave=min(later.values(), default=0)
         )
+
+    async def _resume_checked(
+        self, processor: PartitionProcessor, job: Job, due: dict[bytes, Invocation | None], statuses: tuple[str, ...]
+    ) -> bool:
+        """Resume the items with `AUTO`. Return False, and change nothing, while their checks are running."""
+        if (mover := self._node.movers.get(processor.partition)) is None:
+            raise Unavailable(f"{self._node.name} does not lead partition {processor.partition}")
+        verdicts = await self._checks.verdicts(job.id, filter(None, due.values()), self._node.catalog, mover.checks)
+        if verdicts is None:
+            return False
+        request, commands, moves = request_of(job), [], list[MoveInvocation]()
+        for each in due:
+            row = _row_of(processor, job, each)  # A person may have held it during the checks.
+            command = self._command(processor, job, request, each, row, statuses=statuses)
+            if row is not None and command.action is not None:
+                resumption = after_check(row, verdicts.get(each))
+                command = replace(command, action=resumption.command)
+                moves += resumption.moves
+            commands.append(command)
+        for each in await _apply(processor, job, commands, moves):
+            self._checks.record(job.id, each, check_message(processor.invocation(each), verdicts.get(each)))
+        return True
 
     def _command(
         self,
@@ -269,6 +299,16 @@ class JobParts:
         return item(command, statuses=statuses if processor.writes_format(HELD_PAUSES_FORMAT) else ())
 
 
+async def _apply(
+    processor: PartitionProcessor, job: Job, commands: list[RunJobItem], moves: Sequence[MoveInvocation] = ()
+) -> list[bytes]:
+    """Submit the commands of items, and return the ids of those that were still pending."""
+    replies = await submit_commands(processor, [partial(_with_request, each) for each in commands], preceded_by=moves)
+    applied = [each.id for each, reply in zip(commands, replies, strict=True) if reply.outcome is Outcome.DONE]
+    _log(processor, job, action_of(request_of(job)).rpc, applied)
+    return applied
+
+
 def _with_stored_service(job: Job) -> pb.CreateJobRequest:
     """Return the job's request, with the name under which rows store the service of its filter."""
     request = request_of(job)
@@ -292,15 +332,18 @@ def _scan(
 def _pending(
     processor: PartitionProcessor, job: Job, start: bytes, count_max: int = ROWS_MAX
 ) -> tuple[list[tuple[bytes, Invocation | None]], bytes | None]:
-    """Return the next pending items as ids with their rows, and the position after them.
-
-    The row is None if the invocation does not exist, or if the job may not touch it."""
+    """Return the next pending items as ids with their rows, and the position after them."""
     scanned, following = _scan(processor, t.JOB_ITEMS, job.id.encode(), start)
     subs = [sub for sub, item in scanned if not item.outcome]
     if len(subs) > count_max:
         subs, following = subs[:count_max], subs[count_max]
-    rows = [(t.from_sortable_id(sub), processor.storage.get(t.INVOCATIONS, b"", sub)) for sub in subs]
-    return [(each, row if row and _is_within(job, processor.partition, row) else None) for each, row in rows], following
+    return [(each, _row_of(processor, job, each)) for each in map(t.from_sortable_id, subs)], following
+
+
+def _row_of(processor: PartitionProcessor, job: Job, invocation_id: bytes) -> Invocation | None:
+    """Return None if the invocation does not exist, or if the job may not touch it."""
+    row = processor.storage.get(t.INVOCATIONS, b"", t.sortable_id(invocation_id))
+    return row if row and _is_within(job, processor.partition, row) else None
 
 
 def _is_within(job: Job, partition: int, row: Invocation) -> bool:

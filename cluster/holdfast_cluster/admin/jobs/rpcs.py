@@ -19,6 +19,7 @@ import msgspec
 
 from holdfast_cluster.admin.access.restrictions import RestrictedCall
 from holdfast_cluster.admin.invocations.listing import Position, page_size
+from holdfast_cluster.admin.jobs import left_out
 from holdfast_cluster.admin.jobs.actions import NOTHING_CHANGED
 from holdfast_cluster.admin.jobs.consequences import EFFECTS, warnings_for
 from holdfast_cluster.admin.jobs.messages import (
@@ -55,6 +56,8 @@ from holdfast_proto.workers import covers
 IDS_PER_ITERATION = 250
 """Ids that are decoded before yielding to the event loop."""
 IDS_PER_QUERY = 1_000
+LEFT_OUT_SECONDS_MAX = 5.0
+"""How long a preview counts what a reset leaves out. The command line waits 10 s for all warnings."""
 STEPS_PER_PAGE_MAX = 100
 """Limit on the work for one page of items. With a filter, a page may be short and still have a successor."""
 REST_SECONDS = 0.002
@@ -146,7 +149,20 @@ class JobRpcs:
         if counts and request.action in EFFECTS:
             affected = await self._count_detailed(tuple(EFFECTS[request.action]), portions, caller)
             preview.warnings.extend(warnings_for(request.action, affected))
+        if counts and request.action == pb.Job.RESET and caller.payloads:  # The warnings quote failures.
+            preview.warnings.extend(await self._count_left_out(request, portions, caller))
         return preview
+
+    async def _count_left_out(
+        self, request: pb.CreateJobRequest, portions: Sequence[InvocationFilter], caller: Caller
+    ) -> list[str]:
+        try:
+            async with asyncio.timeout(LEFT_OUT_SECONDS_MAX):
+                return await left_out.count_left_out(
+                    lambda columns, selection, rest: self._select(columns, selection, caller, rest), portions, request
+                )
+        except (AdminError, TimeoutError):
+            return [left_out.UNKNOWN]
 
     async def _count_detailed(
         self, statuses: tuple[str, ...], portions: Sequence[InvocationFilter], caller: Caller
@@ -224,7 +240,7 @@ class JobRpcs:
                 break
             step = ReadItems(request.id, position.sub, request.result, size - len(response.items))
             read = await self._job_parts.step(position.partition, step)
-            response.items.extend(item_message(*each) for each in read.items)
+            response.items.extend(item_message(each, item, read.checks.get(each, b"")) for each, item in read.items)
             position = Position(position.partition + (read.next is None), read.next or b"")
             await asyncio.sleep(REST_SECONDS)
         response.next_page_token = position.token() if position.partition < router.partitions else ""

@@ -76,9 +76,16 @@ class FailedInBatch(TypedDict):
     error: str
 
 
+class CheckInBatch(TypedDict):
+    invocation_id: str
+    result: str
+    reason: str
+
+
 class BatchResults(TypedDict):
     succeeded: list[str | RestartedInBatch]
     failed: list[FailedInBatch]
+    checks: NotRequired[list[CheckInBatch]]
 
 
 class StreamPart(TypedDict):
@@ -207,12 +214,18 @@ async def steer_invocations(request: RestRequest, verb: str, body: Batch) -> Rep
     for invocation_id, result in zip(ids, results, strict=True):
         if isinstance(result, AdminError):
             batch["failed"].append({"invocation_id": invocation_id, "error": result.message})
+        elif isinstance(result, pb.CodeCheck):
+            batch["succeeded"].append(invocation_id)
+            if result.reason:
+                name = pb.CodeCheck.Result.Name(result.result).lower()
+                check = CheckInBatch(invocation_id=invocation_id, result=name, reason=result.reason)
+                batch.setdefault("checks", []).append(check)
         else:
             batch["succeeded"].append(result)
     return Reply(batch)
 
 
-_BatchResult = str | RestartedInBatch | AdminError
+_BatchResult = str | RestartedInBatch | pb.CodeCheck | AdminError
 
 
 async def _end_many(request: RestRequest, method: str, ids: list[str]) -> list[_BatchResult]:
@@ -227,8 +240,8 @@ async def _end_many(request: RestRequest, method: str, ids: list[str]) -> list[_
 async def _steer_in_batch(request: RestRequest, verb: str, invocation_id: str, deployment: str | None) -> _BatchResult:
     try:
         if verb == "resume":
-            await _resume(request, invocation_id, deployment)
-        elif verb == "reset":
+            return await _resume(request, invocation_id, deployment)
+        if verb == "reset":
             reset = pb.ResetInvocationRequest(id=invocation_id, deployment=deployment or "")
             await request.execute(Admin.ResetInvocation, reset)
         elif verb == "restart-as-new":
@@ -253,14 +266,15 @@ async def _steer(request: RestRequest, invocation_id: str, verb: str) -> int:
     return 202 if verb == "pause" or (verb == "cancel" and response.outcome == pb.InvocationResponse.APPENDED) else 200
 
 
-async def _resume(request: RestRequest, invocation_id: str, deployment: str | None) -> None:
+async def _resume(request: RestRequest, invocation_id: str, deployment: str | None) -> pb.CodeCheck:
     """Resume an invocation. One that is already running counts as resumed, whichever deployment was requested."""
     message = pb.ResumeInvocationRequest(id=invocation_id, deployment=_checked_deployment(deployment))
     try:
-        await request.execute(Admin.ResumeInvocation, message)
+        return (await request.execute(Admin.ResumeInvocation, message)).check
     except AdminError as error:
         if error.http_status != ALREADY_RUNNING_STATUS:
             raise
+    return pb.CodeCheck()
 
 
 async def _is_paused(request: RestRequest, invocation_id: str) -> bool:

@@ -14,6 +14,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable
+from copy import copy
 from math import inf
 
 import msgspec
@@ -22,7 +23,7 @@ from holdfast_cluster.admin.node_core import NodeCore, ask_other_nodes
 from holdfast_cluster.admin.node_methods import NodeMethod, as_msgpack
 from holdfast_cluster.admin.troubles.collection import TroubleList
 from holdfast_cluster.core.troubles.announcer import Announcer, Record
-from holdfast_cluster.core.troubles.kinds import KINDS
+from holdfast_cluster.core.troubles.kinds import KINDS, advise_in
 from holdfast_cluster.core.troubles.listing import TroubleLog
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.wall_clock import wall_clock_ms
@@ -106,7 +107,8 @@ class TroubleWatch:
         self._troubles.latest = troubles
         self._log.update(each for each in troubles if not each.nodes)  # A node logs those that it reports.
         if self._announcer is not None:
-            await self._announcer.update(troubles, evidence, began_ms)
+            advised = [advise_in(copy(each), self._node.catalog.namespace_names) for each in troubles]
+            await self._announcer.update(advised, evidence, began_ms)
         await self._exchange(pb.ListTroublesResponse(troubles=troubles[:SHARED_TROUBLES_MAX]).SerializeToString())
 
     @property

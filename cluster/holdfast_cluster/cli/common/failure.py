@@ -6,7 +6,7 @@ from typing import IO, Any
 
 import click
 
-from holdfast_cluster.cli.common.output import advice
+from holdfast_cluster.cli.common.output import advice, commands_apart
 from holdfast_proto.text import marked_lines, printable_json
 
 FAILED = 1
@@ -30,6 +30,9 @@ class CommandFailed(click.ClickException):
     ``next_step`` replaces the default advice for the exit code in that document.
     """
 
+    is_advice = False
+    """Whether the commands in the message are a node's advice, which a terminal shows apart. An app's are not."""
+
     def __init__(self, message: str, exit_code: int = FAILED, next_step: str = "") -> None:
         super().__init__(advice(message))
         self._without_options = message, next_step
@@ -52,6 +55,8 @@ class CommandFailed(click.ClickException):
                 "exit_code": self.exit_code,
             }
             click.echo(printable_json({"error": error}), file=file, err=True)
+        elif self.is_advice and self.message.isprintable():
+            click.echo(commands_apart(f"holdfast: {self.message}", err=True), file=file, err=True)
         else:
             click.echo(marked_lines(f"holdfast: {self.message}"), file=file, err=True)
 

@@ -31,9 +31,11 @@ from holdfast_cluster.cli.common.connection import (
 )
 from holdfast_cluster.cli.common.failure import FAILED, NOT_FOUND, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import F, is_dry_run
-from holdfast_cluster.cli.common.output import Progress, advice, print_json, printable
+from holdfast_cluster.cli.common.output import Progress, advice, commands_apart, print_json, printable
 from holdfast_cluster.cli.common.selection import check_names, filter_of, filter_parameters, matching_ids
 from holdfast_cluster.cli.invocations import jobs
+from holdfast_cluster.cli.invocations.code_checks import report_checks
+from holdfast_cluster.cli.invocations.open_calls import report_open_calls
 from holdfast_proto.invocation_filter import REPEATABLE, InvocationFilter
 from holdfast_proto.refusals import Reason
 from holdfast_proto.version import FINISH_UPGRADE
@@ -104,6 +106,8 @@ class Tally:
     """Maps the id of each restarted invocation to the id of its replacement."""
     postponed: dict[str, int] = field(default_factory=dict)
     """The invocations that the node has left for a later wave, each with the number of that wave."""
+    checks: dict[str, admin_pb2.CodeCheck] = field(default_factory=dict)
+    """The checks of the code that the nodes have reported, by invocation."""
 
 
 def job_options(function: F) -> F:
@@ -168,8 +172,21 @@ def run(
         finally:
             if operation.stops_work and not ids:
                 _report_remaining(node, operation, selection, tally)
-            if operation.rpc == PAUSE.rpc and tally.done and not as_json:
-                _report_unrecorded_holds(node, tally.done[:QUERY_IDS_MAX])
+            if not as_json:
+                _print_notes(node, operation, tally)
+
+
+def _print_notes(node: Connection, operation: Operation, tally: Tally) -> None:
+    """Say what an action that has succeeded has left undone."""
+    from holdfast_proto import admin_pb2
+    from holdfast_proto.remedy import AUTO
+
+    if operation.rpc == RESUME.rpc and operation.fields["deployment"] == AUTO:
+        report_checks(dict.fromkeys(tally.done, admin_pb2.CodeCheck()) | tally.checks)
+    elif operation.rpc == PAUSE.rpc:
+        if tally.done:
+            _report_unrecorded_holds(node, tally.done[:QUERY_IDS_MAX])
+        report_open_calls(node, tally.done + tally.appended)
 
 
 def _print_warnings(node: Connection, request: admin_pb2.CreateJobRequest) -> None:
@@ -186,7 +203,7 @@ def _print_warnings(node: Connection, request: admin_pb2.CreateJobRequest) -> No
         may_act = error.code() in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.RESOURCE_EXHAUSTED)
         warnings = list(warnings_for(request.action, None)) if may_act or request.ids else []
     for each in warnings:
-        click.echo(printable(f"warning: {each}"), err=True)
+        click.echo(commands_apart(advice(f"warning: {each}"), err=True), err=True)
 
 
 def _report_unrecorded_holds(node: Connection, ids: list[str]) -> None:
@@ -203,7 +220,7 @@ def _report_unrecorded_holds(node: Connection, ids: list[str]) -> None:
         return
     for each in [each.id for each in paused if each.detailed_status == "paused_by_error"][:ERRORS_SHOWN_MAX]:
         warning = f"{each} still counts as paused by an error, so a remedy resumes it; pause it again after"
-        click.echo(advice(f"warning: {warning} {FINISH_UPGRADE}"), err=True)
+        click.echo(commands_apart(advice(f"warning: {warning} {FINISH_UPGRADE}"), err=True), err=True)
 
 
 def _count(node: Connection, operation: Operation, selection: InvocationFilter) -> int:
@@ -331,6 +348,8 @@ def _follow_job(node: Connection, created: admin_pb2.Job, selected: list[str] | 
             tally.failed.append((item.id, _failure(node, item.status, item.message)))
             continue
         (tally.appended if item.appended else tally.done).append(item.id)
+        if item.HasField("check"):
+            tally.checks[item.id] = item.check
         if item.new_id:
             tally.new_ids[item.id] = item.new_id
     return tally
@@ -450,6 +469,8 @@ def _collect(node: Connection, operation: Operation, tally: Tally, ids: list[str
             tally.postponed[invocation_id] = result.later_wave
         else:
             _record_outcome(tally, invocation_id, result.outcome, result.new_id)
+            if result.HasField("check"):
+                tally.checks[invocation_id] = result.check
 
 
 def _record_outcome(tally: Tally, invocation_id: str, outcome: int, new_id: str) -> None:
@@ -466,7 +487,9 @@ def _report(operation: Operation, tally: Tally, as_json: bool, *, is_single: boo
     if as_json:
         failed = [{"id": invocation_id, "message": error.message} for invocation_id, error in tally.failed]
         new_ids = {"new_ids": tally.new_ids} if operation.rpc == RESTART.rpc else {}
-        print_json({"done": tally.done, "appended": tally.appended, "failed": failed} | new_ids)
+        noted = {each: document_of(check) for each, check in tally.checks.items() if check.reason}
+        checks = {"checks": noted} if noted else {}
+        print_json({"done": tally.done, "appended": tally.appended, "failed": failed} | new_ids | checks)
     elif not (tally.done or tally.appended or tally.failed):
         click.echo("no invocations match", err=True)
     else:
@@ -483,10 +506,11 @@ def _naming(invocation_id: str, error: CommandFailed) -> CommandFailed:
 def _raise_errors(errors: list[CommandFailed]) -> None:
     """Raise the first error, after printing the others."""
     for error in errors[1:ERRORS_SHOWN_MAX]:
-        click.echo(printable(f"holdfast: {error.message}"), err=True)
+        click.echo(commands_apart(f"holdfast: {error.message}", err=True), err=True)
     if len(errors) > ERRORS_SHOWN_MAX:
         click.echo(f"holdfast: and {len(errors) - ERRORS_SHOWN_MAX:,} more", err=True)
     if errors:
+        errors[0].is_advice = True
         raise errors[0]
 
 

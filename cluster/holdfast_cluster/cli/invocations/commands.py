@@ -23,7 +23,7 @@ from holdfast_cluster.cli.common.options import (
     timeout_option,
     yes_option,
 )
-from holdfast_cluster.cli.common.output import advice, one_line, print_json, print_table, printable
+from holdfast_cluster.cli.common.output import advice, commands_apart, one_line, print_json, print_table, printable
 from holdfast_cluster.cli.common.selection import (
     check_names,
     filter_of,
@@ -373,7 +373,7 @@ def pause(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filter
     """Pause invocations that have started, until they are resumed.
 
     A running handler may begin steps for 5 s more, and pauses when they have ended, unless it completes. Results that
-    it waits for still arrive.
+    it waits for still arrive. Its open calls are not paused; the command names them.
 
     \b
     Examples:
@@ -398,8 +398,9 @@ def resume(ids: tuple[str, ...], where: str, yes: bool, address: str, as_json: b
     """Start another attempt now for invocations that are paused, backing off or suspended.
 
     With --on latest a fixed version of the code takes them over: it must perform the steps that are already in their
-    journals. --on auto does the same, but leaves pinned work and that of a canary where it is. The failure count is
-    reset. Filters select all paused invocations, also those that a person holds, unless --status is given.
+    journals. --on auto checks that first, and leaves work where it is if the code differs, or if the work is pinned or
+    on a canary. The failure count is reset. Filters select all paused invocations, also those that a person holds,
+    unless --status is given.
 
     \b
     Examples:
@@ -503,6 +504,11 @@ def _status_info(item: Any, now: int) -> str:
 
 
 INDENT = "  "
+_DEADLOCK_REMEDIES = (
+    "Cancelling one lets it undo its work, and unblocks the others: `holdfast invocations cancel {id}`",
+    "Only if that does not end it, kill it. That skips its undos and its `except` and `finally` blocks, so you must "
+    "undo its finished steps by hand: `holdfast invocations kill {id}`",
+)
 
 
 def show_explanation(explanation: admin_pb2.Explanation) -> None:
@@ -514,7 +520,15 @@ def show_explanation(explanation: admin_pb2.Explanation) -> None:
     if explanation.deadlock:
         click.echo()
         click.echo(f"These invocations are deadlocked: {', '.join(explanation.deadlock)}.")
-        click.echo(advice(f"Killing one unblocks the others: `holdfast invocations kill {explanation.deadlock[0]}`"))
+        for remedy in _DEADLOCK_REMEDIES:
+            click.echo(commands_apart(advice(remedy.format(id=_member_to_end(explanation)))))
+
+
+def _member_to_end(explanation: admin_pb2.Explanation) -> str:
+    """Prefer a handler that has begun and was not cancelled, because a second cancellation would interrupt an undo."""
+    invocations = (item.invocation for item in explanation.invocations)
+    preferred = {each.id for each in invocations if each.attempt and not each.cancelled_at_ms}
+    return min(explanation.deadlock, key=lambda each: each not in preferred)
 
 
 def _print_causes(
@@ -537,12 +551,12 @@ def _print_causes(
         similar = f", and {cause.similar:,} more like it" if cause.similar else ""
         _print_lines(margin, cause.text, since + similar)
         if cause.remedy:
-            click.echo(printable(f"{margin}→ {advice(cause.remedy)}"))
+            click.echo(commands_apart(f"{margin}→ {advice(cause.remedy)}", margin + INDENT))
         if cause.leads_to in explained:
             _print_causes(explained, explained[cause.leads_to], depth + 2)
         elif cause.leads_to:
             more = advice(f"`holdfast invocations why {cause.leads_to}` explains it, if it is not shown above")
-            click.echo(f"{margin}→ {more}")
+            click.echo(commands_apart(f"{margin}→ {more}", margin + INDENT))
     if others := item.more_causes - sum(cause.similar for cause in item.causes):
         click.echo(f"{margin}and {others:,} more causes")
 

@@ -14,7 +14,9 @@ from holdfast_cluster.cli.common.dry_run import print_dry_run
 from holdfast_cluster.cli.common.durations import format_span, local_time
 from holdfast_cluster.cli.common.failure import FAILED, UNAVAILABLE, CommandFailed
 from holdfast_cluster.cli.common.options import client_options, dry_run_option, is_dry_run
-from holdfast_cluster.cli.common.output import Progress, advice, print_fields, print_json, print_table
+from holdfast_cluster.cli.common.output import Progress, advice, print_fields, print_json, print_table, printable
+from holdfast_cluster.cli.invocations.code_checks import report_checks
+from holdfast_cluster.cli.invocations.open_calls import report_open_calls
 from holdfast_proto.back_off import BackOff
 
 if TYPE_CHECKING:
@@ -93,7 +95,9 @@ def wait(job_id: str, address: str, as_json: bool) -> None:
     """
     with connect(address) as node:
         job = follow(node, job_id, is_known=False)
-    _show(job, as_json)
+        _show(job, as_json)
+        if not as_json:
+            _print_notes(node, job)
     check_completed(job)
     if job.failed:
         raise CommandFailed(f"the action failed for {job.failed:,} of {job.total:,} invocations", FAILED)
@@ -118,7 +122,7 @@ def items(job_id: str, result: str | None, address: str, as_json: bool) -> None:
     if as_json:
         print_json({"items": [document_of(item) for item in found]})
         return
-    rows = [[item.id, _name(item, "result"), item.message or item.new_id] for item in found]
+    rows = [[item.id, _name(item, "result"), item.message or item.new_id or item.check.reason] for item in found]
     print_table(["invocation", "result", "reason or new id"], rows, empty="no invocations")
 
 
@@ -193,6 +197,19 @@ def items_of(node: Connection, job_id: str, result: str | None = None) -> Iterat
         if not page.next_page_token:
             return
         request.page_token = page.next_page_token
+
+
+def _print_notes(node: Connection, job: admin_pb2.Job) -> None:
+    """Print the notes that the command which created the job prints without --detach."""
+    from holdfast_proto.remedy import AUTO
+
+    try:
+        if job.action == job.RESUME and job.deployment == AUTO:
+            report_checks({item.id: item.check for item in items_of(node, job.id, "done")})
+        elif job.action == job.PAUSE:
+            report_open_calls(node, [item.id for item in items_of(node, job.id, "done")])
+    except CommandFailed as error:
+        click.echo(printable(f"warning: the job's invocations could not be listed: {error.message}"), err=True)
 
 
 def _get(node: Connection, job_id: str) -> admin_pb2.Job:

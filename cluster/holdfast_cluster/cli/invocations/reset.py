@@ -12,7 +12,7 @@ from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.cli.common.connection import connect
 from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import client_options, dry_run_option, is_dry_run, yes_option
-from holdfast_cluster.cli.common.output import advice, print_json, printable
+from holdfast_cluster.cli.common.output import advice, commands_apart, print_json, printable
 from holdfast_cluster.cli.common.selection import filter_of, filter_options
 from holdfast_cluster.cli.invocations import bulk_actions
 from holdfast_proto.invocation_filter import DETAILED_STATUSES, InvocationFilter
@@ -93,7 +93,11 @@ def reset(
         id=ids[0], idempotency_key=idempotency_key or "", dry_run=is_dry_run(), **fields
     )
     with connect(address) as node:
-        response = node.rpc(node.admin.ResetFailedSteps if only_failed else node.admin.ResetInvocation, request)
+        try:
+            response = node.rpc(node.admin.ResetFailedSteps if only_failed else node.admin.ResetInvocation, request)
+        except CommandFailed as refusal:
+            refusal.is_advice = True
+            raise
     if as_json:
         print_json(document_of(response) | ({"dry_run": True} if request.dry_run else {}))
     else:
@@ -117,7 +121,7 @@ def _print(response: admin_pb2.ResetInvocationResponse, dry_run: bool) -> None:
         if text:
             click.echo(printable(f"  {label:<12} {text}"))
     for warning in response.warnings:
-        click.echo(advice(printable(warning)), err=True)
+        click.echo(commands_apart(advice(warning), err=True), err=True)
 
 
 def _names(names: Sequence[str]) -> str:

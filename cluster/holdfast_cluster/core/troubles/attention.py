@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from copy import copy
 
 from holdfast_cluster.core.routing.admission import Admission
-from holdfast_cluster.core.troubles.kinds import has_settled
+from holdfast_cluster.core.troubles.kinds import advise_in, has_settled
 from holdfast_cluster.core.troubles.listing import TroubleLog, listed
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.watch import EndpointWatch
@@ -247,7 +247,7 @@ class Attention:
             await asyncio.sleep(CHECK_SECONDS)
             try:
                 self._probe()
-                self._log.update(self.troubles())
+                self._log.update(advise_in(copy(each), self._catalog().namespace_names) for each in self.troubles())
             except Exception:
                 logger.exception("checking for problems that need attention failed")
 

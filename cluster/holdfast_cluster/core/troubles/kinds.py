@@ -16,10 +16,9 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from holdfast_cluster.core.troubles import work_wording
-from holdfast_cluster.core.troubles.remedies import remedy_for
+from holdfast_cluster.core.troubles.remedies import quoted_commands, remedy_for
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.namespaces import REFERENCE_SEPARATOR, SEPARATOR, display_name
-from holdfast_proto.remedy import as_command
+from holdfast_proto.namespaces import DEFAULT, REFERENCE_SEPARATOR, SEPARATOR, display_name
 from holdfast_proto.text import with_namespace_option
 from holdfast_proto.wall_clock import wall_clock_ms
 
@@ -41,7 +40,7 @@ _HELD = " (held)"
 """Marks the subject in a key, which the previous release reads in the records of announcements."""
 
 Wording = str | Callable[[pb.Trouble], str]
-"""A function of the trouble, or a template that may contain ``{subject}``, ``{reason}`` and ``{command}``."""
+"""A function of the trouble, or a template that may contain ``{subject}``, ``{reason}`` and ``{commands}``."""
 Key = tuple[int, str, str]
 """What identifies a trouble over time and across nodes: its kind, namespace and subject."""
 
@@ -119,7 +118,7 @@ KINDS: Mapping[int, Kind] = {
         scope=Scope.NODE,
         severity=ERROR,
         summary="{subject} has no space for new work: {reason}",
-        remedy="enlarge its volume, or delete the journals of the calls that have succeeded with `{command}`; "
+        remedy="enlarge its volume, or delete the journals of the calls that have succeeded with {commands}; "
         "delete no files in the data directory",
         resolved="{subject} has disk space again",
         fails=Probe.READY,
@@ -128,7 +127,7 @@ KINDS: Mapping[int, Kind] = {
         scope=Scope.NODE,
         severity=WARNING,
         summary="the disk of {subject} is filling: {reason}",
-        remedy="enlarge its volume, shorten the retention, or run `{command}`",
+        remedy="enlarge its volume, shorten the retention, or run {commands}",
         resolved="the disk of {subject} is no longer expected to fill up",
     ),
     pb.Trouble.DESCRIPTORS_EXHAUSTED: Kind(
@@ -363,6 +362,17 @@ def describe(trouble: pb.Trouble) -> pb.Trouble:
     return trouble
 
 
+def advise_in(trouble: pb.Trouble, namespaces: Iterable[str]) -> pb.Trouble:
+    """Extend the repair of a node's trouble from the default namespace to these others, and return the trouble.
+
+    This is done for each reader, and never in the lists that nodes exchange, which an earlier release would pass on.
+    """
+    if is_of_work(trouble) or not trouble.HasField("repair") or not (others := sorted(namespaces)):
+        return trouble
+    trouble.repair_namespaces[:] = [display_name(DEFAULT), *others]
+    return describe(trouble)
+
+
 def _severity(trouble: pb.Trouble, now_ms: int) -> pb.Finding.Severity.ValueType:
     kind = KINDS[trouble.kind]
     has_lasted = kind.error_after_ms is not None and 0 < trouble.since_ms <= now_ms - kind.error_after_ms
@@ -383,7 +393,7 @@ def _in_namespace(trouble: pb.Trouble, sentence: str) -> str:
 def _worded(wording: Wording, trouble: pb.Trouble) -> str:
     """Return a text with the names that the trouble's namespace uses, and with commands that act there."""
     if isinstance(wording, str):
-        text = wording.format(subject=trouble.subject, reason=trouble.reason, command=as_command(trouble.repair))
+        text = wording.format(subject=trouble.subject, reason=trouble.reason, commands=quoted_commands(trouble))
     else:
         text = wording(trouble)
     for separator in (SEPARATOR, REFERENCE_SEPARATOR):

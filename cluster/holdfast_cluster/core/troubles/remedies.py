@@ -18,10 +18,12 @@ from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.invocation_filter import quoted
 from holdfast_proto.namespaces import local_name
-from holdfast_proto.remedy import AUTO, LATEST
+from holdfast_proto.remedy import AUTO, LATEST, as_command
 
 _FRAGILE = re.compile(r"[^\w .,:/()\[\]#+=-]|(?<= ) ")
-"""The characters of a step's name that a terminal, a chat message, a shell or LIKE could change or interpret."""
+"""The characters that a terminal, a chat message, a shell or LIKE could change or interpret."""
+COMMANDS_MAX = 6
+"""The namespaces that get a command of their own in one remedy. No more fit into a line of the webhook."""
 _WITHOUT_REMEDY = (
     (pb.Trouble.PAUSED, pb.Trouble.BY_OPERATOR),
     (pb.Trouble.MOSTLY_FAILING, pb.Trouble.BAD_REQUESTS),
@@ -47,6 +49,14 @@ def remedy_for(cause: pb.Trouble | pb.Cause, invocation_id: str = "") -> pb.Reme
             return None
 
 
+def quoted_commands(trouble: pb.Trouble) -> str:
+    """Return the command of a trouble's repair in backticks, once for each namespace in which it is needed."""
+    command, names = as_command(trouble.repair), trouble.repair_namespaces
+    commands = " and ".join(f"`{command} --namespace {name}`" for name in names[:COMMANDS_MAX]) or f"`{command}`"
+    others = ", ".join(names[COMMANDS_MAX:])
+    return f"{commands}, and likewise with --namespace for each of {others}" if others else commands
+
+
 def remedy_for_lost_deployment(deployment_id: str, spared: Iterable[bytes]) -> pb.Remedy:
     """A recovery pauses invocations as a person does, so those that were held before it are left out by their ids."""
     ids = ", ".join(quoted(encode_invocation_id(each)) for each in spared)
@@ -64,7 +74,7 @@ def selection_of(trouble: pb.Trouble) -> pb.JobFilter:
         if trouble.HasField("failure_code"):
             conditions.append(f"completion_failure LIKE '[{trouble.failure_code}]%'")
         if trouble.HasField("failed_step"):
-            conditions.append(f"failed_step {_is_named(trouble.failed_step)}")
+            conditions.append(f"failed_step {comparison_with(trouble.failed_step)}")
     elif trouble.kind == pb.Trouble.PAUSED:
         statuses, conditions = ["paused_by_error"], _last_failure(trouble)
     else:  # An incident is announced once, so its remedy must still hold when the attempts are used up.
@@ -77,13 +87,14 @@ def selection_of(trouble: pb.Trouble) -> pb.JobFilter:
 def _last_failure(trouble: pb.Trouble) -> list[str]:
     conditions = [f"last_failure_error_code = '{trouble.failure_code}'"] if trouble.HasField("failure_code") else []
     if trouble.HasField("failed_step"):
-        conditions.append(f"failed_step {_is_named(trouble.failed_step)}")
+        conditions.append(f"failed_step {comparison_with(trouble.failed_step)}")
     return conditions
 
 
-def _is_named(step: str) -> str:
-    pattern = _FRAGILE.sub("_", step.removesuffix(ANY_ENDING)) + ("%" if step.endswith(ANY_ENDING) else "")
-    return f"= {quoted(step)}" if pattern == step else f"LIKE {quoted(pattern)}"
+def comparison_with(text: str) -> str:
+    """Return an SQL comparison with a step's name or a message, which may end in `ANY_ENDING`."""
+    pattern = _FRAGILE.sub("_", text.removesuffix(ANY_ENDING)) + ("%" if text.endswith(ANY_ENDING) else "")
+    return f"= {quoted(text)}" if pattern == text else f"LIKE {quoted(pattern)}"
 
 
 def _since_start(trouble: pb.Trouble) -> str:

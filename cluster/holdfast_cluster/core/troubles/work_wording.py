@@ -17,7 +17,7 @@ REASON_CHARACTERS_MAX = 200
 DIFFERENCE_CHARACTERS_MAX = 500
 """The reason of a stranded invocation is longer, because it names the recorded line and the present one."""
 HOLDERS_MAX = 3
-WHERE_IT_CONTINUES = "that uses the latest deployment, except for pinned work and that of a canary"
+WHERE_IT_CONTINUES = "that uses the latest deployment if its code fits, except for pinned work and that of a canary"
 END_WAIT_FOR_STEP = (
     "give the step a `timeout`, and for a plain `def` also give its worker `replace_hung_after`. "
     "After a second cancellation, the saga waits only five more minutes, and the step may "
@@ -203,7 +203,7 @@ def _repair(trouble: pb.Trouble) -> str:
         case pb.Trouble.SCHEDULE_MISSED:
             return f"`holdfast schedules backfill {_schedule(trouble)} --from TIME --until TIME` runs them"
         case pb.Trouble.DEADLOCK:
-            return f"`holdfast invocations why {trouble.invocation_id}` shows the cycle; cancel or kill one of them"
+            return f"`holdfast invocations why {trouble.invocation_id}` shows the cycle; cancel one of them"
         case pb.Trouble.LIMIT_STUCK:
             why = f"holdfast invocations why {trouble.invocation_id}"
             return (

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from holdfast_cluster.admin.deployments.view import deployment_message, service_message
-from holdfast_cluster.admin.invocations import resetting, steering
+from holdfast_cluster.admin.invocations import resetting, resuming, steering
 from holdfast_cluster.admin.invocations.listing import list_invocations
 from holdfast_cluster.admin.invocations.view import invocation_detail
 from holdfast_cluster.core.routing.admin_error import InvalidRequest
@@ -68,7 +68,7 @@ class InMemoryAdmin:
 
     async def ResumeInvocation(self, request: pb.ResumeInvocationRequest) -> pb.InvocationResponse:
         partition, row = self._locate(request.id)
-        return await steering.resume(partition, self._catalog(), row, request)
+        return await resuming.resume(partition, self._catalog(), row, request, checks=None)
 
     async def ResetInvocation(self, request: pb.ResetInvocationRequest) -> pb.ResetInvocationResponse:
         partition, row = self._locate(request.id)

@@ -38,7 +38,7 @@ export async function deploymentField(rows, advised) {
 	const others = deployments.filter(one => one !== current && one !== latest && services.every(service => offers(one, service)));
 	if (!superseded.length && !others.length) return null;
 	const options = [
-		advised === "auto" && ["auto", "The latest, except for pinned work and that of a canary"],
+		advised === "auto" && ["auto", "The latest if its code fits, except for pinned work and that of a canary"],
 		["latest", latest ? `Latest: ${describe(latest)}` : "The latest of each service"],
 		superseded.length > 0 && ["keep", current ? `Same as before: ${describe(current)}` : "The same as before"],
 		...others.reverse().map(one => [one.id, `Earlier: ${describe(one)}`])

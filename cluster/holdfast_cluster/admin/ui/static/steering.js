@@ -71,11 +71,11 @@ export async function perform(verb, rows, { remainder, deployment: advised, rese
 			if (!still.length) throw new InputError("Nothing was changed: none of them has this cause any more.");
 			return { ...(await api.act(journal_only ? "purge-journal" : verb, still, deployment)), left: await remainder?.() };
 		},
-		result({ succeeded, failed, left }, update) {
+		result({ succeeded, failed, checks = [], left }, update) {
 			const summary = `${past} ${count(succeeded.length, "invocation")}.`;
 			const isFinal = verb === "kill" || verb === "purge";
 			if (isFinal && !failed.length && !left) return toast(summary);
-			const report = [h("p", summary), left, refusals(failed)];
+			const report = [h("p", summary), left, refusals(failed), checkNotes(checks)];
 			return isFinal || !succeeded.length
 				? report
 				: follow(
@@ -87,7 +87,7 @@ export async function perform(verb, rows, { remainder, deployment: advised, rese
 	});
 }
 
-export const previewWarnings = ({ warnings }) => warnings.map(text => warning(`${text[0].toUpperCase()}${text.slice(1)}.`));
+export const previewWarnings = ({ warnings }) => warnings.map(text => warning(richText(`${text[0].toUpperCase()}${text.slice(1)}.`)));
 const consequences = (action, ids) =>
 	api.rest("POST", "jobs/preview", { action, ids }).then(previewWarnings, error => warning(`It is unknown how many were cancelled or held: ${error.message}`));
 
@@ -141,6 +141,19 @@ async function choiceOfDeployment(rows, advised) {
 		return h("p.quiet", `${which} ran on a deployment that is not the latest. The chosen code must perform the steps that are kept in the journal.`);
 	}
 	return { fields: [field], advice };
+}
+
+/** What the results of a check of the code mean for an invocation that was resumed on "auto". The other results need no note. */
+export const CHECK_NOTES = {
+	differs: "resumed without a move, because the latest code differs",
+	unanswered: "resumed without a move, because the check of the latest code got no answer",
+	unsupported: "moved to the latest code without a check"
+};
+
+function checkNotes(checks) {
+	return [...Map.groupBy(checks, one => one.result)].map(([result, all]) =>
+		warning(`${count(all.length, "was", "were")} ${CHECK_NOTES[result]}: `, h("code", all[0].reason), result !== "unsupported" && " Choosing Latest skips the check.")
+	);
 }
 
 function refusals(failed) {

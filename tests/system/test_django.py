@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import json
+import sqlite3
 import subprocess
 import sys
-from contextlib import ExitStack
+import threading
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from importlib import import_module
@@ -420,7 +422,8 @@ class Archive:
         headers = {name: value for name, value in json.loads(stored).items() if name.startswith("x-")}
 
         def deliver(engine):
-            return engine.options(headers=headers).send_by_name("django-tasks.default", "run", {"id": result.id})
+            sender = engine.options(headers=headers, idempotency_key=result.id)
+            return sender.send_by_name("django-tasks.default", "run", {"id": result.id})
 
         return result, deliver
 
@@ -552,6 +555,201 @@ async def test_arguments_that_never_fitted_fail_at_once(archive):
         _, handle = await archive.enqueue(engine, archive.tasks.divide, 1)
         with pytest.raises(TerminalError, match=r"^TypeError"):
             await handle.result()
+
+
+async def fails(engine, invocation_id, match=None):
+    with pytest.raises(TerminalError, match=match):
+        await engine.attach(invocation_id)
+
+
+async def restart_task(engine, result):
+    """Send the task's input under a new id, as a restart does."""
+    sender = engine.options(headers={"x-django-queue": "default"})
+    return (await sender.send_by_name("django-tasks.default", "run", {"id": result.id})).id
+
+
+async def state_of(result):
+    await in_thread(result.refresh)
+    return result.status, result.attempts, len(result.errors)
+
+
+async def written(text):
+    statement = "SELECT id FROM shop_note WHERE text LIKE %s"
+    return len(await in_thread(lambda: query(statement, f"{text}%", using="archive")))
+
+
+@pytest.fixture
+def hanging_mail(archive, monkeypatch):
+    """Make the mail server answer only once ``released`` is set."""
+    mail = SimpleNamespace(started=threading.Event(), released=threading.Event())
+    monkeypatch.setattr(archive.tasks, "send_mail", lambda: mail.started.set() or mail.released.wait(60))
+    yield mail
+    mail.released.set()
+
+
+async def test_a_failed_task_runs_again_by_a_reset_and_not_by_a_restart(archive, monkeypatch):
+    from holdfast.django.tasks._api import signals
+
+    text, finished = str(uuid4()), []
+
+    def receiver(task_result, **_):
+        finished.append(task_result.status)
+
+    signals.task_finished.connect(receiver)
+    async with archive.engine() as engine:
+        result, handle = await archive.enqueue(engine, archive.tasks.note_and_mail, text)
+        for attempts in (1, 2):
+            await fails(engine, handle.id, "ConnectionError")
+            restarted = await restart_task(engine, result)
+            await fails(engine, restarted, f"invocations reset {handle.id}")
+            await engine.reset(restarted, from_step=1, force=True)
+            await fails(engine, restarted, f"invocations reset {handle.id}")
+            assert await state_of(result) == ("FAILED", attempts, attempts)
+            if attempts == 2:
+                monkeypatch.setattr(archive.tasks, "send_mail", lambda: "sent")
+            await engine.reset(handle.id)
+        await engine.attach(handle.id)
+        await engine.attach(await restart_task(engine, result))
+    assert (await state_of(result), result.return_value) == (("SUCCESSFUL", 3, 2), "sent")
+    assert (await written(text), finished) == (2, ["FAILED", "FAILED", "SUCCESSFUL"])
+
+
+@pytest.mark.parametrize(("before", "after"), [(2, 2), (1, 3), (3, 1)])
+@pytest.mark.parametrize("times_out", [False, True])
+async def test_a_reset_gives_a_task_all_attempts_of_the_current_options(archive, monkeypatch, before, after, times_out):
+    def execute(*_):
+        raise TimeoutError
+
+    with backend(RETRY=RetryPolicy(max_attempts=before), TIMEOUT="1h"), monkeypatch.context() as patch:
+        if times_out:
+            patch.setattr("holdfast.django.tasks.runner.TaskRunner._check_runnable", execute)
+        async with archive.engine() as engine:
+            result, handle = await archive.enqueue(engine, archive.tasks.divide, 1, 0)
+            await fails(engine, handle.id)
+            patch.undo()
+            with backend(RETRY=RetryPolicy(max_attempts=after)):
+                await engine.deploy(archive.services())
+                await engine.reset(handle.id)
+                await fails(engine, handle.id, "ZeroDivisionError")
+    assert await state_of(result) == ("FAILED", after if times_out else before + after, before + after)
+
+
+@pytest.mark.parametrize("ending", ["cancel", "kill"])
+async def test_a_plain_reset_runs_a_stopped_task_again(archive, hanging_mail, ending):
+    text = str(uuid4())
+    async with archive.engine() as engine:
+        result, handle = await archive.enqueue(engine, archive.tasks.note_and_mail, text)
+        await asyncio.to_thread(hanging_mail.started.wait, 60)
+        await getattr(engine, ending)(handle.id)
+        await fails(engine, handle.id)
+        hanging_mail.released.set()
+        await engine.call_by_name("django-tasks.default", "reconcile")
+        assert await state_of(result) == ("FAILED", 1, 1)
+        await engine.reset(handle.id)
+        await engine.attach(handle.id)
+    assert ((await state_of(result))[:2], await written(text)) == (("SUCCESSFUL", 2), 2)
+
+
+async def test_neither_a_restart_nor_a_late_check_disturbs_a_reopened_task(archive, request):
+    with backend(CONCURRENCY=2):
+        async with archive.engine() as engine:
+            result, handle = await archive.enqueue(engine, archive.tasks.note_and_mail, "reopened")
+            await fails(engine, handle.id)
+            mail = request.getfixturevalue("hanging_mail")
+            await engine.reset(handle.id)
+            await asyncio.to_thread(mail.started.wait, 60)
+            await fails(engine, await restart_task(engine, result), "invocations reset")
+            assert (await state_of(result), result.finished_at) == (("RUNNING", 2, 1), None)
+            record = archive.records.filter(id=result.id)
+            await in_thread(lambda: record.update(status="FAILED", finished_at=timezone.now()))  # As `reconcile` does.
+            mail.released.set()
+            await engine.attach(handle.id)
+    assert await state_of(result) == ("SUCCESSFUL", 2, 1)
+
+
+async def test_a_task_that_no_worker_knew_runs_after_a_reset(archive, monkeypatch):
+    monkeypatch.setattr("holdfast.django.tasks.runner.WAITING", RetryPolicy("1m", max_duration="2m"))
+    result, deliver = await archive.write(archive.tasks.divide, 1, 1)
+    async with archive.engine() as engine:
+        with monkeypatch.context() as patch:
+            patch.delattr(archive.tasks, "divide")
+            handle = await deliver(engine)
+            await fails(engine, handle.id, "no worker")
+            await engine.reset(handle.id)
+            await engine.advance("5s")
+        await engine.attach(handle.id)
+    assert await state_of(result) == ("SUCCESSFUL", 1, 1)
+
+
+async def test_a_handler_that_resembles_a_task_is_not_reset_by_force():
+    service, headers = Service("jobs"), {"x-holdfast-attributes": "task=t&task_id=a"}
+
+    @service.handler
+    async def run(ctx: Context) -> None:
+        try:
+            await ctx.sleep("1h")
+        finally:
+            await ctx.run(lambda: "refunded")
+
+    async with Engine([service]) as engine:
+        handle = await engine.options(idempotency_key="a", headers=headers).send(run)
+        await engine.advance("1s")
+        await engine.cancel(handle.id)
+        await fails(engine, handle.id)
+        with pytest.raises(Exception, match="may be unsafe"):
+            await engine.reset(handle.id)
+
+
+@pytest.mark.parametrize(
+    ("entry", "is_advised"),
+    [
+        ({}, True),
+        ({"OPTIONS": {"transaction_mode": "DEFERRED", "timeout": 20}}, True),
+        ({"OPTIONS": {"transaction_mode": "IMMEDIATE"}}, True),
+        ({"OPTIONS": {"transaction_mode": "immediate", "timeout": 20}}, False),
+        ({"OPTIONS": {"transaction_mode": "EXCLUSIVE", "init_command": "PRAGMA busy_timeout=9000"}}, False),
+        ({"NAME": "file:memorydb_default?mode=memory&cache=shared"}, False),
+        ({"NAME": "file:atlas.db?mode=ro"}, False),
+        ({"ENGINE": "not.installed"}, False),
+    ],
+)
+def test_the_check_and_each_worker_name_missing_sqlite_options(archive, monkeypatch, caplog, entry, is_advised):
+    from django.db.utils import ConnectionHandler
+
+    from holdfast.django import _sqlite
+    from holdfast.django.connections import EmbeddedConnections
+
+    databases = {"default": {}, "other": {"ENGINE": "django.db.backends.sqlite3", "NAME": Path("site.db"), **entry}}
+    monkeypatch.setattr(_sqlite, "connections", ConnectionHandler(databases))
+    call_command("check", fail_level="WARNING", stderr=(output := StringIO()))
+    assert ('DATABASES["other"]' in output.getvalue()) == is_advised
+    for start in (DatabaseConnections, EmbeddedConnections, archive.services):
+        _sqlite._warn_once.cache_clear()
+        caplog.clear()
+        with override_settings(SILENCED_SYSTEM_CHECKS=["holdfast.I001"]):
+            start()
+        assert "transaction_mode" not in caplog.text
+        start()
+        start()
+        assert caplog.text.count("transaction_mode") == is_advised
+
+
+async def test_the_error_of_a_locked_database_names_the_options(archive, monkeypatch):
+    def write_beside_another():
+        with closing(sqlite3.connect(settings.DATABASES["archive"]["NAME"])) as other, transaction.atomic("archive"):
+            archive.records.count()
+            other.execute("BEGIN IMMEDIATE")
+            archive.records.update(priority=0)
+
+    async with archive.engine() as engine:
+        _, handle = await archive.enqueue(engine, archive.tasks.note_and_mail, "unlocked")
+        await fails(engine, handle.id, "is down$")
+        monkeypatch.setattr(archive.tasks, "send_mail", write_beside_another)
+        result, handle = await archive.enqueue(engine, archive.tasks.note_and_mail, "locked")
+        await fails(engine, handle.id, "^OperationalError: database is locked.*transaction_mode.*timeout")
+    await in_thread(result.refresh)
+    assert result.errors[0].exception_class is django.db.OperationalError
+    assert "transaction_mode" in result.errors[0].traceback
 
 
 async def test_deleting_its_record_withdraws_a_task(archive):

@@ -27,6 +27,7 @@ from holdfast._handler.diagnostics.warnings import warn_once
 from holdfast._handler.steps.process.execution import THREAD_SCOPE
 from holdfast._sdk_logger import SdkLogger
 from holdfast.context import Context
+from holdfast.django._sqlite import warn_of_options
 from holdfast.errors import NotDurable
 from holdfast.interceptor import HandlerCall, Interceptor, Proceed, StepCall
 
@@ -38,6 +39,7 @@ class DatabaseConnections(Interceptor):
 
     def __init__(self) -> None:
         connection_created.connect(_refuse_in_handler)
+        warn_of_options()
 
     async def handler(self, ctx: Context, call: HandlerCall, proceed: Proceed) -> Any:
         try:
@@ -71,6 +73,7 @@ class EmbeddedConnections(DatabaseConnections):
 
     def __init__(self) -> None:
         connection_created.connect(_warn_in_handler)
+        warn_of_options()
 
 
 @contextmanager

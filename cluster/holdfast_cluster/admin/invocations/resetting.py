@@ -37,10 +37,12 @@ from holdfast_partition_processor.model.failures import KILLED
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.release import GONE_CALLEES_FORMAT
 from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.django_tasks import is_task
 from holdfast_proto.framing import MessageType
 from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.remedy import AUTO, KEEP, LATEST, Notation
 from holdfast_proto.version import FINISH_UPGRADE
+from holdfast_proto.workers import JOURNAL_SHAPE_METADATA
 
 STEP_CHARACTERS_MAX = 1_000
 STEPS_LISTED_MAX = 100
@@ -50,6 +52,7 @@ _MISMATCH_CAVEAT = (
     "even if that has to be forced"
 )
 _KNOWN_MISMATCH = "The code does not match entry {}, so `{}` is the latest start that repairs the mismatch"
+_TASK_RUNS_AGAIN = "the Django task runs again from its first line, if its worker has Holdfast 0.8.0 or newer"
 _CANCELLATION_DROPPED = (
     "it was cancelled, but this reset drops the cancellation, so its work will go on; `kill` ends an invocation "
     "without running its code"
@@ -80,7 +83,7 @@ async def reset(
     try:
         planner = Planner(storage, row, now_ms, notation=notation)
         if only_failed:
-            command = replace(command, from_step=str(_cut_at_failed_steps(planner.run)))
+            command = replace(command, from_step=str(_cut_at_failed_steps(planner.run)), force=request.force)
         plan = planner.plan(command.from_step)
         if planner.log_format >= GONE_CALLEES_FORMAT:
             needed = plan.needed_callees(partition.storage)
@@ -91,7 +94,7 @@ async def reset(
             caveats.insert(0, _MISMATCH_CAVEAT.format(notation.start()))
         parallel = "; ".join(_notes_on_failed_steps(plan)) if only_failed else _advice_on_parallel_steps(plan, notation)
         offer = _KNOWN_MISMATCH.format(mismatch, notation.start(mismatch)) if mismatch else _as_sentence(parallel)
-        check_plan(planner, plan, request.force, caveats, offer)
+        check_plan(planner, plan, command.force, caveats, offer)
     except ResetRefused as refused:
         raise refusal_of(
             Reply(request=0, outcome=refused.outcome, detail=refused.detail), request.id, TOO_EARLY
@@ -104,7 +107,10 @@ async def reset(
     response.kept.extend(each.name for each in plan.kept_steps[-STEPS_LISTED_MAX:])
     response.repeated_steps.extend(repeated)
     response.deployment_id, response.new_references = command.deployment, plan.has_new_references
-    response.warnings.extend((*plan.doubts, *_notes(planner, plan), *filter(None, [parallel])))
+    if _reruns_task(catalog, row, request):
+        response.warnings.append(_TASK_RUNS_AGAIN)
+    else:
+        response.warnings.extend((*plan.doubts, *_notes(planner, plan), *filter(None, [parallel])))
     return response
 
 
@@ -115,15 +121,30 @@ def reset_command(catalog: Catalog, row: Invocation, request: pb.ResetInvocation
         catalog, row, request.deployment or LATEST, frozenset({Status.COMPLETED, Status.PAUSED})
     )
     key = _digest(request.idempotency_key)
+    from_step, force = request.from_step.strip(), request.force
+    if _reruns_task(catalog, row, request):
+        from_step, force = str(row.output_index or row.journal_length), True
     return ResetInvocation(
         id=row.id,
         incarnation=row.incarnation,
-        from_step=request.from_step.strip(),
+        from_step=from_step,
         deployment=deployment,
-        force=request.force,
+        force=force,
         key=key,
         callees=staying_callees(catalog, row) if request.deployment == AUTO else CalleeRules(),
     )
+
+
+def _reruns_task(catalog: Catalog, row: Invocation, request: pb.ResetInvocationRequest) -> bool:
+    """Return whether this is a plain reset of a failed Django task, whose handler goes on at the end of its journal.
+
+    The planner would doubt the step that has stored a cancellation, but that step undoes nothing.
+    """
+    handler = catalog.found(row.target.service, row.target.handler)
+    if request.from_step or row.failure is None or handler is None:
+        return False
+    is_declared = JOURNAL_SHAPE_METADATA in dict(handler.service.metadata)
+    return is_declared and is_task(row.target.handler, row.idempotency_key, dict(row.attributes))
 
 
 def restart_as_reset(row: Invocation, keep_through: int, deployment: str) -> pb.ResetInvocationRequest | None:

@@ -39,7 +39,7 @@ from holdfast_cluster.cli.invocations import bulk_actions
 from holdfast_cluster.cli.invocations.journals import read_journals, save_journals
 from holdfast_cluster.cli.invocations.replay import check_in_app, replay_in_app, show_check
 from holdfast_cluster.cli.invocations.reset import reset
-from holdfast_cluster.cli.invocations.timeline import read_detail, show_detail, show_logs
+from holdfast_cluster.cli.invocations.timeline import read_detail, rerun_command, show_detail, show_logs
 from holdfast_proto.invocation_filter import DECISIONS
 from holdfast_proto.refusals import Reason
 from holdfast_proto.text import marked_lines
@@ -543,6 +543,8 @@ def _print_causes(
     if invocation.completed_at_ms:
         failure = f" with {invocation.failure.code}: {invocation.failure.message}" if invocation.failed else ""
         _print_lines(margin, f"it has ended{failure}")
+    if command := rerun_command(invocation):
+        click.echo(f"{margin}→ {advice(f'once the cause is repaired, run the task again with `{command}`')}")
     if item.calls:
         total = sum(group.count for group in item.calls)
         click.echo(printable(f"{margin}{total:,} calls: {', '.join(map(_group_text, reversed(item.calls)))}"))

@@ -13,6 +13,7 @@ from holdfast_cluster.cli.common.connection import Connection
 from holdfast_cluster.cli.common.durations import format_span, local_time
 from holdfast_cluster.cli.common.output import Progress, format_value, one_line, print_fields, print_table, printable
 from holdfast_cluster.cli.common.selection import status_name, target_text
+from holdfast_proto.django_tasks import is_task
 from holdfast_proto.text import marked_lines
 
 if TYPE_CHECKING:
@@ -57,6 +58,7 @@ def show_detail(detail: admin_pb2.InvocationDetail) -> None:
             ("result", _result(detail)),
             *(("result blob", each) for each in describe_blobs(detail.output)),
             ("in detail", item.detailed_status.replace("_", " ")),
+            ("to run again", rerun_command(item)),
             ("work stands", item.standing_work),
             ("last failure", _last_failure(item)),
             ("created", f"{local_time(item.created_at_ms)} by {item.invoked_by} {item.invoked_by_id}".rstrip()),
@@ -96,6 +98,14 @@ def show_detail(detail: admin_pb2.InvocationDetail) -> None:
     gave_up = [entry for entry in detail.journal if entry.stacktrace not in ("", detail.stacktrace)]
     for entry in gave_up[-STEP_TRACEBACKS_MAX:]:
         click.echo(marked_lines(f"\nthe step of entry {entry.index} gave up:\n{entry.stacktrace.rstrip()}"))
+
+
+def rerun_command(item: admin_pb2.Invocation) -> str:
+    """Return the command that runs a failed Django task again. Work that a person has ended gets no such advice."""
+    can_be_reset = item.detailed_status == "failed_by_error" and not item.earlier_run_of
+    if can_be_reset and is_task(item.handler, item.idempotency_key, item.attributes):
+        return f"holdfast invocations reset {item.id}"
+    return ""
 
 
 def show_logs(detail: admin_pb2.InvocationDetail) -> None:

@@ -15,10 +15,12 @@ from django.db import transaction
 from django.utils import timezone
 
 from holdfast.django import outbox
+from holdfast.django._sqlite import warn_of_options
 from holdfast.django.tasks._api import BaseTaskBackend, Status, exceptions, normalize_json, signals, task_backends
 from holdfast.django.tasks.options import parse_options
 from holdfast.django.tasks.origin import Origin, accepts, project_id, store_id
 from holdfast.service import Service
+from holdfast_proto.django_tasks import ID_ATTRIBUTE, PATH_ATTRIBUTE, RUN_HANDLER
 
 TASK_ATTRIBUTE_CHARACTERS_MAX = 200
 
@@ -47,7 +49,7 @@ class Backend(BaseTaskBackend):
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         from holdfast.django.models import TaskRecord
         from holdfast.django.tasks.results import result_of
-        from holdfast.django.tasks.runner import QUEUE_HEADER, RUN_HANDLER
+        from holdfast.django.tasks.runner import QUEUE_HEADER
 
         self.validate_task(task)
         record = TaskRecord(
@@ -62,7 +64,7 @@ class Backend(BaseTaskBackend):
             enqueued_at=timezone.now(),
         )
         result = result_of(record)  # A task that the worker could not import is refused here.
-        attributes = {"task": task.module_path[-TASK_ATTRIBUTE_CHARACTERS_MAX:], "task_id": result.id}
+        attributes = {PATH_ATTRIBUTE: task.module_path[-TASK_ATTRIBUTE_CHARACTERS_MAX:], ID_ATTRIBUTE: result.id}
         database = self._options.database
         headers = {
             **Origin(project_id(self.alias, database), accepts(task, args, kwargs)).headers(),
@@ -104,6 +106,7 @@ class Backend(BaseTaskBackend):
         """Return the service that runs this backend's tasks on the ordinary workers, or on those of a worker group."""
         from holdfast.django.tasks.runner import TaskRunner
 
+        warn_of_options()
         return TaskRunner(self.alias, self._options, type(self), group).service
 
     def services(self, group: str | None, *, with_store: bool) -> list[Service]:

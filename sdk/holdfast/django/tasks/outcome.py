@@ -29,14 +29,18 @@ class Outcome:
     """Whether the task was not called, and the error says why this worker can't. Earlier releases see a failure."""
 
     @classmethod
-    def of_error(cls, error: BaseException, *, needs_other_worker: bool = False) -> Outcome:
+    def of_error(cls, error: BaseException, *, needs_other_worker: bool = False, advice: str = "") -> Outcome:
+        """``advice`` follows the error's message on the same line, since programs show a traceback's last line."""
+        traceback, summary = "".join(format_exception(error)), utf8_safe(format_error(error))[:SUMMARY_CHARACTERS_MAX]
+        if advice:
+            traceback, summary = f"{traceback.rstrip()}. {advice}\n", f"{summary}. {advice}"
         fields = {
             "exception_class_path": f"{type(error).__module__}.{type(error).__qualname__}",
-            "traceback": utf8_safe("".join(format_exception(error))),
+            "traceback": utf8_safe(traceback),
         }
         return cls(
             error=fields,
-            summary=utf8_safe(format_error(error))[:SUMMARY_CHARACTERS_MAX],
+            summary=summary,
             is_terminal=isinstance(error, TerminalError),
             needs_other_worker=needs_other_worker,
         )

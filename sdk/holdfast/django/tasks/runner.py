@@ -17,7 +17,7 @@ import json
 import logging
 import os
 import socket
-from dataclasses import dataclass
+from dataclasses import replace
 from itertools import count
 from typing import Any, NoReturn
 
@@ -31,25 +31,26 @@ from holdfast._handler.steps.model.references import STEP_DRAWS
 from holdfast._handler.steps.process.execution import is_thread_abandoned
 from holdfast._handler.steps.reports.progress import last_progress, record_progress
 from holdfast._transactions.placement import StepStopped
-from holdfast._values.json import JSON
 from holdfast.context import Context
+from holdfast.django._sqlite import advice_on
 from holdfast.django.models import TaskRecord
 from holdfast.django.tasks._api import Status, base, normalize_json, signals
 from holdfast.django.tasks.options import BackendOptions
 from holdfast.django.tasks.origin import Origin, accepts, project_id
 from holdfast.django.tasks.outcome import Outcome, RecentExceptions
+from holdfast.django.tasks.progress import InputSerde, Progress
+from holdfast.django.tasks.resets import REOPENED, RUN, Run, is_refusal
 from holdfast.django.tasks.results import result_of
 from holdfast.django.tasks.timeouts import keeps_losing_workers, timed_out, wait_for_thread
 from holdfast.errors import Cancelled, RetryableError, TerminalError
 from holdfast.limit import Limit
 from holdfast.retry_policy import RetryPolicy, point_ms
-from holdfast.serde import JsonSerde, serde_for
 from holdfast.service import Service
+from holdfast_proto.django_tasks import RUN_HANDLER
 from holdfast_proto.workers import JOURNAL_SHAPE_METADATA
 
 logger = logging.getLogger("holdfast.django.tasks")
 
-RUN_HANDLER = "run"
 QUEUE_HEADER = "x-django-queue"
 """The header that selects the limit. Nodes could not read the queue from an input that a codec has encoded."""
 JOURNAL_REVISION = 1
@@ -60,44 +61,6 @@ RECONCILE_PAGE_RECORDS = 200
 WAITING = RetryPolicy(1, factor=1.3, max_interval=75, max_duration="7d")
 """How a task waits for a worker that can run it. The pauses grow slowly, because a rollout takes a minute or two. After
 about five minutes they exceed a minute, from which nodes report the invocation as needing attention."""
-
-
-@dataclass(frozen=True)
-class TaskRequest:
-    """The input of an invocation: the id of the task's record."""
-
-    id: str
-
-
-@dataclass(frozen=True)
-class Progress(TaskRequest):
-    """The input with what a checkpoint carries over."""
-
-    attempt: int = 1
-    running_ms: int = 0
-    """The time that earlier attempts and their retries have taken, which counts against RETRY."""
-    waits: int = 0
-    """How many workers in a row could not run the task."""
-    waiting_since_ms: int | None = None
-
-
-class _InputSerde:
-    """Reads a `Progress`, but declares only the schema of a `TaskRequest`.
-
-    Nodes refuse a worker whose schemas differ from those of its version, which a project may keep across upgrades.
-    """
-
-    content_type = JSON
-
-    def json_schema(self) -> dict[str, Any] | None:
-        return JsonSerde[TaskRequest](TaskRequest).json_schema()
-
-    def serialize(self, value: Progress) -> bytes:
-        return serde_for(Progress).serialize(value)
-
-    def deserialize(self, data: bytes) -> Progress:
-        progress: Progress = serde_for(Progress).deserialize(data)
-        return progress
 
 
 class WrongWorker(Exception):
@@ -126,7 +89,7 @@ class TaskRunner:
             metadata={JOURNAL_SHAPE_METADATA: shape},
         )
         queue_limit = Limit(options.concurrency, f"{service.name}:{{headers.{QUEUE_HEADER}}}")
-        self.run_handler = service.handler(name=RUN_HANDLER, limit=queue_limit, input_serde=_InputSerde())(self.run)
+        self.run_handler = service.handler(name=RUN_HANDLER, limit=queue_limit, input_serde=InputSerde())(self.run)
         if group is not None:
             return  # The ordinary workers do the maintenance, so a group needs workers only while it has tasks.
         self._reconcile_handler = service.handler(self.reconcile)
@@ -148,41 +111,50 @@ class TaskRunner:
     async def run(self, ctx: Context, request: Progress) -> None:
         """Run a task until it succeeds or its retries are used up."""
         policy, origin = self._options.retry, Origin.of_headers(ctx.headers)
+        RUN.set(run := Run(ctx, request))
+        request = run.progress
         started_ms = point_ms(ctx.now()) - request.running_ms
         for attempt in count(request.attempt):
             outcome, is_final = None, False
             try:
                 if attempt > request.attempt:
-                    await ctx.sleep(policy.delay_ms(attempt - 1) / 1000)
-                outcome = await self._attempt(ctx, request.id, origin, attempt, started_ms)
+                    await ctx.sleep(policy.delay_ms(run.counted(attempt) - 1) / 1000)
+                outcome = await self._attempt(ctx, run, origin, attempt, started_ms)
                 if outcome is None:
                     return
+                if is_refusal(outcome):
+                    break
                 now_ms = point_ms(ctx.now())
                 if outcome.needs_other_worker:
                     if attempt > request.attempt:
-                        request = Progress(request.id, attempt, now_ms - started_ms)
+                        request = replace(
+                            request, attempt=attempt, running_ms=now_ms - started_ms, waits=0, waiting_since_ms=None
+                        )
                     await self._wait_for_other_worker(ctx, request, outcome.summary, now_ms)
-                is_exhausted = policy.exhausted(attempt, now_ms - started_ms)
+                is_exhausted = policy.exhausted(run.counted(attempt), now_ms - started_ms)
                 is_final = outcome.error is None or outcome.is_terminal or is_exhausted
                 await ctx.run(self.store, request.id, outcome, attempt, is_final, origin)
             except TerminalError as error:  # It was cancelled, no worker could run it, or the outcome is too large.
                 await ctx.run(self.store, request.id, outcome if outcome and is_final else Outcome.of_error(error))
+                await run.start_anew_if_reset(ctx, attempt)
                 raise
             if outcome.error is None:
                 return
-            if is_final:
+            await run.start_anew_if_reset(ctx, attempt)
+            if is_final and run.kept_ahead < 0:  # RETRY may have allowed more attempts before a reset.
                 raise TerminalError(outcome.summary)
+        raise run.refusal()
 
-    async def _attempt(
-        self, ctx: Context, result_id: str, origin: Origin, attempt: int, started_ms: int
-    ) -> Outcome | None:
-        """Run `execute` within the task's time limit."""
-        if (seconds := self._options.timeout_seconds) is None:
+    async def _attempt(self, ctx: Context, run: Run, origin: Origin, attempt: int, started_ms: int) -> Outcome | None:
+        """Run `execute` within the task's time limit. Attempts before a reset may have had other options."""
+        result_id, seconds = run.progress.id, self._options.timeout_seconds or 0
+        if not seconds and run.kept_ahead <= 0:
             return await ctx.run(self.execute, result_id, origin)
         try:
-            return await ctx.step(timeout=seconds, raises=TimeoutError)(self.execute, result_id, origin)
+            return await ctx.step(timeout=seconds or None, raises=TimeoutError)(self.execute, result_id, origin)
         except TimeoutError:
-            if not self._options.retry.exhausted(attempt, point_ms(ctx.now()) - started_ms):
+            is_retried = not self._options.retry.exhausted(run.counted(attempt), point_ms(ctx.now()) - started_ms)
+            if run.replays_wait() if run.kept_ahead > 0 else is_retried:
                 await wait_for_thread(ctx, result_id, seconds)
             return timed_out(seconds)
 
@@ -192,7 +164,7 @@ class TaskRunner:
         if WAITING.exhausted(waits, now_ms - since_ms):
             raise TerminalError(f"no worker could run the task within {WAITING.max_duration}: {reason}")
         await ctx.run(wait_for_worker, reason, WAITING.delay_ms(waits) / 1000)
-        await ctx.checkpoint(Progress(request.id, request.attempt, request.running_ms, waits, since_ms))
+        await ctx.checkpoint(replace(request, waits=waits, waiting_since_ms=since_ms))
         raise AssertionError("nothing runs after a checkpoint")
 
     async def reconcile(self, ctx: Context, after_id: str | None = None) -> None:
@@ -223,10 +195,15 @@ class TaskRunner:
         return await ctx.run(self.delete_expired)
 
     def execute(self, result_id: str, origin: Origin) -> Outcome | None:
-        """Mark the task as running and call it. Return None if its record is finished or has been deleted."""
+        """Mark the task as running and call it. Return None if its record stays finished or has been deleted."""
+        run = RUN.get()
         try:
-            record = self._find_unfinished(result_id, origin)
-            if record is None:
+            record = self._find(result_id, origin)
+            if record is None or record.status == Status.SUCCESSFUL:
+                return None
+            if run.is_restart and (record.status == Status.FAILED or record.return_value == REOPENED):
+                return Outcome.of_error(run.refusal())
+            if record.finished_at is not None and not (run.reset and self._reopen(record)):
                 return None
             self._check_runnable(record, origin)
         except WrongWorker as error:
@@ -245,6 +222,8 @@ class TaskRunner:
         close_old_connections()  # A pool gets its connection back until the task makes a query of its own.
         if (draws := STEP_DRAWS.get()) is not None:
             draws.retries_earlier_steps = True  # Each try under RETRY is a new step.
+            if run.reset:  # Transaction steps find what the failed run has committed, as they do after a crash.
+                draws.origin.seed, draws.origin.was_recorded = run.reset.seed, True
         try:
             context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
             return Outcome(json.dumps(normalize_json(result.task.call(*context, *result.args, **result.kwargs))))
@@ -254,16 +233,22 @@ class TaskRunner:
             invocation, _ = current()
             output = "" if invocation is None else after_message(error_output(error, invocation))
             logger.warning("task %s (%s) raised an exception%s", record.task_path, result_id, output, exc_info=error)
-            outcome = Outcome.of_error(error)
+            outcome = Outcome.of_error(error, advice=advice_on(error))
             if not is_thread_abandoned():  # Nothing would take it.
                 self._exceptions.keep(result_id, outcome, error)
             return outcome
 
-    def _find_unfinished(self, result_id: str, origin: Origin | None) -> TaskRecord | None:
-        """Return the record unless it is finished or deleted. Raises WrongWorker if it may be in another database."""
+    def _reopen(self, record: TaskRecord) -> bool:
+        """Make a failed record ready again. Return False if it has changed meanwhile, or the step was given up."""
+        if is_thread_abandoned():
+            return False
+        return self._update(record, status=Status.READY, finished_at=None, return_value=REOPENED)
+
+    def _find(self, result_id: str, origin: Origin | None) -> TaskRecord | None:
+        """Return the record unless it is deleted. Raises WrongWorker if it may be in another database."""
         record: TaskRecord | None = self._records().filter(id=result_id).first()
         if record is not None:
-            return record if record.finished_at is None else None
+            return record
         if origin is None:
             return None
         if origin.project != project_id(self._alias, self._options.database):
@@ -296,8 +281,8 @@ class TaskRunner:
         With ``origin``, a worker of another project raises WrongWorker. Without, the invocation must end as a failure,
         which `reconcile` finds.
         """
-        record = self._find_unfinished(result_id, origin)
-        if record is None:
+        record = self._find(result_id, origin)
+        if record is None or (record.finished_at is not None and not _supersedes(outcome, record)):
             self._exceptions.take(result_id, outcome)
             return
         earlier = json.loads(record.errors)[: None if attempt is None else attempt - 1]
@@ -306,7 +291,7 @@ class TaskRunner:
             status = Status.FAILED if outcome.error else Status.SUCCESSFUL
             changes = {"status": status, "return_value": outcome.return_value, "finished_at": timezone.now()}
         else:
-            changes = {"status": Status.READY}
+            changes = {"status": Status.READY, "finished_at": None}
         is_stored = self._update(record, **changes, errors=errors)
         error = self._exceptions.take(result_id, outcome)
         if is_stored and is_final:
@@ -342,9 +327,18 @@ class TaskRunner:
 
     def _update(self, record: TaskRecord, **changes: Any) -> bool:
         """Change the record in memory and in the database. Return False if it was finished or deleted meanwhile."""
+        unchanged = self._records().filter(id=record.id, finished_at=record.finished_at)
         for name, value in changes.items():
             setattr(record, name, value)
-        return bool(self._records().filter(id=record.id, finished_at=None).update(**changes))
+        return bool(unchanged.update(**changes))
+
+
+def _supersedes(outcome: Outcome, record: TaskRecord) -> bool:
+    """Return whether an outcome replaces a failure that `reconcile` has stored for the run before a reset."""
+    run = RUN.get(None)
+    if run is None or run.reset is None or record.status != Status.FAILED:
+        return False
+    return outcome.error not in json.loads(record.errors)[-1:]
 
 
 async def wait_for_worker(reason: str, seconds: float) -> None:

@@ -5,6 +5,7 @@ import django
 from django.db import connections
 
 from holdfast import TerminalError
+from holdfast.django.transactions import transaction_step
 from tests.system.django_project.shop.models import Note
 
 if django.VERSION >= (6, 0):
@@ -55,3 +56,24 @@ def open_connections():
     """Return the open connections, without the one that an earlier step in this thread may keep by its setting."""
     opened = (each.alias for each in connections.all(initialized_only=True) if each.connection is not None)
     return [alias for alias in opened if alias != "persistent"]
+
+
+@transaction_step(using="archive")
+def note_by_position(text):
+    Note.objects.using("archive").create(text=text)
+
+
+@transaction_step(using="archive", identity=lambda text: text)
+def note_by_identity(text):
+    Note.objects.using("archive").create(text=text)
+
+
+def send_mail():
+    raise ConnectionError("the mail server is down")
+
+
+@task
+def note_and_mail(text):
+    note_by_position(f"{text} by position")
+    note_by_identity(f"{text} by identity")
+    return send_mail()

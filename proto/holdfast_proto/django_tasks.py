@@ -1,0 +1,14 @@
+"""How nodes and commands recognize the invocation of a Django task. Every release of the SDK enqueues it this way."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+RUN_HANDLER = "run"
+PATH_ATTRIBUTE, ID_ATTRIBUTE = "task", "task_id"
+
+
+def is_task(handler: str, idempotency_key: str | None, attributes: Mapping[str, object]) -> bool:
+    """Return whether it is a task's own invocation. A restart has the same attributes, but no key."""
+    is_keyed_by_id = bool(idempotency_key) and attributes.get(ID_ATTRIBUTE) == idempotency_key
+    return handler == RUN_HANDLER and PATH_ATTRIBUTE in attributes and is_keyed_by_id

@@ -55,6 +55,7 @@ nav:
       - 3. Background jobs and production: start/tutorial-production.md
       - Coming from other systems: start/coming-from.md
   - Writing handlers:
+      - handlers/tasks.md
       - handlers/basics.md
       - handlers/steps.md
       - handlers/errors.md

@@ -189,7 +189,7 @@ def start_subjects(
             folder.mkdir()
             shape = Shape(
                 nodes=nodes, partitions=options.partitions * nodes, has_worker=True, workers=nodes, is_profiled=True,
-                has_production_app=True, is_balanced=True, environment=environment,
+                app="production", is_balanced=True, environment=environment,
             )  # fmt: skip
             running = stack.enter_context(holdfast(folder, shape, python=python))
             clients = [

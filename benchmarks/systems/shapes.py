@@ -38,8 +38,8 @@ class Shape:
     is_production: bool = False
     has_worker: bool = False
     """Whether the plain shape's app connects to the nodes."""
-    has_production_app: bool = False
-    """Whether that worker runs the production shape's app."""
+    app: str = "standard"
+    """The module of `benchmarks.apps` that this worker runs."""
     workers: int = 1
     """If the app is a worker, the number of its processes. `Running.app_pid` is that of the last."""
     sync_ms: int = 0
@@ -178,7 +178,7 @@ def _worker(directory: Path, shape: Shape, python: Path, cluster: Cluster, secre
     if secrets is not None:
         credentials = secrets.credentials("worker")
         environment |= {"HOLDFAST_CA": str(credentials.ca), "HOLDFAST_TOKEN": str(credentials.token)}
-    module = f"benchmarks.apps.{'production' if shape.is_production or shape.has_production_app else 'standard'}"
+    module = f"benchmarks.apps.{'production' if shape.is_production else shape.app}"
     return Process("worker", [str(python), "-m", module], directory / "worker.log", environment)
 
 

@@ -145,6 +145,12 @@ class ServiceBase:
             serdes=serdes,
             local_names=frame.f_locals,
         )
+        self._register(definition)
+        return definition
+
+    def _register(self, definition: HandlerDefinition) -> None:
+        """Complete a definition with the service's options, and add it."""
+        options = definition.options
         definition.on_max_attempts = options.get("on_max_attempts") or self.options.get("on_max_attempts") or "pause"
         definition.cancel_abandoned = options.get("cancel_abandoned", self.options.get("cancel_abandoned"))
         definition.passed_headers += checked_names(self.options.get("pass_headers", ()))
@@ -161,7 +167,6 @@ class ServiceBase:
         if earlier is not None and not _is_redefinition(earlier.function, definition.function):
             raise DefinitionError(f"{self.type.value} {self.name} has a handler {definition.name!r} already")
         self._handlers[definition.name] = definition
-        return definition
 
 
 def check_interceptors(interceptors: Iterable[InterceptorLike], owner: str) -> tuple[InterceptorLike, ...]:

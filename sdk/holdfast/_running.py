@@ -14,3 +14,8 @@ RUNNING: ContextVar[Any] = ContextVar("holdfast_invocation", default=(None, Fals
 def running_invocation_id() -> str | None:
     invocation = getattr(running_loop(), "invocation", None) or RUNNING.get()[0]
     return None if invocation is None else str(invocation.id)
+
+
+def is_handler_code() -> bool:
+    """Return whether a replay would run the calling code again. That is not so for a step."""
+    return getattr(running_loop(), "invocation", None) is not None or bool(RUNNING.get()[1])

@@ -189,27 +189,21 @@ class StateList(SharedStateList[T]):
         """Remove all items."""
 
 
-class StepOptions(TypedDict, total=False):
-    """The options of `Context.step`."""
+class ExecutionOptions(TypedDict, total=False):
+    """The options of a step that a task takes too."""
 
-    name: str | None
-    """The name shown in the journal. Default: the function's name."""
-    retry: RetryPolicy | None
-    """The step's retry policy. When it is exhausted, the step fails with a TerminalError that holds the last error's
-    message. Without a policy, or with one that sets no limits, the invocation's policy limits the retries.
-    """
     timeout: Duration | None
     """The time limit for each execution of the step. An execution that takes longer fails with a TimeoutError and is
     retried like any other failure. An ``async def`` is cancelled; a ``def`` continues in its thread, and its result is
     discarded. The retry waits for that thread, for up to ten times the timeout, kept between 5 s and 5 minutes.
     """
-    limit: Limit | str | None
-    """A limit for the step. It is cluster-wide if it has a name, otherwise per process."""
-    type: Any
-    """The result type or a `Serde`, for functions without a return type hint."""
-    identity: Any
-    """Plain data that tells this step from others with its name, such as an order's id. A replay that reaches this
-    point with another identity is a journal mismatch.
+    heartbeat_timeout: Duration | None
+    """Like ``timeout``, but the time starts again whenever the step calls `holdfast.heartbeat`,
+    `holdfast.record_progress` or `holdfast.emit`.
+    """
+    at_most_once: bool
+    """Whether the function must never be called twice. Any exception then fails the step, and after a crash or a
+    timeout it fails with `OutcomeUnknown`.
     """
     raises: _Raised | Sequence[_Raised] | None
     """The exceptions that are recorded, and raised in the handler with their type and as TerminalErrors: classes, or
@@ -223,19 +217,30 @@ class StepOptions(TypedDict, total=False):
     ``retry-after-ms`` of its response, or Google's ``retryDelay``. A function returns a delay, a datetime, such a
     header's text, or None.
     """
+
+
+class StepOptions(ExecutionOptions, total=False):
+    """The options of `Context.step`."""
+
+    name: str | None
+    """The name shown in the journal. Default: the function's name."""
+    retry: RetryPolicy | None
+    """The step's retry policy. When it is exhausted, the step fails with a TerminalError that holds the last error's
+    message. Without a policy, or with one that sets no limits, the invocation's policy limits the retries.
+    """
+    limit: Limit | str | None
+    """A limit for the step. It is cluster-wide if it has a name, otherwise per process."""
+    type: Any
+    """The result type or a `Serde`, for functions without a return type hint."""
+    identity: Any
+    """Plain data that tells this step from others with its name, such as an order's id. A replay that reaches this
+    point with another identity is a journal mismatch.
+    """
     pause_limit: bool
     """Whether a delay from ``retry_after`` or a `RetryableError` holds back all others under the named ``limit``."""
     weight: int | None
     """What each execution counts against the rate of the named ``limit`` instead of 1, such as an estimate of its
     tokens. The step corrects it with `holdfast.settle_weight`.
-    """
-    heartbeat_timeout: Duration | None
-    """Like ``timeout``, but the time starts again whenever the step calls `holdfast.heartbeat`,
-    `holdfast.record_progress` or `holdfast.emit`.
-    """
-    at_most_once: bool
-    """Whether the function must never be called twice. Any exception then fails the step, and after a crash or a
-    timeout it fails with `OutcomeUnknown`.
     """
 
 
@@ -494,25 +499,41 @@ class Context(ABC):
 
     @overload
     def call_by_name(
-        self, service: str, handler: str, body: Any = ..., *, key: str | None = ..., type: TypeForm[T]
+        self,
+        service: str,
+        handler: str,
+        body: Any = ...,
+        *,
+        key: str | None = ...,
+        type: TypeForm[T],
+        **options: Unpack[CalledWith],
     ) -> CallFuture[T]: ...
     @overload
     def call_by_name(
-        self, service: str, handler: str, body: Any = ..., *, key: str | None = ...
+        self, service: str, handler: str, body: Any = ..., *, key: str | None = ..., **options: Unpack[CalledWith]
     ) -> CallFuture[Any]: ...
     def call_by_name(
-        self, service: str, handler: str, body: Any = ..., *, key: str | None = None, type: Any = Any
+        self,
+        service: str,
+        handler: str,
+        body: Any = ...,
+        *,
+        key: str | None = None,
+        type: Any = Any,
+        **options: Unpack[CalledWith],
     ) -> CallFuture[Any]:
         """Call a handler that this program can't import, like `call`::
 
             balance = await ctx.call_by_name("account", "deposit", 100, key="ada", type=int)
 
         ``body``, if given, is sent as JSON, and bytes unchanged; the result is decoded as ``type``. Raises
-        TerminalError (404) if no such handler is registered. Options: ``ctx.options(...).call_by_name(...)``.
+        TerminalError (404) if no such handler is registered.
         """
         raise NotImplementedError
 
-    def send_by_name(self, service: str, handler: str, body: Any = ..., *, key: str | None = None) -> Sent:
+    def send_by_name(
+        self, service: str, handler: str, body: Any = ..., *, key: str | None = None, **options: Unpack[SentWith]
+    ) -> Sent:
         """Like `call_by_name`, without waiting for the result. If no such handler is registered, the attempt is
         retried.
         """

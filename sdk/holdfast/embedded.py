@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import AsyncExitStack, ExitStack
 from dataclasses import replace
 from functools import partial
@@ -188,7 +188,8 @@ class _OwnEndpoint(Endpoint):
 
     _variables: Mapping[str, str] = {}
     _ctrl_c: CtrlCWatch | None = None  # Set when it starts.
-    blobs: Store | None = None  # Set before it starts.
+    blobs: Store | None = None  # This and the next are set before it starts.
+    connect: Callable[[], ScriptConnection]
 
     async def stop(self) -> None:
         try:
@@ -196,6 +197,9 @@ class _OwnEndpoint(Endpoint):
         finally:
             if self._ctrl_c is not None:
                 self._ctrl_c.close()
+
+    def _client_for_tasks(self) -> SyncClient:
+        return _ScriptClient(Client(connection=self.connect(), codec=self._codec))
 
     def _may_stand_still(self) -> bool:
         return True  # No other process could take over its work, so the node gains nothing by giving up on it.
@@ -237,6 +241,7 @@ class _Run:
             self._folder, self._began_ms = folder, wall_clock_ms()
             self._cleanup.callback(folder.close)
             self._endpoint.blobs = blobs = location.default_store(folder.path)
+            self._endpoint.connect = self.connect
             location.DEFAULTS.append(blobs)
             self._cleanup.callback(location.DEFAULTS.remove, blobs)
             node = embedding.NodeProcess(
@@ -297,11 +302,16 @@ class _OwningClient(Client):
             await self._run.drain()
 
 
-class _OwningSyncClient(SyncClient):
+class _ScriptClient(SyncClient):
+    def __init__(self, client: Client) -> None:
+        self._wrap(client, LoopThread())
+
+
+class _OwningSyncClient(_ScriptClient):
     """The blocking version of `_OwningClient`. The handlers have a loop of their own, so they can't block its calls."""
 
     def __init__(self, run: _Run, handlers_loop: LoopThread, options: Mapping[str, Any]) -> None:
-        self._wrap(Client(connection=run.connect(), **options), LoopThread())
+        super().__init__(Client(connection=run.connect(), **options))
         self._closing = ExitStack()
         self._closing.callback(handlers_loop.stop)
         self._closing.callback(lambda: handlers_loop.runs and handlers_loop.run(run.stop()))

@@ -7,13 +7,11 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Literal, TypeAlias, TypedDict
 
+from holdfast._registration import ServiceBase
 from holdfast.context import Attribute
 from holdfast.errors import TerminalError
 from holdfast.handler import Handler, Keyed
 from holdfast.retry_policy import When
-from holdfast.service import Service
-from holdfast.virtual_object import VirtualObject
-from holdfast.workflow import Workflow
 from holdfast_proto.invocation_filter import DetailedStatus, Unfinished
 
 InvocationStatus: TypeAlias = Literal[Unfinished, "succeeded", "failed"]
@@ -122,7 +120,8 @@ class InvocationFilters(TypedDict, total=False):
     To match everything, leave a filter out: None and empty values are refused.
     """
 
-    service: str | Service | VirtualObject | Workflow
+    service: str | ServiceBase
+    """A name, or a `Service`, `VirtualObject` or `Workflow`."""
     handler: str | Handler[..., Any] | Keyed[..., Any]
     """A handler object also selects its service, and its key if it has one, as in ``deposit["ada"]``."""
     key: str

@@ -92,14 +92,19 @@ def schema(database: str) -> str:
     return _SCHEMAS[database]
 
 
-class OutboxOptions(TypedDict, total=False):
-    """The options of a row."""
+class StartOptions(TypedDict, total=False):
+    """The options that decide when and whether a row starts an invocation."""
 
     delay: When
     """Start after this delay, counted from the call of `send` by this machine's clock, or at a timezone-aware datetime.
     The invocation never starts before the commit."""
     idempotency_key: str
     """Rows and calls with the same key start the handler once."""
+
+
+class OutboxOptions(StartOptions, total=False):
+    """The options of a row."""
+
     headers: Mapping[str, str]
     """Headers for the handler, which reads them as ``ctx.headers``."""
 
@@ -124,10 +129,11 @@ def send_by_name(
     *,
     key: str | None = None,
     headers: Mapping[str, str] | None = None,
+    **options: Unpack[StartOptions],
 ) -> Any:
     """Like `send`, to a handler that this program can't import. ``body`` is sent as JSON, bytes unchanged, None as no
     body."""
-    return _PLAIN.send_by_name(connection, service, handler, body, key=key, headers=headers)
+    return _PLAIN.send_by_name(connection, service, handler, body, key=key, headers=headers, **options)
 
 
 def options(**options: Unpack[OutboxOptions]) -> Outbox:
@@ -179,6 +185,7 @@ class Outbox:
         *,
         key: str | None = None,
         headers: Mapping[str, str] | None = None,
+        **options: Unpack[StartOptions],
     ) -> Any:
         """See `send_by_name`."""
         encoded, content_type = encode_body(body)
@@ -190,7 +197,7 @@ class Outbox:
             key=key,
             body=encoded,
             headers=merged,
-            options=self._options,
+            options=self.options(**options)._options,
             codec=self._codec,
         )
 

@@ -38,7 +38,8 @@ def test_python_runs(block: Block, tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.parametrize("block", [b for b in ALL if b.mark == "engine"], ids=lambda block: block.place)
-def test_programs_with_an_engine_run(block: Block, capsys: pytest.CaptureFixture[str]) -> None:
+def test_programs_with_an_engine_run(block: Block, capsys: pytest.CaptureFixture[str], tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
     text = handlers(block.document) + "\n" + block.text
     exec(compile(text, block.place, "exec", dont_inherit=True), {"__name__": "__document__"})  # noqa: S102 - the repository's own text
     if shown := output_of(block):

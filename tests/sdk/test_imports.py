@@ -27,6 +27,9 @@ search, cart, order = Service("search", retry=RetryPolicy()), VirtualObject("car
 @search.handler(cancel_running=True, per="{input}", limit=Limit(1))
 async def find(ctx: Context, text: str) -> str: ...
 
+@search.task(timeout="1m")
+def index(text: str) -> None: ...
+
 @cart.handler
 def add(ctx: ObjectContext, item: str) -> int: ...
 
@@ -66,7 +69,7 @@ def test_a_program_that_only_calls_handlers_does_not_load_the_code_that_runs_the
 
 def test_no_handler_has_to_import_the_operations_that_it_uses(tmp_path: Path) -> None:
     clients = {"_client.credentials", "client", "management", "producer", "stream", "sync_client"}
-    definitions = {"embedded", "endpoint", "service", "update", "virtual_object", "workflow"}
+    definitions = {"embedded", "endpoint", "service", "task", "update", "virtual_object", "workflow"}
     missing = holdfast._NAMES.keys() - modules_after("import holdfast.asgi", tmp_path)
     assert {name.removeprefix("holdfast.") for name in missing} <= clients | definitions
 

@@ -115,6 +115,11 @@ def test_retries_compares_the_cpu_of_two_installations() -> None:
     assert all(row["value"] > 0 for row in rows)
 
 
+def test_tasks_compares_a_task_with_its_handler() -> None:
+    rows, _ = run_benchmark("tasks --jobs 50 --rounds 1")
+    assert [row["what"] for row in rows if row["value"] > 0] == ["sender", "node", "worker", "all"]
+
+
 def test_log_idle_prints_a_row_for_each_node() -> None:
     rows, _ = run_benchmark("log_idle --groups 20 --seconds 0.5")
     assert [row["node"] for row in rows] == ["node-1", "node-2", "node-3"]

@@ -18,6 +18,15 @@ def configured_codec() -> Codec | None:
     return codec
 
 
+def send_tasks_with_codec() -> None:
+    """Give the project's codec to `Task.send`. A project without one is spared the import of the clients."""
+    if getattr(settings, "HOLDFAST_CODEC", None) is not None:
+        from holdfast._client.task_sends import FROM_ENVIRONMENT
+        from holdfast.sync_client import SyncClient
+
+        FROM_ENVIRONMENT.create = lambda: SyncClient(codec=configured_codec())
+
+
 def configured_interceptors() -> list[Interceptor]:
     """Return the project's interceptors, outermost first. Raises ImproperlyConfigured."""
     given = getattr(settings, "HOLDFAST_INTERCEPTORS", [])

@@ -5,6 +5,7 @@ from django.conf import settings
 from django.core import checks
 
 from holdfast.django._immediate import watch_immediate_tasks
+from holdfast.django._settings import send_tasks_with_codec
 from holdfast.django._sqlite import check_options
 
 TASK_BACKEND = "holdfast.django.tasks.Backend"
@@ -19,6 +20,7 @@ class HoldfastConfig(AppConfig):
         """Raise ImproperlyConfigured for a task backend's invalid options now, rather than at its first use."""
         watch_immediate_tasks()
         checks.register(check_options)
+        send_tasks_with_codec()
         tasks = getattr(settings, "TASKS", None)  # Before Django 6.0, a project may use this name for something else.
         for alias, params in tasks.items() if isinstance(tasks, dict) else ():
             if isinstance(params, dict) and params.get("BACKEND") == TASK_BACKEND:

@@ -19,7 +19,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 
 from holdfast.django._settings import configured_codec
 from holdfast.handler import Handler
-from holdfast.outbox import DATABASES, Outbox, OutboxOptions
+from holdfast.outbox import DATABASES, Outbox, OutboxOptions, StartOptions
 
 P = ParamSpec("P")
 
@@ -44,10 +44,11 @@ class DjangoOutbox:
         *,
         key: str | None = None,
         headers: Mapping[str, str] | None = None,
+        **options: Unpack[StartOptions],
     ) -> None:
         """Like `send`, to a handler that this project can't import; see `holdfast.outbox.send_by_name`."""
         with self._cursor() as cursor:
-            self._outbox.send_by_name(cursor, service, handler, body, key=key, headers=headers)
+            self._outbox.send_by_name(cursor, service, handler, body, key=key, headers=headers, **options)
 
     def _cursor(self) -> Any:
         connection = connections[self._using]

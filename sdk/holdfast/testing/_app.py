@@ -100,6 +100,7 @@ class EngineApp:
             blobs=self.blobs,
         )
         self._wake = wake
+        self.handlers_context = self._environment.context
         self._crash_rate = crash_rate
         self._random = dice
         self._crashed_steps: set[tuple[str, int]] = set()

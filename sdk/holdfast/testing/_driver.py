@@ -25,17 +25,20 @@ from google.protobuf.message import Message
 from holdfast._blobs import location
 from holdfast._client.connection import Connection, next_offset
 from holdfast._client.ingress import admin_code, check_size, ingress_error
+from holdfast._client.task_sends import Destination, Route
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.diagnostics.failure import summarize_error
 from holdfast._handler.runners.clock import NEVER_MS
 from holdfast._handler.steps.model.step import Step
 from holdfast._registration import ServiceBase
+from holdfast.client import Client
 from holdfast.codec import Codec
 from holdfast.errors import JournalMismatch, NotDurable, RetryableError, UsageError
 from holdfast.ingress_errors import CallTimeout, Unavailable
 from holdfast.interceptor import Interceptor
 from holdfast.resources import Provider
 from holdfast.testing._app import EngineApp
+from holdfast.testing._engine_loop import EngineLoop
 from holdfast_cluster.embedding import ADMIN_PREFIX, ClientErrors, InMemoryNode, SimulatedDisk, VirtualClock
 from holdfast_proto import admin_pb2 as admin
 from holdfast_proto import ingress_pb2 as pb
@@ -118,6 +121,12 @@ class EngineDriver:
         self._start_node()
         self.deploy(services)
         location.DEFAULTS.append(self.app.blobs)
+        route = Route(Client(codec=codec, connection=EngineConnection(self)), EngineLoop(self._run_node))
+        self._destination = Destination(lambda: route, self.app.handlers_context, is_engine=True)
+        self._destination.open()
+
+    def _run_node(self) -> None:
+        self._variables.copy().run(self.clock.scheduler.run, 0.0)
 
     def _start_node(self) -> None:
         self.node = InMemoryNode(
@@ -306,6 +315,7 @@ class EngineDriver:
         if self._open:
             self._open = False
             location.DEFAULTS.remove(self.app.blobs)
+            self._destination.close()
             self._cancel_idle_timeout()
             self._fail_waiters(Unavailable("the engine was closed"))
             self.app.close()

@@ -27,6 +27,7 @@ from holdfast import (
     HandlerCall,
     IngressError,
     Interceptor,
+    InvocationHandle,
     InvocationInfo,
     Keyed,
     Limit,
@@ -41,6 +42,7 @@ from holdfast import (
     StepCall,
     StepLimit,
     SyncClient,
+    SyncInvocationHandle,
     TerminalError,
     VirtualObject,
     Workflow,
@@ -399,3 +401,29 @@ async def read_unions(ctx: WorkflowSharedContext) -> None:
     assert_type(await ctx.signal("b", int | str), int | str)
     assert_type(await ctx.get("c", Literal["open", "closed"]), Literal["open", "closed"] | None)
     assert_type(needs(get_session), int)
+
+
+jobs = Service("jobs")
+
+
+@jobs.task(timeout="30m", rate="10/s", raises=ValueError)
+def export_user(user_id: int, *, as_csv: bool = False) -> str:
+    return f"{user_id} {as_csv}"
+
+
+@jobs.task
+async def count_links(url: str) -> int:
+    return len(url)
+
+
+async def use_tasks(ctx: Context, client: Client) -> None:
+    assert_type(export_user(7), str)
+    assert_type(await count_links("a"), int)
+    assert_type(export_user.send(7, as_csv=True).result(), str)
+    assert_type(count_links.options(delay="1h").send("a"), SyncInvocationHandle[int])
+    assert_type(await count_links.asend("a"), InvocationHandle[int])
+    assert_type(await ctx.call(export_user, 7), str)
+    assert_type(await client.call(count_links, "a", timeout=5), int)
+    assert_type(await client.call_by_name("jobs", "count_links", "a", type=int, idempotency_key="k"), int)
+    ctx.send_by_name("jobs", "count_links", "a", delay="1h")
+    jobs.schedule(export_user, "@daily", input={"user_id": 7})

@@ -80,6 +80,12 @@ class Dialer:
     def has_tls(self) -> bool:
         return self._ca is not None
 
+    @property
+    def client_address(self) -> str:
+        """The seeds, as a client takes them. Only addresses with a port can form a list."""
+        sockets = [each for each in self.seeds if _socket_path(each)]
+        return sockets[0] if sockets else ",".join(f"grpcs://{each}" if self.has_tls else each for each in self.seeds)
+
     async def connect(self, target: str, seconds_max: float = CONNECT_SECONDS_MAX) -> Http2Protocol:
         """Raises OSError, which includes TimeoutError. ``seconds_max`` starts when the name is resolved."""
         path = _socket_path(target)

@@ -1,0 +1,138 @@
+"""Builds the handler for which a task stands::
+
+    async def export(ctx, user_id):
+        return await ctx.step(timeout="30m")(function, user_id)
+
+The handler has the function's parameters, except for its resources. A request names each argument, so ``*args`` becomes
+a parameter that takes a list, and ``**kwargs`` one that takes a dict.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Mapping
+from functools import partial, update_wrapper
+from inspect import BoundArguments, Parameter, Signature
+from types import GenericAlias
+from typing import Any, cast
+
+from holdfast._values.annotations import signature_of
+from holdfast.context import Context, ExecutionOptions, StepOptions
+from holdfast.errors import DefinitionError
+from holdfast.handler import HandlerDefinition, HandlerOptions, HandlerType, ServiceType, check_function
+from holdfast.resources import Needed
+from holdfast.retry_policy import finite_or_none, to_ms
+from holdfast.serde import Serde
+
+_CONTEXT = Parameter("holdfast_context", Parameter.POSITIONAL_ONLY)
+_STEP_OPTIONS = frozenset(ExecutionOptions.__annotations__)
+_OPTIONS = _STEP_OPTIONS | {*HandlerOptions.__annotations__, "name", "input_serde", "output_serde"}
+_EMPTY_VARIADICS: dict[object, object] = {Parameter.VAR_POSITIONAL: (), Parameter.VAR_KEYWORD: {}}
+
+
+class TaskDefinition(HandlerDefinition):
+    """Its `function` is the handler, and `step` is the function that was decorated."""
+
+    def __init__(
+        self,
+        service: str,
+        step: Callable[..., Any],
+        *,
+        name: str | None,
+        options: Mapping[str, Any],
+        serdes: tuple[Serde[Any] | None, Serde[Any] | None],
+        local_names: Mapping[str, Any],
+    ) -> None:
+        if isinstance(step, staticmethod):
+            step = step.__func__
+        check_function(step, service)
+        path = f"{service}/{name or step.__name__}"
+        self.step = step
+        handler_options, self.step_options = _split_options(options, path)
+        if serdes[1] is not None:
+            self.step_options["type"] = serdes[1]
+        self._passed = _without_resources(signature_of(step), path)
+        self._variadics = [each for each in self._passed.parameters.values() if each.kind in _EMPTY_VARIADICS]
+        super().__init__(
+            service=service,
+            service_type=ServiceType.SERVICE,
+            type=HandlerType.SERVICE,
+            function=self._handler(),
+            name=name,
+            options=handler_options,
+            serdes=serdes,
+            local_names=local_names,
+        )
+
+    def _handler(self) -> Callable[..., Any]:
+        step, options, passed = self.step, self.step_options, self._passed
+        named = Signature([_named(each) for each in passed.parameters.values()])
+
+        async def run(ctx: Context, /, *args: Any, **kwargs: Any) -> Any:
+            return await (ctx.step(**options) if options or kwargs else ctx.run)(step, *args, **kwargs)
+
+        async def run_variadic(ctx: Context, /, *args: Any, **kwargs: Any) -> Any:
+            bound = BoundArguments(passed, OrderedDict(named.bind(*args, **kwargs).arguments))
+            # Without the partial, a caller's keyword such as ``at_most_once`` would become an option of the step.
+            return await ctx.step(**options)(partial(step, **bound.kwargs), *bound.args)
+
+        handler = update_wrapper(run_variadic if self._variadics else run, step, updated=())
+        vars(handler)["__signature__"] = Signature([_CONTEXT, *named.parameters.values()])
+        return handler
+
+    def encode(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
+        if not self._variadics:
+            return super().encode(args, kwargs)
+        bound = BoundArguments(self._signature, OrderedDict(self._passed.bind(*args, **kwargs).arguments))
+        return super().encode(bound.args, bound.kwargs)
+
+    def _hints(self, local_names: Mapping[str, Any] | None) -> dict[str, Any]:
+        hints = super()._hints(local_names)
+        if any(Context in getattr(hint, "__mro__", ()) for hint in hints.values()):
+            raise DefinitionError(f"task {self.path} gets no context: remove that parameter, or use @service.handler")
+        for each in self._variadics:
+            item = hints.get(each.name, Any)
+            is_positional = each.kind is Parameter.VAR_POSITIONAL
+            hints[each.name] = GenericAlias(tuple, (item, ...)) if is_positional else GenericAlias(dict, (str, item))
+        return hints
+
+
+def _split_options(options: Mapping[str, Any], path: str) -> tuple[HandlerOptions, StepOptions]:
+    """Raises DefinitionError. An app validates the step's options in full before it serves the task."""
+    if "batch" in options:
+        raise DefinitionError(f"{path}: a task runs once for each call; for batch, use @service.handler")
+    if unknown := options.keys() - _OPTIONS:
+        raise DefinitionError(f"{path}: unknown option {min(unknown)!r}; the options are {', '.join(sorted(_OPTIONS))}")
+    if options.get("at_most_once") and "retry" in options:
+        raise DefinitionError(f"{path}: a task with at_most_once is never retried, so it takes no retry")
+    for name in ("timeout", "heartbeat_timeout"):
+        try:
+            if (duration := finite_or_none(options.get(name))) is not None:
+                to_ms(duration, name)
+        except (TypeError, ValueError) as error:
+            raise DefinitionError(f"{path}: {error}") from None
+    of_handler = {name: value for name, value in options.items() if name not in _STEP_OPTIONS}
+    of_step = {name: value for name, value in options.items() if name in _STEP_OPTIONS}
+    return cast("HandlerOptions", of_handler), cast("StepOptions", of_step)
+
+
+def _without_resources(signature: Signature, path: str) -> Signature:
+    """Return the parameters that a caller fills. Those after a resource have lost their position."""
+    passed: list[Parameter] = []
+    resource = ""
+    for each in signature.parameters.values():
+        if isinstance(each.default, Needed):
+            resource = each.name
+        elif not resource or each.kind in (Parameter.KEYWORD_ONLY, Parameter.VAR_KEYWORD):
+            passed.append(each)
+        elif each.kind is Parameter.POSITIONAL_OR_KEYWORD:
+            passed.append(each.replace(kind=Parameter.KEYWORD_ONLY))
+        else:
+            raise DefinitionError(f"{path}: put the resource {resource} after {each.name}, which is passed by position")
+    return Signature(passed)
+
+
+def _named(parameter: Parameter) -> Parameter:
+    if parameter.kind not in _EMPTY_VARIADICS:
+        return parameter
+    return Parameter(parameter.name, Parameter.KEYWORD_ONLY, default=_EMPTY_VARIADICS[parameter.kind])

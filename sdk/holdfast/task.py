@@ -1,0 +1,133 @@
+"""Tasks: ordinary functions that can also be sent to a worker; see `Service.task`.
+
+The clients are imported at the first send, since an app that only runs its tasks may never need them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from functools import update_wrapper
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Unpack, overload
+
+from holdfast._calls.task_definition import TaskDefinition
+from holdfast._running import is_handler_code
+from holdfast.context import ExecutionOptions
+from holdfast.errors import NotDurable
+from holdfast.handler import Handler, HandlerOptions
+
+if TYPE_CHECKING:
+    from holdfast._client.task_sends import Route
+    from holdfast.client import Client, InvocationHandle, SendOptions
+    from holdfast.sync_client import SyncClient, SyncInvocationHandle
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class TaskOptions(HandlerOptions, ExecutionOptions, total=False):
+    """The options of a task: all `HandlerOptions`, and these `StepOptions`: ``timeout``, ``heartbeat_timeout``,
+    ``at_most_once``, ``raises``, ``retry_if`` and ``retry_after``.
+    """
+
+
+class Task(Handler[P, R]):
+    """A function that `Service.task` has decorated. It is a `Handler` too, and works wherever one does.
+
+    In a handler's own code, calling or sending it raises `NotDurable`: use ``ctx.send`` or ``ctx.call`` there.
+    """
+
+    __name__: str
+    __qualname__: str
+
+    def __init__(self, definition: TaskDefinition, client: SyncClient | Client | None) -> None:
+        super().__init__(definition)
+        self._function = definition.step
+        self._sender = TaskSender[P, R](self, client, {})
+        update_wrapper(self, definition.step, updated=())
+
+    def __repr__(self) -> str:
+        return f"<task {self.definition.path}>"
+
+    def __reduce__(self) -> str:
+        """A task is pickled by its name, as a function is, so that a process pool can call it."""
+        return self.__qualname__
+
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:  # pyright: ignore[reportIncompatibleMethodOverride]
+        """Call the function here and now. Nothing is durable, and no option applies."""
+        _check_not_in_handler(self, "(...)")
+        result: R = self._function(*args, **kwargs)
+        return result
+
+    def send(self, /, *args: P.args, **kwargs: P.kwargs) -> SyncInvocationHandle[R]:
+        """Start the task on a worker, and return once that is durable. Raises as `Client.send` does.
+
+        Every keyword is an argument of the function; see `options`.
+        """
+        return self._sender.send(*args, **kwargs)
+
+    async def asend(self, /, *args: P.args, **kwargs: P.kwargs) -> InvocationHandle[R]:
+        """Like `send`, without blocking the event loop."""
+        return await self._sender.asend(*args, **kwargs)
+
+    def options(self, **options: Unpack[SendOptions]) -> TaskSender[P, R]:
+        """Return ``send`` and ``asend`` with options: ``export.options(delay="1h").send(7)``."""
+        return self._sender.options(**options)
+
+
+class AsyncTask(Task[P, R]):
+    """A `Task` whose function is an ``async def``."""
+
+    async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:  # type: ignore[override]  # pyright: ignore[reportIncompatibleMethodOverride]
+        """Call the function here and now, and await it."""
+        _check_not_in_handler(self, "(...)")
+        result: R = await self._function(*args, **kwargs)
+        return result
+
+
+class TaskSender(Generic[P, R]):
+    """Sends a task with a set of options. It is the return type of `Task.options`."""
+
+    def __init__(self, task: Task[P, R], client: SyncClient | Client | None, options: SendOptions) -> None:
+        self._task = task
+        self._client = client
+        self._options = options
+
+    def options(self, **options: Unpack[SendOptions]) -> TaskSender[P, R]:
+        """See `Task.options`."""
+        from holdfast.client import check_option_names
+
+        check_option_names(options)
+        return TaskSender(self._task, self._client, {**self._options, **options})
+
+    def send(self, /, *args: P.args, **kwargs: P.kwargs) -> SyncInvocationHandle[R]:
+        """See `Task.send`."""
+        _check_not_in_handler(self._task, ".send(...)")
+        return self._route().send(self._task, args, kwargs, self._options)
+
+    async def asend(self, /, *args: P.args, **kwargs: P.kwargs) -> InvocationHandle[R]:
+        """See `Task.asend`."""
+        _check_not_in_handler(self._task, ".asend(...)")
+        return await self._route().asend(self._task, args, kwargs, self._options)
+
+    def _route(self) -> Route:
+        from holdfast._client.task_sends import find_route
+
+        return find_route(self._client)
+
+
+class TaskDecorator(Protocol):
+    @overload
+    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncTask[P, R]: ...
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> Task[P, R]: ...
+
+
+def _check_not_in_handler(task: Task[..., Any], use: str) -> None:
+    if is_handler_code():
+        from holdfast._handler.diagnostics.location import caller
+
+        name = task.__name__
+        raise NotDurable(
+            f"each replay of this handler would repeat {name}{use}, in {caller()}: write ctx.send({name}, ...), or "
+            f"ctx.call({name}, ...) to wait for its result"
+        )

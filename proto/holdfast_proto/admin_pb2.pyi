@@ -6328,6 +6328,7 @@ class BackupStatus(_message.Message):
     VERIFIED_MS_FIELD_NUMBER: _builtins.int
     VERIFICATION_FAILED_MS_FIELD_NUMBER: _builtins.int
     FRESH_START_FIELD_NUMBER: _builtins.int
+    OMITTED_BLOBS_FIELD_NUMBER: _builtins.int
     enabled: _builtins.bool
     """Whether any node has a backup.url. If not, the other fields are empty."""
     url: _builtins.str
@@ -6348,6 +6349,8 @@ class BackupStatus(_message.Message):
     """When it last failed; 0 if it never has."""
     fresh_start: _builtins.str
     """Describes a start on empty disks that awaits a restore or AcceptFreshStart; else empty."""
+    omitted_blobs: _builtins.str
+    """Warns of blobs in the answering node's data directory, which no backup has; else empty."""
     @_builtins.property
     def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___BackupGroup]: ...
     def __init__(
@@ -6364,10 +6367,11 @@ class BackupStatus(_message.Message):
         verified_ms: _builtins.int = ...,
         verification_failed_ms: _builtins.int = ...,
         fresh_start: _builtins.str = ...,
+        omitted_blobs: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["enabled", b"enabled", "fresh_start", b"fresh_start", "groups", b"groups", "lag_ms", b"lag_ms", "oldest_snapshot_ms", b"oldest_snapshot_ms", "problem", b"problem", "restorable_from_ms", b"restorable_from_ms", "restorable_until_ms", b"restorable_until_ms", "url", b"url", "verification_failed_ms", b"verification_failed_ms", "verified_ms", b"verified_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["enabled", b"enabled", "fresh_start", b"fresh_start", "groups", b"groups", "lag_ms", b"lag_ms", "oldest_snapshot_ms", b"oldest_snapshot_ms", "omitted_blobs", b"omitted_blobs", "problem", b"problem", "restorable_from_ms", b"restorable_from_ms", "restorable_until_ms", b"restorable_until_ms", "url", b"url", "verification_failed_ms", b"verification_failed_ms", "verified_ms", b"verified_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

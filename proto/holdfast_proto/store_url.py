@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 from urllib.parse import unquote
 
 from holdfast_proto.text import Unreadable, strip_input
@@ -36,3 +37,12 @@ def tidy_store_url(text: str) -> str:
     if not all(map(_SEGMENT.fullmatch, segments)):
         raise Unreadable("the prefix may contain letters, digits, '/', '.', '_', '=', '+' and '-'")
     return f"{scheme}://{'/'.join([host, *segments])}"
+
+
+def folder_of_store(text: str) -> Path | None:
+    """Return the folder that a path or a URL names, or None for a bucket. Raises Unreadable."""
+    plain = strip_input(text)
+    if plain and ":" not in plain.partition("/")[0]:
+        return Path(plain).expanduser().absolute()
+    url = tidy_store_url(text)
+    return Path(unquote(url.removeprefix("file://"))) if url.startswith("file:") else None

@@ -166,10 +166,12 @@ def _with_django(interceptors: list[Interceptor]) -> list[Interceptor]:
 
 
 def _show(folder: Path, notice: Notice) -> None:
-    from holdfast_cluster.embedding import UiOpened, WorkLeft
+    from holdfast_cluster.embedding import BlobsOmitted, UiOpened, WorkLeft
 
     if isinstance(notice, UiOpened):
         sys.stderr.write(f"Holdfast's web UI: {notice.url}\n")  # The token must not reach a collector of logs.
+    elif isinstance(notice, BlobsOmitted):
+        logger.warning("%s", notice.warning)
     elif isinstance(notice, WorkLeft):
         logger.warning("%s", describe_work_left(notice.invocations, notice.has_more))
     else:

@@ -66,7 +66,11 @@ class WorkLeft(msgspec.Struct, frozen=True, tag=True):
     has_more: bool
 
 
-Notice = Retrying | UiOpened | WorkLeft
+class BlobsOmitted(msgspec.Struct, frozen=True, tag=True):
+    warning: str
+
+
+Notice = BlobsOmitted | Retrying | UiOpened | WorkLeft
 Request = Start | Serve | Stop
 Response = Done | Failed
 

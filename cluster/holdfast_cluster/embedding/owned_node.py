@@ -21,12 +21,14 @@ from holdfast_cluster.admin.commands import submit_commands
 from holdfast_cluster.admin.invocations.listing import PAGE_MAX, list_invocations
 from holdfast_cluster.admin.invocations.resuming import resume_command
 from holdfast_cluster.core.backup.object_store import BackupError
+from holdfast_cluster.core.backup.omitted_blobs import omitted_blobs
 from holdfast_cluster.core.config.config import Config
 from holdfast_cluster.core.config.loading import ConfigError, describe, load
 from holdfast_cluster.core.config.log_format import set_up_logging
 from holdfast_cluster.core.routing.admin_error import AdminError, Refused
 from holdfast_cluster.embedding.folder import APP_SOCKET, NODE_SOCKET, SOCKETS
 from holdfast_cluster.embedding.messages import (
+    BlobsOmitted,
     Done,
     Failed,
     Notice,
@@ -121,6 +123,11 @@ async def _run(
         respond(node)
         return EXIT_REFUSED
     node.fatal.add_done_callback(_exit_after_failure)
+    if warning := omitted_blobs(config, even_if_empty=True):
+        if start.site is None:  # A script's node logs only errors.
+            respond(BlobsOmitted(warning))
+        else:
+            logger.warning("%s", warning)
     async with sweeping(node):
         if start.site is None:
             await _run_for_script(node, start.has_ui, began_ms, next_request, respond)

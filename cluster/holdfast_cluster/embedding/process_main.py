@@ -32,6 +32,10 @@ def main() -> NoReturn:
     requests: SimpleQueue[Request] = SimpleQueue()
     threading.Thread(target=_follow_owner, args=(start.owner_pid, requests), name="owner", daemon=True).start()
     os.umask(0o077)
+
+    from holdfast_cluster.core.backup.omitted_blobs import anchor_store
+
+    anchor_store()
     os.chdir(start.folder)
     # Our owner has the folder's lock, so a node that holds this one has lost its owner, and is about to exit.
     fcntl.flock(os.open(NODE_LOCK, os.O_RDWR | os.O_CREAT, 0o600), fcntl.LOCK_EX)

@@ -22,6 +22,7 @@ from holdfast_cluster.admin.troubles.collection import TroubleList
 from holdfast_cluster.admin.troubles.watch import TroubleWatch
 from holdfast_cluster.admin.waits.blockages import BlockageWatch
 from holdfast_cluster.core.backup.node_backup import NodeBackup
+from holdfast_cluster.core.backup.omitted_blobs import omitted_blobs
 from holdfast_cluster.core.routing.admission import Admission
 from holdfast_cluster.core.troubles.activity import ActivityMeter
 from holdfast_cluster.core.troubles.announcer import Announcer
@@ -74,7 +75,7 @@ class Administration:
         core.deployments.changed.subscribe(self.attention.catalog_changed)
         replace_after_ms = 0 if config.cluster.alone else config.cluster.replace_after_ms
         cluster = ClusterAdmin(core, current_steps=current_steps, replace_after_ms=replace_after_ms)
-        backups = BackupAdmin(core, backup, config.log.public_logs)
+        backups = BackupAdmin(core, backup, config.log.public_logs, lambda: omitted_blobs(config))
         self.founding = backups.founding
         meter = ActivityMeter(
             history=core.history,

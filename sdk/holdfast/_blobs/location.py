@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from urllib.parse import unquote
 
 from holdfast._blobs.stores import FolderStore, Store
 from holdfast.errors import UsageError
 from holdfast_proto.installation import missing_extra
 from holdfast_proto.scratch import DEFAULT_STORE, STORE_VARIABLE
-from holdfast_proto.store_url import tidy_store_url
-from holdfast_proto.text import Unreadable, strip_input
+from holdfast_proto.store_url import folder_of_store, tidy_store_url
+from holdfast_proto.text import Unreadable
 
 DEFAULTS: list[Store] = []
 """The stores of the engines and embedded nodes that are open. Code outside their steps uses the latest."""
@@ -23,12 +22,9 @@ def default_store(data_dir: Path) -> Store:
 
 def open_store(text: str) -> Store:
     """Open a URL, or the path of a folder. This contacts no server. Raises Unreadable and ImportError."""
-    plain = strip_input(text)
-    if plain and ":" not in plain.partition("/")[0]:
-        return FolderStore(Path(plain).expanduser().absolute())
+    if (folder := folder_of_store(text)) is not None:
+        return FolderStore(folder)
     url = tidy_store_url(text)
-    if url.startswith("file:"):
-        return FolderStore(Path(unquote(url.removeprefix("file://"))))
     try:
         from holdfast._blobs.bucket import BucketStore
     except ModuleNotFoundError as error:

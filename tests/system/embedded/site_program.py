@@ -7,7 +7,7 @@ import sys
 import time
 from pathlib import Path
 
-from holdfast import Context, RetryPolicy, Service, SyncClient, outbox, serve, transaction_step
+from holdfast import Blob, Context, RetryPolicy, Service, SyncClient, outbox, serve, transaction_step
 
 RELEASE = "first"
 ORDERS_MAX = 2_000
@@ -39,6 +39,15 @@ async def approve(ctx: Context) -> str:
 @shop.handler(retry=RetryPolicy(max_attempts=1))
 async def broken(ctx: Context) -> None:
     assert RELEASE != "first"
+
+
+@shop.handler
+async def sign(ctx: Context) -> str:
+    ctx.use_scratch()
+    draft = await ctx.run(lambda: Blob.put(b"contract"))
+    await ctx.run(book, "drafted")
+    await ctx.signal("approval", str)
+    return (await ctx.run(draft.read)).decode()
 
 
 def hang_once() -> int:

@@ -218,3 +218,37 @@ def test_the_node_has_a_servers_defaults_and_reads_the_environment(tmp_path, mon
     monkeypatch.setenv("HOLDFAST_LISTEN_HTTP", "8080")
     with pytest.raises(ConfigError, match="HOLDFAST_LISTEN_HTTP"):
         owned_node._config(request)
+
+
+def test_a_site_that_follows_the_warning_about_its_blobs_survives_a_restore(start, monkeypatch, tmp_path):
+    def run(*command):
+        result = run_cli(*command, "--address", ADDRESS)
+        assert result.code == 0, result.err
+        return result.out + result.err
+
+    warning, url = "omits the blobs", f"file://{tmp_path}/backups"
+    monkeypatch.setenv("HOLDFAST_BACKUP_URL", url)
+    book_through_outbox("before", site := start())
+    with SyncClient(ADDRESS) as client:
+        waiting = client.send(app.sign).id
+    eventually(lambda: "drafted" in names_in("ledger"), "the blob is stored", process=site)
+    for command in (["backup", "now"], ["backup", "status"], ["backup", "verify"], ["status"]):
+        assert warning in run(*command), command
+    site.end(signal.SIGTERM, seconds=60)
+
+    Path("data/blobs").rename("files")
+    monkeypatch.setenv("HOLDFAST_BLOBS", "files")
+    shutil.rmtree("data")
+    assert run_cli("restore", url, "--data-dir", "data").code == 0
+    site = start()
+    eventually(lambda: run_cli("cluster", "resume", "--address", ADDRESS).code == 0, "it resumes", process=site)
+    with SyncClient(ADDRESS) as client:
+        client.signal(waiting, "approval", "yes")
+        assert client.attach(waiting, timeout=60) == "contract"
+    assert warning not in run("backup", "now")
+    assert site.log.read_text().count(warning) == 1
+
+
+def test_a_script_with_a_backup_is_warned_about_its_blobs(tmp_path, caplog):
+    with Embedded([app.shop], tmp_path / "data", settings={"backup.url": f"file://{tmp_path}/backups"}):
+        assert "omits the blobs" in caplog.text

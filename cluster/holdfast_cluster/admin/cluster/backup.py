@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from hashlib import sha256
 from typing import NamedTuple
@@ -109,6 +109,7 @@ class BackupAdmin:
         node: NodeCore,
         backup: NodeBackup | None,
         public_logs: int,
+        omitted_blobs: Callable[[], str] = lambda: "",
     ) -> None:
         """``backup`` is None if this node has no ``backup.url``."""
         node.methods.serve(ARCHIVE_NAME, self._archive_name)
@@ -118,6 +119,7 @@ class BackupAdmin:
         self.founding = Founding(node)
         self._node = node
         self._backup = backup
+        self._omitted_blobs = omitted_blobs
         self._groups = [*range(node.router.partitions), *map(public_log_group, range(public_logs))]
         self._naming = asyncio.Lock()
 
@@ -151,6 +153,7 @@ class BackupAdmin:
         unknown = next((f"{group.name}: {group.problem}" for group in groups if not group.node), "")
         status.problem = failures.of_uploads or unknown or failures.of_records
         status.fresh_start = failures.fresh_start
+        status.omitted_blobs = self._omitted_blobs()
         return status
 
     async def failures(self) -> BackupFailures:

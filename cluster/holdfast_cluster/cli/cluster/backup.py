@@ -61,6 +61,7 @@ def status(address: str, as_json: bool) -> None:
         print_json(document_of(found))
     else:
         _print_status(found)
+        _warn_of_blobs(found)
     if found.fresh_start:
         raise CommandFailed(found.fresh_start, next_step="`holdfast status` says how to restore or to start afresh")
     if found.problem:
@@ -91,6 +92,7 @@ def now(address: str, as_json: bool, timeout_s: float) -> None:
         print_json(document_of(response))
     else:
         click.echo(f"everything acknowledged so far is in {response.status.url}")
+        _warn_of_blobs(response.status)
 
 
 @backup.command("accept-fresh-start", short_help="Go on without the data of an earlier backup.")
@@ -194,6 +196,7 @@ def _verify(url: str | None, address: str, timeout_s: float, *, every_object: bo
         found = _status(address)
         if found.fresh_start:
             click.echo(printable(f"warning: {found.fresh_start}; to verify that backup, pass its URL"), err=True)
+        _warn_of_blobs(found)
         live = list(found.groups)
         found, problems = _await_record(found, address, timeout_s)
         url = found.url
@@ -286,7 +289,8 @@ def summary(found: admin_pb2.BackupStatus) -> str:
         return f"FAILING, {format_span(found.lag_ms)} behind: {found.problem}"
     if not found.restorable_from_ms:
         return f"{found.url}, not restorable until its first snapshots are uploaded and read back"
-    return f"{found.url}, {format_span(found.lag_ms)} behind"
+    omission = "; it omits the blobs, see `holdfast backup status`" if found.omitted_blobs else ""
+    return f"{found.url}, {format_span(found.lag_ms)} behind{omission}"
 
 
 def _status(address: str) -> admin_pb2.BackupStatus:
@@ -303,6 +307,11 @@ def _status(address: str) -> admin_pb2.BackupStatus:
     if not found.enabled:
         raise CommandFailed(NO_BACKUP)
     return found
+
+
+def _warn_of_blobs(found: admin_pb2.BackupStatus) -> None:
+    if found.omitted_blobs:
+        click.echo(printable(f"warning: {found.omitted_blobs}"), err=True)
 
 
 def _print_status(found: admin_pb2.BackupStatus) -> None:

@@ -30,6 +30,7 @@ from holdfast_cluster.cli.common.waiting import FAILURE_CHARACTERS_MAX, user_cod
 from holdfast_cluster.cli.dev.app_process import LISTEN_SECONDS_MAX, AppProcess, AppTarget
 from holdfast_cluster.cli.dev.file_watcher import watch
 from holdfast_cluster.cli.dev.sample_call import curl_line, sample_call
+from holdfast_cluster.core.backup.omitted_blobs import omitted_blobs
 from holdfast_cluster.core.config.config import GRPC_PORT, Config
 from holdfast_cluster.core.routing.admin_error import AdminError
 from holdfast_cluster.node.node import Node
@@ -267,6 +268,8 @@ async def run_dev(config: Config, target: AppTarget, report: Callable[[str], Non
     _keep_out_of_git(Path(config.node.data_dir))
     _offer_blob_store(Path(config.node.data_dir))
     _report_addresses(node, report)
+    if warning := omitted_blobs(config, even_if_empty=True):
+        report(f"warning: {warning}")
     session = DevSession(node, target, _socket_path(Path(config.node.data_dir)), report)
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, _on_signal, session, report)

@@ -23,6 +23,7 @@ export default function backup({ load }) {
 			oldest_snapshot_ms: oldest,
 			verified_ms: verified,
 			verification_failed_ms: failed,
+			omitted_blobs: omitted,
 			groups
 		}) {
 			if (!enabled) return [head("Backup"), empty("This cluster has no backup", richText("Set `backup.url` on every node to turn the continuous backup on."))];
@@ -37,6 +38,7 @@ export default function backup({ load }) {
 					: from
 						? h("p.allwell", icon("completed"), "The backup is working.")
 						: warning("Nothing can be restored yet: the first snapshots are being uploaded and read back."),
+				Boolean(omitted) && warning(`Note that ${omitted}.`),
 				facts([
 					["Archive", h("code", url)],
 					problem ? ["Restorable", "unknown while the backup is failing"] : from > 0 && ["Restorable", `from ${moment(from + 999)} to ${moment(until)}`],

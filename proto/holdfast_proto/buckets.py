@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -61,8 +61,10 @@ def delete_objects(client: Client, names: Sequence[str]) -> None:
                 obstore.delete(client, name)
 
 
-def new_client(url: str, *, checksums: bool, timeout: timedelta = REQUEST_TIMEOUT) -> Client:
-    """Configure a client from the environment, and from the files that it names."""
+def new_client(
+    url: str, *, checksums: bool, timeout: timedelta = REQUEST_TIMEOUT, headers: Mapping[str, str] | None = None
+) -> Client:
+    """Configure a client from the environment, and from the files that it names. Each request has ``headers``."""
     scheme = url.partition(":")[0]
     endpoint = next(filter(None, map(os.environ.get, _ENDPOINT_VARIABLES[scheme])), "")
     options: dict[str, Any] = {}
@@ -74,6 +76,8 @@ def new_client(url: str, *, checksums: bool, timeout: timedelta = REQUEST_TIMEOU
         bundle = session.get_config_variable("ca_bundle") or os.environ.get("REQUESTS_CA_BUNDLE")
         if bundle and not endpoint.startswith("http:"):
             http["root_certificate"] = _read_authorities(bundle)
+    if headers:
+        http["default_headers"] = dict(headers)
     http["allow_http"] = endpoint.startswith("http:")
     return from_url(
         url, client_options=http, retry_config={"max_retries": RETRIES_MAX, "retry_timeout": REQUEST_TIMEOUT}, **options

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
-import io
 import os
-import sys
 import tempfile
 from collections.abc import AsyncGenerator, Generator, Iterator
-from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -17,9 +14,10 @@ from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from holdfast._blobs.local_copies import local_folder
 from holdfast._blobs.location import find_store
-from holdfast._blobs.stores import PIECE_BYTES, explaining_full_disk
-from holdfast._blobs.transfer import NAME_BYTES_MAX, VALUE, Access, Handle, check_name, has_mark, is_temporary
-from holdfast._blobs.values import read_value, write_value
+from holdfast._blobs.sources import feed, is_async_stream, open_source
+from holdfast._blobs.stores import explaining_full_disk
+from holdfast._blobs.transfer import VALUE, Access, Handle, check_name, has_mark, is_temporary
+from holdfast._blobs.values import as_named, read_value
 from holdfast._handler.attempt.invocation import ResultRules, current
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.steps.model.references import STEP_DRAWS
@@ -27,7 +25,7 @@ from holdfast._handler.steps.process.awaited_threads import StepThreads
 from holdfast._values.classes.blob_types import KeepsType, Typed, alias, become_plain, declared_type, own_type
 from holdfast._values.json import format_type
 from holdfast.codec import CodecFailed, decode, encode
-from holdfast.errors import InvalidValue, NotDurable, RetryableError, TerminalError, UsageError
+from holdfast.errors import NotDurable, RetryableError, TerminalError, UsageError
 
 if TYPE_CHECKING:
     import typing_extensions
@@ -36,7 +34,7 @@ if TYPE_CHECKING:
 else:
     T = TypeVar("T")
 V = TypeVar("V")
-_File = os.PathLike[str] | IO[bytes] | bytes | bytearray | memoryview
+_File = os.PathLike[str] | IO[bytes] | bytes | bytearray | memoryview | Iterator[bytes | bytearray | memoryview]
 
 _THREADS = StepThreads("blobs")
 
@@ -81,7 +79,7 @@ class Blob(Typed, Generic[T]):
     def put(content: V, /, name: str | None = None, *, overwrite: bool = False) -> Blob[V]: ...
     @staticmethod
     def put(content: Any, /, name: str | None = None, *, overwrite: bool = False) -> Blob[Any]:
-        """Store a `pathlib.Path`, a binary file, bytes, or any value that a step may return.
+        """Store a `pathlib.Path`, a binary file, bytes, an iterator of bytes, or any value that a step may return.
 
         Without a ``name`` the blob is temporary, which needs `Context.use_scratch`. A named blob is never deleted.
         If that exists with other content, and ``overwrite`` is not set, this raises TerminalError with the code 409.
@@ -89,13 +87,13 @@ class Blob(Typed, Generic[T]):
         access = _access("put")
         if overwrite and name is None:
             raise UsageError(f"Blob.put takes overwrite=True only with a name, in {caller()}")
+        if issubclass(content.__class__, Blob):
+            raise UsageError(f"Blob.put got a Blob; copy one with blob.keep(NAME), in {caller()}")
         with ExitStack() as stack:
-            file, content_type = _open(content, stack)
-            pieces, size = _pieces(file), _size(file)
+            pieces, size, file_name, kind = open_source(content, stack, is_named=name is not None)
             if name is not None:
-                return _restore(access.write_named(name, pieces, size, overwrite=overwrite), content_type)
-            file_name, is_value = _file_name(file), content_type is not None
-            return _restore(access.write_temporary(pieces, size, file_name=file_name, is_value=is_value), content_type)
+                return _restore(access.write_named(name, pieces, size, overwrite=overwrite), kind)
+            return _restore(access.write_temporary(pieces, size, file_name=file_name, is_value=kind is not None), kind)
 
     @overload
     def read(self, /) -> T: ...
@@ -133,14 +131,21 @@ class Blob(Typed, Generic[T]):
     def keep(self, name: str, *, overwrite: bool = False) -> Blob[T]:
         """Copy the blob to a name, as in ``await ctx.run(mp3.keep, "public/7.mp3")``. No codec encodes the copy."""
         access = _access("keep")
-        kept = access.write_named(name, access.read(self._handle), self.size or 0, overwrite=overwrite)
+        pieces = access.read(self._handle)
+        if has_mark(self.name, VALUE):
+            pieces = as_named(pieces)
+        kept = access.write_named(name, pieces, self.size or 0, overwrite=overwrite)
         return _restore(kept, own_type(self))
 
     @staticmethod
     async def aput(content: Any, /, name: str | None = None, *, overwrite: bool = False) -> Blob[Any]:
-        """`put`, for ``async def`` steps and clients."""
+        """`put`, for ``async def`` steps and clients. It also takes an async iterator of bytes."""
         _access("aput")
-        return await _THREADS.to_thread(lambda: Blob.put(content, name, overwrite=overwrite))
+
+        def put(source: Any) -> Blob[Any]:
+            return Blob.put(source, name, overwrite=overwrite)
+
+        return await (feed(content, put) if is_async_stream(content) else _THREADS.to_thread(put, content))
 
     @overload
     async def aread(self, /) -> T: ...
@@ -208,65 +213,6 @@ def _decode(rules: ResultRules, piece: bytes) -> bytes:
         return rules.convert(decode, piece)
     except CodecFailed as error:
         raise RetryableError(f"a temporary blob has changed, or {error}", pause=True) from error
-
-
-def _open(content: Any, stack: ExitStack) -> tuple[Any, Any]:
-    """Return the content as a binary file, and its type if it is a value."""
-    kind: Any = content.__class__
-    if hasattr(kind, "__fspath__"):
-        return stack.enter_context(open(content, "rb")), None
-    if issubclass(kind, bytes | bytearray | memoryview):
-        return io.BytesIO(content), None
-    if issubclass(kind, Blob):
-        raise UsageError(f"Blob.put got a Blob; copy one with blob.keep(NAME), in {caller()}")
-    if callable(read := getattr(content, "read", None)):
-        if inspect.iscoroutinefunction(read):
-            raise UsageError(f"Blob.put needs a blocking file, such as the .file of an upload, in {caller()}")
-        _rewind(content)
-        return content, None
-    if issubclass(kind, str) and len(content) < NAME_BYTES_MAX and os.path.isfile(content):
-        raise UsageError(
-            f"Blob.put got a string that names a file: pass Path(...) for the file, or .encode() for the text, "
-            f"in {caller()}"
-        )
-    try:
-        return io.BytesIO(write_value(content)), kind
-    except (InvalidValue, UnicodeError) as error:
-        raise UsageError(f"Blob.put can't store this value: {error}, in {caller()}") from error
-
-
-def _rewind(file: Any) -> None:
-    """A file that has just been written is at its end. A stream that has been read from has lost its start."""
-    with suppress(AttributeError):  # It is a stream.
-        if file.seekable():
-            file.seek(0)
-            return
-    with suppress(AttributeError, OSError):  # A pipe does not know its position.
-        if position := file.tell():
-            raise UsageError(f"Blob.put got a stream of which {position:,} bytes were read already, in {caller()}")
-
-
-def _file_name(file: Any) -> str:
-    """An upload of Flask has the field's name in ``name``. A file that unpacks an archive has the archive's."""
-    name = str(getattr(file, "name", ""))
-    if file.__class__.__module__ in ("gzip", "bz2", "lzma"):
-        return os.path.splitext(name)[0]
-    return str(getattr(file, "filename", name))
-
-
-def _pieces(file: Any) -> Iterator[bytes]:
-    while (piece := file.read(PIECE_BYTES)) != b"":
-        if not isinstance(piece, bytes):
-            raise UsageError(f"Blob.put needs a blocking file in binary mode, in {caller()}")
-        yield piece
-    http = sys.modules.get("http.client")  # urllib reports a broken download only to a read of everything.
-    if http is not None and isinstance(file, http.HTTPResponse) and file.length:
-        raise http.IncompleteRead(b"", file.length)
-
-
-def _size(file: Any) -> int:
-    """Return 0 if it is unknown."""
-    return os.fstat(file.fileno()).st_size if isinstance(getattr(file, "raw", None), io.FileIO) else 0
 
 
 def _local_place() -> str:

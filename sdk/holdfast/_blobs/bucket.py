@@ -22,8 +22,10 @@ import obstore
 from obstore.exceptions import AlreadyExistsError, PreconditionError
 from obstore.store import ObjectStore
 
+from holdfast._blobs.media_types import headers_for
 from holdfast._blobs.multipart import Buffer, MultipartUpload, Part, size_of, split
 from holdfast._blobs.stores import PIECE_BYTES, Missing, incoming_name
+from holdfast._blobs.transfer import is_temporary
 from holdfast._blobs.upload_window import UploadWindow
 from holdfast.errors import UsageError
 from holdfast_proto import buckets
@@ -42,6 +44,7 @@ TRANSFER_TIMEOUT = timedelta(hours=6)
 """A download is one request. A server that falls silent is given up on much sooner."""
 COPY_SECONDS_MAX = 3_600
 
+_Headers = dict[str, str]
 _WINDOWS: dict[tuple[str, bool], UploadWindow] = {}
 
 
@@ -60,8 +63,8 @@ def _check_process() -> None:
 
 
 @lru_cache(maxsize=8)
-def _cached_client(url: str, period: float) -> ObjectStore:
-    return new_client(url, checksums=False, timeout=TRANSFER_TIMEOUT)
+def _cached_client(url: str, period: float, headers: tuple[tuple[str, str], ...]) -> ObjectStore:
+    return new_client(url, checksums=False, timeout=TRANSFER_TIMEOUT, headers=dict(headers))
 
 
 class BucketStore:
@@ -74,22 +77,23 @@ class BucketStore:
         part_bytes = max(PART_BYTES_MIN, size // PARTS_MAX)
         rest = split(pieces, part_bytes)
         first = next(rest)
+        headers = {} if is_temporary(name) else headers_for(name)
         if size_of(first) < part_bytes:
-            return self._put_whole(name, first, "overwrite" if replaces else "create")
+            return self._put_whole(name, first, "overwrite" if replaces else "create", headers)
         if replaces:
-            self._upload(name, chain([first], rest), part_bytes)
+            self._upload(name, chain([first], rest), part_bytes, headers)
             return True
         self._check_copy(name, size)
-        size = self._upload(incoming := incoming_name(), chain([first], rest), part_bytes)
+        size = self._upload(incoming := incoming_name(), chain([first], rest), part_bytes, headers)
         try:
             self._check_copy(name, size)
-            return self._copy_if_free(incoming, name, size)
+            return self._copy_if_free(incoming, name, size, headers)
         finally:
             self.delete([incoming])
 
-    def _put_whole(self, name: str, content: Part, mode: obstore.PutMode) -> bool:
+    def _put_whole(self, name: str, content: Part, mode: obstore.PutMode, headers: _Headers) -> bool:
         with self._request() as client, self._turn(size_of(content)), suppress(AlreadyExistsError):
-            obstore.put(client, name, content, mode=mode, use_multipart=False)
+            obstore.put(client, name, content, attributes=headers, mode=mode, use_multipart=False)
             return True
         return False
 
@@ -108,13 +112,15 @@ class BucketStore:
         finally:
             window.release(slot, has_failed=has_failed)
 
-    def _upload(self, name: str, parts: Iterable[Part], part_bytes: int) -> int:
+    def _upload(self, name: str, parts: Iterable[Part], part_bytes: int, headers: _Headers) -> int:
         """Return the size. The errors of ``parts`` pass unchanged."""
 
         def put(buffers: Iterator[Buffer]) -> None:
             with self._request() as client:
                 try:
-                    obstore.put(client, name, buffers, chunk_size=part_bytes, max_concurrency=PARTS_AT_ONCE)
+                    obstore.put(
+                        client, name, buffers, attributes=headers, chunk_size=part_bytes, max_concurrency=PARTS_AT_ONCE
+                    )
                 except ERRORS as error:
                     if "Error performing DELETE" not in str(error):  # Only the text says which request has failed.
                         raise
@@ -122,12 +128,12 @@ class BucketStore:
 
         _check_process()  # After a fork, the window's lock may be held for ever.
         upload = MultipartUpload(put, self._window(for_parts=True))
-        return upload.send(parts) if upload.start() else self._upload_without_thread(name, parts, part_bytes)
+        return upload.send(parts) if upload.start() else self._upload_without_thread(name, parts, part_bytes, headers)
 
-    def _upload_without_thread(self, name: str, parts: Iterable[Part], part_bytes: int) -> int:
+    def _upload_without_thread(self, name: str, parts: Iterable[Part], part_bytes: int, headers: _Headers) -> int:
         """obstore's writer can't abort, or show when a part ends. So it sends one at a time, outside the window."""
         with self._request() as client:
-            writer = obstore.open_writer(client, name, buffer_size=part_bytes, max_concurrency=1)
+            writer = obstore.open_writer(client, name, attributes=headers, buffer_size=part_bytes, max_concurrency=1)
         size = 0
         for part in parts:
             with self._request():
@@ -148,8 +154,10 @@ class BucketStore:
                 "name that nothing else uses, and pass overwrite=True"
             )
 
-    def _copy_if_free(self, source: str, name: str, size: int) -> bool:
-        with self._request() as client, suppress(AlreadyExistsError, PreconditionError):
+    def _copy_if_free(self, source: str, name: str, size: int, headers: _Headers) -> bool:
+        """On S3 the copy is a new upload, which inherits no headers. obstore takes them only as a client's option."""
+        own_headers = headers if self.url.startswith("s3:") else {}
+        with self._request(*own_headers.items()) as client, suppress(AlreadyExistsError, PreconditionError):
             obstore.copy(client, source, name, overwrite=False)
             for _ in range(COPY_SECONDS_MAX):  # Azure may answer first, and shows an empty file until it has finished.
                 if obstore.head(client, name)["size"] or not size:
@@ -177,10 +185,10 @@ class BucketStore:
             delete_objects(client, names)
 
     @contextmanager
-    def _request(self) -> Generator[ObjectStore]:
+    def _request(self, *headers: tuple[str, str]) -> Generator[ObjectStore]:
         _check_process()
         try:
-            yield _cached_client(self.url, time.monotonic() // CLIENT_SECONDS_MAX)
+            yield _cached_client(self.url, time.monotonic() // CLIENT_SECONDS_MAX, headers)
         except ERRORS as error:
             _cached_client.cache_clear()
             problem = describe_error(self.url, error)

@@ -7,6 +7,7 @@ What those forms would change is written with its classes, like the result of a 
 from __future__ import annotations
 
 from codecs import BOM_UTF8
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import reduce
 from importlib import import_module
@@ -16,28 +17,32 @@ from typing import Any, Union, get_args, get_origin
 
 import msgspec
 
-from holdfast._values.classes.arrays import import_arrow
+from holdfast._blobs.frames import as_table, cell_of_each_class, comes_back, from_pandas, to_pandas
+from holdfast._sdk_logger import SdkLogger
+from holdfast._values.changes import cached_by_class
+from holdfast._values.classes.arrays import import_arrow, storage_of
 from holdfast._values.classes.declared import classes_in, is_instance
+from holdfast._values.classes.encoding import TAG
 from holdfast._values.classes.objects import is_data_class
-from holdfast._values.classes.results import CLASSES_MARK, ClassSerde
+from holdfast._values.classes.results import CLASSES_MARK, ClassSerde, ResultWriter
 from holdfast._values.classes.table import TAGS
 from holdfast._values.classes.tags import Records, library_name
 from holdfast._values.parts import PLAIN, parts_of
 from holdfast.errors import InvalidValue
 from holdfast.serde import serde_for
 
+logger = SdkLogger()
+
 _ARROW_MARK = b"ARROW1"
 _INDEX = "__index_level_0__"
-_NULLABLE = {"int64": "Int64", "uint64": "UInt64"}
 _NONE = CLASSES_MARK + b"null"
 _TAG = b'{"$":'
 _ARROW, _PANDAS, _POLARS = "pyarrow.Table", "pandas.DataFrame", "polars.DataFrame"
-_OBJECTS_IN_ARROW = ("string", "bytes", "date", "decimal", "boolean", "empty")
-"""pandas' words for the columns of Python objects that Arrow gives back. It would turn lists into arrays, for one."""
+_FRAME_WITH_CLASSES = CLASSES_MARK + _TAG + b'"pandas.DataFrame"'
 
 
-def write_value(value: Any) -> bytes:
-    """Raises InvalidValue."""
+def write_value(value: Any, *, is_named: bool) -> bytes:
+    """Other programs read a named table, so that stays Arrow unless a value would be lost. Raises InvalidValue."""
     kind, file = library_name(value.__class__), BytesIO()
     if value.__class__ is str:
         return str.encode(value)
@@ -45,57 +50,80 @@ def write_value(value: Any) -> bytes:
         level = import_module("polars").CompatLevel.oldest()  # Arrow can't convert its newer string types for pandas.
         value.write_ipc(file, compression="zstd", compat_level=level)
         return file.getvalue()
-    if (table := value if kind == _ARROW else _from_pandas(value) if kind == _PANDAS else None) is not None:
-        ipc = import_arrow().ipc
-        options = ipc.IpcWriteOptions(compression="zstd", unify_dictionaries=True)
-        with ipc.new_file(file, table.schema, options=options) as writer:
-            writer.write_table(table)
-        return file.getvalue()
-    data = ClassSerde(value.__class__).serialize(value, masks=True)
+    if kind == _ARROW:
+        return _write_arrow(value)
+    if kind == _PANDAS and (table := from_pandas(value)) is not None:
+        return _write_frame(value, table, is_named)
+    data = _write_classes(value, is_named)
     if _TAG not in data and value is not None:  # JSON's null would be a text too.
         with suppress(msgspec.DecodeError):  # JSON has no NaN.
             return bytes(msgspec.json.decode(data.removeprefix(CLASSES_MARK), type=msgspec.Raw))
     return data
 
 
-def _from_pandas(frame: Any) -> Any:
-    """Return the frame as a table, or None if that would lose something."""
-    arrow, infer = import_arrow(), import_module("pandas.api.types").infer_dtype
-    has_names = infer(frame.columns) == "string" and frame.columns.is_unique
-    if not has_names or frame.attrs or getattr(frame.index, "freq", None) is not None:
-        return None
-    if any(each.dtype == object and infer(each) not in _OBJECTS_IN_ARROW for each in _columns_and_index(frame)):
-        return None
+@cached_by_class
+def _tag_of_cell(kind: Any) -> Any:
+    """Return the tag of a class that fills whole columns and is written as a text. It skips a look-up per cell."""
+    is_text = library_name(kind) in ("datetime.date", "decimal.Decimal", "pandas.NaTType", "pandas.NAType")
+    return TAGS.writer(kind, Records.STEP) if is_text else None
+
+
+class _ExactWriter(ResultWriter):
+    """Also records how pandas stores each column."""
+
+    def write_tagged(self, value: Any) -> Any:
+        if (row := _tag_of_cell(value.__class__)) is not None:
+            return {TAG: row.tag, "value": row.write(value)}
+        record = super().write_tagged(value)
+        if storage := storage_of(value):
+            record["value"]["storage"] = storage
+        return record
+
+
+def _write_classes(value: Any, is_named: bool) -> bytes:
+    """A named file has the same bytes in every release, so that a retry after an upgrade finds its own content."""
+    writer = ResultWriter if is_named else _ExactWriter
+    return CLASSES_MARK + writer(ClassSerde(value.__class__).declared, masks=True).encode(value)
+
+
+def _write_arrow(table: Any) -> bytes:
+    ipc, file = import_arrow().ipc, BytesIO()
+    options = ipc.IpcWriteOptions(compression="zstd", unify_dictionaries=True)
+    with ipc.new_file(file, table.schema, options=options) as writer:
+        writer.write_table(table)
+    return file.getvalue()
+
+
+def _write_frame(frame: Any, table: Any, is_named: bool) -> bytes:
+    """A frame that Arrow accepts is never refused, even if the classes of its cells can't be recorded."""
     try:
-        table = _as_table(frame)
-        sample = _to_pandas(_as_table(frame.head(1)))
-    except (arrow.ArrowException, TypeError, ValueError):  # Arrow lacks a type, such as complex numbers.
-        return None
-    before, after = ([(each.name, each.dtype) for each in _columns_and_index(one)] for one in (frame, sample))
-    return table if before == after else None
+        if not comes_back(frame, table, exactly=not is_named):
+            sample = [frame.head(1), cell_of_each_class(frame)]
+            ClassSerde(list).deserialize(_write_classes(sample, is_named))  # Some classes can't be found again.
+            return _write_classes(frame, is_named)
+    except MemoryError:
+        raise
+    except Exception as error:  # noqa: BLE001 - the cells' own code may raise anything
+        logger.warning("a table is stored as Arrow, which changes some of its cells, because %s", error)
+    return _write_arrow(table)
 
 
-def _as_table(frame: Any) -> Any:
-    """By default, an index of consecutive ids would be only metadata, which other libraries ignore."""
-    return import_arrow().Table.from_pandas(frame, preserve_index=any(frame.index.names) or None)
-
-
-def _columns_and_index(frame: Any) -> list[Any]:
-    return [*(column for _, column in frame.items()), *map(frame.index.get_level_values, range(frame.index.nlevels))]
-
-
-def _to_pandas(table: Any) -> Any:
-    frame = table.to_pandas().copy()  # Arrow's memory is read-only.
-    described: Any = table.schema.pandas_metadata or {"columns": ()}
-    for name in (each["field_name"] for each in described["columns"] if each["numpy_type"] == "object"):
-        if name in frame.columns and frame[name].dtype != object:
-            frame[name] = import_module("pandas").Series(table[name].to_numpy(), frame.index, dtype=object)
-    for name, column in zip(table.column_names, table.columns, strict=True) if not described["columns"] else ():
-        if column.null_count and (nullable := _NULLABLE.get(str(column.type))):  # Floats would round large ids.
-            frame[name] = column.to_pandas(
-                types_mapper={column.type: import_module("pandas").api.types.pandas_dtype(nullable)}.get
-            )
-    return frame
+def as_named(pieces: Iterator[bytes]) -> Iterator[bytes]:
+    """Yield a temporary value's file for a named copy. A table becomes Arrow if `write_value` would choose that."""
+    first = next(pieces, b"")
+    if not first.startswith(_FRAME_WITH_CLASSES):
+        yield first
+        yield from pieces
+        return
+    data = b"".join([first, *pieces])
+    try:
+        frame = ClassSerde(Any).deserialize(data)
+    except InvalidValue as error:
+        logger.warning("a table is kept in Holdfast's own format, because this process can't read it: %s", error)
+    else:
+        if (table := from_pandas(frame)) is not None and comes_back(frame, table, exactly=False):
+            data = _write_arrow(table)
+    yield data
 
 
 def read_value(data: bytes, hint: Any, *, is_trusted: bool) -> Any:
@@ -118,17 +146,24 @@ def _read_table(data: bytes, kind: str, is_trusted: bool) -> Any:
         frame = _read_classes(data, import_module("pandas").DataFrame, is_trusted)
         if kind == _PANDAS:
             return frame
-        table = _as_table(frame)
+        table = as_table(frame)
     elif not data.startswith(_ARROW_MARK):
         raise InvalidValue("it is not an Arrow file; for Parquet or CSV, pass blob.path() to the library's reader")
     elif kind == _POLARS:
-        return _without_row_numbers(import_module("polars").read_ipc(data))
+        frame = import_module("polars").read_ipc(data)
+        return _without_row_numbers(frame) if not is_trusted or _is_from_pandas(data) else frame
     else:
         table = import_arrow().ipc.open_file(data).read_all()
         table.validate(full=not is_trusted)
     if kind == _POLARS:
         return _without_row_numbers(import_module("polars").from_arrow(table))
-    return table if kind == _ARROW else _to_pandas(table)
+    return table if kind == _ARROW else to_pandas(table)
+
+
+def _is_from_pandas(file: bytes) -> bool:
+    """Look for pandas' metadata in an Arrow file's footer. Polars does not show it, and PyArrow may be missing."""
+    end = len(file) - len(_ARROW_MARK) - 4
+    return b'"index_columns"' in file[end - int.from_bytes(file[end : end + 4], "little") : end]
 
 
 def _without_row_numbers(frame: Any) -> Any:

@@ -20,6 +20,7 @@ import pytest
 
 from holdfast import Blob, Endpoint, Service, TerminalError, UsageError
 from holdfast._blobs.local_copies import PREFIX
+from holdfast._blobs.media_types import headers_for
 from holdfast._blobs.stores import MemoryStore
 from holdfast._blobs.transfer import Access
 from holdfast._values.classes.objects import build, whole_state
@@ -186,3 +187,17 @@ async def test_a_starting_worker_removes_only_the_local_copies_of_dead_processes
             False,
         ]
     assert not living.parent.exists()
+
+
+def test_a_name_cannot_be_that_of_a_folder():
+    Blob.put(b"", "uploads/7")
+    with pytest.raises(UsageError, match="folder"):
+        Blob.put(b"", "uploads")
+
+
+def test_headers_follow_the_last_extension():
+    assert headers_for("a.pdf/unknown") == headers_for("data:text/html,a") == {}
+    assert headers_for("a.html.PARQUET") == {"Content-Type": "application/vnd.apache.parquet"}
+    assert headers_for("#1?.xlsx")["Content-Type"].endswith("spreadsheetml.sheet")
+    for name in ("a.htm", "a.svg", "a.xml", "a.xhtml", "a.mht"):
+        assert headers_for(name)["Content-Disposition"] == "attachment"

@@ -1,5 +1,6 @@
 """Blobs as handlers, steps and clients use them."""
 
+import asyncio
 import copy
 import json
 import pickle
@@ -12,7 +13,7 @@ from pathlib import Path
 import pydantic
 import pytest
 
-from holdfast import Blob, Context, Service, TerminalError, UsageError, Workflow, WorkflowContext
+from holdfast import Blob, Context, RetryPolicy, Service, TerminalError, UsageError, Workflow, WorkflowContext
 from holdfast._blobs import location
 from holdfast._blobs.stores import PIECE_BYTES
 from holdfast.serde import schema_of, serde_for
@@ -325,3 +326,40 @@ async def test_a_changed_or_missing_file_pauses_its_reader_and_is_not_kept(damag
     with pytest.raises(HandlerFailed, match="paused.*" + ("is not in" if damage is Path.unlink else "has changed")):
         await outcome(body, codec=codec)
     assert not (tmp_path / "kept").exists()
+
+
+async def test_a_step_streams_an_async_iterator():
+    async def chunks():
+        for _ in range(2):
+            await asyncio.sleep(0.001)
+            yield bytes(PIECE_BYTES + 1)
+
+    async def download() -> int:
+        return len(await (await Blob.aput(chunks())).aread())
+
+    async def body(ctx):
+        ctx.use_scratch()
+        return await ctx.run(download)
+
+    assert await outcome(body) == 2 * PIECE_BYTES + 2
+
+
+async def test_a_folder_is_not_retried_and_can_be_caught_as_an_oserror(tmp_path):
+    calls = []
+
+    def upload() -> Blob:
+        calls.append("put")
+        return Blob.put(tmp_path, "a")
+
+    async def body(ctx):
+        try:
+            await ctx.step(raises=IsADirectoryError)(upload)
+        except IsADirectoryError:
+            calls.append("caught")
+        with pytest.raises(TerminalError):
+            await ctx.step(retry=RetryPolicy(max_attempts=1))(upload)
+        await ctx.run(upload)
+
+    with pytest.raises(HandlerFailed, match="a folder, not a file"):
+        await outcome(body)
+    assert (calls.count("put"), "caught" in calls) == (3, True)

@@ -6,10 +6,12 @@ import io
 import os
 from contextlib import nullcontext
 
+import obstore
 import pytest
 
 from holdfast import Blob, RetryableError, TerminalError, UsageError
 from holdfast._blobs.location import open_store
+from holdfast_proto.buckets import new_client
 
 SIZES = pytest.mark.parametrize("size", [10, 12 * 1024 * 1024])
 
@@ -51,6 +53,16 @@ def test_a_writer_that_wakes_from_a_freeze_does_not_replace_its_successors_file(
     with pytest.raises(TerminalError, match="other content"):
         Blob.put(Frozen(bytes(size)), "result")
     assert Blob("result").read() == b"recorded"
+
+
+@SIZES
+@pytest.mark.parametrize("url", ["s3", "azure"], indirect=True)
+def test_a_named_blob_is_served_with_the_type_of_its_name(url, size):
+    Blob.put(bytes(size), "page.HTML").keep("rows.csv.gz", overwrite=True)
+    client = new_client(url, checksums=False)
+    page, rows = (obstore.get(client, name).attributes for name in ("page.HTML", "rows.csv.gz"))
+    assert (page["Content-Type"], page["Content-Disposition"]) == ("text/html", "attachment")
+    assert (rows["Content-Type"], rows.get("Content-Encoding")) == ("application/gzip", None)
 
 
 def test_a_missing_blob_is_final_but_a_missing_store_is_not(url, monkeypatch):

@@ -10,6 +10,7 @@ dicts. The members ``preview``, ``names`` and ``rows`` are for people who read a
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from functools import partial
 from importlib import import_module
@@ -31,6 +32,7 @@ _NUMPY_SCALARS = (
     *("bool", "bool_", "str_", "bytes_", "void", "datetime64", "timedelta64"),
 )
 _INDEXES = ("Index", "DatetimeIndex", "TimedeltaIndex", "PeriodIndex", "CategoricalIndex", "IntervalIndex")
+_ARROW_DTYPE = "ArrowDtype"
 _Record = dict[str, Any]
 
 
@@ -105,10 +107,44 @@ def _write_columns(columns: list[Any]) -> _Record:
     return {"objects": objects, "arrow": _to_stream(table)}
 
 
+def storage_of(value: Any) -> dict[str, str]:
+    """Return how pandas stores the columns of a table, Series or index, where Arrow's metadata does not say so.
+
+    A writer may add this to the value's record as ``storage``. Releases up to 0.7 ignore that member.
+    """
+    package, _, name = library_name(value.__class__).partition(".")
+    if package != "pandas" or name not in ("DataFrame", "Series", "Index"):
+        return {}
+    found: dict[str, str] = {}
+    for position, dtype in enumerate(value.dtypes if name == "DataFrame" else [value.dtype]):
+        if library_name(dtype.__class__) == "pandas.ArrowDtype":
+            found[str(position)] = _ARROW_DTYPE
+        elif library_name(dtype.__class__) == "pandas.StringDtype" and dtype != type(dtype).construct_from_string(
+            dtype.name
+        ):
+            found[str(position)] = dtype.storage
+    return found
+
+
+def _read_typed(table: Any, storage: dict[str, str]) -> Any:
+    pandas = import_module("pandas")
+    wrapped = {key: table[key] for key, kind in storage.items() if kind == _ARROW_DTYPE}
+    if wrapped:  # pandas can't parse the names of nested types in the metadata.
+        described = table.schema.pandas_metadata
+        described["columns"] = [each for each in described["columns"] if each["name"] not in wrapped]
+        table = table.drop_columns(list(wrapped)).replace_schema_metadata({"pandas": json.dumps(described)})
+    typed = dict(table.to_pandas(use_threads=False).copy().items())  # Arrow's memory is read-only.
+    for key in storage.keys() - wrapped.keys():
+        missing = typed[key].dtype.na_value
+        options = {} if missing is pandas.NA else {"na_value": missing}  # pandas 2.2 lacks this option.
+        typed[key] = typed[key].astype(pandas.StringDtype(storage[key], **options))
+    return typed | {key: pandas.Series(pandas.arrays.ArrowExtensionArray(each)) for key, each in wrapped.items()}
+
+
 def _read_columns(record: _Record) -> list[Any]:
-    typed = _from_stream(record["arrow"]).to_pandas(use_threads=False).copy()  # Arrow's memory is read-only.
+    typed = _read_typed(_from_stream(record["arrow"]), record.get("storage", {}))
     series = import_module("pandas").Series
-    found = dict(typed.items()) | {key: series(each, dtype=each.dtype) for key, each in record["objects"].items()}
+    found = typed | {key: series(each, dtype=each.dtype) for key, each in record["objects"].items()}
     return [found[str(position)] for position in range(len(found))]
 
 

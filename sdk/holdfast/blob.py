@@ -12,9 +12,9 @@ from functools import partial
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, overload
 
+from holdfast._blob_sources import feed, is_async_stream, open_source
 from holdfast._blobs.local_copies import local_folder
 from holdfast._blobs.location import find_store
-from holdfast._blobs.sources import feed, is_async_stream, open_source
 from holdfast._blobs.stores import explaining_full_disk
 from holdfast._blobs.transfer import VALUE, Access, Handle, check_name, has_mark, is_temporary
 from holdfast._blobs.values import as_named, read_value

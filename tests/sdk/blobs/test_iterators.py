@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import pytest
 
 from holdfast import Blob, TerminalError, UsageError
-from holdfast._blobs import sources
+from holdfast import _blob_sources as sources
 
 
 @pytest.fixture(autouse=True)

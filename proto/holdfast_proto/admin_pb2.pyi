@@ -5089,6 +5089,8 @@ class NodeUsage(_message.Message):
     SYNCS_FIELD_NUMBER: _builtins.int
     SYNC_SECONDS_FIELD_NUMBER: _builtins.int
     STARTED_AT_MS_FIELD_NUMBER: _builtins.int
+    DISK_BYTES_FIELD_NUMBER: _builtins.int
+    DISK_FREE_BYTES_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     clock_seconds: _builtins.float
     """On the node's monotonic clock. 0 if it did not answer, or its release is earlier."""
@@ -5100,6 +5102,9 @@ class NodeUsage(_message.Message):
     """The writes of the write-ahead log, each with its sync."""
     sync_seconds: _builtins.float
     started_at_ms: _builtins.int
+    disk_bytes: _builtins.int
+    """The size of the volume with its data. 0 if that is not known, as on a node before 0.8.0."""
+    disk_free_bytes: _builtins.int
     def __init__(
         self,
         *,
@@ -5110,10 +5115,12 @@ class NodeUsage(_message.Message):
         syncs: _builtins.int = ...,
         sync_seconds: _builtins.float = ...,
         started_at_ms: _builtins.int = ...,
+        disk_bytes: _builtins.int = ...,
+        disk_free_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_seconds", b"clock_seconds", "loop_cpu_seconds", b"loop_cpu_seconds", "loop_delay_seconds", b"loop_delay_seconds", "node", b"node", "started_at_ms", b"started_at_ms", "sync_seconds", b"sync_seconds", "syncs", b"syncs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_seconds", b"clock_seconds", "disk_bytes", b"disk_bytes", "disk_free_bytes", b"disk_free_bytes", "loop_cpu_seconds", b"loop_cpu_seconds", "loop_delay_seconds", b"loop_delay_seconds", "node", b"node", "started_at_ms", b"started_at_ms", "sync_seconds", b"sync_seconds", "syncs", b"syncs"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

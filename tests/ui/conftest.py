@@ -196,6 +196,13 @@ def wait_for_text(page: Any, text: str, seconds: float = SECONDS_MAX) -> None:
     page.get_by_text(text).first.wait_for(state="attached", timeout=1000 * seconds)
 
 
+def open_trouble(page: Any, text: str) -> Any:
+    """Open the line on Home that contains ``text``, and return it."""
+    line = page.locator(".troubles > li", has_text=text)
+    line.locator("summary").click()
+    return line
+
+
 def press(within: Any, label: str) -> None:
     """Click a button of a page or an element, as soon as it is enabled."""
     within.get_by_role("button", name=label, exact=True).click()

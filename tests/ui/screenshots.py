@@ -17,10 +17,8 @@ from tests.cluster.real_node import RealNode, start_node
 from tests.repository.documents import blocks
 from tests.repository.sources import ROOT
 from tests.tools import tool
-from tests.ui.conftest import open_dialog, open_page, populate_shop, send, wait_for_status
-
-CITIES = ("Oslo", "Lyon", "Kobe", "Turku")
-CUSTOMERS = ("Ada", "Bjarne", "Chidi", "Mei", "Noor")
+from tests.ui.conftest import open_dialog, open_page, open_trouble, populate_shop, send, wait_for_status
+from tests.ui.staged_incident import stage_incident
 
 # Applies [pattern, replacement] pairs to every JSON response that the page receives.
 REWRITE_RESPONSES = """replacements => {
@@ -76,20 +74,23 @@ def new_scene(browser: Browser, height: int) -> Iterator[Scene]:
             yield Scene(node, page, cleanup)
 
 
-def take_shop_pictures(browser: Browser, into: Path) -> None:
-    """Put the sample shop under load, and take pictures of Home and of an order that waits for its courier."""
+def take_home_picture(browser: Browser, into: Path) -> None:
+    """Stage an incident, and take a picture of Home with one line opened."""
+    with new_scene(browser, 920) as scene, ExitStack() as cleanup:
+        stage_incident(scene.node, cleanup)
+        scene.show("")
+        open_trouble(scene.page, "3 invocations of payments/refund")
+        scene.save(into / "home.png")
+
+
+def take_order_picture(browser: Browser, into: Path) -> None:
+    """Take a picture of an order of the sample shop that waits for its courier."""
     with new_scene(browser, 800) as scene:
         scene.deploy("shop", "-m tests.ui.shop")
         waits = populate_shop(scene.node, hostile="Solveig")
-        for number in range(240):
-            order = {"customer": CUSTOMERS[number % 5], "city": CITIES[number % 4], "items": ["kettle", "mug"]}
-            send(scene.node, "checkout/place", order)
-            if number % 9 == 0:
-                send(scene.node, "stock/teapot/reserve", 5_000)
-            time.sleep(0.15)
-        for title, path in (("home", ""), ("invocation", f"invocations/{waits}")):
-            scene.show(path)
-            scene.save(into / f"{title}.png")
+        time.sleep(30)  # The wait should stand out in the timeline.
+        scene.show(f"invocations/{waits}")
+        scene.save(into / "invocation.png")
 
 
 def take_resume_picture(browser: Browser, into: Path) -> None:
@@ -100,7 +101,9 @@ def take_resume_picture(browser: Browser, into: Path) -> None:
             wait_for_status(scene.node, payment, "paused")
         scene.deploy("payments-v2", "-m tests.ui.payments", SERVICE="payments", FIXED="1")
         scene.show("")
-        open_dialog(scene.page, "Resume…").get_by_role("button", name="Resume 6 invocations").wait_for()
+        open_dialog(open_trouble(scene.page, "payments/pay"), "Resume…").get_by_role(
+            "button", name="Resume 6 invocations"
+        ).wait_for()
         scene.save(into / "resume.png")
 
 
@@ -120,7 +123,7 @@ def take_tutorial_picture(browser: Browser, into: Path) -> None:
 def main(into: Path) -> None:
     into.mkdir(parents=True, exist_ok=True)
     with sync_playwright() as playwright, playwright.chromium.launch(executable_path=tool("chromium")) as browser:
-        for take in (take_resume_picture, take_tutorial_picture, take_shop_pictures):
+        for take in (take_home_picture, take_resume_picture, take_tutorial_picture, take_order_picture):
             take(browser, into)
 
 

@@ -15,7 +15,7 @@ from holdfast_partition_processor.model.release import WAITING_CHANGES
 from holdfast_proto.version import PREVIOUS_VERSION
 from tests.cluster.real_node import start_node
 from tests.system.releases import PREVIOUS, environment_of
-from tests.ui.conftest import open_dialog, open_page, press, wait_for_text, wait_until_closed
+from tests.ui.conftest import open_dialog, open_page, open_trouble, press, wait_for_text, wait_until_closed
 
 pytestmark = pytest.mark.slow
 
@@ -73,7 +73,7 @@ def test_a_source_shows_its_lag_and_is_forgotten_after_its_process_died(node, pa
         wait_for_text(row, "wait until it is registered")
         assert not row.get_by_role("button").count()
         open_page(page, node)
-        page.locator(".todo li", has_text="onerror").get_by_role("link", name="Sources").click()
+        open_trouble(page, "onerror").get_by_role("link", name="Sources").click()
     finally:
         reader.kill()
     press(open_dialog(row, "Forget…"), "Forget")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.cluster.real_node import start_node
-from tests.ui.conftest import open_page, press, send, wait_for_status, wait_for_text
+from tests.ui.conftest import open_page, open_trouble, press, send, wait_for_status, wait_for_text
 from tests.ui.hostile import hostile
 
 pytestmark = pytest.mark.slow
@@ -56,7 +56,7 @@ def test_a_failing_backup_appears_on_home(page, tmp_path):
     node = start_node(tmp_path, "--set", f"backup.url=file://{tmp_path}/file/store", "--set", "node.partitions=1")
     try:
         open_page(page, node)
-        page.locator(".todo li", has_text="The backup is failing").get_by_role("link", name="Backup").click()
+        open_trouble(page, "The backup is failing").get_by_role("link", name="Backup").click()
         page.locator(".note.bad", has_text="The backup is failing").wait_for()
     finally:
         node.process.kill()

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from tests.ui.conftest import confirm, open_dialog, open_page, press, send, wait_for_status, wait_for_text
+from tests.ui.conftest import confirm, open_dialog, open_page, open_trouble, press, send, wait_for_status, wait_for_text
 from tests.ui.hostile import HOSTILE
 from tests.waiting import eventually
 
@@ -71,7 +71,7 @@ def test_workers_are_shown_rolled_back_and_their_unused_version_is_removed(node,
     newer.kill()
     wait_for_text(cards[new], "No worker of this version is connected")
     open_page(page, node)
-    page.locator(".todo li", has_text=new).get_by_role("link", name="Deployments").click()
+    open_trouble(page, new).get_by_role("link", name="Deployments").click()
     node.done("invocations", "kill", asleep)
 
     dialog = open_dialog(cards[old], "Make latest…")

@@ -16,7 +16,16 @@ from examples.demo.processes import Process
 from tests.cluster.real_node import RealNode
 from tests.cluster.workers.helpers import listed
 from tests.shared_nodes import shared
-from tests.ui.conftest import open_dialog, open_page, press, send, wait_for_status, wait_for_text, wait_until_closed
+from tests.ui.conftest import (
+    open_dialog,
+    open_page,
+    open_trouble,
+    press,
+    send,
+    wait_for_status,
+    wait_for_text,
+    wait_until_closed,
+)
 from tests.ui.hostile import hostile
 from tests.waiting import SECONDS_MAX, eventually
 
@@ -81,7 +90,7 @@ def test_a_runaway_outlives_a_kill_and_is_then_ended(node, page, chains):
     assert not unfinished(node, "crawl")
 
     open_page(page, node)
-    press(open_dialog(page, "Resume the service…"), "Resume")
+    press(open_dialog(open_trouble(page, "service crawl is paused"), "Resume the service…"), "Resume")
     wait_until_closed(page)
     assert node.json("services", "resume", "crawl") == {"changed": False}
 

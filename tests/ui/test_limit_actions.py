@@ -7,7 +7,16 @@ from urllib.request import Request, urlopen
 
 import pytest
 
-from tests.ui.conftest import confirm, open_dialog, open_page, press, wait_for_status, wait_for_text, wait_until_closed
+from tests.ui.conftest import (
+    confirm,
+    open_dialog,
+    open_page,
+    open_trouble,
+    press,
+    wait_for_status,
+    wait_for_text,
+    wait_until_closed,
+)
 from tests.ui.hostile import HOSTILE, hostile
 from tests.waiting import eventually
 
@@ -45,8 +54,8 @@ def test_a_rule_stops_a_limit_shows_its_queue_and_is_reset(node, page):
     assert {row.get_attribute("data-key") for row in rows.all()} == set(waiting[:2])
 
     open_page(page, node)
-    problem = page.locator(".todo li", has_text=f"The limit {prefix}/a is stopped")
-    wait_for_text(problem, "2 calls wait")
+    problem = open_trouble(page, f"the limit {prefix}/a is 0")
+    wait_for_text(problem, "2 calls")
     problem.get_by_role("link", name="Limits").click()
     dialog = open_dialog(rule, "Reset…")
     wait_for_text(dialog, "0 running and 3 waiting")

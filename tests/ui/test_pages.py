@@ -14,8 +14,11 @@ from uuid import uuid4
 import pytest
 
 from examples.demo.processes import PORTS_PER_NODE, free_ports
+from holdfast_cluster.admin.documents import document_of
+from holdfast_cluster.core.troubles.kinds import describe
+from holdfast_proto import admin_pb2 as pb
 from tests.cluster.real_node import RealNode, start_node
-from tests.ui.conftest import open_dialog, open_page, press, send, wait_for_text, wait_until_closed
+from tests.ui.conftest import open_dialog, open_page, open_trouble, press, send, wait_for_text, wait_until_closed
 from tests.ui.hostile import HOSTILE
 from tests.waiting import eventually
 
@@ -364,13 +367,12 @@ def test_a_slow_refresh_leaves_no_blank_rows_where_one_has_scrolled_meanwhile(sh
 
 def test_home_shows_the_line_that_strands_invocations(shop: RealNode, page: Any) -> None:
     reason = 'in version 42: recorded: run "charge" (orders.py:12, in fulfil) now: run "bill" (orders.py:12, in fulfil)'
-    trouble = {"kind": "stranded", "service": "orders", "handler": "fulfil", "invocations": 2, "reason": reason}
-    trouble |= {"address": "worker://41", "deployment_id": "dp_41"}
-    page.route("**/ui/api/troubles*", lambda route: route.fulfill(json={"troubles": [trouble]}))
+    trouble = pb.Trouble(kind=pb.Trouble.STRANDED, service="orders", handler="fulfil", invocations=2, reason=reason)
+    trouble.address, trouble.deployment_id = "worker://41", "dp_41"
+    page.route("**/ui/api/troubles*", lambda route: route.fulfill(json={"troubles": [document_of(describe(trouble))]}))
     open_page(page, shop)
-    wait_for_text(page, "2 are stranded on worker://41")
-    wait_for_text(page, reason)
-    assert "deployment=dp_41" in page.get_by_role("link", name="orders/fulfil").get_attribute("href")
+    wait_for_text(open_trouble(page, "orders/fulfil on version 41"), reason)
+    assert "deployment=dp_41" in page.get_by_role("link", name="Show the calls").get_attribute("href")
 
 
 def test_the_search_dialog_finds_an_object(shop: RealNode, page: Any) -> None:

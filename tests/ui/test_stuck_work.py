@@ -13,7 +13,7 @@ from examples.demo.cluster import serving
 from tests.cluster.real_node import RealNode
 from tests.durations import short_and_long
 from tests.shared_nodes import shared
-from tests.ui.conftest import open_dialog, open_page, press, send, wait_for_status, wait_for_text
+from tests.ui.conftest import open_dialog, open_page, open_trouble, press, send, wait_for_status, wait_for_text
 from tests.ui.hostile import HOSTILE
 
 pytestmark = pytest.mark.slow
@@ -33,7 +33,7 @@ def node() -> Iterator[RealNode]:
 
 def on_home(page: Any, node: RealNode, text: str) -> Any:
     open_page(page, node)
-    return page.locator(".todo li", has_text=text)
+    return open_trouble(page, text)
 
 
 def assert_fits_a_phone(page: Any) -> None:
@@ -51,7 +51,7 @@ def assert_succeeds(node: RealNode, invocation_id: str) -> None:
 def test_a_failing_child_among_many(node: RealNode, page: Any, tmp_path: Path, rows: int) -> None:
     customers = tmp_path / "customers"
     parent = send(node, "imports/run", {"rows": rows, "customers": str(customers)})
-    on_home(page, node, "is paused").get_by_role("link", name="imports/look_up").click()
+    on_home(page, node, "imports/look_up").get_by_role("link", name="Show the call").click()
     page.get_by_role("navigation", name="Callers").get_by_role("link", name="run").click()
     page.wait_for_url(f"**/{parent}")
     tree, why = page.locator(".calls"), page.locator(".waiting")

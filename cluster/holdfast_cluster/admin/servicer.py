@@ -41,9 +41,11 @@ from holdfast_cluster.admin.cluster.membership import (
 from holdfast_cluster.admin.cluster.node_status import (
     STATUS_OF_NODE,
     USAGE_OF_NODE,
+    NodeResources,
     add_other_processes,
     local_status,
     local_usage,
+    resources_of_all_nodes,
     usage_of_all_nodes,
 )
 from holdfast_cluster.admin.cluster.pause import (
@@ -577,6 +579,9 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
             redact(trouble)
         status.upgrade.CopyFrom(await self._upgrade.status())
         return _with_findings(status, visible)
+
+    async def node_resources(self) -> list[NodeResources]:
+        return await resources_of_all_nodes(self._node)
 
     async def cluster_health(self) -> pb.ClusterStatus:
         """Return the cluster's status without the troubles of the work, which any token for the cluster may see."""

@@ -68,7 +68,7 @@ GROUPS = {
     "Run a cluster": {
         "server": Entry("node.server", "Run a node."),
         "config": Entry("node.config", "List the settings of a node."),
-        "status": Entry("cluster.status", "Show the node and its partitions."),
+        "status": Entry("cluster.status", "Show what is wrong and what to do, and the node's partitions."),
         "top": Entry("cluster.top", "Watch the nodes and the busiest partitions."),
         "cluster": Entry("cluster.commands", "Inspect and change the cluster; run one on this machine."),
         "nodes": Entry("cluster.nodes", "List the nodes of the cluster."),
@@ -192,6 +192,11 @@ def _print_version(ctx: click.Context, _: click.Parameter, is_given: bool) -> No
 )
 def cli() -> None:
     """Durable execution for ordinary Python functions.
+
+    \b
+    If something is wrong:
+      holdfast status               what is broken, since when, and what to do
+      holdfast invocations why ID   what one invocation waits for
 
     Commands that contact a node take --address (or HOLDFAST_ADDRESS; default 127.0.0.1:8081, the node's gRPC port) and
     --json, which prints one JSON document on stdout.

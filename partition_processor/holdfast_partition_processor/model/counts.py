@@ -70,7 +70,7 @@ class PartitionCounts:
 
     def __init__(
         self,
-        on_ended: Callable[[str, str, int, bool, int], None] | None = None,
+        on_ended: Callable[[str, str, int, bool, int, bool], None] | None = None,
         on_failure: Callable[[InvocationTimed, FailureCause | None], None] | None = None,
         on_rerun: Callable[[Invocation, FailureCause], None] | None = None,
     ) -> None:
@@ -82,7 +82,8 @@ class PartitionCounts:
         self.moved = 0  # Invocations that this node has moved from a version without workers, as the leader.
         self.commit_latency = LatencyCounts()  # The time from appending a batch to applying it.
         self.on_ended = on_ended
-        """Called for ended invocations with their service, handler, duration in ms, failure flag and count."""
+        """Called for ended invocations with their service, handler, duration in ms, failure flag and count, and
+        whether they were cancelled or killed."""
         self.on_failure = on_failure
         """Also called for those that ended with a failure, with its cause if they are retained."""
         self.on_rerun = on_rerun

@@ -53,3 +53,19 @@ def test_nodes_exchange_their_slots_in_the_released_encoding():
     released = msgspec.msgpack.encode([[7, {"shop/buy": [2, 2, {0: 2}]}]])
     assert HISTORY_OF_NODE.response.encode(history.slots(15)) == released
     assert HISTORY_OF_NODE.response.decode(released) == history.slots(15)
+
+
+def test_counts_with_cancellations_pass_to_and_from_a_node_that_has_none() -> None:
+    class Earlier(msgspec.Struct, array_like=True):
+        completed: int
+        failed: int
+        took: dict[int, int]
+
+    history = History(lambda: 0)
+    history.count("shop", "buy", took_ms=0, failed=True, cancelled=True)
+    earlier = msgspec.msgpack.decode(
+        msgspec.msgpack.encode(history.slots(15)), type=list[tuple[int, dict[str, Earlier]]]
+    )
+    returned = HISTORY_OF_NODE.response.decode(msgspec.msgpack.encode(earlier))
+    total = merged(15, [history.slots(15), returned], now=0)[2]["shop/buy"]
+    assert (total.failed, total.cancelled) == (2, 1)

@@ -20,7 +20,8 @@ def test_the_served_document_is_valid_and_describes_every_operation(ask):
 def test_reads_match_their_schemas(real, ask, key):
     invocation_id = real.json("send", f"counter/{key}/add", "1")["invocation_id"]
     for path in (
-        "/health", "/ready", "/cluster-health", "/troubles", "/deployments?count=true", "/services", "/v4/services",
+        "/health", "/ready", "/cluster-health", "/cluster/resources",
+        "/troubles", "/deployments?count=true", "/services", "/v4/services",
         "/services/counter/handlers", "/services/counter/handlers/add", "/services/counter/openapi", "/limits",
         f"/invocations?key={key}", "/invocations/count?service=counter", f"/invocations/{invocation_id}/stream",
         "/sources",

@@ -37,7 +37,7 @@ from tests.system.log.small_disk import NoMounts, mounted
 from tests.system.production.shape import ProductionShape
 from tests.system.production.test_shape import fetch, start_prometheus
 from tests.tools import tool
-from tests.ui.conftest import browser, open_dialog, press  # noqa: F401 - a fixture
+from tests.ui.conftest import browser, open_dialog, open_trouble, press  # noqa: F401 - a fixture
 from tests.waiting import eventually
 from tests.webhook_receiver import SECRET, receiving
 
@@ -313,7 +313,7 @@ def test_releases_that_crash_strand_work_or_have_no_worker(site: Site) -> None:
     with site.repeating(lambda: site.send("edge/charge"), 2):
         site.wait_until_shown("release_crashing")
     assert "`holdfast workers rollback good`" in site.trouble("release_crashing")["remedy"]
-    press(open_dialog(site.page.locator(".todo li[data-key^=release_crashing]"), "Roll back to good…"), "Roll back")
+    press(open_dialog(open_trouble(site.page, "keeps crashing"), "Roll back to good…"), "Roll back")
     eventually(lambda: "release_crashing" not in str(site.troubles()), "the rollback has ended it")
     site.page.reload()
     site.shape.stop_workers("crashing")

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+from typing import TypedDict
+
 from holdfast_cluster.admin.cluster.membership import count_running
 from holdfast_cluster.admin.node_core import NodeCore, ask_other_nodes
 from holdfast_cluster.admin.node_methods import NOTHING, NodeMethod, as_protobuf
@@ -14,6 +17,15 @@ from holdfast_proto.version import VERSION
 STATUS_OF_NODE = NodeMethod("StatusOfNode", NOTHING, as_protobuf(pb.StatusResponse))
 """The internal method that returns `local_status`."""
 USAGE_OF_NODE = NodeMethod("UsageOfNode", NOTHING, as_protobuf(pb.NodeUsage))
+
+
+class NodeResources(TypedDict):
+    """The sizes are those of the volume with the data directory. A node before 0.8.0 does not report them."""
+
+    name: str
+    release: str
+    disk_bytes: int | None
+    disk_free_bytes: int | None
 
 
 def local_status(node: NodeCore) -> pb.StatusResponse:
@@ -37,6 +49,7 @@ async def add_other_processes(status: pb.StatusResponse, node: NodeCore) -> None
 
 async def local_usage(node: NodeCore, _: None = None) -> pb.NodeUsage:
     loop, (syncs, sync_seconds) = current_thread_usage(), node.log.disks.log_totals
+    volume = node.log.space.reading
     return pb.NodeUsage(
         node=node.name,
         clock_seconds=loop.clock_seconds,
@@ -44,6 +57,8 @@ async def local_usage(node: NodeCore, _: None = None) -> pb.NodeUsage:
         loop_delay_seconds=loop.delay_seconds,
         syncs=syncs,
         sync_seconds=sync_seconds,
+        disk_bytes=0 if volume is None else volume.total_bytes,
+        disk_free_bytes=0 if volume is None else volume.free_bytes,
         started_at_ms=node.started_at_ms,
     )
 
@@ -51,6 +66,23 @@ async def local_usage(node: NodeCore, _: None = None) -> pb.NodeUsage:
 async def usage_of_all_nodes(node: NodeCore) -> list[pb.NodeUsage]:
     own, others = await local_usage(node), await ask_other_nodes(node, USAGE_OF_NODE, request=None)
     return [own, *(usage or pb.NodeUsage(node=name) for name, usage in others.items())]
+
+
+async def resources_of_all_nodes(node: NodeCore) -> list[NodeResources]:
+    usages, statuses = await asyncio.gather(
+        usage_of_all_nodes(node), ask_other_nodes(node, STATUS_OF_NODE, request=None)
+    )
+    releases = {node.name: VERSION} | {name: each.version for name, each in statuses.items() if each is not None}
+    return [
+        NodeResources(
+            name=usage.node,
+            release=releases[usage.node],
+            disk_bytes=usage.disk_bytes or None,
+            disk_free_bytes=usage.disk_free_bytes if usage.disk_bytes else None,
+        )
+        for usage in usages
+        if usage.node in releases
+    ]
 
 
 def _partition_status(node: NodeCore, number: int, processor: PartitionProcessor) -> pb.PartitionStatus:

@@ -18,6 +18,7 @@ from holdfast_cluster.admin.deployments.view import deployment_message
 from holdfast_cluster.admin.node_core import NodeCore, ask_other_nodes
 from holdfast_cluster.admin.node_methods import NOTHING, NodeMethod, as_protobuf
 from holdfast_cluster.core.routing.admin_error import AdminError
+from holdfast_cluster.core.troubles.kinds import OF_FAILING_HANDLER
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.in_use import is_replaced
 from holdfast_partition_processor.model.command import Deployment, OperatorChoice
@@ -159,7 +160,9 @@ class WorkerlessVersions:
         catalog = self._node.catalog
         for deployment in (each for each in catalog.deployments.values() if each.id in counts):
             count, since_ms = counts[deployment.id], deployment.use.vacant_since_ms
-            own = [each for each in troubles if each.deployment_id == deployment.id]
+            own = [
+                each for each in troubles if each.deployment_id == deployment.id and each.kind not in OF_FAILING_HANDLER
+            ]
             known = next((each for each in own if each.kind == pb.Trouble.UNREACHABLE), None)
             is_counted_after_handover = self._counted_at_ms >= self._handover_end_ms(deployment)
             if known is not None:

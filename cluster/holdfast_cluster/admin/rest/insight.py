@@ -14,6 +14,7 @@ from typing import Annotated, Any, Literal, NotRequired, TypedDict
 import msgspec
 
 from holdfast_cluster.admin.blob_handles import describe_blobs
+from holdfast_cluster.admin.cluster.node_status import NodeResources
 from holdfast_cluster.admin.invocations.journal_view import describe
 from holdfast_cluster.admin.rest.routes import Query, Reply, RestRequest, Routes
 from holdfast_cluster.admin.servicer import AdminServicer as Admin
@@ -91,11 +92,13 @@ class JournalPage(TypedDict):
 
 
 class HistoryPoint(TypedDict):
-    """The invocations that ended in one interval, and percentiles of their durations. Times are in milliseconds."""
+    """The invocations that ended in one interval, and percentiles of their durations. Times are in milliseconds.
+    ``cancelled`` counts those of the ``failed`` that were cancelled or killed."""
 
     at: int
     completed: int
     failed: int
+    cancelled: int
     p50: int | None
     p99: int | None
 
@@ -113,6 +116,10 @@ class History(TypedDict):
     handlers: list[HandlerHistory]
     missing_nodes: list[str]
     counted_since: dict[str, int]
+
+
+class ClusterResources(TypedDict):
+    nodes: list[NodeResources]
 
 
 class ChangeMark(TypedDict):
@@ -220,6 +227,14 @@ async def get_cluster_health(request: RestRequest) -> Reply[pb.ClusterStatus]:
     return Reply(await request.admin.cluster_health())
 
 
+@ROUTES.add("GET", "/cluster/resources", checks_caller=True)
+async def get_cluster_resources(request: RestRequest) -> Reply[ClusterResources]:
+    """Return the release and the disk space of each node that responds."""
+    if not request.caller.reaches_cluster:
+        raise Forbidden(request.caller.needs_cluster("the status of the cluster"))
+    return Reply(ClusterResources(nodes=await request.admin.node_resources()))
+
+
 @ROUTES.add("GET", "/metrics/history", checks_caller=True)
 async def get_history(
     request: RestRequest, minutes: Annotated[int, Query("The length of the period: 15, 60 or 360.", 360)] = 15
@@ -239,7 +254,14 @@ async def get_history(
 
 
 def _point(point: Point) -> HistoryPoint:
-    return HistoryPoint(at=point.at, completed=point.completed, failed=point.failed, p50=point.p50, p99=point.p99)
+    return HistoryPoint(
+        at=point.at,
+        completed=point.completed,
+        failed=point.failed,
+        cancelled=point.cancelled,
+        p50=point.p50,
+        p99=point.p99,
+    )
 
 
 @ROUTES.add("GET", "/changes", checks_caller=True)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shutil
+import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -24,7 +26,7 @@ if TYPE_CHECKING:
 @click.command()
 @client_options
 def status(address: str, as_json: bool) -> None:
-    """Show the node and its partitions.
+    """Show what is wrong and what to do, and the node's partitions.
 
     "Not applied" counts log entries that are committed but not yet in the tables, "not written back" those that would
     be applied again after a restart. Below that are the queues of work that waits for capacity, and the troubles of the
@@ -58,10 +60,12 @@ def _print_status(response: admin_pb2.StatusResponse) -> None:
     from holdfast_cluster.core.troubles.kinds import KINDS, is_of_work
     from holdfast_proto import admin_pb2
 
-    troubles = [each for each in _described(response.troubles) if each.kind != admin_pb2.Trouble.CLUSTER_PAUSED]
-    for trouble in response.troubles:
-        if trouble.kind == admin_pb2.Trouble.CLUSTER_PAUSED:
-            click.echo(f"PAUSED: {trouble.summary}\n    → {advice(trouble.remedy)}\n")
+    troubles, is_piped = _described(response.troubles), not sys.stdout.isatty()
+    if is_piped:
+        troubles = [each for each in troubles if each.kind != admin_pb2.Trouble.CLUSTER_PAUSED]
+        for trouble in response.troubles:
+            if trouble.kind == admin_pb2.Trouble.CLUSTER_PAUSED:
+                click.echo(f"PAUSED: {trouble.summary}\n    → {advice(trouble.remedy)}\n")
     print_fields(
         [
             ("node", f"{response.node} of cluster {response.cluster}"),
@@ -77,7 +81,7 @@ def _print_status(response: admin_pb2.StatusResponse) -> None:
     )
     print_queues(response.queues)
     if response.findings or troubles:
-        click.echo("\nneeds attention:")
+        click.echo("\nneeds attention:" if is_piped or not troubles else "")
     # The findings repeat the troubles of the cluster and its nodes. A node before 0.5.0 sends those only as findings.
     if all(each.kind in KINDS and is_of_work(each) for each in troubles):
         for finding in response.findings:
@@ -117,8 +121,12 @@ def _fail_on_error(troubles: Sequence[admin_pb2.Trouble], findings: Sequence[adm
 
 
 def _print_troubles(troubles: Sequence[admin_pb2.Trouble]) -> None:
+    from holdfast_cluster.cli.cluster.trouble_screen import trouble_screen
     from holdfast_cluster.core.troubles.kinds import severity_name
 
+    if troubles and sys.stdout.isatty():
+        click.echo(trouble_screen(_described(troubles), shutil.get_terminal_size(), wall_clock_ms()))
+        return
     for trouble in _described(troubles):
         click.echo(printable(f"  {severity_name(trouble)}: {trouble.summary}"))
         click.echo(printable(f"    → {advice(trouble.remedy)}"))

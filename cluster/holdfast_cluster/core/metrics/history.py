@@ -28,10 +28,13 @@ class EndedCounts(msgspec.Struct, array_like=True):
     completed: int = 0
     failed: int = 0
     took: dict[int, int] = {}
+    cancelled: int = 0
+    """How many of the failed ones were cancelled or killed. A node before 0.8.0 neither sends nor reads it."""
 
     def add(self, other: EndedCounts) -> None:
         self.completed += other.completed
         self.failed += other.failed
+        self.cancelled += other.cancelled
         for number, count in other.took.items():
             self.took[number] = self.took.get(number, 0) + count
 
@@ -81,7 +84,9 @@ class History:
         self._slot = 0
         self._totals = Counter[tuple[str, str]]()  # The invocations that were moved to the rings.
 
-    def count(self, service: str, handler: str, took_ms: int, failed: bool, times: int = 1) -> None:
+    def count(
+        self, service: str, handler: str, took_ms: int, failed: bool, times: int = 1, cancelled: bool = False
+    ) -> None:
         """Count ``times`` ended invocations. This is on the hot path, so the rings are updated only once per slot."""
         slot = int(self._clock()) // FINEST_SECONDS
         if slot != self._slot:
@@ -91,7 +96,9 @@ class History:
         if ended is None:
             ended = self._latest[service, handler] = EndedCounts()
         ended.completed += times
-        ended.failed += times if failed else 0
+        if failed:
+            ended.failed += times
+            ended.cancelled += times if cancelled else 0
         number = 1 + int(log(took_ms) / _GROWTH) if took_ms > 0 else 0
         ended.took[number] = ended.took.get(number, 0) + times
 
@@ -120,6 +127,7 @@ class Point(msgspec.Struct):
     failed: int
     p50: int | None
     p99: int | None
+    cancelled: int = 0
 
 
 def merged(
@@ -147,4 +155,4 @@ def merged(
 
 
 def _point(at: int, ended: EndedCounts) -> Point:
-    return Point(at, ended.completed, ended.failed, ended.quantile_ms(0.5), ended.quantile_ms(0.99))
+    return Point(at, ended.completed, ended.failed, ended.quantile_ms(0.5), ended.quantile_ms(0.99), ended.cancelled)

@@ -242,6 +242,8 @@ def with_failing_handlers(
             own = _always_failing(name, health, own, now_ms)
         for trouble in own:
             trouble.previous_version = _rollback_target(name, health, catalog, now_ms)
+            if trouble.kind == pb.Trouble.MOSTLY_FAILING or health.fails_on(health.failed_on):
+                trouble.deployment_id = health.failed_on
         found += own
     return found
 

@@ -12,7 +12,7 @@ export const rootOf = namespace => (namespace ? `${ROOT}ns/${namespace}/` : ROOT
 const withoutDotSegments = path => path.replace(/(?<=^|\/)\.\.?(?=\/|$)/g, dots => "~2E".repeat(dots.length));
 
 /** Returns the URL of a page. A slash within a name becomes ~2F, because a proxy that decodes %2F would break the links in index.html. */
-export const pageUrl = to => rootOf(NAMESPACE) + to.replace(/^[^?#]*/, path => withoutDotSegments(path.replaceAll("~", "~7E").replaceAll("%2F", "~2F")));
+export const pageUrl = (to, namespace = NAMESPACE) => rootOf(namespace) + to.replace(/^[^?#]*/, path => withoutDotSegments(path.replaceAll("~", "~7E").replaceAll("%2F", "~2F")));
 /** The inverse of `pageUrl`. */
 export const pageOf = url => url.slice(rootOf(NAMESPACE).length).replace(/^[^?#]*/, path => path.replaceAll("~2F", "%2F").replaceAll("~2E", ".").replaceAll("~7E", "~"));
 
@@ -215,9 +215,9 @@ export const stream = (id, from) => rest("GET", `invocations/${part(id)}/stream?
 export const why = id => rest("GET", `invocations/${part(id)}/why`);
 export const calls = (id, page) => rest("GET", `invocations/${part(id)}/calls?${parameters(page)}`);
 export const cluster = () => rest("GET", "cluster-health");
+/** During an upgrade, a load balancer may choose a node that lacks this route. */
+export const nodeResources = async () => (await rest("GET", "cluster/resources").catch(error => (error.status === 404 ? { nodes: [] } : Promise.reject(error)))).nodes;
 export const troubles = () => rest("GET", "troubles");
-/** Resolves to the troubles of the deployments that keep crashing. */
-export const crashes = async () => ((await unlessForbidden(troubles()))?.troubles ?? []).filter(one => one.kind === "release_crashing");
 export const history = minutes => rest("GET", `metrics/history?minutes=${minutes}`);
 export const version = () => rest("GET", "version");
 /** Long-polls until something has changed since `mark`, or until the node's timeout. */

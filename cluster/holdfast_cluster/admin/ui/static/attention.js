@@ -1,20 +1,16 @@
 // Renders the cluster's list of troubles. Home shows it, and the navigation counts it.
 import { h } from "./dom.js";
 import * as api from "./api.js";
-import { applyRemedy } from "./bulk.js";
-import { rollBackWorkers } from "./deployment-actions.js";
 import { count, number } from "./format.js";
-import { actionButton } from "./forms.js";
-import { holdersOf, toQueue } from "./limits.js";
-import { outage } from "./outage.js";
-import { ago, coversNamespace, icon, link, quiet, richText, toObject, toReference, UNFINISHED_FILTER, url } from "./parts.js";
-import { resumeButton } from "./service-pause.js";
-import { actionLabel } from "./steering.js";
+import { holdersOf } from "./limits.js";
+import { outageOf } from "./outage.js";
+import { adviceWithCommands, ago, icon, link, quiet, toObject, toReference, url } from "./parts.js";
+import { actionsOf, isElsewhere } from "./trouble-actions.js";
+import { LEVELS, lineOf } from "./trouble-lines.js";
 
 const MEMBERS_SHOWN = 6;
-const SHAPES = { paused: ["paused", "paused"], failing: ["failed", "failed"], backing_off: ["backing-off", "backing-off"] };
-const ALARM = ["warning", "failed"];
-const SCHEDULE_WORDS = { schedule_blocked: " cannot be planned", schedule_failed: " failed", schedule_skipped: " skipped a run", schedule_missed: " missed runs" };
+const SHAPES = { error: "failed", warning: "warning", hold: "paused", note: "pending" };
+const QUOTED_CHARACTERS_MAX = 200; // A summary cuts off a longer reason.
 const PARTS_OF_OUTAGE = ["no_leader", "no_coordinator", "node_down", "log_unavailable"];
 
 /** Returns whether a partition has no leader. `cluster` is null if the token may not read it. */
@@ -30,137 +26,81 @@ export async function loadProblems(onCluster) {
 export const item = (key, [shape, tone], title, detail, side) =>
 	h("li", { class: tone, key }, icon(shape), h("div", h("p", title), detail && h("p.why", detail)), h("div.side", side));
 export const button = (to, label) => link(to, { class: "button" }, label);
-const lasting = since => since && quiet(" for ", ago(since));
-const reasonOf = text => text && h("code", { title: text }, text);
 
-/** Renders a list item for each trouble, and one for all that make up an outage. `load` is called after an action. */
-export function problems({ troubles, cluster }, load) {
-	const lost = outage(cluster, button("cluster", "Cluster"));
-	const others = troubles.filter(one => !(lost && PARTS_OF_OUTAGE.includes(one.kind)));
-	return [...(lost ? [lost] : []), ...others.map(one => (isElsewhere(one) ? inOtherNamespace(one) : trouble(one, load)))];
+/** Returns a line for each trouble, and one for all that make up an outage. Errors come first. */
+export function problems({ troubles, cluster }) {
+	const outage = outageOf(cluster);
+	const isPart = one => outage && PARTS_OF_OUTAGE.includes(one.kind);
+	const lines = troubles.filter(one => !isPart(one)).map(troubleLine);
+	if (outage) lines.unshift(outageLine(outage, troubles));
+	return lines.sort((a, b) => LEVELS.indexOf(a.level) - LEVELS.indexOf(b.level));
 }
 
-/** Links and actions reach only this page's namespace. */
-const isElsewhere = ({ namespace }) => namespace && namespace !== api.NAMESPACE;
-const inOtherNamespace = one => asWorded(one, h("a.button", { href: api.rootOf(one.namespace), target: "_top" }, one.namespace), false);
-
-/** Renders a trouble in the node's own words. */
-const asWorded = ({ kind, namespace, subject, severity, summary, remedy }, side, links = true) =>
-	item(`${kind} ${namespace} ${subject}`, severity === "note" ? ["pending", "pending"] : ALARM, richText(summary, links), h("span.whole", richText(remedy, links)), side);
-
-function trouble(one, load) {
-	const { kind, service, handler, invocations: n } = one;
-	const lasts = lasting(one.since_ms || null),
-		why = reasonOf(one.reason),
-		key = `${kind} ${one.subject}`;
-	if (one.source) return item(key, ALARM, ["The source ", h("b", one.source), " makes no progress", lasts], why, button("sources", "Sources"));
-	if (one.schedule) {
-		const title = [h("b", one.schedule), SCHEDULE_WORDS[kind], one.schedules > 1 && quiet(` (one of ${number(one.schedules)})`)];
-		return item(key, ALARM, title, why, button(`schedules/${url(one.schedule)}`, "Schedule"));
-	}
-	switch (kind) {
-		case "cluster_paused":
-			return item(key, SHAPES.paused, [h("b", "The cluster is paused"), lasts], "No handler starts and no timer fires until it is resumed.", button("cluster", "Cluster"));
-		case "service_paused": {
-			const title = ["The service ", link(`services/${url(service)}`, {}, h("b", service)), " is paused"];
-			return item(key, SHAPES.paused, title, "Its calls are accepted, and wait.", resumeButton(service, load));
-		}
-		case "backup_failing":
-			return item(key, ALARM, h("b", "The backup is failing"), why, button("backup", "Backup"));
-		case "overloaded":
-			return item(key, ALARM, [h("b", service), " is overloaded and refuses new calls", lasts], why);
-		case "unreachable":
-			return asWorded(one, button("deployments", "Deployments"));
-		case "release_crashing":
-			return asWorded(one, one.previous_version && coversNamespace() ? rollBackButton(one.previous_version, load) : button("deployments", "Deployments"));
-		case "mostly_failing":
-			return asWorded(one, [
-				button(`invocations?${new URLSearchParams({ status: "failed", cause: "failed_by_error", service, handler })}`, "Show the failures"),
-				one.repair && remedyButton(one, "Reset", load)
-			]);
-		case "queue_stuck":
-			return asWorded(one, button(`invocations?${new URLSearchParams({ status: "running" })}`, "Show what runs"));
-		case "empty_beside_backup":
-		case "cluster_unavailable":
-			return asWorded(one);
-		case "hanging":
-			return asWorded(one, one.previous_version && coversNamespace() ? rollBackButton(one.previous_version, load) : button(`invocations/${one.invocation_id}`, "Show one"));
-		case "saga_waiting":
-		case "retry_waiting":
-			return asWorded(one, button(`invocations/${one.invocation_id}`, "Show the step"));
-		case "object_stuck":
-			return asWorded(one, button(`invocations/${one.invocation_id}`, "Show the holder"));
-		case "limit_stopped": {
-			const waiting = [link(toQueue(one.limit), {}, count(n, "call waits", "calls wait")), ", the next", lasts];
-			return item(key, SHAPES.paused, ["The limit ", h("b", one.limit), " is stopped"], waiting, button("limits", "Limits"));
-		}
-		case "limit_stuck":
-			return stuckLimit(one, lasts);
-		case "deadlock":
-			return deadlock(one, lasts);
-		case "stranded":
-			return stranded(one, lasts);
-		default:
-			return kind in SHAPES ? handlerTrouble(one, lasts, why, load) : asWorded(one, button("cluster", "Cluster"));
-	}
+/** A handler has one trouble for its held calls, and one for each cause that has paused calls or makes them back off. */
+function keyOf({ kind, namespace, subject, circumstance, failure_code, failed_step }) {
+	const cause = circumstance === "by_operator" ? ["held"] : ["paused", "backing_off"].includes(kind) ? [failure_code, failed_step] : [];
+	return [kind, namespace, subject, ...cause].join(" ");
 }
 
-const remedyButton = ({ repair, invocations }, word, load) => actionButton("operate", actionLabel(repair.action, invocations, word), () => applyRemedy(repair).then(load));
-const rollBackButton = (version, load) => actionButton("operate", `Roll back to ${version}…`, () => rollBackWorkers(version).then(load));
+function troubleLine(trouble) {
+	const { namespace, invocations, since_ms, summary, reason, remedy } = trouble,
+		key = keyOf(trouble);
+	const explain = load => [
+		h("p", summary),
+		reason.length > QUOTED_CHARACTERS_MAX && !summary.includes(reason) && h("pre", { key: "reason" }, reason),
+		!isElsewhere(trouble) && involvedIn(trouble),
+		h("div.advice", { key: "advice" }, h("h3", "What to do"), adviceWithCommands(remedy)),
+		h("div.actions", { key: "actions" }, actionsOf(trouble, key, load))
+	];
+	return { ...lineOf(trouble), key, namespace: isElsewhere(trouble) && namespace, invocations, since_ms, explain };
+}
 
-function deadlock({ service, handler, invocation_id, involved }, lasts) {
+const outageLine = ({ names, effect, remedy }, troubles) => ({
+	key: "outage",
+	level: "error",
+	subject: names,
+	condition: effect,
+	since_ms: troubles.find(one => one.kind === "no_leader")?.since_ms,
+	explain: () => [h("p", `${names} ${effect}. `, remedy), h("div.actions", button("cluster", "Cluster"))]
+});
+
+function involvedIn({ kind, involved }) {
+	if (kind === "limit_stuck") return h("p.whole", holdersOf({ involved }));
 	const cycle = involved.slice(0, MEMBERS_SHOWN).map(one => [toReference(one), " → "]);
-	const detail = h("span.whole", cycle, involved.length > MEMBERS_SHOWN ? "…" : "the first");
-	return item(
-		`deadlock ${invocation_id}`,
-		ALARM,
-		["Deadlock: ", h("b", `${service}/${handler}`), " waits for itself", lasts],
-		detail,
-		button(`invocations/${invocation_id}`, "Show the cycle")
-	);
+	return kind === "deadlock" && h("p.whole", cycle, involved.length > MEMBERS_SHOWN ? "…" : "the first");
 }
 
-function stuckLimit(one, lasts) {
-	const [holder] = one.involved;
-	const detail = h("span.whole", link(toQueue(one.limit), {}, count(one.invocations, "call waits", "calls wait")), ". ", holdersOf(one));
-	return item(
-		`limit_stuck ${one.limit}`,
-		["limits", "paused"],
-		["The limit ", h("b", one.limit), " has granted no permit", lasts],
-		detail,
-		holder ? button(`invocations/${holder.id}`, "Show a holder") : button(`invocations/${one.invocation_id}`, "Show a waiting call")
-	);
-}
+const badge = (level, text) => h("span", { class: `level is-${level}` }, icon(SHAPES[level]), text);
 
-function stranded({ service, handler, address, deployment_id, invocations: n, invocation_id, reason }, lasts) {
-	const name = `${service}/${handler}`,
-		filter = new URLSearchParams({ deployment: deployment_id, service, handler });
-	const to = n === 1 ? `invocations/${invocation_id}` : `invocations?${filter}&${UNFINISHED_FILTER}`;
-	const title = [link(to, {}, h("b", name)), n === 1 ? " is" : `: ${number(n)} are`, " stranded on ", h("b", address), lasts];
-	const why = h("span.whole", `The work can't continue ${reason}`);
-	return item(`stranded ${address} ${name}`, ALARM, title, why, button("deployments", "Deployments"));
-}
+/** Renders how many of the `problems` there are of each level. */
+export const tally = lines => [...Map.groupBy(lines, line => line.level)].map(([level, own]) => badge(level, count(own.length, level)));
 
-function handlerTrouble(one, lasts, why, load) {
-	const { kind, service, handler, invocations: n, invocation_id, previous_version, repair } = one;
-	const name = `${service}/${handler}`,
-		filter = { ...(kind === "paused" ? { status: "paused", cause: repair ? "paused_by_error" : "held" } : { status: "backing-off" }), service, handler };
-	if (repair?.filter.where.length) filter.where = repair.filter.where[0];
-	const to = n === 1 && invocation_id ? `invocations/${invocation_id}` : `invocations?${new URLSearchParams(filter)}`;
-	const words = {
-		paused: n === 1 ? " is paused" : `: ${number(n)} are paused`,
-		failing: " fails on every attempt",
-		backing_off: n === 1 ? " keeps failing" : `: ${number(n)} keep failing`
-	}[kind];
-	const action = repair ? n > 0 && remedyButton(one, kind === "paused" ? "Resume" : "Retry now", load) : button(to, "Show");
-	const rollBack = previous_version && coversNamespace() && rollBackButton(previous_version, load);
-	return item(
-		`${kind} ${name} ${!repair} ${one.failure_code} ${one.failed_step}`,
-		SHAPES[kind] ?? ALARM,
-		[link(to, {}, h("b", name)), words, lasts],
-		why,
-		rollBack ? [rollBack, action] : action
+/** Renders the `problems`, each as a line that opens. `load` is called after an action. */
+export const problemList = (lines, load) =>
+	h(
+		"ul.todo.troubles",
+		lines.map(line => h("li", { key: line.key, class: `is-${line.level}` }, h("details", summaryOf(line), h("div.opened", line.explain(load)))))
 	);
+
+const summaryOf = ({ level, namespace, subject, condition, detail, invocations, since_ms }) =>
+	h(
+		"summary",
+		badge(level, level),
+		h("span.subject", { title: subject }, namespace && quiet(namespace, " "), h("b", subject)),
+		h("span.condition", condition, detail && [": ", h("bdi", detail)]),
+		h("span.touched", invocations > 0 && count(invocations, "call")),
+		h("span.age", since_ms > 0 && ["for ", ago(since_ms)]),
+		icon("fold")
+	);
+
+/** Opens the line that a link from another namespace's page names, and focuses its remedy. */
+export function openLinkedProblem() {
+	const line = location.hash && [...document.querySelectorAll(".troubles > li")].find(one => `#${url(one.dataset.key)}` === location.hash);
+	if (!line) return;
+	history.replaceState(null, "", location.pathname);
+	line.firstChild.open = true;
+	line.scrollIntoView({ block: "nearest" });
+	line.querySelector(".primary")?.focus();
 }
 
 /** Renders a list item for an object with a long queue, which need not be a problem. */

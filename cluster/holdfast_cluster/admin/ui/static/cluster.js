@@ -1,10 +1,10 @@
 // The cluster page: nodes and partitions, with leaders, followers and replication lag.
 import { h } from "./dom.js";
 import * as api from "./api.js";
-import { count, number } from "./format.js";
+import { count, number, size } from "./format.js";
 import { changeNode, changeReplication, finishUpgrade, maintainPartition, moveReplica, setClusterPaused, transferLeadership } from "./cluster-actions.js";
 import { actionButton, warning } from "./forms.js";
-import { outage } from "./outage.js";
+import { outageOf } from "./outage.js";
 import { ago, grid, head, icon, part, quiet, richText, state } from "./parts.js";
 
 const PROCESS_SEPARATOR = "+"; // It precedes the number in the names of a node's further processes.
@@ -44,13 +44,14 @@ export default function cluster({ load }) {
 		title: "Cluster",
 		every: 2000,
 		async load() {
-			const [status, { troubles }] = await Promise.all([api.cluster(), api.troubles()]);
-			return { ...status, paused: troubles.some(one => one.kind === "cluster_paused") };
+			const [status, { troubles }, resources] = await Promise.all([api.cluster(), api.troubles(), api.nodeResources()]);
+			return { ...status, troubles, resources, paused: troubles.some(one => one.kind === "cluster_paused") };
 		},
-		view({ cluster: name, controller, replication, nodes, partitions, findings, paused, upgrade }) {
+		view({ cluster: name, controller, replication, nodes, partitions, findings, paused, upgrade, troubles, resources }) {
 			const wrong = findings.filter(finding => finding.severity !== "note"); // Notes are shown with their partitions.
 			const copies = Math.min(replication, nodes.length),
 				spare = (copies - 1) >> 1;
+			const outage = outageOf({ nodes, partitions });
 			const leaderless = partitions.filter(one => !one.leader).length;
 			return [
 				head(
@@ -65,7 +66,7 @@ export default function cluster({ load }) {
 				wrong.length
 					? h(
 							"ul.todo",
-							outage({ nodes, partitions }),
+							outage && h("li.failed", { key: "outage" }, icon("warning"), h("div", h("p", h("b", outage.names), ` ${outage.effect}`), h("p.quiet", outage.remedy))),
 							wrong.map(finding => h("li.failed", icon("warning"), h("div", h("p", finding.message))))
 						)
 					: h(
@@ -82,6 +83,8 @@ export default function cluster({ load }) {
 							h(
 								"tr",
 								h("th", "Node"),
+								h("th.n", "Release"),
+								h("th.n", "Free disk"),
 								partitions.map(one => h("th", { scope: "col", title: `partition ${one.partition}` }, String(one.partition))),
 								h("th.n", "Leads"),
 								h("th.n", "Replicas"),
@@ -108,6 +111,7 @@ export default function cluster({ load }) {
 											node.name === controller && " · controller"
 										)
 									),
+									resourceCells(node, resources, troubles),
 									partitions.map(one => cell(one, node)),
 									h("td.n", String(node.leads)),
 									h("td.n", !leaderless ? String(node.keeps) : node.keeps ? `at least ${node.keeps}` : quiet("unknown")),
@@ -144,6 +148,15 @@ export default function cluster({ load }) {
 			];
 		}
 	};
+}
+
+function resourceCells({ name }, resources, troubles) {
+	const { release, disk_bytes: total, disk_free_bytes: free } = resources.find(one => one.name === name) ?? {};
+	const isShort = troubles.some(one => one.subject === name && ["disk_full", "disk_filling"].includes(one.kind));
+	return [
+		h("td.n.release", release ?? quiet("unknown")),
+		h("td.n.disk", total ? [h("span", { class: isShort && "bad" }, size(free)), quiet(` (${Math.round((100 * free) / total)} %)`)] : quiet("unknown"))
+	];
 }
 
 const mark = (kind, text = "") => h("span", { class: `mark ${kind}`, "aria-hidden": "true" }, text || (kind === "silent" ? icon("failed") : ""));

@@ -3,7 +3,7 @@ import { h } from "./dom.js";
 import * as api from "./api.js";
 import { count, number } from "./format.js";
 import { actionButton, commandLine, formDialog, InputError, namedValues, previewList, warning } from "./forms.js";
-import { coversNamespace, richText, toast } from "./parts.js";
+import { coversNamespace, link, richText, toast } from "./parts.js";
 
 const isHttp = address => /^\s*https?:/i.test(address ?? "");
 const isLambda = address => /^\s*arn:/.test(address ?? "");
@@ -152,10 +152,10 @@ export function rampWorkers(version, current) {
 	});
 }
 
-/** Renders the trouble of a crashing release, with a button that rolls back to the version before it, if there is one. */
-export function crashNotice({ summary, remedy, previous_version: previous }, load) {
+/** Renders the trouble of a crashing or failing release, with a button that rolls back to the version before it, if there is one. */
+export function troubleNotice({ summary, previous_version: previous }, load) {
 	const offer = previous && coversNamespace() && actionButton("operate", `Roll back to ${previous}…`, () => rollBackWorkers(previous).then(load), { class: "primary" });
-	return h("div.crash", { role: "alert" }, h("p.bad", richText(`${summary[0].toUpperCase()}${summary.slice(1)}`)), offer || h("p.quiet", richText(remedy)));
+	return h("div.crash", { role: "alert" }, h("p.bad", summary.replace(/^[a-z](?=[a-z]* )/, letter => letter.toUpperCase())), offer || h("p", link("", {}, "Home"), " has the remedy."));
 }
 
 /** Makes a version of workers the latest again. Without `version` the user enters one, which may have been removed. */

@@ -1,12 +1,13 @@
 // The deployments page: the endpoints that nodes dial, and the versions of workers with their connected processes.
 import { h } from "./dom.js";
 import * as api from "./api.js";
-import { crashNotice, FALLBACK, moveDeployment, rampWorkers, registerDeployment, removeDeployment, removeDrainedDeployments, rollBackWorkers } from "./deployment-actions.js";
+import { troubleNotice, FALLBACK, moveDeployment, rampWorkers, registerDeployment, removeDeployment, removeDrainedDeployments, rollBackWorkers } from "./deployment-actions.js";
 import { versionName } from "./deployment-choice.js";
 import { count, number } from "./format.js";
 import { actionButton, warning } from "./forms.js";
 import { ago, coversNamespace, empty, grid, head, icon, incomplete, link, part, quiet, state, UNFINISHED_FILTER, url } from "./parts.js";
 import { freeCapacity, queuesPart } from "./queues.js";
+import { failuresOn, loadReleaseTroubles } from "./release-health.js";
 
 const SHAPES = { up: ["completed", "up"], down: ["failed", "unreachable"], unknown: ["pending", "not contacted yet"] };
 export function endpointStatus({ endpoint: { state, since_ms, failure } }) {
@@ -28,7 +29,7 @@ export default function deployments({ load }) {
 		every: 3000,
 		polls: true,
 		async load() {
-			const [all, workers, unfinished, crashes] = await Promise.all([api.deployments(), api.unlessForbidden(api.workers()), api.unfinishedCounts(), api.crashes()]);
+			const [all, workers, unfinished, { crashes, failures }] = await Promise.all([api.deployments(), api.unlessForbidden(api.workers()), api.unfinishedCounts(), loadReleaseTroubles()]);
 			const pinned = id => unfinished.reduce((sum, row) => sum + (row.deployment === id ? row.n : 0), 0);
 			const isRamp = id => workers?.versions.some(one => one.deployment.id === id && one.state === "ramp");
 			const queued = id => (workers?.queues ?? []).reduce((sum, queue) => sum + (queue.deployment_id === id ? queue.length : 0), 0);
@@ -41,8 +42,8 @@ export default function deployments({ load }) {
 				unstarted: unstarted(one).reduce((sum, row) => sum + row.n, 0),
 				isRamp: isRamp(one.id),
 				fallback: all.find(other => other.is_fallback && other !== one && sharesService(one, other)),
-				isWayBack: crashes.some(trouble => trouble.previous_version === versionName(one) && all.some(other => other.id === trouble.deployment_id)),
-				crash: crashes.find(trouble => trouble.deployment_id === one.id)
+				isWayBack: [...crashes, ...failures].some(trouble => trouble.previous_version === versionName(one) && all.some(other => other.id === trouble.deployment_id)),
+				trouble: crashes.find(trouble => trouble.deployment_id === one.id) ?? failuresOn(one, failures, unfinished)[0]
 			});
 			return { all: all.map(described).reverse(), workers, unfinished };
 		},
@@ -83,8 +84,8 @@ export default function deployments({ load }) {
 		return card(
 			deployment,
 			reachability === "down",
-			[endpointStatus(deployment), h("b", address)],
-			deployment.crash && crashNotice(deployment.crash, load),
+			[deployment.trouble && reachability !== "down" ? state("failed", "failing") : endpointStatus(deployment), h("b", address)],
+			deployment.trouble && troubleNotice(deployment.trouble, load),
 			failure && h("p.bad", failure),
 			h(
 				"footer.actions",
@@ -95,7 +96,8 @@ export default function deployments({ load }) {
 	}
 
 	function version(deployment, { version: name, workers, state: use, share, ramp, rolled_back_to: isChosen }) {
-		const status = workers.length ? state("completed", count(workers.length, "worker")) : state(isNeeded(deployment) ? "failed" : "pending", "no worker");
+		const connected = deployment.trouble ? state("failed", `failing on ${count(workers.length, "worker")}`) : state("completed", count(workers.length, "worker"));
+		const status = workers.length ? connected : state(isNeeded(deployment) ? "failed" : "pending", "no worker");
 		return card(
 			deployment,
 			!workers.length,
@@ -109,7 +111,7 @@ export default function deployments({ load }) {
 					ramp < 100 && ramp !== share && ` Its share is set to ${ramp}%.`,
 					isChosen && " An operator has rolled back to it."
 				),
-			deployment.crash && crashNotice(deployment.crash, load),
+			deployment.trouble && troubleNotice(deployment.trouble, load),
 			!workers.length && isNeeded(deployment) && h("p.bad", "No worker of this version is connected, so its invocations wait."),
 			workers.length > 0 && grid(["Worker", "State", "SDK", "#Attempts", "#Free capacity", "#Connected for", "Nodes"], workers.map(workerRow)),
 			h(
@@ -144,10 +146,10 @@ function work({ id, pinned, queued, unstarted }) {
 }
 
 function card(deployment, isDown, title, ...more) {
-	const { id, metadata, services, created_at, crash } = deployment;
+	const { id, metadata, services, created_at, trouble } = deployment;
 	return h(
 		"li",
-		{ key: id, class: crash || (isDown && isNeeded(deployment)) ? "down" : null },
+		{ key: id, class: trouble || (isDown && isNeeded(deployment)) ? "down" : null },
 		h("header", title, h("code.quiet", id)),
 		Object.keys(metadata).length > 0 &&
 			h(

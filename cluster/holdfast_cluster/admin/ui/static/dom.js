@@ -1,5 +1,5 @@
 // Builds DOM elements. Strings always become text nodes, so there is no way to inject HTML. `patch` updates the
-// document to match a newly rendered tree, and preserves focus, scroll positions, open details and typed input.
+// document to match a newly rendered tree, and preserves focus, the selection, scroll positions, open details and typed input.
 
 const SVG = new Set(["svg", "path", "g", "line", "circle", "rect"]);
 const EVENTS = ["onclick", "oninput", "onchange", "onsubmit", "onkeydown", "ontoggle", "onpointermove", "onpointerleave"];
@@ -26,6 +26,10 @@ export function h(what, ...children) {
 	return node;
 }
 
+// The node in which the selection starts. Asking for it at each move would make the browser lay out the page each time.
+let selected = null;
+document.addEventListener("selectionchange", () => (selected = getSelection().isCollapsed ? null : getSelection().anchorNode));
+
 const key = node => node.dataset?.key;
 
 export function patch(old, now) {
@@ -34,7 +38,7 @@ export function patch(old, now) {
 		return now;
 	}
 	if (old.nodeType === Node.TEXT_NODE) {
-		if (old.data !== now.data) old.data = now.data;
+		if (old.data !== now.data) retype(old, now.data);
 		return old;
 	}
 	for (const { name } of [...old.attributes]) {
@@ -54,11 +58,25 @@ export function patch(old, now) {
 	return old;
 }
 
-/** Moves a node in front of a sibling. The browser takes the focus away from a node that moves, so it is restored. */
+/** Replaces only the part of a text that has changed, such as an age, so that a selection in the rest stays. */
+function retype(node, text) {
+	const shared = Math.min(node.length, text.length),
+		before = node.data;
+	let start = 0,
+		end = 0;
+	while (start < shared && before[start] === text[start]) start++;
+	while (start + end < shared && before.at(-1 - end) === text.at(-1 - end)) end++;
+	node.replaceData(start, before.length - start - end, text.slice(start, text.length - end));
+}
+
+/** Moves a node in front of a sibling. The browser takes the focus and the selection away from it, so they are restored. */
 function move(node, before) {
-	const focused = document.activeElement;
+	const focused = document.activeElement,
+		selection = getSelection();
+	const ends = node.contains(selected) && selection.anchorNode && [selection.anchorNode, selection.anchorOffset, selection.focusNode, selection.focusOffset];
 	node.parentNode.insertBefore(node, before);
 	if (node.contains(focused)) focused.focus({ preventScroll: true });
+	if (ends) selection.setBaseAndExtent(...ends);
 }
 
 function children(old, now) {
@@ -71,6 +89,7 @@ function children(old, now) {
 			old.insertBefore(child, at);
 			continue;
 		}
+		keyed.delete(key(child)); // A second child with this key needs a node of its own.
 		if (known === at) at = at.nextSibling;
 		else move(known, at);
 		patch(known, child);

@@ -49,6 +49,12 @@ export function moment(time) {
 export const number = n => n.toLocaleString("en").replaceAll(",", "\u202f");
 export const count = (n, one, many = `${one}s`) => `${number(n)} ${n === 1 ? one : many}`;
 
+export function size(bytes) {
+	const units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
+	const power = Math.max(0, units.findLastIndex((_, n) => bytes >= 1024 ** n));
+	return `${(bytes / 1024 ** power).toFixed(power ? 1 : 0)} ${units[power]}`;
+}
+
 /** Indents JSON without converting its values, because JavaScript's numbers have only 53 bits of precision. */
 export function pretty(text) {
 	try {

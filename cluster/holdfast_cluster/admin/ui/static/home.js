@@ -1,11 +1,12 @@
 // The home page: problems that need an operator, unfinished work, and charts of throughput, latency and failures.
 import { h } from "./dom.js";
 import * as api from "./api.js";
-import { lacksLeaders, loadProblems, longQueue, problems } from "./attention.js";
+import { lacksLeaders, loadProblems, longQueue, openLinkedProblem, problemList, problems, tally } from "./attention.js";
 import { chart } from "./chart.js";
-import { clock, duration, number } from "./format.js";
+import { clock, count, duration, number } from "./format.js";
 import { warning } from "./forms.js";
 import { choice, copy, empty, grid, head, icon, link, part, quiet, richText, url } from "./parts.js";
+import { isFailure } from "./trouble-lines.js";
 import { loadWorkload, waitingWork, workloadSections } from "./workload.js";
 
 const COUNT_WAIT_MS = 500;
@@ -14,6 +15,20 @@ const SPANS = [
 	[60, "1 hour"],
 	[360, "6 hours"]
 ];
+
+// A cancelled or killed invocation has neither failed nor succeeded. A node before 0.8.0 does not count those.
+const errorsOf = ({ failed, cancelled = 0 }) => failed - cancelled;
+const share = counts => (errorsOf(counts) ? (100 * errorsOf(counts)) / (counts.completed - (counts.cancelled ?? 0)) : 0);
+
+const alwaysFails = ({ kind, circumstance }) => kind === "failing" || circumstance === "always_fails";
+
+/** Describes the failures that the rate can't show, because their invocations have not ended. Returns false if there are none. */
+function failingAttempts(failures) {
+	const handlers = new Set(failures.filter(alwaysFails).map(one => `${one.namespace} ${one.subject}`));
+	if (handlers.size) return `Every attempt of ${count(handlers.size, "handler")} fails.`;
+	const stalled = failures.reduce((sum, one) => sum + (["paused", "backing_off"].includes(one.kind) ? one.invocations : 0), 0);
+	return stalled > 0 && `${count(stalled, "more call is", "more calls are")} retried or paused after failures.`;
+}
 
 export default function home({ draw, load }) {
 	let minutes = 15,
@@ -46,6 +61,7 @@ export default function home({ draw, load }) {
 		title: "Home",
 		every: 3000,
 		polls: true,
+		drawn: openLinkedProblem,
 		async load() {
 			const [history, found, held] = await loadParts();
 			// Only a cluster without problems can be new. The request would also wait long if partition 0 had no leader.
@@ -54,7 +70,7 @@ export default function home({ draw, load }) {
 			return { history, found, held, deployments };
 		},
 		view(data) {
-			const todo = problems(data.found, load),
+			const todo = problems(data.found),
 				waiting = [...waitingWork(workload), ...data.held.map(longQueue)];
 			if (data.deployments?.length === 0 && !todo.length) return first();
 			return [
@@ -62,17 +78,18 @@ export default function home({ draw, load }) {
 				h(
 					"section",
 					{ "aria-labelledby": "todo" },
-					h("h2", { id: "todo" }, "Needs attention"),
-					todo.length ? h("ul.todo", todo) : h("p.allwell", icon("completed"), "Nothing needs attention. Failures are retried, and appear here if they persist.")
+					h("div.tally", h("h2", { id: "todo" }, "Needs attention"), tally(todo)),
+					data.found.troubles.some(one => one.kind === "cluster_paused") && h("div", { key: "paused" }, warning("The cluster is paused: no handler starts and no timer fires.")),
+					todo.length ? problemList(todo, load) : h("p.allwell", icon("completed"), "Nothing needs attention. Failures are retried, and appear here if they persist.")
 				),
 				waiting.length > 0 && part("Waiting", h("ul.todo", waiting)),
 				workloadSections(workload),
-				data.history && activity(data.history)
+				data.history && activity(data.history, data.found.troubles.filter(isFailure))
 			];
 		}
 	};
 
-	function activity(history) {
+	function activity(history, failures) {
 		const choose = span => ((minutes = span), draw(), load());
 		return h(
 			"section",
@@ -83,7 +100,7 @@ export default function home({ draw, load }) {
 				choice("Time", SPANS, span => span === minutes, choose)
 			),
 			gaps(history),
-			charts(history),
+			charts(history, failures),
 			handlers(history)
 		);
 	}
@@ -97,14 +114,15 @@ export default function home({ draw, load }) {
 		];
 	}
 
-	function charts({ points, step }) {
+	function charts({ points, step }, failures) {
 		const done = points.map(point => (point.completed * 1000) / step);
 		const last = points.findLast(point => point.completed) ?? points.at(-1);
-		const sum = name => points.reduce((total, point) => total + point[name], 0);
+		const sum = name => points.reduce((total, point) => total + (point[name] ?? 0), 0);
 		const rate = value => `${value < 10 ? value.toFixed(1) : number(Math.round(value))}/s`;
-		const share = point => (point.completed ? (100 * point.failed) / point.completed : 0);
+		const total = { completed: sum("completed"), failed: sum("failed"), cancelled: sum("cancelled") };
+		const alarm = failingAttempts(failures);
 		const percent = value => `${value.toFixed(value && value < 10 ? 1 : 0)} %`;
-		const box = (name, value, more, drawing) => h("figure", h("figcaption", h("span", name), h("strong", value), h("small", more)), drawing);
+		const box = (name, value, more, ...drawing) => h("figure", h("figcaption", h("span", name), h("strong", value), h("small", more)), drawing);
 		return h(
 			"div.charts",
 			box(
@@ -130,9 +148,10 @@ export default function home({ draw, load }) {
 			),
 			box(
 				"Failed",
-				percent(sum("completed") ? (100 * sum("failed")) / sum("completed") : 0),
-				`${number(sum("failed"))} failed`,
-				chart({ name: "Failure rate", points, series: [{ values: points.map(share), bars: true }], show: percent, tone: "bad" })
+				failures.some(alwaysFails) ? h("span.bad", "Failing") : percent(share(total)),
+				`${number(errorsOf(total))} failed for good`,
+				chart({ name: "Failure rate", points, series: [{ values: points.map(share), bars: true }], show: percent, tone: "bad" }),
+				alarm && h("p.bad", alarm)
 			)
 		);
 	}
@@ -149,7 +168,7 @@ export default function home({ draw, load }) {
 					number(one.completed),
 					duration(one.p50),
 					duration(one.p99),
-					one.failed ? link(`invocations?status=failed&target=${url(one.target)}`, { class: "bad" }, number(one.failed)) : quiet("0")
+					errorsOf(one) ? link(`invocations?status=failed&cause=failed_by_error&target=${url(one.target)}`, { class: "bad" }, number(errorsOf(one))) : quiet("0")
 				])
 		);
 	}

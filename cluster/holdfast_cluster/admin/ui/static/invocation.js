@@ -6,6 +6,7 @@ import { whySection } from "./causes.js";
 import { learnDeployments, versionName } from "./deployment-choice.js";
 import { clock, count, duration, moment, number, took } from "./format.js";
 import { actionButton, warning } from "./forms.js";
+import { holdNote } from "./hold.js";
 import { ago, copy, facts, grid, hiddenPayloads, icon, link, may, part, quiet, seesPayloads, state, tags, target, stateInDetail, stateOf, toInvocation, url } from "./parts.js";
 import { awaited, sendSignal } from "./signals.js";
 import { ACTIONS, allows, actionLabel, perform, resetFrom, restartFrom } from "./steering.js";
@@ -31,6 +32,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 	let next = 0,
 		hasExpired = false; // Whether the stream's items have been deleted.
 	const calls = callTree(id, draw);
+	const hold = holdNote(id, draw);
 	let why = null, // The explanation, or { error }.
 		following = null; // The latest run of `followWaits`.
 	let showsJournal = false; // Its table is rendered only while it is open.
@@ -91,6 +93,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 					),
 				title(row),
 				about(row, journal),
+				row.detailed_status === "held" && hold(journal),
 				row.standing_work && warning(`Some of its work was not undone: ${row.standing_work}. A new run would repeat that work, so check its effects first.`),
 				!row.completed_at && waits(),
 				journal.awaiting.length > 0 && awaited(row, journal.awaiting, load),

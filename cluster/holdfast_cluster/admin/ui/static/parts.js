@@ -73,15 +73,45 @@ export function target(row) {
 /** Returns the path of an object's page. It contains the stored key, which includes the scope if there is one. */
 export const toObject = (service, key, scope) => `objects/${url(service)}/${url(scope ? `\x1f${scope}\x1f${key}` : key)}`;
 
+/** Copies a text without `navigator.clipboard`, which pages without TLS lack. Returns whether that worked. */
+function copyByEvent(text) {
+	const fill = event => (event.clipboardData.setData("text/plain", text), event.preventDefault());
+	document.addEventListener("copy", fill);
+	const isCopied = document.execCommand("copy");
+	document.removeEventListener("copy", fill);
+	return isCopied;
+}
+
+/** Copies a text. If the browser refuses, the element that shows it stays selected. */
+async function toClipboard(text, element) {
+	try {
+		await navigator.clipboard.writeText(text);
+	} catch {
+		getSelection().selectAllChildren(element);
+		if (!copyByEvent(text)) return toast("The browser does not allow copying. The text is selected, so copy it yourself.");
+	}
+	toast("Copied");
+}
+
 export function copy(given, label) {
 	const text = withAddress(given);
-	const button = h("button.copy", { title: "Copy", key: `copy ${text}` }, h("code", label ?? text), icon("copy"));
-	button.onclick = async () => {
-		await navigator.clipboard?.writeText(text).catch(() => {});
-		toast("Copied");
-	};
-	return button;
+	return h("button.copy", { title: "Copy", key: `copy ${text}`, onclick: event => toClipboard(text, event.currentTarget) }, h("code", label ?? text), icon("copy"));
 }
+
+function commandBlock(given) {
+	const text = withAddress(given);
+	return h("div.command", h("pre", text), h("button", { onclick: event => toClipboard(text, event.currentTarget.previousSibling) }, icon("copy"), "Copy"));
+}
+
+// A command in backticks, with the punctuation after it. A name in the shell's quotes may contain backticks.
+const COMMAND = /`(holdfast (?:[^`'"]|'[^']*'|"[^"]*")+)`[,;.:]?/;
+
+/** Renders a remedy, with each command in a block of its own. Don't pass an app's error, whose commands would look like advice. */
+export const adviceWithCommands = text =>
+	text
+		.replace(/^[a-z]/, letter => letter.toUpperCase())
+		.split(COMMAND)
+		.map((piece, n) => (n % 2 ? commandBlock(piece) : piece.trim() && h("p", richText(piece.trim(), false))));
 
 const CLUSTER_COMMAND = /^holdfast (cluster|backup|nodes|partitions|top|log|login|restore|server|namespaces (list|quota|delete))\b/;
 

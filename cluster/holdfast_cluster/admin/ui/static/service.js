@@ -1,13 +1,14 @@
 // The page of one service: its handlers, their effective settings, and a call form generated from the JSON schema.
 import { h } from "./dom.js";
 import * as api from "./api.js";
-import { crashNotice } from "./deployment-actions.js";
+import { troubleNotice } from "./deployment-actions.js";
 import { duration, pretty } from "./format.js";
 import { InputError, namedValues } from "./forms.js";
 import { copy, head, icon, link, may, quiet, toast, toInvocation, toObject } from "./parts.js";
 import { resolve } from "./schema-form.js";
 import { pauseButton, resumeButton } from "./service-pause.js";
 import { settingsSection } from "./service-settings.js";
+import { loadReleaseTroubles } from "./release-health.js";
 import { crashesOf, serviceStatus, TYPES } from "./services.js";
 import { download } from "./values.js";
 
@@ -41,12 +42,12 @@ export default function service({ parts: [name, wanted], draw, load }) {
 		title: name,
 		every: 5000,
 		async load() {
-			const requests = [api.service(name), api.settings(name), api.deployments(), api.unfinishedCounts(), api.version(), api.stoppedNames(), api.crashes()];
-			const [one, settings, deployments, unfinished, node, stopped, crashes] = await Promise.all(requests);
+			const requests = [api.service(name), api.settings(name), api.deployments(), api.unfinishedCounts(), api.version(), api.stoppedNames(), loadReleaseTroubles()];
+			const [one, settings, deployments, unfinished, node, stopped, { crashes, failures }] = await Promise.all(requests);
 			ingress = node.ingress_endpoint;
-			return { ...one, isPaused: stopped.includes(name), crashes: crashesOf(name, deployments, crashes), settings, unfinished, deployment: deployments.find(dp => dp.id === one.deployment_id) };
+			return { ...one, isPaused: stopped.includes(name), crashes: crashesOf(name, deployments, crashes), failures, settings, unfinished, deployment: deployments.find(dp => dp.id === one.deployment_id) };
 		},
-		view({ ty, documentation, handlers, deployment, revision, settings, unfinished, isPaused, crashes }) {
+		view({ ty, documentation, handlers, deployment, revision, settings, unfinished, isPaused, crashes, failures }) {
 			const handler = handlers.find(one => one.name === wanted) ?? handlers[0],
 				schema = handler.input_json_schema;
 			if (!made) [made, value] = [true, schema ? blank(schema, schema) : undefined];
@@ -60,12 +61,12 @@ export default function service({ parts: [name, wanted], draw, load }) {
 					name,
 					quiet(TYPES[ty]),
 					h("span.grow"),
-					serviceStatus(name, deployment, unfinished, isPaused, crashes),
+					serviceStatus(name, deployment, unfinished, isPaused, crashes, failures),
 					quiet(`revision ${revision} on ${deployment?.address}`),
 					(isPaused ? resumeButton : pauseButton)(name, load),
 					h("button", { onclick: saveOpenApi }, "OpenAPI")
 				),
-				crashes.map(one => crashNotice(one, load)),
+				crashes.map(one => troubleNotice(one, load)),
 				documentation && h("p.lead", documentation),
 				h(
 					"div.split",

@@ -163,7 +163,7 @@ def test_the_page_and_the_terminal_word_every_trouble_alike(node, page):
         for kind in KINDS
         for circumstance in (pb.Trouble.Circumstance.values() if kind == pb.Trouble.PAUSED else [pb.Trouble.ORDINARY])
     ]
-    troubles.append(describe(pb.Trouble(kind=pb.Trouble.HANGING, schedule="nightly", step="poll")))
+    troubles.append(describe(pb.Trouble(kind=pb.Trouble.HANGING, namespace="eu", schedule="eu::nightly", step="poll")))
     open_page(page, node, "manual")
     script = "async all => all.map((await import('/ui/trouble-lines.js')).lineOf)"
     assert page.evaluate(script, [*map(document_of, troubles)]) == [line_of(each)._asdict() for each in troubles]

@@ -52,6 +52,8 @@ def test_the_switch_offers_the_namespaces_of_the_token_and_links_keep_the_choice
         sign_in("one", "rule-of-staging")
         assert switch.count() == 0
         assert [links.filter(has_text=each).count() for each in ("Sources", "Cluster")] == [1, 0]
+        resources = "import('/ui/api.js').then(api => api.nodeResources()).catch(error => error.status)"
+        assert page.evaluate(resources) == 403
 
         sign_in("two", "rule-of-staging")
         switch.select_option("default")

@@ -33,7 +33,12 @@ from holdfast_cluster.admin.cluster.findings import (
     finding_of,
     outage_of,
 )
-from holdfast_cluster.admin.cluster.history import HISTORY_OF_NODE, ClusterHistory, cluster_history
+from holdfast_cluster.admin.cluster.history import (
+    FULL_HISTORY_OF_NODE,
+    HISTORY_OF_NODE,
+    ClusterHistory,
+    cluster_history,
+)
 from holdfast_cluster.admin.cluster.maintenance import ReplicaMaintenance
 from holdfast_cluster.admin.cluster.membership import (
     ClusterAdmin,
@@ -229,6 +234,7 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
         node.methods.serve(STATUS_OF_NODE, self._serve_status)
         node.methods.serve(USAGE_OF_NODE, partial(local_usage, node))
         node.methods.serve(HISTORY_OF_NODE, self._serve_history)
+        node.methods.serve(FULL_HISTORY_OF_NODE, self._serve_history)
         node.methods.serve(WORKERS_OF_NODE, self._serve_workers)
         node.methods.serve(STEER_BATCH, self._serve_steer_batch)
         node.methods.serve(JOB_STEP, job_parts.serve)

@@ -8,6 +8,7 @@ import pytest
 
 from holdfast_cluster.admin.deployments import workers
 from holdfast_partition_processor.model.command import Deployment, VersionUse
+from holdfast_proto import admin_pb2 as pb
 
 VACANT_SINCE_SECONDS, HANDOVER_SECONDS, SCAN_SECONDS = 1_000, 30, 2
 
@@ -53,3 +54,10 @@ async def test_invocations_that_stay_are_reported_at_once_after_one_more_scan(mo
     assert await cluster.reported_after(HANDOVER_SECONDS) == [4]
     assert await cluster.reported_after(HANDOVER_SECONDS + 5) == [4]
     assert cluster.scans == 2
+
+
+async def test_earlier_failures_on_a_version_do_not_hide_that_it_has_no_worker(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster(monkeypatch)
+    cluster.now += HANDOVER_SECONDS
+    failures = pb.Trouble(kind=pb.Trouble.MOSTLY_FAILING, deployment_id="dp", invocations=10)
+    assert cluster.versions.add_to([failures], await cluster.versions.count())[-1].kind == pb.Trouble.UNREACHABLE

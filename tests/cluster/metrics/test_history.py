@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import random
 import time
+from unittest.mock import Mock
 
 import msgspec
 import pytest
 
-from holdfast_cluster.admin.cluster.history import HISTORY_OF_NODE
+from holdfast_cluster.admin.cluster.history import FULL_HISTORY_OF_NODE, HISTORY_OF_NODE, cluster_history
+from holdfast_cluster.admin.cluster.node_status import STATUS_OF_NODE
 from holdfast_cluster.core.metrics.history import HANDLERS_MAX, RINGS, SLOTS, History, merged
+from holdfast_proto import admin_pb2 as pb
 
 
 def test_nodes_are_added_up_and_old_slots_are_forgotten():
@@ -55,17 +58,16 @@ def test_nodes_exchange_their_slots_in_the_released_encoding():
     assert HISTORY_OF_NODE.response.decode(released) == history.slots(15)
 
 
-def test_counts_with_cancellations_pass_to_and_from_a_node_that_has_none() -> None:
-    class Earlier(msgspec.Struct, array_like=True):
-        completed: int
-        failed: int
-        took: dict[int, int]
-
-    history = History(lambda: 0)
+async def test_a_node_that_does_not_count_cancellations_still_has_its_share():
+    history = History()
     history.count("shop", "buy", took_ms=0, failed=True, cancelled=True)
-    earlier = msgspec.msgpack.decode(
-        msgspec.msgpack.encode(history.slots(15)), type=list[tuple[int, dict[str, Earlier]]]
-    )
-    returned = HISTORY_OF_NODE.response.decode(msgspec.msgpack.encode(earlier))
-    total = merged(15, [history.slots(15), returned], now=0)[2]["shop/buy"]
+
+    async def call_each(names, method, request, **_):
+        answer = pb.StatusResponse() if method is STATUS_OF_NODE else history.slots(request)
+        received = method.response.decode(method.response.encode(answer))
+        return {"new": received, "old": None if method is FULL_HISTORY_OF_NODE else received}
+
+    node = Mock(history=History(), started_at_ms=0, **{"others.call_each": call_each, "metadata.view.nodes": {}})
+    node.name = "own"
+    total = (await cluster_history(node, 15, Mock())).handlers["shop/buy"]
     assert (total.failed, total.cancelled) == (2, 1)

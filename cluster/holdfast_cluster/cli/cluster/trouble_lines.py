@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from holdfast_cluster.core.troubles.kinds import severity_name
 from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.namespaces import REFERENCE_SEPARATOR
 
 LEVELS = ("error", "warning", "hold", "note")
 _HOLDS = (pb.Trouble.CLUSTER_PAUSED, pb.Trouble.SERVICE_PAUSED, pb.Trouble.LIMIT_STOPPED)
@@ -81,9 +82,10 @@ def line_of(trouble: pb.Trouble) -> Line:
     """A kind that only a later release knows is shown with its summary."""
     is_hold = trouble.kind in _HOLDS or trouble.circumstance == pb.Trouble.BY_OPERATOR
     is_deadlock = trouble.kind == pb.Trouble.DEADLOCK
+    subject = f"{trouble.service}/{trouble.handler}" if is_deadlock else trouble.schedule or trouble.subject
     return Line(
         level="hold" if is_hold else severity_name(trouble),
-        subject=f"{trouble.service}/{trouble.handler}" if is_deadlock else trouble.schedule or trouble.subject,
+        subject=subject.removeprefix(trouble.namespace + REFERENCE_SEPARATOR) if trouble.namespace else subject,
         condition=_CIRCUMSTANCES.get(trouble.circumstance) or _CONDITIONS.get(trouble.kind, trouble.summary),
         detail="" if is_hold else trouble.step or trouble.reason,
     )

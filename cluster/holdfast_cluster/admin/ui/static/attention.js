@@ -6,7 +6,7 @@ import { holdersOf } from "./limits.js";
 import { outageOf } from "./outage.js";
 import { adviceWithCommands, ago, icon, link, quiet, toObject, toReference, url } from "./parts.js";
 import { actionsOf, isElsewhere } from "./trouble-actions.js";
-import { LEVELS, lineOf } from "./trouble-lines.js";
+import { LEVELS, lineOf, withLocalNames } from "./trouble-lines.js";
 
 const MEMBERS_SHOWN = 6;
 const SHAPES = { error: "failed", warning: "warning", hold: "paused", note: "pending" };
@@ -50,7 +50,7 @@ function troubleLine(trouble) {
 		reason.length > QUOTED_CHARACTERS_MAX && !summary.includes(reason) && h("pre", { key: "reason" }, reason),
 		!isElsewhere(trouble) && involvedIn(trouble),
 		h("div.advice", { key: "advice" }, h("h3", "What to do"), adviceWithCommands(remedy)),
-		h("div.actions", { key: "actions" }, actionsOf(trouble, key, load))
+		h("div.actions", { key: "actions" }, actionsOf(withLocalNames(trouble), key, load))
 	];
 	return { ...lineOf(trouble), key, namespace: isElsewhere(trouble) && namespace, invocations, since_ms, explain };
 }

@@ -56,12 +56,20 @@ const CIRCUMSTANCES = {
 	bad_requests: "rejects most calls"
 };
 
+/** Returns a trouble with the names that its own namespace uses. Outside of it, they start with "NAMESPACE::". */
+export function withLocalNames(trouble) {
+	const prefix = `${trouble.namespace}::`;
+	const local = name => (trouble.namespace && name.startsWith(prefix) ? name.slice(prefix.length) : name);
+	return { ...trouble, service: local(trouble.service), schedule: local(trouble.schedule), limit: local(trouble.limit) };
+}
+
 /** The level is the severity, or "hold" for what a person has stopped on purpose. */
 export function lineOf(trouble) {
+	const { service, schedule } = withLocalNames(trouble);
 	const isHold = HOLDS.includes(trouble.kind) || trouble.circumstance === "by_operator";
 	return {
 		level: isHold ? "hold" : trouble.severity,
-		subject: trouble.kind === "deadlock" ? `${trouble.service}/${trouble.handler}` : trouble.schedule || trouble.subject,
+		subject: trouble.kind === "deadlock" ? `${service}/${trouble.handler}` : schedule || trouble.subject,
 		condition: CIRCUMSTANCES[trouble.circumstance] ?? CONDITIONS[trouble.kind] ?? trouble.summary,
 		detail: isHold ? "" : trouble.step || trouble.reason
 	};

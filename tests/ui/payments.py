@@ -24,6 +24,8 @@ def print_receipt(customer: str) -> str:
 
 @payments.handler(retry=RetryPolicy(max_attempts=1), on_max_attempts="pause")
 async def pay(ctx: Context, currency: str) -> float:
+    if currency == "gold":  # The fixed version does not fit this journal.
+        await ctx.run(lambda: None, name="assay" if "FIXED" in os.environ else "weigh")
     return await ctx.run(convert, currency)
 
 

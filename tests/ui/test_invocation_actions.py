@@ -39,6 +39,24 @@ def test_resume_suggests_the_latest_deployment_and_shows_what_happened(node, pay
     assert {wait_for_status(node, each, "completed")["invocation"]["deployment_id"] for each in ids} == {fixed}
 
 
+@pytest.mark.parametrize("count", [1, pytest.param(101, marks=pytest.mark.long)], ids=["directly", "as a job"])
+def test_a_remedy_says_that_it_has_left_work_whose_code_differs(node, payments, page, count):
+    old = payments.register(fixed=False)
+    misfit, *others = [send(node, f"{payments.name}/pay", each) for each in ("gold", *["EUR"] * count)]
+    for each in (misfit, *others):
+        wait_for_status(node, each, "paused")
+    payments.register(fixed=True)
+    open_page(page, node)
+    remedy = {"action": "resume", "filter": {"service": payments.name, "status": ["paused"]}, "deployment": "auto"}
+    page.evaluate("async remedy => void (await import('/ui/bulk.js')).applyRemedy(remedy)", remedy)
+    dialog = page.get_by_role("dialog")
+    press(dialog, f"Resume {count + 1} invocations")
+    wait_for_text(dialog, "1 was resumed without a move")
+    wait_for_text(dialog, "assay")
+    wait_for_status(node, others[0], "completed")
+    assert wait_for_status(node, misfit, "paused")["invocation"]["deployment_id"] == old
+
+
 def test_a_restart_and_a_reset_from_a_step_offer_the_deployment(node, payments, page):
     payments.register(fixed=False)
     customer = hostile("customer")

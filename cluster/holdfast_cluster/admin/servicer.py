@@ -124,6 +124,7 @@ from holdfast_cluster.core.security.guards import LOOK_UPS_BY_ID, grpc_caller
 from holdfast_cluster.core.security.permissions import Permission
 from holdfast_cluster.core.troubles.kinds import KINDS, describe, is_of_work
 from holdfast_log.types import LogError
+from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.machine.invocation.queries import read_stream
@@ -546,7 +547,7 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
     # ------------------------------------------------------------ the node
 
     @operation(READ, restriction=namespace_rules.get_status, namespace_rule=namespace_rules.get_status)
-    async def GetStatus(self, request: pb.GetStatusRequest) -> pb.StatusResponse:
+    async def GetStatus(self, request: pb.GetStatusRequest, caller: Caller) -> pb.StatusResponse:
         node, status = self._node, local_status(self._node)
         if request.with_usage:
             status.usage.extend(await usage_of_all_nodes(node))
@@ -555,7 +556,7 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
                 self.troubles.complete(), self.backups.status(), list_workers(node), add_other_processes(status, node)
             )
             of_cluster = (each for each in troubles if not is_of_work(each) and each.severity != pb.Finding.NOTE)
-            status.findings.extend(map(finding_of, _readable(of_cluster)))
+            status.findings.extend(map(finding_of, _readable(of_cluster, caller, node.catalog)))
             status.backup.CopyFrom(backup)
             status.queues.extend(workers.queues)
         else:
@@ -589,11 +590,12 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
     async def node_resources(self) -> list[NodeResources]:
         return await resources_of_all_nodes(self._node)
 
-    async def cluster_health(self) -> pb.ClusterStatus:
+    async def cluster_health(self, caller: Caller) -> pb.ClusterStatus:
         """Return the cluster's status without the troubles of the work, which any token for the cluster may see."""
         (troubles, _), status = await self.troubles.complete()
         status.upgrade.CopyFrom(await self._upgrade.status())
-        return _with_findings(status, _readable(each for each in troubles if not is_of_work(each)))
+        of_cluster = (each for each in troubles if not is_of_work(each))
+        return _with_findings(status, _readable(of_cluster, caller, self._node.catalog))
 
     @operation(READ, leader_of=_named_partition)
     async def GetPartition(self, request: pb.PartitionRequest) -> pb.Partition:
@@ -859,11 +861,12 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
 OPERATIONS = operations_of(AdminServicer)
 
 
-def _readable(troubles: Iterable[pb.Trouble]) -> Iterator[pb.Trouble]:
+def _readable(troubles: Iterable[pb.Trouble], caller: Caller, catalog: Catalog) -> Iterator[pb.Trouble]:
     """Yield copies without payloads, for findings that are not redacted later."""
     for trouble in map(copy, troubles):
-        redact(trouble)
-        yield trouble
+        if restrictions.confine_trouble(caller, catalog, trouble):
+            redact(trouble)
+            yield trouble
 
 
 def _with_findings(status: pb.ClusterStatus, troubles: Iterable[pb.Trouble]) -> pb.ClusterStatus:

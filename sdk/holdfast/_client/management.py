@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import re
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, replace
@@ -40,6 +41,8 @@ from holdfast_proto import keys, protocol_pb2
 from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.invocation_filter import Created, DetailedStatus, InvocationFilter, quoted
 from holdfast_proto.namespaces import qualify
+
+logger = logging.getLogger("holdfast")
 
 REQUEST_SECONDS_MAX = 60.0
 """The deadline of a request, unless the client's timeout is shorter. A node waits 30 s for a partition's leader."""
@@ -87,7 +90,11 @@ class Management:
 
     async def resume(self, target: ResultTarget, on: str) -> None:
         request = pb.ResumeInvocationRequest(deployment=_deployment(on))
-        await self._ask_about(target, "ResumeInvocation", request, safe_to_repeat=False)
+        check: pb.CodeCheck = (await self._ask_about(target, "ResumeInvocation", request, safe_to_repeat=False)).check
+        if check.result == check.UNSUPPORTED:
+            logger.warning("%s has moved to the latest code without a check: %r", request.id, check.reason)
+        elif check.reason:
+            logger.warning('%s was resumed without a move, which on="latest" forces: %r', request.id, check.reason)
 
     async def reset(
         self,

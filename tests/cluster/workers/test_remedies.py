@@ -2,6 +2,8 @@
 
 A trouble that needs a broken disk, network or machine is only described here, and its commands are run beside the same
 bystanders. tests/system/production/test_troubles.py causes and clears those.
+
+The table's rows are the kinds of trouble, and its `COLUMNS` the circumstances in which each remedy must hold.
 """
 
 import asyncio
@@ -10,29 +12,55 @@ import re
 import shlex
 import time
 from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
 
 import pytest
 
-from holdfast import Client, Context, Limit, RetryPolicy, Service, TerminalError
-from holdfast_cluster.core.troubles.kinds import KINDS, describe, kind_name
+from examples.demo.processes import PORTS_PER_NODE, free_ports, wait_until_healthy
+from holdfast import Client, Context, Limit, ObjectContext, RetryPolicy, Service, TerminalError, VirtualObject, saga
+from holdfast_cluster.core.troubles.kinds import KINDS, Scope, advise_in, describe, kind_name
+from holdfast_cluster.core.troubles.outcomes import SLOT_MS
 from holdfast_cluster.core.troubles.remedies import remedy_for_lost_deployment
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import decode_invocation_id
 from holdfast_proto.remedy import as_command
 from tests.cluster.real_node import start_node
-from tests.cluster.workers.helpers import command, soon, worker
+from tests.cluster.workers.helpers import command, listed, soon, worker
 from tests.cluster.workers.test_moves import AN_HOUR, QUICK
 
 PAUSES = RetryPolicy(max_attempts=1)
+COLUMNS = PLAIN, NAMESPACE, RESTART, MISFIT = "plain", "another namespace", "node restarted", "code does not fit"
+MISFIT_VERSION = 9
+"""It has renamed the step ``transfer``."""
 CHANGES_INVOCATIONS = re.compile(r"invocations (resume|reset|purge|cancel|kill) ")
 
 
 class Bank:
     """Version 1 is old, 2 is in use, and 3 is a canary. The service ``vault`` is pinned, and ``shop`` is not."""
 
-    def __init__(self, node, client, stack):
+    def __init__(self, node, client, stack, column=PLAIN):
         self.node, self.client, self._stack = node, client, stack
         self.is_down, self.paid, self.ids = True, [], {}
+        self.column, self._is_disturbed, self.released = column, False, []
+        self.namespace = node.environment.get("HOLDFAST_NAMESPACE", "")
+
+    async def disturb(self):
+        """Cause the column's event, once: where a scenario asks for it, and at the latest before the repair."""
+        was_disturbed, self._is_disturbed = self._is_disturbed, True
+        if self.column == MISFIT and not was_disturbed:
+            await self.release(MISFIT_VERSION)
+        elif self.column == RESTART and not was_disturbed:
+            self.node.process.kill()
+            self.node.process.start()
+            await asyncio.to_thread(wait_until_healthy, self.node.process, self.node.http)
+            await soon(lambda: all(listed(self.node, each) for each in self.released), "the workers are back")
+
+    def on(self, version, *, after_misfit=MISFIT_VERSION):
+        """Return the version that must pay an order. The misfit takes new and reset orders, but no begun transfer."""
+        return after_misfit if self.column == MISFIT else version
+
+    def described(self, kind, **fields):
+        return described(kind, self.namespace, **fields)
 
     async def release(self, version, **options):
         def check(order: str) -> None:
@@ -52,7 +80,7 @@ class Bank:
             await ctx.run(check, order)
             if order.startswith("waiting"):
                 await ctx.signal("go", str)
-            await ctx.run(transfer, order)
+            await ctx.step(name="wire" if version == MISFIT_VERSION else "transfer")(transfer, order)
 
         services = [Service("shop", **QUICK), Service("vault", pinned=True, **QUICK)]
         for service in services:
@@ -97,6 +125,8 @@ class Bank:
         async def quote(ctx: Context) -> None:
             await ctx.run(asyncio.sleep, 3_600 * (version == 4))
 
+        self.released.append(f"v{version}")
+        options["namespace"] = self.namespace or None
         await self._stack.enter_async_context(worker(self.node, f"v{version}", *services, **options))
 
     async def send(self, order, status="paused", target="shop/pay"):
@@ -126,11 +156,14 @@ class Bank:
         await self.send("declined", "failed_by_error")
         await self.send("waiting, pinned", "suspended", "vault/pay")
 
+    async def versions(self):
+        found = (await asyncio.to_thread(self.node.json, "workers", "list"))["versions"]
+        return {each["deployment"]["id"]: int(each["version"][1]) for each in found}
+
     async def send_to_canary(self, prefix, status):
         """Return the orders with their versions. One call in a hundred misses the canary."""
         await command(self.node, "workers", "ramp", "v3", "99")
-        listed = (await asyncio.to_thread(self.node.json, "workers", "list"))["versions"]
-        versions, sent = {each["deployment"]["id"]: int(each["version"][1]) for each in listed}, {}
+        versions, sent = await self.versions(), {}
         while 3 not in sent.values():
             order = f"{prefix} at the canary {len(sent)}"
             sent[order] = versions[(await self.send(order, status)).deployment]
@@ -145,9 +178,13 @@ class Bank:
         return (await soon(lambda: self.troubles(kind, **fields), f"the trouble {kind} with {fields}"))[0]
 
     async def paste(self, remedy, **placeholders):
+        """Run the commands in a shell that names no namespace, and then the resets that they advise in turn."""
         for each in commands_in(remedy):
             words = [placeholders.get(word, word) for word in shlex.split(each)]
-            await command(self.node, *words, *["--yes"] * bool(CHANGES_INVOCATIONS.match(each)))
+            words += ["--yes"] * bool(CHANGES_INVOCATIONS.match(each))
+            result = await asyncio.to_thread(replace(self.node, environment={}).cli, *words)
+            assert result.code == 0, result
+            await self.paste(" ".join(re.findall(r"to include them, run (.*)", result.err)))
 
     async def statuses(self, orders):
         return {each: repr(await self.client.status(self.ids[each])) for each in orders}
@@ -155,6 +192,7 @@ class Bank:
     @asynccontextmanager
     async def paying_only(self, expected, others=()):
         """Repair the bank, and require that the block gets these orders paid, and changes only ``others`` besides."""
+        await self.disturb()
         bystanders = self.ids.keys() - {order for order, _ in expected} - set(others)
         before, count = await self.statuses(bystanders), len(self.paid)
         self.is_down = False
@@ -176,11 +214,21 @@ def commands_in(remedy):
 
 
 @pytest.fixture
-async def bank(tmp_path):
-    node = start_node(tmp_path, "--set", "invoker.stuck_after=2s")
+def column():
+    return PLAIN
+
+
+@pytest.fixture
+async def bank(tmp_path, column):
+    node = start_node(tmp_path, "--set", "invoker.stuck_after=2s", "--port-base", str(free_ports(PORTS_PER_NODE)))
     try:
         async with Client(node.address) as client, AsyncExitStack() as stack:
-            bank = Bank(node, client, stack)
+            bank = Bank(node, client, stack, column)
+            if column == NAMESPACE:
+                await stack.enter_async_context(untouched_twin(bank))
+                await command(node, "namespaces", "quota", "live", "--backlog-per-partition", "1000")
+                in_namespace = await stack.enter_async_context(Client(node.address, namespace="live"))
+                bank = Bank(replace(node, environment={"HOLDFAST_NAMESPACE": "live"}), in_namespace, stack, column)
             await bank.release(1)
             await bank.add_bystanders()
             await bank.send("old")
@@ -194,15 +242,27 @@ async def bank(tmp_path):
         node.process.kill()
 
 
+@asynccontextmanager
+async def untouched_twin(bank):
+    """Give the default namespace the same services, and work with the same causes."""
+    await bank.release(1)
+    await bank.send("paused")
+    await bank.send("retried", "backing_off", "shop/retry")
+    await bank.send("refused", "failed")
+    async with bank.paying_only([]):
+        yield
+
+
 async def paused(bank):
     on_canary = await bank.send_to_canary("failing", "paused")
     await bank.send("held after the advice")
+    await bank.disturb()
     trouble = await bank.trouble("paused", service="shop", failed_step="transfer")
     assert (trouble["invocations"], trouble["repair"]["action"]) == (2 + len(on_canary), "resume")
     await bank.decide("pause", "held after the advice", "held")
-    await bank.follow(trouble, [("old", 2), *on_canary])
+    await bank.follow(trouble, [("old", bank.on(2, after_misfit=1)), *on_canary])
     await bank.follow(await bank.trouble("paused", service="vault"), [("pinned", 1)])
-    async with bank.paying_only([("other cause", 2)]):
+    async with bank.paying_only([("other cause", bank.on(2))]):
         await bank.paste((await bank.trouble("paused", handler="pay", circumstance="by_operator"))["remedy"])
         for order in ("held after the advice", "other cause"):
             await bank.paste(await command(bank.node, "invocations", "why", bank.ids[order]))
@@ -210,48 +270,58 @@ async def paused(bank):
 
 async def backing_off(bank):
     await bank.send("retried", "backing_off", "shop/retry")
+    await bank.disturb()
     await bank.follow(await bank.trouble("backing_off"), [("retried", 2)])
 
 
 async def failing(bank):
-    orders = []
+    expected, versions = [], await bank.versions()
     while not await asyncio.to_thread(bank.troubles, "failing", handler="retry"):
-        orders.append(f"retried {len(orders)}")
-        await bank.send(orders[-1], "backing_off", "shop/retry")
+        order = f"retried {len(expected)}"
+        began_on = versions[(await bank.send(order, "backing_off", "shop/retry")).deployment]
+        expected.append((order, bank.on(2, after_misfit=began_on)))
         await asyncio.sleep(0.5)
     await bank.send("other cause, retried", "backing_off", "shop/retry")
     await bank.trouble("backing_off", failed_step="check")
-    await bank.follow(await bank.trouble("failing", handler="retry"), [(each, 2) for each in orders])
+    await bank.follow(await bank.trouble("failing", handler="retry"), expected)
 
 
 async def mostly_failing(bank):
     for number in range(3):
         await bank.send(f"other cause, final {number}", "failed")
-    expected = await bank.send_to_canary("refused", "failed")
-    for number in range(10):
-        await bank.send(f"refused {number}", "failed")
-        expected.append((f"refused {number}", 2))
-    await bank.follow(await bank.trouble("mostly_failing", invocations_with_cause=len(expected)), expected)
+    early = await bank.send_to_canary("refused", "failed")
+    if bank.column == RESTART:
+        await asyncio.sleep(SLOT_MS / 1_000)  # The remedy reaches back this far beyond what the node remembers.
+        await bank.disturb()
+        await bank.client.call_by_name("shop", "pay", "healthy")  # Otherwise the remedy would begin with a rollback.
+    late = [(f"refused {number}", 2) for number in range(10)]
+    for order, _ in late:
+        await bank.send(order, "failed")
+    remembered = late if bank.column == RESTART else early + late
+    trouble = await bank.trouble("mostly_failing", invocations_with_cause=len(remembered))
+    await bank.follow(trouble, [(order, bank.on(version)) for order, version in early + late])
 
 
 def paused_by(kind, *pause):
     async def scenario(bank):
         await command(bank.node, *pause)
         bank.ids["queued"] = (await bank.client.send_by_name("shop", "pay", "queued")).id
-        await bank.follow(await bank.trouble(kind), [("queued", 2)])
+        await bank.follow(await bank.trouble(kind), [("queued", bank.on(2))])
 
     return scenario
 
 
-def described(kind, **fields):
+def described(kind, namespace="", **fields):
     fields = {"service": "shop", "handler": "pay", "address": "worker://v1", "subject": "node-1"} | fields
-    return describe(pb.Trouble(kind=kind.upper(), **fields)).remedy
+    trouble = pb.Trouble(kind=kind.upper(), **fields)
+    trouble.namespace = namespace if KINDS[trouble.kind].scope is Scope.WORK else ""
+    return advise_in(describe(trouble), filter(None, [namespace])).remedy
 
 
 async def full_disk(bank):
-    async with bank.paying_only([("declined", 2)]):
+    async with bank.paying_only([("declined", bank.on(2))]):
         for kind in ("disk_filling", "disk_full"):
-            await bank.paste(described(kind))
+            await bank.paste(bank.described(kind))
         assert not bank.node.json("invocations", "describe", bank.ids["healthy"])["journal"]
         await bank.send("healthy", "succeeded")
         await bank.client.reset(bank.ids["declined"])
@@ -262,13 +332,41 @@ async def waiting_for_steps(bank):
         order = f"waiting for its step, {kind}"
         await bank.send(order, "suspended")
         async with bank.paying_only([], others=[order]):
-            await bank.paste(described(kind, invocation_id=bank.ids[order]))
+            await bank.paste(bank.described(kind, invocation_id=bank.ids[order]))
             await bank.reach(order, "cancelled")
+
+
+async def deadlock(bank):
+    account, booked, all_have_begun = VirtualObject("account", **QUICK), [], asyncio.Barrier(2)
+
+    @account.handler
+    async def credit(ctx: ObjectContext) -> None:
+        await ctx.run(booked.append, 100)
+
+    @account.handler
+    async def transfer(ctx: ObjectContext, to: str) -> None:
+        async with saga(ctx) as steps:
+            steps.undo(booked.append, 100)
+            await ctx.run(booked.append, -100)
+            await ctx.run(all_have_begun.wait)
+            await ctx.call(credit[to])
+
+    async with worker(bank.node, "accounts", account, namespace=bank.namespace or None):
+        sent = [await bank.client.send(transfer[key], to) for key, to in (("ada", "bob"), ("bob", "ada"))]
+        trouble = await bank.trouble("deadlock")
+        assert trouble["repair"] is None
+        async with bank.paying_only([]):
+            [why] = commands_in(trouble["remedy"])
+            *_, first, second = commands_in(await command(bank.node, *why.split()))
+            assert second == first.replace("cancel", "kill")
+            await bank.paste(f"`holdfast {first}`")
+            await asyncio.gather(*(each.result() for each in sent), return_exceptions=True)
+    assert sorted(booked) == [-100, -100, 100, 100]
 
 
 async def release_crashing(bank):
     async with bank.paying_only([("after the rollback", 1)]):
-        await bank.paste(described("release_crashing", address="worker://v2", previous_version="v1"))
+        await bank.paste(bank.described("release_crashing", address="worker://v2", previous_version="v1"))
         await bank.send("after the rollback", "succeeded")
 
 
@@ -282,6 +380,7 @@ async def hanging(bank):
     hung = [await bank.client.send_by_name("shop", "quote") for _ in range(6)]
     trouble = await bank.trouble("hanging", previous_version="v3")
     await command(bank.node, "deployments", "remove", "--drained")
+    bank.released[:] = [f"v{each}" for each in (await bank.versions()).values()]
     async with bank.paying_only([("after the rollback", 3)]):
         await bank.paste(trouble["remedy"])
         await bank.send("after the rollback", "succeeded")
@@ -294,7 +393,7 @@ async def limit_stopped(bank):
     await command(bank.node, "limits", "set", "bank", "--at-once", "0")
     bank.ids["queued"] = (await bank.client.send_by_name("shop", "limited", "queued")).id
     trouble = await bank.trouble("limit_stopped")
-    async with bank.paying_only([("queued", 2)]):
+    async with bank.paying_only([("queued", bank.on(2))]):
         await bank.paste(trouble["remedy"], PATTERN="bank", N="1")
     await soon(lambda: not bank.troubles("limit_stopped"), "the trouble has ended")
 
@@ -303,9 +402,10 @@ async def backfill(bank):
     bank.is_down, leap_year = False, max(filter(calendar.isleap, range(2000, time.gmtime().tm_year)))
     for kind in ("schedule_missed", "schedule_skipped"):
         await command(bank.node, "schedules", "create", kind, "shop/pay", f'"{kind}"', "--cron", "0 0 29 2 *")
+        await bank.disturb()
         before = await bank.statuses(bank.ids)
-        await bank.paste(described(kind, schedule=kind), TIME=f"{leap_year}-02-29T00:00:00Z")
-        await soon(lambda kind=kind: (kind, 2) in bank.paid, "the time has run")
+        await bank.paste(bank.described(kind, schedule=kind), TIME=f"{leap_year}-02-29T00:00:00Z")
+        await soon(lambda kind=kind: (kind, bank.on(2)) in bank.paid, "the time has run")
         assert await bank.statuses(bank.ids) == before
     assert {order for order, _ in bank.paid} == {"healthy", "schedule_missed", "schedule_skipped"}
 
@@ -314,7 +414,7 @@ async def inspection(bank):
     await command(bank.node, "schedules", "create", "report", "shop/pay", '"report"', "--cron", "0 0 29 2 *")
     async with bank.paying_only([]):
         for kind in (kind for kind, row in ROWS.items() if row is inspection):
-            await bank.paste(described(kind, invocation_id=bank.ids["waiting, held"], schedule="report"))
+            await bank.paste(bank.described(kind, invocation_id=bank.ids["waiting, held"], schedule="report"))
 
 
 ROWS = {
@@ -328,7 +428,8 @@ ROWS = {
     **dict.fromkeys(("saga_waiting", "retry_waiting"), waiting_for_steps),
     "release_crashing": release_crashing,
     **dict.fromkeys(("disk_full", "disk_filling"), full_disk),
-    **dict.fromkeys(("deadlock", "limit_stuck", "queue_stuck", "object_stuck"), inspection),
+    "deadlock": deadlock,
+    **dict.fromkeys(("limit_stuck", "queue_stuck", "object_stuck"), inspection),
     **dict.fromkeys(("schedule_blocked", "schedule_failed"), inspection),
     "limit_stopped": limit_stopped,
     **dict.fromkeys(("schedule_skipped", "schedule_missed"), backfill),
@@ -350,6 +451,12 @@ ROWS = {
 SCENARIOS = {row: kind for kind, row in ROWS.items() if callable(row)}
 
 
+def rows(in_ci):
+    return [
+        pytest.param(row, id=kind, marks=[] if row in in_ci else [pytest.mark.long]) for row, kind in SCENARIOS.items()
+    ]
+
+
 def test_every_kind_has_a_row_and_no_other_remedy_acts_on_invocations():
     assert set(ROWS) == set(map(kind_name, KINDS))
     for kind, row in ROWS.items():
@@ -358,14 +465,16 @@ def test_every_kind_has_a_row_and_no_other_remedy_acts_on_invocations():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "scenario",
-    [
-        pytest.param(row, id=kind, marks=[] if row in (paused, mostly_failing, full_disk) else [pytest.mark.long])
-        for row, kind in SCENARIOS.items()
-    ],
-)
+@pytest.mark.parametrize("scenario", rows(in_ci=(paused, mostly_failing, full_disk)))
 async def test_a_remedy_touches_only_the_work_that_has_its_cause(bank, scenario):
+    await scenario(bank)
+
+
+@pytest.mark.slow
+@pytest.mark.sampled(4)
+@pytest.mark.parametrize("column", COLUMNS[1:])
+@pytest.mark.parametrize("scenario", rows(in_ci=(paused, deadlock)))
+async def test_a_remedy_holds_in_other_circumstances(bank, scenario):
     await scenario(bank)
 
 
@@ -486,8 +595,8 @@ async def test_a_bulk_action_warns_of_decisions_and_spares_one_that_is_made_whil
         said = (await asyncio.to_thread(bank.node.cli, "invocations", *arguments, "--dry-run")).err
         assert re.findall(r"includes (\d+ \w+)", said) == counts
         assert ("idempotency keys" in said) == (arguments[0] == "purge")
-    listed = [each.id async for each in bank.client.invocations(status=["killed", "cancelled"])]
-    assert listed == [bank.ids["waiting, killed"], bank.ids["waiting, cancelled"]]
+    found = [each.id async for each in bank.client.invocations(status=["killed", "cancelled"])]
+    assert found == [bank.ids["waiting, killed"], bank.ids["waiting, cancelled"]]
 
     bank.is_down, selection = False, ["--service", "shop", "--status", "paused_by_error", "--yes", "--detach"]
     job = await command(bank.node, "invocations", "resume", *selection, "--rate", "6/m")

@@ -45,7 +45,7 @@ async def resume(
 ) -> pb.InvocationResponse:
     """Start an invocation's next attempt, optionally on another deployment. Raises AdminError.
 
-    ``checks`` is None in a test engine, which moves without a check.
+    ``checks`` is None if this node has never led the partition, which then refuses any command.
     """
     if request.deployment != AUTO or checks is None:
         return await _submit(partition, request.id, Resumption(resume_command(catalog, row, request.deployment)))

@@ -224,7 +224,7 @@ async def get_cluster_health(request: RestRequest) -> Reply[pb.ClusterStatus]:
     """Return the nodes and partitions. The findings omit problems of services, which /troubles lists."""
     if not request.caller.reaches_cluster:
         raise Forbidden(request.caller.needs_cluster("the status of the cluster"))
-    return Reply(await request.admin.cluster_health())
+    return Reply(await request.admin.cluster_health(request.caller))
 
 
 @ROUTES.add("GET", "/cluster/resources", checks_caller=True)

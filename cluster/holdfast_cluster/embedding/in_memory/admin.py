@@ -17,6 +17,7 @@ from holdfast_cluster.core.routing.admin_error import InvalidRequest
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.invoker.attempt import Attempt
 from holdfast_partition_processor.invoker.invoker import Invoker
+from holdfast_partition_processor.leader.move_checks import MoveChecks
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.ids import partition_of_id
 from holdfast_partition_processor.model.invocation import Invocation
@@ -35,7 +36,9 @@ class InMemoryAdmin:
         partitions: Mapping[int, PartitionProcessor],
         invokers: Mapping[int, Invoker],
         catalog: Callable[[], Catalog],
+        checks: Mapping[int, MoveChecks],
     ) -> None:
+        self._checks = checks
         self._partitions = partitions
         self._invokers = invokers
         self._catalog = catalog
@@ -68,7 +71,7 @@ class InMemoryAdmin:
 
     async def ResumeInvocation(self, request: pb.ResumeInvocationRequest) -> pb.InvocationResponse:
         partition, row = self._locate(request.id)
-        return await resuming.resume(partition, self._catalog(), row, request, checks=None)
+        return await resuming.resume(partition, self._catalog(), row, request, self._checks.get(partition.partition))
 
     async def ResetInvocation(self, request: pb.ResetInvocationRequest) -> pb.ResetInvocationResponse:
         partition, row = self._locate(request.id)

@@ -34,6 +34,7 @@ from holdfast_partition_processor.invoker.host import InvokerHost, Sessions
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.leader.leadership import LeaderDuties
+from holdfast_partition_processor.leader.move_checks import MoveChecks
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.timer_queue import due_ms_of
 from holdfast_partition_processor.machine.deployments import CatalogRows
@@ -98,7 +99,8 @@ class InMemoryNode:
         self._catalog = Catalog.of((), Settings(retry_max_attempts=ATTEMPTS_MAX))
         self.processors: dict[int, PartitionProcessor] = {}
         self._invokers: dict[int, Invoker] = {}
-        self._admin = InMemoryAdmin(self.processors, self._invokers, lambda: self._catalog)
+        self._checks: dict[int, MoveChecks] = {}
+        self._admin = InMemoryAdmin(self.processors, self._invokers, lambda: self._catalog, self._checks)
         self.process.run(self._start)
 
     def _start(self) -> None:
@@ -135,6 +137,7 @@ class InMemoryNode:
         options = InvokerOptions(hold_seconds=0.0, run_hold_seconds=0.0)  # Time stands still while they would wait.
 
         def invoker(host: InvokerHost) -> Invoker:
+            self._checks[PARTITION] = MoveChecks(processor, host, self._sessions, lambda: self._catalog)
             self._invokers[PARTITION] = Invoker(
                 host, self._sessions, lambda: self._catalog, options, self._jitter, cluster_id=lambda: self._cluster_id
             )

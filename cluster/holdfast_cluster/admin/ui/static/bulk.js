@@ -7,7 +7,7 @@ import { actionButton, commandLine, formDialog, InputError, previewList, warning
 import { cancelJob, failures, jobProgress, selection } from "./job-parts.js";
 import { link, toast, url } from "./parts.js";
 import { pauseButton } from "./service-pause.js";
-import { ACTIONS, perform, previewWarnings } from "./steering.js";
+import { ACTIONS, checkNotes, perform, previewWarnings } from "./steering.js";
 
 /** Up to this many invocations are listed and changed directly. More are changed by a job. */
 export const DIRECT_MAX = 100;
@@ -174,13 +174,23 @@ function handlerCounts(groups) {
 	return previewList([...totals.slice(0, GROUPS_SHOWN).map(([name, n]) => [name, number(n)]), others > 0 && ["other handlers", number(others)]]);
 }
 
+/** Resolves to the notes on the checks of the code in the first page of a job's invocations. */
+async function checksOf({ id, done }) {
+	const { items } = await api.rest("GET", `jobs/${url(id)}/items?result=done&page_size=1000`);
+	return [
+		checkNotes(items.map(one => one.check).filter(check => check?.reason)),
+		items.length < done && h("p.quiet", `The checks of the first ${number(items.length)} were read. For all, run `, h("code", commandLine("jobs", "wait", id)))
+	];
+}
+
 /** Returns the first content of the dialog's result, and keeps it current until nothing is left to do or the dialog is closed. */
 function followJob(job, update) {
-	let remaining;
+	let remaining, notes;
 	const content = error => [
 		jobProgress(job),
 		error && warning(`The present state is unknown: ${error.message}`),
 		failures(job),
+		notes,
 		remaining,
 		h("p.actions", link(`jobs/${url(job.id)}`, { class: "button" }, "Open the job"), !job.ended_at_ms && actionButton("operate", "Cancel the job", () => cancelJob(job)))
 	];
@@ -189,6 +199,7 @@ function followJob(job, update) {
 		try {
 			job = await api.rest("GET", `jobs/${url(job.id)}`);
 			if (job.state === "completed") remaining = await stillMatching(job);
+			if (job.ended_at_ms && job.action === "resume" && job.deployment === "auto") notes = await checksOf(job);
 		} catch (failure) {
 			error = failure;
 		}

@@ -6,6 +6,7 @@ import { duration, moment, number } from "./format.js";
 import { actionButton } from "./forms.js";
 import { actionName, canCancel, cancelJob, jobProgress, selection } from "./job-parts.js";
 import { choice, copy, facts, grid, head, part, quiet, richText, toInvocation, url } from "./parts.js";
+import { checkNotes } from "./steering.js";
 
 const SHOWN = 50;
 
@@ -27,7 +28,7 @@ export default function job({ parts: [id], load }) {
 	}
 
 	const remark = item =>
-		item.new_id ? ["restarted as ", toInvocation(item.new_id, h("code", item.new_id))] : item.appended ? quiet("asked; its handler has to react") : richText(item.message);
+		item.new_id ? ["restarted as ", toInvocation(item.new_id, h("code", item.new_id))] : item.appended ? quiet("asked; its handler has to react") : item.check?.reason ? checkNotes([item.check]) : richText(item.message);
 
 	function invocations(found, { result, items, error }) {
 		const counts = countsOf(found);

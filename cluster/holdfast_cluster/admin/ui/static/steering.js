@@ -144,13 +144,13 @@ async function choiceOfDeployment(rows, advised) {
 }
 
 /** What the results of a check of the code mean for an invocation that was resumed on "auto". The other results need no note. */
-export const CHECK_NOTES = {
+const CHECK_NOTES = {
 	differs: "resumed without a move, because the latest code differs",
 	unanswered: "resumed without a move, because the check of the latest code got no answer",
 	unsupported: "moved to the latest code without a check"
 };
 
-function checkNotes(checks) {
+export function checkNotes(checks) {
 	return [...Map.groupBy(checks, one => one.result)].map(([result, all]) =>
 		warning(`${count(all.length, "was", "were")} ${CHECK_NOTES[result]}: `, h("code", all[0].reason), result !== "unsupported" && " Choosing Latest skips the check.")
 	);

@@ -24,6 +24,7 @@ from holdfast_cluster.core.troubles.remedies import remedy_for_lost_deployment
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import decode_invocation_id
 from holdfast_proto.remedy import as_command
+from holdfast_proto.text import with_namespace_option
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import command, listed, soon, worker
 from tests.cluster.workers.test_moves import AN_HOUR, QUICK
@@ -302,9 +303,9 @@ async def mostly_failing(bank):
     await bank.follow(trouble, [(order, bank.on(version)) for order, version in early + late])
 
 
-def paused_by(kind, *pause):
+def paused_by(kind, pause):
     async def scenario(bank):
-        await command(bank.node, *pause)
+        await bank.paste(with_namespace_option(f"`holdfast {pause}`", bank.namespace))
         bank.ids["queued"] = (await bank.client.send_by_name("shop", "pay", "queued")).id
         await bank.follow(await bank.trouble(kind), [("queued", bank.on(2))])
 
@@ -422,8 +423,8 @@ ROWS = {
     "mostly_failing": mostly_failing,
     "backing_off": backing_off,
     "failing": failing,
-    "service_paused": paused_by("service_paused", "services", "pause", "shop"),
-    "cluster_paused": paused_by("cluster_paused", "cluster", "pause"),
+    "service_paused": paused_by("service_paused", "services pause shop"),
+    "cluster_paused": paused_by("cluster_paused", "cluster pause"),
     "hanging": hanging,
     **dict.fromkeys(("saga_waiting", "retry_waiting"), waiting_for_steps),
     "release_crashing": release_crashing,

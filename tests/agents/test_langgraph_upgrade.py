@@ -6,10 +6,11 @@ import pytest
 
 from holdfast import Client
 from holdfast.agents import AgentItem, ApprovalPending
+from holdfast.agents.langgraph._leftovers import SENT_FOR_APPROVAL
 from tests.agents.differential.graph_app import GRAPHS, WRAPPERS
 from tests.cluster.real_node import run_cli
 from tests.system import site as sites
-from tests.system.releases import FOURTH, SIXTH, environment_of
+from tests.system.releases import FOURTH, SEVENTH, SIXTH, environment_of
 
 
 async def request_of(handle):
@@ -88,3 +89,36 @@ async def test_threads_and_conversations_change_only_when_the_upgrade_is_finishe
 
             await restart_app(earlier)  # A worker that was left behind reads all turns, without their revisions.
             assert await client.call_by_name("chat", "say", "hello", key="k") == "11"
+
+
+@pytest.mark.slow(30)
+@pytest.mark.long
+@pytest.mark.needs("git history")
+async def test_a_waiting_run_crosses_to_and_from_the_release_that_saved_it_only_at_its_end(tmp_path):
+    async def restart_app(environment):
+        app.kill()
+        app.environment.pop("PYTHONPATH", None)
+        app.environment.update(environment)
+        await asyncio.to_thread(app.start)
+
+    async def say(thread, text):
+        return await client.send_by_name("desk", "say", {"thread": thread, "text": text})
+
+    async def finish(thread, handle, request):
+        """Return what a turn sees before the approval, and what one sees after it."""
+        before = await (await say(thread, "hi")).result()
+        await client.resolve_awakeable(request, True)
+        await handle.result()
+        return before[:-1], (await (await say(thread, "hi")).result())[:-1]
+
+    done = ["leave", "refunded", "closed"]
+    with sites.create(tmp_path, "--set", "services.retry_max_interval=1s") as site:
+        site.start_node()
+        app = site.start_endpoint("tests.agents.differential.waiting_app", THREADS=str(tmp_path / "threads.db"))
+        async with Client(f"127.0.0.1:{site.port + 1}", timeout=120) as client, asyncio.timeout(240):
+            request = await request_of(handle := await say("back", "leave"))
+            await restart_app(environment_of(SEVENTH, tmp_path))
+            assert await finish("back", handle, request) == (["leave", "refunded", SENT_FOR_APPROVAL], [*done, "hi"])
+            request = await request_of(handle := await say("forth", "leave"))
+            await restart_app({})
+            assert await finish("forth", handle, request) == ([], ["hi", *done])

@@ -71,6 +71,10 @@ _DELEGATING_CALL: ContextVar[str] = ContextVar("holdfast_delegating_call", defau
 """The identity of the tool call for which this agent works. It tells the steps of parallel delegates apart."""
 APPROVER: ContextVar[Approver | None] = ContextVar("holdfast_approver", default=None)
 """The approver of the running turn, which the agents that it delegates to use as well."""
+_BEFORE_APPROVAL: ContextVar[Sequence[Callable[[], Awaitable[None]]]] = ContextVar(
+    "holdfast_before_approval", default=()
+)
+"""`AgentSteps.before_approval` of the agent that delegates, which has to wait for its delegate's approvals too."""
 _UNKNOWN_FAILURES = UnknownFailures()
 
 skip_frames("holdfast.agents")
@@ -119,6 +123,8 @@ class AgentSteps:
         self._spent: set[str] = set()  # the identities of the at-most-once calls that have failed
         self._open_calls = 0  # of the method `tool`
         self._turn_approver = approver or APPROVER.get()
+        self.before_approval = list(_BEFORE_APPROVAL.get())
+        """Functions that run in the step which records a request for approval. They must not raise."""
 
     async def model(
         self,
@@ -251,11 +257,13 @@ class AgentSteps:
     def delegating(self, identity: str) -> Generator[None]:
         """Run a tool call as handler code, in which other agents have steps of their own."""
         call, approver = _DELEGATING_CALL.set(identity), APPROVER.set(self._turn_approver)
+        before_approval = _BEFORE_APPROVAL.set(self.before_approval)
         try:
             yield
         finally:
             _DELEGATING_CALL.reset(call)
             APPROVER.reset(approver)
+            _BEFORE_APPROVAL.reset(before_approval)
 
     @asynccontextmanager
     async def tool_items(self, tool: str, call_id: str, arguments: Any) -> AsyncGenerator[None]:
@@ -290,9 +298,15 @@ class AgentSteps:
 
     async def approve(self, request: ApprovalRequest, call_id: str = "") -> Decision:
         """Wait for a person's decision. An awakeable has no command in the journal, so a step records what is asked."""
+
+        async def prepare() -> bytes:
+            for function in self.before_approval:
+                await function()
+            return b""
+
         if not began_on_earlier_sdk():
             identity = call_identity(call_id, request.tool, request.arguments)
-            await self.ctx.step(name="request approval", type=bytes, identity=identity)(_nothing)
+            await self.ctx.step(name="request approval", type=bytes, identity=identity)(_as_bytes(prepare))
         token = ASKING_AGENT.set(self.options)
         try:
             return await (request_approval(self.ctx, request) if self._approver is None else self._approver(request))

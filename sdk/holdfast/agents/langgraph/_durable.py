@@ -299,6 +299,8 @@ class _Call:
                 )
             self._thread = ThreadCheckpoints(graph, steps, input, self.run.leftovers, self.run.id)
             self.kwargs = kwargs | {"durability": "exit"}
+            self.run.waiting = self._thread.waiting
+            steps.before_approval.append(self._thread.save_waiting)
         own = {RUN: self.run, private.CHECKPOINTER: self._thread}
         self.config: RunnableConfig = {**config, "configurable": configurable | own}
         with _in_handler():

@@ -89,7 +89,7 @@ class GraphBuilder:
                 function = _noting_input(function)
         if (schema := private.schema_of(node.mapper)) is not None:
             kept["mapper"] = deferred(schema)
-        return node.copy({"writers": writers, "bound": _in_handler(name, function), **kept})
+        return node.copy({"writers": writers, "bound": _in_handler(name, _noting_start(function)), **kept})
 
     def _function(self, name: str, runnable: Runnable[Any, Any], policy: NodePolicy, notes_results: bool) -> Function:
         """Return the function of a node that is one step, or a step for each call of its tool nodes."""
@@ -160,6 +160,15 @@ def _entrypoint(name: str, body: Runnable[Any, Any], policy: NodePolicy) -> Func
 def _filters_results(graph: Graph) -> bool:
     """Return whether middleware of ``create_agent`` may redact or block a tool's result before the model reads it."""
     return any(name.endswith(".before_model") for name in graph.nodes)
+
+
+def _noting_start(function: Function) -> Function:
+    def run(state: Any, config: RunnableConfig) -> Awaitable[Any]:
+        if (waiting := run_of(config).waiting) is not None:
+            waiting.note_node(config)
+        return function(state, config)
+
+    return run
 
 
 def _noting_input(function: Function) -> Function:

@@ -35,7 +35,7 @@ from langgraph.graph._branch import BranchSpec
 from langgraph.graph.state import _coerce_state
 from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
-from langgraph.pregel._checkpoint import achannels_from_checkpoint
+from langgraph.pregel._checkpoint import achannels_from_checkpoint, empty_checkpoint
 from langgraph.pregel._messages import StreamMessagesHandler, ensure_message_ids
 from langgraph.pregel._read import PregelNode
 from langgraph.pregel._write import ChannelWrite, ChannelWriteTupleEntry
@@ -44,7 +44,13 @@ from langgraph.types import _interrupt_id, interrupt
 from holdfast.adapters import is_in_step
 from holdfast_proto.frameworks import require_attributes, require_call, require_use
 
-__all__ = ["StreamMessagesHandler", "achannels_from_checkpoint", "ensure_message_ids", "recast_checkpoint_ns"]
+__all__ = [
+    "StreamMessagesHandler",
+    "achannels_from_checkpoint",
+    "empty_checkpoint",
+    "ensure_message_ids",
+    "recast_checkpoint_ns",
+]
 
 interrupt_id = _interrupt_id
 DeltaSnapshot = _DeltaSnapshot
@@ -53,13 +59,14 @@ TranscriptWrite: Any = import_module("langgraph.pregel._checkpoint")._Transcript
 
 CALL = _constants.CONFIG_KEY_CALL
 CHECKPOINTER = _constants.CONFIG_KEY_CHECKPOINTER
+READ = _constants.CONFIG_KEY_READ
 RESUMING = _constants.CONFIG_KEY_RESUMING
 RUNTIME = _constants.CONFIG_KEY_RUNTIME
 SCRATCHPAD = _constants.CONFIG_KEY_SCRATCHPAD
 SEND = _constants.CONFIG_KEY_SEND
 SUBMIT = _constants.CONFIG_KEY_RUNNER_SUBMIT
 TASK_ID = _constants.CONFIG_KEY_TASK_ID
-READ_ONLY_KEYS = (_constants.CONFIG_KEY_READ, _constants.CONFIG_KEY_READ_STATE, _constants.CONFIG_KEY_NODE_ERROR)
+READ_ONLY_KEYS = (READ, _constants.CONFIG_KEY_READ_STATE, _constants.CONFIG_KEY_NODE_ERROR)
 """The private keys of a node's config that a step may use, because they change nothing in the handler."""
 
 NULL_TASK_ID = _constants.NULL_TASK_ID

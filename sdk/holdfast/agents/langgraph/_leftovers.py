@@ -25,6 +25,9 @@ from holdfast.agents.langgraph._messages import messages_in
 LEFTOVERS = "__holdfast_leftovers"
 """The channel of the pending write that holds `Leftovers.dump`. No task has its id, so LangGraph ignores it."""
 NOT_APPROVED = "This call was stopped while it waited for an approval."
+SENT_FOR_APPROVAL = "This call was held for an approval. Its outcome is not known, so check before you repeat it."
+STARTED = "This call was started. It may have had its effect, so check before you repeat it."
+"""These two close the calls of a waiting run. They must stay true, because a killed run never replaces them."""
 
 
 class Leftovers:
@@ -33,6 +36,7 @@ class Leftovers:
     def __init__(self) -> None:
         self._number = 0  # of the runs that have ended early at the loaded checkpoint
         self._calls: dict[str, NotedCall] = {}
+        self._of_superstep: set[str] = set()  # the calls since `start_superstep`
         self._results: dict[str, ToolMessage] = {}
         self._unfinished: dict[str, Work] = {}
         self._nested: dict[str, bytes | None] = {}  # the inner graphs of earlier runs' steps; None if unknown
@@ -60,7 +64,23 @@ class Leftovers:
         started = list(self._calls) if only_asks else None
         return {"number": self._number + 1, "results": results, "nested": nested, "started": started}
 
+    def may_have_acted(self, call_ids: set[str]) -> bool:
+        """Return whether one of these open calls has started, apart from a single one that only asks for approval."""
+        started = [self._calls[each] for each in call_ids & self._of_superstep]
+        return len(started) > 1 or not all(each.awaits_approval for each in started)
+
+    def result_so_far(self, call: Any) -> ToolMessage:
+        """Return the result of an open call of a waiting run, or a placeholder."""
+        key = call["id"]
+        if key not in self._of_superstep or self._calls[key].awaits_approval:
+            return ToolMessage(SENT_FOR_APPROVAL, tool_call_id=key, name=call["name"])
+        return self._results.get(key) or ToolMessage(STARTED, tool_call_id=key, name=call["name"])
+
+    def start_superstep(self) -> None:
+        self._of_superstep.clear()
+
     def start_call(self, call: NotedCall) -> None:
+        self._of_superstep.add(call.id)
         self._calls[call.id] = call
         self._results.pop(call.id, None)  # Some models reuse ids.
 
@@ -92,7 +112,7 @@ class Leftovers:
     def closing(self, graph: Any, value: Any, input: Any, unique: str) -> list[ToolMessage]:
         """Return a result for each open call in a channel's value."""
         closing: list[ToolMessage] = []
-        for number, call in enumerate(_open_calls(value, _given_messages(input)) if isinstance(value, list) else ()):
+        for number, call in enumerate(open_calls(value, input)):
             text = NOT_APPROVED if self._never_started(graph, call) else MAY_HAVE_RUN
             unknown = ToolMessage(text, tool_call_id=call["id"], name=call["name"], status="error")
             closing.append(self._results.get(call["id"], unknown).model_copy(update={"id": f"{unique}-{number}"}))
@@ -118,7 +138,7 @@ def with_closed_calls(
 
 def is_placeholder(result: ToolMessage) -> bool:
     """Return whether a message only closes a call whose result was unknown."""
-    return result.content in (MAY_HAVE_RUN, NOT_APPROVED)
+    return result.content in (MAY_HAVE_RUN, NOT_APPROVED, SENT_FOR_APPROVAL, STARTED)
 
 
 def _given_messages(input: Any) -> list[Any]:
@@ -129,10 +149,13 @@ def _given_messages(input: Any) -> list[Any]:
     return [*messages_in(input), *results]
 
 
-def _open_calls(messages: list[Any], given: list[Any]) -> list[Any]:
-    """Return the calls at the end of ``messages`` that have no result there or in ``given``."""
+def open_calls(value: Any, input: Any = None) -> list[Any]:
+    """Return the calls at the end of a channel's value that have no result there or in ``input``."""
+    if not isinstance(value, list):
+        return []
+    given = _given_messages(input)
     answered = {each.tool_call_id for each in given if isinstance(each, ToolMessage)}
-    for message in reversed(messages):
+    for message in reversed(value):
         if not isinstance(message, ToolMessage):
             is_kept = isinstance(message, AIMessage) and all(
                 each.id != message.id for each in given if each.type == "remove"

@@ -50,6 +50,11 @@ class _Exchange:
     message: Any
     results: dict[str, ToolMessage] = field(default_factory=dict)
 
+    @property
+    def id(self) -> str:
+        """The message's id. It is empty for other items of a list, such as a message that is written as a tuple."""
+        return (self.message.id or "") if isinstance(self.message, BaseMessage) else ""
+
     def outcome(self, call: str) -> Any:
         result = self.results.get(call)
         return _ABSENT if result is None or is_placeholder(result) else result.content
@@ -85,6 +90,7 @@ class _ChannelMerge:
         if self._accumulates and all_are(set):
             return (theirs - (set(start) - ours)) | (ours - set(start))
         if self._accumulates and all_are(list):
+            start, ours, theirs = self._with_merged_results(start, ours, theirs)
             if _same(list(start), ours[: len(start)]):
                 return theirs + ours[len(start) :]
             if _same(list(start), theirs[: len(start)]):
@@ -123,7 +129,23 @@ class _ChannelMerge:
             old, own, other = (each.outcome(call) for each in (base, ours, theirs))
             if other is not _ABSENT and (own is _ABSENT or self._choose(old, own, other) != own):
                 results[call] = result
+        for call, result in base.results.items():
+            sides = [each.results.get(call) for each in (ours, theirs)]
+            if is_placeholder(result) and result in sides:  # The other side may have replaced or removed it.
+                if (latest := self._choose(result, *sides)) is None:
+                    del results[call]
+                else:
+                    results[call] = latest
         return _Exchange(self._choose(base.message, ours.message, theirs.message), results)
+
+    def _with_merged_results(self, *sides: Any) -> list[list[Any]]:
+        """Give a call the same result in all three lists. Replacing a placeholder then does not count as a rewrite."""
+        base, ours, theirs = map(_exchanges, sides)
+        merged = {key: self._exchange(base[key], ours[key], theirs[key]) for key in base.keys() & ours & theirs.keys()}
+        return [
+            [item for each in _grouped(side) for item in (each.message, *merged.get(each.id, each).results.values())]
+            for side in sides
+        ]
 
 
 def _are_messages(values: Any) -> bool:
@@ -132,13 +154,17 @@ def _are_messages(values: Any) -> bool:
 
 
 def _exchanges(messages: Any) -> dict[str, _Exchange]:
+    return {each.id: each for each in _grouped(messages) if each.id}
+
+
+def _grouped(messages: Any) -> list[_Exchange]:
     found: list[_Exchange] = []
     for message in messages:
         if found and isinstance(message, ToolMessage) and message.tool_call_id not in found[-1].results:
             found[-1].results[message.tool_call_id] = message
         else:
             found.append(_Exchange(message))
-    return {each.message.id: each for each in found}
+    return found
 
 
 def _same(one: Any, other: Any) -> bool:

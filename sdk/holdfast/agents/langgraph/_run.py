@@ -43,6 +43,7 @@ from holdfast.agents.langgraph._leftovers import Leftovers
 from holdfast.agents.langgraph._messages import apply_edits
 from holdfast.agents.langgraph._nested_progress import after_outcome
 from holdfast.agents.langgraph._options import GraphOptions, NodePolicy
+from holdfast.agents.langgraph._waiting import WaitingState
 
 RUN = "__holdfast_run"
 """The key under which the config of each node holds its `GraphRun`."""
@@ -82,6 +83,8 @@ class GraphRun:
         self._context: Shared | None = None
         self.failures = FailureLatch()
         self.leftovers = Leftovers()
+        self.waiting: WaitingState | None = None
+        """None unless the run saves a thread before its approvals."""
         self.tasks: dict[asyncio.Task[Any], None] = {}
         """The tasks of the nodes that have not ended, including those of subgraphs."""
         self.id = None if began_on_earlier_sdk() else draw_id(steps.ctx).bytes

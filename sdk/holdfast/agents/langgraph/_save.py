@@ -2,8 +2,8 @@
 
 A thread's head is its checkpoint with the greatest id. If that is still the one which the run has loaded, LangGraph's
 writes pass through. Otherwise they would hide the head or be hidden by it, so one complete child of the head takes
-their place. A run saves twice if the step is repeated or the invocation is reset. It then finds its earlier save among
-the head's ancestors, and adds only what has changed since.
+their place. A run saves twice if it has waited for an approval, if the step is repeated, or if the invocation is reset.
+It then finds its earlier save among the head's ancestors, and adds only what has changed since.
 """
 
 # LangGraph's annotations leave out many type arguments, and some of its packages are not marked as typed.
@@ -13,13 +13,14 @@ the head's ancestors, and adds only what has changed since.
 from __future__ import annotations
 
 import asyncio
+import secrets
 from collections.abc import Mapping
 from logging import Logger, LoggerAdapter
 from typing import Any, cast
 from uuid import UUID, uuid4
 from weakref import WeakValueDictionary
 
-from langgraph.channels import EphemeralValue
+from langgraph.channels import BaseChannel, EphemeralValue, UntrackedValue
 from langgraph.channels.delta import DeltaChannel
 from langgraph.checkpoint.base import CheckpointTuple, empty_checkpoint
 from langgraph.checkpoint.base.id import uuid6
@@ -76,20 +77,22 @@ class Save:
     async def run(self) -> None:
         async with _LOCKS.setdefault((asyncio.get_running_loop(), self._thread), asyncio.Lock()):
             head = await self._store.get(self._latest)
-            if head is None or self._follows(head):
-                writes = self._writes
-            elif head.checkpoint["id"] == self._id:
-                writes = [*self._pending]
-            elif self._knows_channels():
-                writes = await self._on_top_of(head)
-            else:
-                writes = self._writes
-                self._log.error(
-                    "thread %s may lack checkpoint %s of another run, because the subgraph in %s can be merged only "
-                    "if it is a node", self._thread, head.checkpoint["id"], address_of(self._latest)[0],
-                )  # fmt: skip
+            writes = await self._writes_after(head)
             await self._store.write(writes)
             await self._report_race(head, [each.checkpoint["id"] for each in writes if isinstance(each, Put)])
+
+    async def _writes_after(self, head: CheckpointTuple | None) -> list[Write]:
+        if head is None or self._follows(head):
+            return self._writes
+        if head.checkpoint["id"] == self._id:
+            return [*self._pending]
+        if self._knows_channels():
+            return await self._on_top_of(head)
+        self._log.error(
+            "thread %s may lack checkpoint %s of another run, because the subgraph in %s can be merged only "
+            "if it is a node", self._thread, head.checkpoint["id"], address_of(self._latest)[0],
+        )  # fmt: skip
+        return self._writes
 
     def _knows_channels(self) -> bool:
         """LangGraph can't always tell which subgraph a function calls."""
@@ -118,12 +121,14 @@ class Save:
         if has_others:
             self._log.warning(
                 "another run or update_state has changed thread %s during this run. The changes are merged, but "
-                "neither has seen the other's, so check for a repeated effect; see "
+                "neither has seen all of the other's, so check for a repeated effect; see "
                 "docs/integrations/agents.md#checkpointers-and-threads", self._thread,
             )  # fmt: skip
             base = unmerged[0] if unmerged else _state(await self._channels(earlier or self._loaded))
             theirs = _state(await self._channels(head))
             theirs = with_closed_calls(self._graph, theirs, pending_writes(head), unique=head_id)
+            if earlier is not None:  # The base has this run's own values, which must still compare as equal.
+                state = self._store.as_loaded(state)
             state, conflicts = merge_states(self._graph.channels, base=base, ours=state, theirs=theirs)
             if conflicts:
                 self._log.warning(
@@ -201,6 +206,29 @@ class Save:
                     "%s: run its turns in an object whose key is the thread's id",
                     self._thread, saved.checkpoint["id"], written[-1],
                 )  # fmt: skip
+
+
+class WaitingSave(Save):
+    """Saves a run that waits for an approval. Its only write holds the plain values of the state, and no tasks."""
+
+    async def _writes_after(self, head: CheckpointTuple | None) -> list[Write]:
+        if head is None:
+            first = await self._child(self._loaded, self._id, await self._own_state(), keeps_tasks=False)
+            return [first._replace(config=self._latest)]
+        # The run's own checkpoint already has its id. It can be continued only under that id, so this one stays below.
+        self._id = str(UUID(int=UUID(head.checkpoint["id"]).int + 1 + secrets.randbits(32)))
+        return await self._on_top_of(head)
+
+    async def _own_state(self) -> dict[str, Any]:
+        return dict(self._final.checkpoint["channel_values"])
+
+
+def stored_channels(graph: Any) -> list[str] | None:
+    """Return the channels that a thread keeps, or None if a custom one may store something other than its value."""
+    specs = {name: spec for name, spec in graph.channels.items() if isinstance(spec, BaseChannel)}
+    if not all(each.from_checkpoint.__module__.startswith("langgraph.") for each in specs.values()):
+        return None
+    return [name for name, spec in specs.items() if not (_schedules(name, spec) or isinstance(spec, UntrackedValue))]
 
 
 def pending_writes(saved: CheckpointTuple) -> list[tuple[str, str, Any]]:

@@ -62,6 +62,11 @@ class Store:
         for write in writes:
             await self._call("put" if isinstance(write, Put) else "put_writes", *write)
 
+    def as_loaded(self, state: dict[str, Any]) -> dict[str, Any]:
+        """Return a state as the checkpointer would give it back, for example with lists in place of tuples."""
+        serde = self.saver.serde
+        return {name: serde.loads_typed(serde.dumps_typed(value)) for name, value in state.items()}
+
     def without_refused(self, writes: list[Write], error: Exception) -> list[Write] | None:
         """Return the writes with None for each value that the serialiser refuses, or None if that is not the error."""
         refusals: list[type[Exception]] = []

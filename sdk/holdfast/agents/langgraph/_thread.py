@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from datetime import UTC, datetime
 from typing import Any, cast
 from uuid import uuid4
 
@@ -33,8 +34,9 @@ from holdfast.agents._steps import AgentSteps, record
 from holdfast.agents._values import decode, encode
 from holdfast.agents.langgraph._checkpoints import address_of
 from holdfast.agents.langgraph._leftovers import LEFTOVERS, Leftovers
-from holdfast.agents.langgraph._save import Save, pending_writes
+from holdfast.agents.langgraph._save import Save, WaitingSave, pending_writes, stored_channels
 from holdfast.agents.langgraph._store import Put, PutWrites, Store, Write
+from holdfast.agents.langgraph._waiting import WaitingState
 from holdfast_proto.journal_commands import SAVE_STEP_NAME
 
 CANCELLED_RETRY = RetryPolicy(initial_interval="1s", max_attempts=6)
@@ -42,6 +44,8 @@ CANCELLED_RETRY = RetryPolicy(initial_interval="1s", max_attempts=6)
 an outage of the workers does not use it up."""
 CANCELLED_TIMEOUT = "30s"
 """Ends each of those attempts if the checkpointer does not answer."""
+WAITING_SAVE_SECONDS_MAX = 10.0
+"""Longest time for which a checkpointer can delay a request for approval."""
 _CANCELLATIONS = (Cancelled, asyncio.CancelledError)
 
 
@@ -69,6 +73,11 @@ class ThreadCheckpoints(BaseCheckpointSaver[Any]):
         self._heads: dict[str, tuple[RunnableConfig, Checkpoint]] = {}  # the run's latest checkpoint, by namespace
         self._unsaved: list[Write] = []
         self._of_tasks: list[Write] = []  # those of subgraphs, which matter only if the run is continued
+        self._config: RunnableConfig = {}  # with which the thread was loaded; a checkpointer may need any of its keys
+        self._blank = private.empty_checkpoint()  # Its id is below those of the run's checkpoints.
+        channels = stored_channels(graph) if self.keeps_unfinished and not self._continues else None
+        self.waiting = None if channels is None else WaitingState(channels, leftovers)
+        """What `save_waiting` saves. A continued run has none, since that would hide the tasks that it continues."""
 
     def with_allowlist(self, extra_allowlist: Any) -> ThreadCheckpoints:
         """The base class would return a copy, whose writes nobody would save."""
@@ -89,6 +98,8 @@ class ThreadCheckpoints(BaseCheckpointSaver[Any]):
         self._is_fork |= bool(chosen) and not namespace
         if _outlives_run(config) and not self._is_fork:
             self._loaded[namespace] = recorded
+        if not namespace:
+            self._config = {**config, "configurable": {**config.get("configurable", {}), "checkpoint_ns": ""}}
         saved: CheckpointTuple | None = decode(recorded)
         if saved is not None:
             restore_types(self._annotated_values(saved, namespace))
@@ -170,6 +181,35 @@ class ThreadCheckpoints(BaseCheckpointSaver[Any]):
         if unsaved:
             is_cancelled = was_cancelled(self._steps.ctx) or isinstance(sys.exception(), _CANCELLATIONS)
             await self._write(SAVE_STEP_NAME, unsaved, is_cancelled)
+
+    async def save_waiting(self) -> None:
+        """In a step: show later turns the tool calls of this run. A failure must not hold up the approval."""
+        if self.waiting is None or "" not in self._loaded:  # The run is a fork, or its last save has begun.
+            return
+        try:
+            if (state := self.waiting.shown(self._run_id)) is not None:
+                async with asyncio.timeout(WAITING_SAVE_SECONDS_MAX):
+                    await self._save_state(state, self.waiting.superstep - 1)
+        except Exception as error:  # noqa: BLE001 - the run's last save retries or fails
+            self._log.warning(
+                "the thread could not be saved before an approval, so its other turns may repeat this run's tool "
+                "calls until it has ended: %r", error,
+            )  # fmt: skip
+
+    async def _save_state(self, state: dict[str, Any], superstep: int) -> None:
+        loaded: CheckpointTuple | None = decode(self._loaded[""])
+        versions = dict.fromkeys(state, self.get_next_version(None, None))
+        checkpoint = dict(
+            self._blank,
+            ts=datetime.now(UTC).isoformat(),
+            channel_values=state,
+            channel_versions=versions,
+            versions_seen=loaded.checkpoint["versions_seen"] if loaded else {},  # `update_state` infers its node here.
+        )
+        put = Put(self._config, checkpoint, {"source": "loop", "step": superstep, "parents": {}}, versions)
+        await WaitingSave(
+            self._store, [put], graph=self._graph, loaded=loaded, run_id=self._run_id, log=self._log
+        ).run()
 
     def _buffer(self, write: Write) -> None:
         (self._unsaved if _outlives_run(write.config) else self._of_tasks).append(write)

@@ -20,6 +20,7 @@ from functools import cache
 from inspect import isawaitable
 from typing import Any, TypeVar
 
+from holdfast._transactions.left_changes import CallersChanges
 from holdfast._transactions.table import GUARD_CONSTRAINT
 from holdfast.errors import DefinitionError, UsageError
 
@@ -105,6 +106,14 @@ class Driver:
         """Return whether there are uncommitted changes that `transaction` would commit or roll back with its own.
 
         With Django and asyncpg there are none, because their blocks nest."""
+        return False
+
+    def describe_changes(self) -> CallersChanges | None:
+        """Return what `has_changes` has just found, or None if the library does not keep track of rows."""
+        return None
+
+    async def has_changed_rows(self) -> bool:
+        """Return whether it is certain that the caller has written. `has_changes` also counts locks, and some reads."""
         return False
 
     @asynccontextmanager

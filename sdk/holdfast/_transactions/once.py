@@ -58,6 +58,7 @@ from holdfast._transactions.drivers import (
     unsupported_database,
 )
 from holdfast._transactions.earlier_calls import EarlierCalls
+from holdfast._transactions.left_changes import UNNAMED, CallersChanges
 from holdfast._transactions.placement import Placement
 from holdfast._transactions.refusals import refusal_of_commit, refusal_of_nesting, refusal_of_result
 from holdfast._transactions.turns import Turns
@@ -145,6 +146,8 @@ class Transaction:
         self._part, self._reference = self._placement.part, self._placement.reference
         self._has_sent_commit = False  # The latest transaction has reached its commit.
         self._has_called = False
+        self._has_connected = False
+        self._callers_changes: CallersChanges | None = None  # As the first transaction has found them.
 
     async def run(self, connect: _Connect, call: Callable[[Any], Any]) -> Any:
         """Return the result of ``call``, which gets the connection."""
@@ -239,12 +242,13 @@ class Transaction:
             result: Any = None
             try:
                 async with connect() as driver:
-                    if driver.is_shared and await self._has_callers_changes(driver):
+                    if await self._has_callers_changes(driver):
                         result = await self._beside_changes(driver, work, may_repeat=tries < TRIES_BESIDE_CHANGES)
                         if result is _FENCED or isinstance(result, EarlierCalls):
                             return result
                         async with self._stopping_caller(driver, Exception), driver.transaction():
                             self._has_sent_commit = True
+                        self._warn_of_left_changes()
                     else:
                         async with driver.transaction():
                             result = await work(driver)
@@ -276,8 +280,27 @@ class Transaction:
                 return result
 
     async def _has_callers_changes(self, driver: Driver) -> bool:
-        async with self._stopping_caller(driver, Exception):
-            return await driver.has_changes()
+        has_changes = False
+        if driver.is_shared:
+            async with self._stopping_caller(driver, Exception):
+                has_changes = await driver.has_changes()
+        if not self._has_connected:
+            self._has_connected = True
+            found = self._callers_changes = driver.describe_changes() if has_changes else None
+            self._placement.habits.note_call(found.models if found else set())
+        return has_changes
+
+    async def _note_left_changes(self, driver: Driver) -> None:
+        if (found := self._callers_changes) is not None:
+            models = self._placement.habits.prepared or set()
+            if found.is_unnamed and UNNAMED.model in models and not await driver.has_changed_rows():
+                models = set[str]()
+            found.leave(self._name, self._placement.call.record, models)
+
+    def _warn_of_left_changes(self) -> None:
+        if self._callers_changes is not None and (left := self._callers_changes.left) is not None:
+            invocation = f"{self._invocation.path} ({self._invocation.id})"
+            self._placement.habits.note_commit(left, self._name, self._placement.call.record, invocation)
 
     async def _beside_changes(self, driver: Driver, work: Callable[[Driver], Awaitable[Any]], may_repeat: bool) -> Any:
         async with self._stopping_caller(driver, ChangesLost):
@@ -287,6 +310,8 @@ class Transaction:
             except Exception as error:
                 if is_conflict(error) and not may_repeat:
                     raise ChangesLost from error
+                if self._has_called and not isinstance(error, ChangesLost):
+                    await self._note_left_changes(driver)
                 raise
 
     @asynccontextmanager

@@ -21,6 +21,7 @@ from holdfast._handler.steps.model.references import StepDraws, StepOrigin, draw
 from holdfast._transactions.arguments import bound_rows
 from holdfast._transactions.calls import Call, IdentityOption, Record, describe_call
 from holdfast._transactions.earlier_calls import EarlierCall, EarlierCalls
+from holdfast._transactions.left_changes import Habits
 from holdfast._transactions.refusals import refusal_of_same_identity
 from holdfast._transactions.table import TABLE
 from holdfast.errors import UsageError
@@ -45,6 +46,7 @@ class _Seen:
 
     earlier: EarlierCalls | None = None
     by_identity: dict[bytes, object] = field(default_factory=dict[bytes, object])  # The calls that have succeeded.
+    habits: Habits = field(default_factory=Habits)
 
 
 class Placement:
@@ -66,6 +68,7 @@ class Placement:
         self._code = getattr(function, "__code__", None)
         self._purpose = f"transaction {name}"
         self._seen: _Seen = draws.seen_calls.setdefault(self._purpose, _Seen())
+        self.habits = self._seen.habits
         if origin.refusal is not None:
             raise self.stop(origin.refusal)
         try:

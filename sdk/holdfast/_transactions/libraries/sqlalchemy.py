@@ -13,12 +13,14 @@ from functools import cache, partial
 from typing import Any, TypeVar, cast
 from weakref import WeakKeyDictionary
 
+from holdfast._sdk_logger import SdkLogger
 from holdfast._transactions import table
 from holdfast._transactions.drivers import (
     POSTGRES_HAS_WRITTEN,
     RELEASE,
     ROLLBACK_TO,
     SAVEPOINT,
+    ChangesLost,
     Driver,
     Need,
     NeedFound,
@@ -32,10 +34,18 @@ from holdfast._transactions.drivers import (
     resolved,
     unsupported_database,
 )
+from holdfast._transactions.libraries.sqlalchemy_changes import SessionChanges
 from holdfast._transactions.libraries.sqlite import sqlite_guard
 from holdfast.errors import UsageError
 
 T = TypeVar("T")
+
+logger = SdkLogger()
+
+_POSTGRES_WRITTEN_TABLE = (
+    "SELECT 1 FROM pg_locks JOIN pg_class ON pg_class.oid = relation WHERE pid = pg_backend_pid() "
+    f"AND mode = 'RowExclusiveLock' AND relkind = 'r' AND relname <> '{table.TABLE}' LIMIT 1"
+)
 
 
 def sqlalchemy_driver(given: Any, isolation: str | None) -> Driver:
@@ -319,6 +329,22 @@ class _Session(_SqlAlchemy):
     def _has_changes(self, given: Any) -> bool:
         cores = {entry[0] for entry in self._root._connections.values()}
         return bool(given.new or given.dirty or given.deleted) or any(map(_has_written, cores))
+
+    def describe_changes(self) -> SessionChanges:
+        is_sqlite = self._core.dialect.name == "sqlite"  # Another database would need a query.
+        return SessionChanges(self._given, has_written=not is_sqlite or _has_written(self._core))
+
+    async def has_changed_rows(self) -> bool:
+        if self.is_sqlite:  # In its default mode, sqlite3 begins a transaction only for a write.
+            return self._sqlite.isolation_level is not None and getattr(self._sqlite, "autocommit", None) is not False
+        try:
+            async with Driver.keeping_changes(self):
+                return await self.row(_POSTGRES_WRITTEN_TABLE, {}) is not None
+        except ChangesLost:
+            raise
+        except Exception as error:  # noqa: BLE001 - only a warning depends on the answer
+            logger.debug("the locks of the caller's transaction could not be read: %r", error)
+            return False
 
     @asynccontextmanager
     async def keeping_changes(self) -> AsyncGenerator[None]:

@@ -74,6 +74,22 @@ def test_the_burst_of_a_rate_limit_is_not_promised(per_minute: int, p99_seconds:
     assert is_confirmed(best)
 
 
+@pytest.mark.parametrize(
+    ("per_minute", "trials_max"),
+    [(30, 7), *(pytest.param(*each, marks=pytest.mark.long) for each in ((6, 10), (300, 7)))],
+)
+def test_only_long_trials_follow_one_that_a_rate_limit_has_held_up(per_minute: int, trials_max: int):
+    trials = search(RateLimited(per_minute), Goal(1), confirms=True)
+    assert sum(trial.has_failed and not trial.is_confirming for trial in trials) == 1
+    assert len(trials) <= trials_max
+    assert 0.8 * per_minute <= 60 * answer(trials).per_second <= 1.05 * per_minute
+
+
+def test_stragglers_that_look_like_a_rate_limit_do_not_lower_the_answer():
+    caller = FunctionCaller(lambda number: asyncio.sleep(30 if number in (10, 11) else 0.01))
+    assert answer(search(caller, Goal(1, 4), confirms=True)).per_second == pytest.approx(4, rel=0.1)
+
+
 @pytest.mark.parametrize(("seconds_max", "confirming"), [(300, [(10, 120)]), (5, [])])
 def test_one_trial_confirms_a_sustained_rate_unless_the_duration_is_chosen(seconds_max: float, confirming: list):
     trials = search(Pool(1, 0.01), Goal(1, 10, seconds_max=seconds_max), confirms=True)

@@ -253,6 +253,12 @@ def test_each_call_has_one_effect_and_errors_are_counted_by_kind(node: RealNode,
     assert (run["succeeded"], run["errors"]) == (4, {"failed 410": {"count": 3, "example": "odd numbers are sold out"}})
 
 
+def test_a_search_says_on_stderr_how_long_it_may_take(node: RealNode):
+    """Each of 40 trials may send for a minute, and wait 270 s for its queued calls."""
+    result = node.cli("bench", "shop/quick", "--p99", "30s", "--rate", "0.01", "--duration", "1m", "--json")
+    assert ("at most 4 hours" in result.err, len(result.json["runs"])) == (True, 1), result
+
+
 def test_a_search_stays_below_its_ceiling_and_fails_without_an_answer(node: RealNode):
     run = measured(node, "shop/quick", "--p99", "30s", "--rate", "0.01", "--duration", "1m")  # This is one call.
     assert (run["highest_rate"], [trial["seconds"] for trial in run["trials"]]) == (0.01, [60])

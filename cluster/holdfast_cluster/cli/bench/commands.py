@@ -111,7 +111,7 @@ def bench(
     from holdfast_cluster.cli.bench.interrupts import Interrupts
     from holdfast_cluster.cli.bench.own_namespace import own_worker, use_new_namespace
     from holdfast_cluster.cli.bench.report import Report
-    from holdfast_cluster.cli.bench.runs import run_all
+    from holdfast_cluster.cli.bench.runs import duration_note, run_all
     from holdfast_cluster.cli.bench.target_checks import check_dry_run, check_target
 
     not_checked: dict[str, str] = {}
@@ -129,6 +129,8 @@ def bench(
                 not_checked = check_dry_run(node, templates[target])
             else:
                 check_target(node, templates[target])
+    if plan.goal is not None:
+        click.echo(f"note: {duration_note(plan.goal, len(templates))}", err=True)
     if is_dry_run():
         where = "" if namespace is None else ", with a worker of its own in a new namespace"
         action = f"call {', '.join(templates)} {plan.describe()}{where}"

@@ -12,11 +12,17 @@ import click
 from holdfast_cluster.cli.bench.plot import ASCII_BLOCKS, BLOCKS, LABEL_COLUMNS, plot, points_of
 from holdfast_cluster.cli.bench.runs import Plan, Run
 from holdfast_cluster.cli.common.output import advice, one_line, print_json, printable
-from holdfast_cluster.programs.bench.confirmation import CONFIRMING_SECONDS, is_confirmed
+from holdfast_cluster.programs.bench.confirmation import is_confirmed
 from holdfast_cluster.programs.bench.histogram import Histogram
 from holdfast_cluster.programs.bench.load import Rate
 from holdfast_cluster.programs.bench.result import INTERVALS_MAX
-from holdfast_cluster.programs.bench.search import highest_passed, lowest_failed, reason_to_end, uncertain_trial
+from holdfast_cluster.programs.bench.search import (
+    CONFIRMING_SECONDS,
+    highest_passed,
+    lowest_failed,
+    reason_to_end,
+    uncertain_trial,
+)
 from holdfast_cluster.programs.bench.trial import Outcome, Trial
 from holdfast_cluster.programs.bench.verdict import Bottleneck, Facts, LoopUse, judge, percent
 

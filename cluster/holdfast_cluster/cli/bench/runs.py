@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import sys
 import time
 from collections.abc import Mapping
@@ -58,6 +59,18 @@ class Plan:
         if self.per_second is not None:
             return f"at {self.per_second:,g} a second {length}"
         return f"with {self.in_flight:,} in flight {length}"
+
+
+def duration_note(goal: Goal, targets: int) -> str:
+    """Return the sentences that say how long the searches for this many targets may take."""
+    minutes = math.ceil(targets * goal.search_seconds_max / 60)
+    bound = f"{minutes} minutes" if minutes <= 120 else f"{math.ceil(minutes / 60):,} hours"
+    scope = f" for each of {targets} workloads" if targets > 1 else ""
+    worst = f"up to {TRIALS_MAX} trials{scope} take at most {bound}, with their pauses and queued calls"
+    if goal.seconds_max > goal.seconds_min:
+        usual = "a search takes about 5 minutes for a fast handler, and 10 to 40 with slow calls or a rate limit"
+        return f"{usual}; {worst}. --duration shortens the trials, and Ctrl-C prints the results so far"
+    return f"{worst}. Ctrl-C prints the results so far"
 
 
 @dataclass(frozen=True)

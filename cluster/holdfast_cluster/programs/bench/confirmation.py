@@ -12,16 +12,17 @@ from typing import NamedTuple
 
 from holdfast_cluster.programs.bench.result import Result
 from holdfast_cluster.programs.bench.search import (
+    CONFIRMING_SECONDS,
     PERIOD_SECONDS,
     PRECISION,
     STEP_MAX,
     Goal,
+    held_trial,
     highest_passed,
     reason_to_end,
 )
 from holdfast_cluster.programs.bench.trial import CALLS_MIN, Outcome, Trial
 
-CONFIRMING_SECONDS = 2 * PERIOD_SECONDS
 SLOW_SHARE_MAX = 0.01
 """The share of the calls that may take longer than the p99."""
 
@@ -41,7 +42,7 @@ def is_confirmed(trial: Trial) -> bool:
 
 def next_confirmation(trials: Sequence[Trial], goal: Goal) -> Confirmation | None:
     """Return the long trial that follows these, or None at the end. A duration that the user has chosen is kept."""
-    if not trials or reason_to_end(trials) or goal.seconds_max < CONFIRMING_SECONDS:
+    if not trials or reason_to_end(trials) or not goal.has_long_trials:
         return None
     last = trials[-1]
     if last.is_confirming and last.outcome is Outcome.UNDECIDED and not last.is_longest:
@@ -61,16 +62,25 @@ def next_confirmation(trials: Sequence[Trial], goal: Goal) -> Confirmation | Non
 def _next_rate(trials: Sequence[Trial]) -> float | None:
     latest = {trial.per_second: trial for trial in trials if trial.is_confirming}
     failed, low = [trial for trial in latest.values() if not trial.passed], highest_passed(trials)
-    if not failed:
+    high = min(failed, key=lambda trial: trial.per_second, default=held_trial(trials))
+    if high is None:
         return None if low is None or is_confirmed(low) else low.per_second
-    high = min(failed, key=lambda trial: trial.per_second)
+    if not latest:
+        lower_rates = (trial.per_second for trial in trials if trial.per_second < high.per_second)
+        return max(lower_rates, default=high.per_second)
     if low is not None:
         is_precise = low.per_second >= high.per_second / PRECISION
-        return None if is_precise else math.sqrt(low.per_second * high.per_second)
+        return None if is_precise else _rate_between(low, high)
     # The answer is usually just below the rate that failed, or near its throughput. The steps grow in case it is not.
     step = min(STEP_MAX, PRECISION ** (2 ** (len(failed) - 1)))
     rate = min(high.per_second / step, high.result.per_second / math.sqrt(PRECISION))
     return rate if rate * CONFIRMING_SECONDS >= CALLS_MIN else None
+
+
+def _rate_between(low: Trial, high: Trial) -> float:
+    """A long trial that has failed was served at about the capacity, unless a higher rate than that has passed."""
+    middle, served = math.sqrt(low.per_second * high.per_second), high.result.per_second
+    return min(middle, served * PRECISION**0.25) if high.is_confirming and low.per_second <= served else middle
 
 
 async def confirm(

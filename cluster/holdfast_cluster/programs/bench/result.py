@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import NamedTuple
 
 from holdfast_cluster.programs.bench.caller import Failure
@@ -79,6 +80,12 @@ class Result:
     def per_second(self) -> float:
         """The rate of successful calls."""
         return self.throughput.per_second
+
+    @property
+    def standstill_seconds(self) -> float:
+        """The longest time between two successes, to within an interval."""
+        busy = (index for index, interval in enumerate(self.series) if interval.latencies.count)
+        return self.interval_seconds * max((later - earlier for earlier, later in pairwise(busy)), default=0)
 
     def add_successes(self, at_seconds: float, latencies: Sequence[float]) -> None:
         added = Histogram()

@@ -3,6 +3,9 @@
 It climbs from a low rate until a trial fails, because a slow handler would need minutes for the calls of one fast
 trial. Then it narrows the rate. Only from then on does it repeat an undecided trial for longer, so it spends its time
 near the answer. The module `confirmation` then checks that answer.
+
+Under a rate limit, short trials measure only the burst, and each costs minutes of waiting. So the first trial that a
+limit has held up ends them, and `confirmation` narrows the rate.
 """
 
 from __future__ import annotations
@@ -24,6 +27,9 @@ PERIOD_SECONDS = 60.0
 """The longest period of a rate limit that a confirmation is sure to reveal."""
 LIMITED_SECONDS_MIN = PERIOD_SECONDS / 4
 """If a short trial uses up such a limit, calls wait for much of its period. Faster searches need no pauses."""
+STANDSTILL_LATENCIES_MIN = 20
+"""A time without responses shows a limit only if it is this many usual latencies long. Otherwise a call was slow."""
+CONFIRMING_SECONDS = 2 * PERIOD_SECONDS
 FIRST_CALLS = 5
 LOW_PER_SECOND = 1.0
 """The search goes below this rate only for calls that overlap."""
@@ -51,6 +57,17 @@ class Goal:
         seconds = max(seconds, min(PERIOD_SECONDS, self.seconds_max))
         return max(DRAIN_SECONDS_MAX, self.p99_seconds) + STEP_MAX * seconds
 
+    @property
+    def has_long_trials(self) -> bool:
+        """Whether trials may be long enough to confirm a rate."""
+        return self.seconds_max >= CONFIRMING_SECONDS
+
+    @property
+    def search_seconds_max(self) -> float:
+        """The time that all trials take if each is the longest, follows a pause, and leaves the longest backlog."""
+        rest_seconds = PERIOD_SECONDS if self.has_long_trials or self.seconds_max > self.seconds_min else 0.0
+        return TRIALS_MAX * (rest_seconds + self.seconds_max + self.drain_seconds(self.seconds_max))
+
 
 class NextTrial(NamedTuple):
     per_second: float
@@ -76,6 +93,16 @@ def uncertain_trial(trials: Sequence[Trial]) -> Trial | None:
     return next((trial for trial in bounds if trial is not None and not trial.is_certain), None)
 
 
+def held_trial(trials: Sequence[Trial]) -> Trial | None:
+    """Return the last trial before the confirmation if it was short, and failed as under a rate limit that is used up:
+    no call ended for a long time, although calls were waiting."""
+    searched = [trial for trial in trials if not trial.is_confirming]
+    last = searched[-1]
+    waited_seconds = min(last.result.standstill_seconds, last.result.latencies.max)
+    is_held = waited_seconds > max(LIMITED_SECONDS_MIN, STANDSTILL_LATENCIES_MIN * _usual_latency(searched))
+    return last if is_held and last.has_failed and last.seconds < CONFIRMING_SECONDS else None
+
+
 def _is_open(trial: Trial) -> bool:
     return trial.outcome is Outcome.UNDECIDED and not trial.is_longest
 
@@ -85,7 +112,7 @@ def next_trial(trials: Sequence[Trial], goal: Goal) -> NextTrial | None:
     if not trials:
         rate = max(LOW_PER_SECOND, FIRST_CALLS / goal.seconds_min)
         return NextTrial(min(rate, goal.per_second_max), goal.seconds_min)
-    if reason_to_end(trials):
+    if reason_to_end(trials) or (goal.has_long_trials and held_trial(trials) is not None):
         return None
     last = trials[-1]
     if _is_climbing(trials, goal):
@@ -116,10 +143,13 @@ def _is_climbing(trials: Sequence[Trial], goal: Goal) -> bool:
 
 def _at(per_second: float, trials: Sequence[Trial], goal: Goal) -> NextTrial:
     """Choose a length that shows a queue, and that is not far below what the previous trial needed."""
-    latency = min((each.result.latencies.mean for each in trials if each.result.succeeded), default=0.0)
-    seconds = max(goal.seconds_min, CALLS_MIN / per_second, (LATENCIES_PER_TRIAL + 1) * latency)
+    seconds = max(goal.seconds_min, CALLS_MIN / per_second, (LATENCIES_PER_TRIAL + 1) * _usual_latency(trials))
     seconds = max(seconds, trials[-1].seconds / REPEAT_FACTOR)
     return NextTrial(per_second, min(math.ceil(seconds), goal.seconds_max))
+
+
+def _usual_latency(trials: Sequence[Trial]) -> float:
+    return min((each.result.latencies.mean for each in trials if each.result.succeeded), default=0.0)
 
 
 def _repeat(trial: Trial, goal: Goal) -> NextTrial:
@@ -149,8 +179,7 @@ def _rate_between(low: Trial, high: Trial) -> float:
 
 def _may_have_used_up_a_limit(trials: Sequence[Trial]) -> bool:
     """Return whether the last trial may have failed on a rate limit, which would hold up the next trial too."""
-    has_failed = trials[-1].outcome in (Outcome.MISSED, Outcome.FELL_BEHIND)
-    return has_failed and any(trial.result.latencies.max > LIMITED_SECONDS_MIN for trial in trials)
+    return trials[-1].has_failed and any(trial.result.latencies.max > LIMITED_SECONDS_MIN for trial in trials)
 
 
 def reason_to_end(trials: Sequence[Trial]) -> str:

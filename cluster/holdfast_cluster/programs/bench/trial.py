@@ -55,6 +55,10 @@ class Trial:
         return self.outcome is Outcome.MET
 
     @property
+    def has_failed(self) -> bool:
+        return self.outcome in (Outcome.MISSED, Outcome.FELL_BEHIND)
+
+    @property
     def is_certain(self) -> bool:
         return self._certain_outcome() is not Outcome.UNDECIDED
 

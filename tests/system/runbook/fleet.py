@@ -88,14 +88,17 @@ class Fleet:
         self.certify(f"issue ca {node.name} IP:{node.address},DNS:{node.name}")
         node.run(f"cp /shared/{node.name}.{{crt,key}} /etc/holdfast")
 
+    def enable_backup(self, node: Machine) -> None:
+        node.run(Section("systemd", "deploy/README.md").blocks[1])
+        node.configure(f'backup.url = "{BACKUP_URL}"', 'founding.beside_backup = "wait"')
+
     def found_cluster(self, *, backs_up: bool = False) -> list[Machine]:
         """Start three nodes and the worker. As in the files of `holdfast cluster init`, no data directory is set."""
         nodes = [self.install(number) for number in (1, 2, 3)]
         for node in nodes:
             node.configure(members(nodes), without="node.data_dir")
             if backs_up:
-                node.run(Section("systemd", "deploy/README.md").blocks[1])
-                node.configure(f'backup.url = "{BACKUP_URL}"', 'founding.beside_backup = "wait"')
+                self.enable_backup(node)
         self.start(*nodes)
         self.start_worker(*nodes)
         self.check_orders(nodes[0])

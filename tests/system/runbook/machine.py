@@ -102,6 +102,10 @@ class Machine:
             os.close(program)
             self._daemon = None
 
+    def send_signal(self, number: signal.Signals) -> None:
+        assert self._daemon is not None
+        signal.pidfd_send_signal(self._daemon[1], number)
+
     def kill(self) -> None:
         self.stop(signal.SIGKILL)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import re
 import shutil
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -24,6 +25,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1_200)]
 NOT_FOLLOWED = {
     "Invocations are stranded",
     "Invocations hang",
+    "A retry waits for other steps",
     "Invocations are paused or fail",
     "A source makes no progress",
     "A schedule fails",
@@ -31,7 +33,7 @@ NOT_FOLLOWED = {
 }
 """These sections repair an app's work, and involve neither a node's files nor its settings.
 
-tests/system/production/test_troubles.py causes and repairs their troubles."""
+tests/system/production/test_troubles.py and tests/cluster/troubles cause and repair their troubles."""
 
 
 @pytest.fixture
@@ -144,6 +146,21 @@ def test_a_lost_node_returns_and_a_lost_disk_is_replaced(fleet: Fleet) -> None:
     first.run(Section("A disk is full or slow").blocks[0])
     second.kill()
     fleet.check_orders(first)
+
+
+@pytest.mark.needs("curl")
+def test_no_node_may_be_stopped_while_one_is_frozen(fleet: Fleet) -> None:
+    first, second, third = fleet.found_cluster()
+    check = Section("Before you stop a node").blocks[0].strip() + " && echo may stop"
+    fleet.wait_for_output(fleet.operator, check, "may stop")
+    second.send_signal(signal.SIGSTOP)
+    fleet.check_orders(first)
+    fleet.wait_until_ready(first, third)
+    assert "may stop" not in fleet.operator.run(check, may_fail=True)
+    second.send_signal(signal.SIGCONT)
+    fleet.wait_for_output(fleet.operator, check, "may stop")
+    first.stop()
+    fleet.check_orders(third)
 
 
 def test_work_waits_for_a_paused_cluster_and_for_its_app(fleet: Fleet) -> None:
@@ -288,3 +305,31 @@ def test_the_backup_is_restored_after_all_disks_are_lost(fleet: Fleet) -> None:
     first.run(Section("All disks are lost").code("accept-fresh-start"))
     fleet.wait_until_ready(*nodes)
     fleet.wait_for_output(first, "holdfast cluster status", "no problems found")
+
+
+def test_the_backup_is_restored_after_the_first_node_was_replaced(fleet: Fleet) -> None:
+    first, second, third = fleet.found_cluster(backs_up=True)
+    text, restoring = Section("Removing a node"), Section("Restore a backup", "docs/operations/backup.md")
+    lose_disks(first)
+    fourth = fleet.install(4)
+    fleet.enable_backup(fourth)
+    fourth.configure(members([second, third]).replace("cluster.nodes", "cluster.join"))
+    fourth.start()
+    second.run(Section("Adding a node").code("cluster add"))
+    fleet.wait_until_ready(fourth)
+    fleet.wait_for_output(second, "holdfast cluster status", "silent")
+    second.run(f"holdfast cluster {text.code('remove --force')} node-1 --yes")
+    check_healthy(fleet, second)
+    second.run("holdfast backup now")
+
+    nodes = [second, third, fourth]
+    lose_disks(*nodes)
+    restore = restoring.blocks[0].replace("s3://backups/holdfast", BACKUP_URL)
+    assert "sorts first, node-1" in second.run(restore, may_fail=True)
+    for node in nodes:
+        node.configure(fleet.local(text.code("cluster.nodes =")), without="cluster.join")
+    second.run(restore)
+    fleet.start(second)
+    fleet.start(third, fourth)
+    second.run(restoring.code("cluster resume"))
+    check_healthy(fleet, second)

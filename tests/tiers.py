@@ -60,7 +60,7 @@ PARTS: dict[str, dict[str, tuple[str, ...]]] = {
         "shop": ("tests/system/shop", "tests/system/workers"),
         "blobs": ("tests/system/blobs",),
         "benchmarks": ("tests/system/test_benchmarks.py", "tests/cluster/cli/test_bench.py"),
-        "languages": ("tests/system/restate/languages",),
+        "languages": ("tests/system/restate/languages", "tests/system/test_go_stubs.py"),
         "kafka": ("tests/system/sources",),
         "queue": ("tests/system/test_long_queue.py",),
         "keycloak": ("tests/system/keycloak",),

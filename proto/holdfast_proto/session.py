@@ -347,6 +347,8 @@ class Session(Flow):
         self.peer = Limits(0, 0)
         self.peer_name = "unknown"
         """The name from the peer's Hello, for log messages."""
+        self.worker_name = ""
+        """At a node: the name of the peer, if it is a worker."""
         self.ready = False
         """Whether the peer's Hello has arrived."""
         self.streams_lost = 0

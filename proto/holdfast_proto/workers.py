@@ -41,6 +41,8 @@ NEWER_FIELD = 572
 """The error code of an attempt that got a value for another version; see ``Open`` in endpoint.proto."""
 TYPES_CHARACTERS_MAX = 256 * 1024
 """The limit of ``RegisterRequest.types``."""
+STREAK_MAX = 100
+"""A worker's failures in a row are counted up to this number, because nodes keep the time of each."""
 FAILED_MIN = 3
 """A handler keeps failing after this many invocations. Attempts don't count, so one bad input condemns no version."""
 HEARTBEAT_SECONDS = 2.0
@@ -116,3 +118,8 @@ def address_of_version(version: str) -> str:
 def version_at(address: str) -> str | None:
     """Return the version in a deployment's address, or None if nodes dial that address."""
     return address.removeprefix(_ADDRESS_PREFIX) if address.startswith(_ADDRESS_PREFIX) else None
+
+
+def on_worker(name: str) -> str:
+    """Return the words that follow a failure's message, or nothing if its worker is not known."""
+    return f" (on worker {name})" if name else ""

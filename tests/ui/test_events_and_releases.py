@@ -93,9 +93,11 @@ def test_an_unconsumed_message_is_not_shown_as_a_run(desk, page):
     assert (page.get_by_role("link", name=order).count(), page.locator(".timeline").count()) == (1, 0)
 
 
-def test_work_that_stands_is_explained(desk, page):
+def test_a_failure_shows_the_work_that_stands_and_leads_to_its_worker(desk, page):
     open_page(page, desk, f"invocations/{send(desk, 'desk/charge')}")
     wait_for_text(page, "was not undone: a saga has committed")
+    page.get_by_role("link", name=listed(desk, "v1")[0]["name"]).click()
+    wait_for_text(page, "1 in desk/charge")
 
 
 @pytest.mark.discards_work

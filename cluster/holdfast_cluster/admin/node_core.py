@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from holdfast_cluster.admin.node_methods import MethodTable, NodeMethod, RequestT, ResponseT
@@ -19,11 +20,13 @@ from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
 from holdfast_partition_processor.endpoints.watch import EndpointWatch
 from holdfast_partition_processor.invoker.invoker import Invoker
+from holdfast_partition_processor.invoker.outcomes import Streaks
 from holdfast_partition_processor.invoker.version_health import VersionHealth
 from holdfast_partition_processor.leader.mover import Mover
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.stalled import StalledInvocations
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
+from holdfast_proto.session import Session
 
 ANSWER_SECONDS_MAX = 2.0
 
@@ -49,6 +52,7 @@ class NodeCore:
     sessions: EndpointSessions
     endpoints: EndpointWatch
     version_health: VersionHealth = field(default_factory=VersionHealth)
+    worker_streaks: Mapping[Session, Streaks] = field(default_factory=dict)
     history: History = field(default_factory=History)
     outcomes: Outcomes = field(default_factory=Outcomes)
     processors: dict[int, PartitionProcessor] = field(default_factory=dict)

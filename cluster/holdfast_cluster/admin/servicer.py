@@ -62,6 +62,7 @@ from holdfast_cluster.admin.cluster.pause import (
 from holdfast_cluster.admin.cluster.upgrade import UpgradeAdmin
 from holdfast_cluster.admin.deployments.registry import COUNT_INVOCATIONS, DeploymentAdmin, answer_count
 from holdfast_cluster.admin.deployments.rpcs import DeploymentRpcs
+from holdfast_cluster.admin.deployments.streaks import OUTCOMES_OF_WORKERS
 from holdfast_cluster.admin.deployments.view import (
     service_message,
 )
@@ -237,6 +238,7 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
         node.methods.serve(HISTORY_OF_NODE, self._serve_history)
         node.methods.serve(FULL_HISTORY_OF_NODE, self._serve_history)
         node.methods.serve(WORKERS_OF_NODE, self._serve_workers)
+        node.methods.serve(OUTCOMES_OF_WORKERS, self._serve_outcomes)
         node.methods.serve(STEER_BATCH, self._serve_steer_batch)
         node.methods.serve(JOB_STEP, job_parts.serve)
         node.methods.serve(NAMESPACE_STEP, NamespaceSteps(node).serve)
@@ -282,15 +284,22 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
         invoker = self._node.invokers.get(partition.partition)
         attempt = None if invoker is None else invoker.attempt(invocation_id)
         reported = None if attempt is None else attempt.awaited
+        sites = () if invoker is None else invoker.failure_sites(row)
         if row.journal_length <= INLINE_ENTRIES_MAX:
             return invocation_detail(
-                partition.storage, partition.partition, row=row, request=request, reported=reported, attempt=attempt
+                partition.storage,
+                partition.partition,
+                row=row,
+                request=request,
+                reported=reported,
+                attempt=attempt,
+                sites=sites,
             )
         view = await partition.view()
         return await read_in_thread(
             view,
             lambda: invocation_detail(
-                view, partition.partition, row=row, request=request, reported=reported, attempt=attempt
+                view, partition.partition, row=row, request=request, reported=reported, attempt=attempt, sites=sites
             ),
         )
 

@@ -390,6 +390,7 @@ def _build_core(base: Foundation, metadata: Coordination, apps: Apps) -> NodeCor
         sessions=apps.sessions,
         endpoints=apps.watch,
         version_health=apps.capacity.health,
+        worker_streaks=apps.capacity.outcomes.of_workers,
     )
 
 

@@ -17,6 +17,7 @@ from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.invoker import attempt_failure
 from holdfast_partition_processor.invoker.attempt import Attempt
 from holdfast_partition_processor.invoker.attempt_failure import Failed
+from holdfast_partition_processor.invoker.failure_sites import FailureSites, Site
 from holdfast_partition_processor.invoker.host import InvokerHost
 from holdfast_partition_processor.invoker.outcomes import Outcomes
 from holdfast_partition_processor.invoker.version_health import VersionHealth
@@ -24,6 +25,7 @@ from holdfast_partition_processor.machine.invocation import suspects
 from holdfast_partition_processor.model.command import AttemptFailed, Pause, Retry
 from holdfast_partition_processor.model.counts import REJECTION_CODES, AttemptCounts, FailureClass
 from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_proto.session import Session
 
 
 class FailurePolicy:
@@ -44,6 +46,7 @@ class FailurePolicy:
         self._catalog = catalog
         self._counts = counts
         self._rng = rng
+        self.sites = FailureSites()
 
     def now_ms(self) -> int:
         return self._host.now_ms()
@@ -109,10 +112,21 @@ class FailurePolicy:
             attempts.count_answer(resolved.deployment.id, now_ms, has_result, True)
         if is_fault:
             self._outcomes.failed(resolved, attempt.session, row.id, self._catalog)
+        if row.stop is None and (session := attempt.session) is not None:  # A stop's cause has happened elsewhere.
+            self.sites.add(row.id, Site(session.worker_name, row.incarnation, row.attempt, terminal_code, None))
+            if is_fault:
+                self._outcomes.count_for_worker(resolved, session, self._catalog)
 
     def count_failure(
-        self, reason: FailureClass, attempt: Attempt, invocation: Invocation, command: AttemptFailed
+        self,
+        reason: FailureClass,
+        attempt: Attempt,
+        invocation: Invocation,
+        command: AttemptFailed,
+        lost: Session | None = None,
     ) -> None:
+        """``lost`` is the attempt's session if it has just lost its stream."""
+        self._note_worker(attempt, command, (attempt.session or lost) if command.reached else None)
         self._counts.failures[reason] += 1
         if command.reached:  # Otherwise the handler is not at fault.
             attempts, now_ms = self._counts.of(invocation.target), self._host.now_ms()
@@ -121,6 +135,14 @@ class FailurePolicy:
                 attempts.gave_up_ms = now_ms
         if self._counts.on_failed is not None:
             self._counts.on_failed(invocation, command)
+
+    def _note_worker(self, attempt: Attempt, command: AttemptFailed, session: Session | None) -> None:
+        if (row := self._host.read_invocation(command.id)) is not None:
+            worker = "" if session is None else session.worker_name
+            site = Site(worker, attempt.invocation.incarnation, command.attempt, command.failure.code, row.events)
+            self.sites.add(row.id, site)
+        if session is not None and attempt.resolved is not None:
+            self._outcomes.count_for_worker(attempt.resolved, session, self._catalog)
 
     def is_limited(self, invocation: Invocation) -> bool:
         """Return whether the invocation holds permits, or the current rules put it under other limits."""

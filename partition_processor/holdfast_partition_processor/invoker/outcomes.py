@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 
 from holdfast_partition_processor.catalog.catalog import Catalog, ResolvedHandler
 from holdfast_proto.session import Session
-from holdfast_proto.workers import FAILED_MIN
+from holdfast_proto.workers import FAILED_MIN, STREAK_MAX
 
 
 @dataclass(slots=True)
@@ -24,6 +24,11 @@ class Streak:
 
     succeeded_at: float | None = None
     failed_at: dict[bytes, float] = field(default_factory=dict)  # By invocation id; the latest `FAILED_MIN`.
+    failure_times: tuple[float, ...] = ()  # Of a worker's latest failures, with repeated ones. A success leaves them.
+
+    @property
+    def is_failing(self) -> bool:
+        return bool(self.failure_times) and (self.succeeded_at is None or self.succeeded_at < self.failure_times[-1])
 
 
 Streaks = defaultdict[tuple[str, str], Streak]
@@ -73,6 +78,11 @@ class Outcomes:
             streak.failed_at.setdefault(invocation_id, asyncio.get_running_loop().time())
             if len(streak.failed_at) > FAILED_MIN:
                 del streak.failed_at[next(iter(streak.failed_at))]
+
+    def count_for_worker(self, handler: ResolvedHandler, worker: Session, catalog: Callable[[], Catalog]) -> None:
+        """Add a failure to the streak that operators see. It has no effect on readiness."""
+        _, streak = self._streaks(handler, worker, catalog)
+        streak.failure_times = (*streak.failure_times, asyncio.get_running_loop().time())[-STREAK_MAX:]
 
     def recovered(
         self, handler: ResolvedHandler, worker: Session | None, invocation_id: bytes, catalog: Callable[[], Catalog]

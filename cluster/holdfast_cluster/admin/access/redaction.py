@@ -40,6 +40,7 @@ _VISIBLE: Mapping[str, str] = {
     "Queue": "service deployment_id version",  # Its reason comes from the app.
     "WorkerVersion": "version state",
     "Worker": "name sdk nodes relayed_nodes",
+    "FailureStreak": "service handler",
     "ListServicesResponse": "",
     "Service": "deployment_id",
     "ServiceManifest": "name documentation metadata",
@@ -50,8 +51,9 @@ _VISIBLE: Mapping[str, str] = {
     # invocations
     "ListInvocationsResponse": "next_page_token",
     "Invocation": "id service handler key invoked_by invoked_by_id deployment_id idempotency_key attributes"
-    " on_failure on_failure_id earlier_run_of replaced_run_id standing_work detailed_status"
+    " on_failure on_failure_id earlier_run_of replaced_run_id standing_work detailed_status failure_worker"
     " redacted_waiting_for waiting_for",  # The last is made again from the one before.
+    "InvocationEvent": "worker",
     "InvocationReset": "earlier_run_id",
     "UnconsumedMessage": "kind recipient_id",
     "InvocationDetail": "calling_service calling_token",

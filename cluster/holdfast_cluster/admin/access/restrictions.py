@@ -159,6 +159,8 @@ async def remove_deployment(call: RestrictedCall, request: pb.RemoveDeploymentRe
 async def list_workers(call: RestrictedCall, request: pb.ListWorkersRequest) -> pb.ListWorkersResponse:
     response: pb.ListWorkersResponse = await call.run(request)
     retain(response.versions, lambda version: _confine_deployment(call.caller, version.deployment))
+    for worker in (each for version in response.versions for each in version.workers):
+        retain(worker.failure_streaks, lambda streak: call.caller.covers(streak.service))
     retain(response.queues, lambda queue: call.caller.covers(queue.service))
     return response
 

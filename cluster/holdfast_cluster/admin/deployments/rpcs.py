@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from holdfast_cluster.admin.access import namespace_rules, restrictions
 from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
+from holdfast_cluster.admin.deployments.streaks import HandlerOutcomes, local_outcomes
 from holdfast_cluster.admin.deployments.usage import Usage
 from holdfast_cluster.admin.deployments.view import (
     add_endpoint_states,
@@ -121,10 +122,13 @@ class DeploymentRpcs:
     @operation(READ, restriction=restrictions.list_workers, rest="GET /workers")
     async def ListWorkers(self, request: pb.ListWorkersRequest) -> pb.ListWorkersResponse:
         """List the versions of workers, and the workers that are connected."""
-        return await list_workers(self._node)
+        return await list_workers(self._node, with_streaks=True)
 
-    async def _serve_workers(self, _: None) -> pb.ListWorkersResponse:
+    async def _serve_workers(self, _: None) -> pb.NodeWorkers:
         return local_workers(self._node)
+
+    async def _serve_outcomes(self, workers: set[str]) -> list[HandlerOutcomes]:
+        return local_outcomes(self._node, workers)
 
     @operation(
         OPERATE, namespace_rule=namespace_rules.by_name, leader_of=catalog_partition, rest="POST /workers/rollback"

@@ -14,6 +14,7 @@ from contextlib import suppress
 
 from holdfast_cluster.admin.deployments.queues import local_queues, merged_queues
 from holdfast_cluster.admin.deployments.registry import DeploymentAdmin
+from holdfast_cluster.admin.deployments.streaks import add_streaks, failing_workers
 from holdfast_cluster.admin.deployments.view import deployment_message
 from holdfast_cluster.admin.node_core import NodeCore, ask_other_nodes
 from holdfast_cluster.admin.node_methods import NOTHING, NodeMethod, as_protobuf
@@ -27,7 +28,7 @@ from holdfast_proto.text import one_line
 from holdfast_proto.wall_clock import wall_clock_ms
 from holdfast_proto.workers import version_at
 
-WORKERS_OF_NODE = NodeMethod("WorkersOfNode", NOTHING, as_protobuf(pb.ListWorkersResponse))
+WORKERS_OF_NODE = NodeMethod("WorkersOfNode", NOTHING, as_protobuf(pb.NodeWorkers))
 """The internal method that returns a node's `local_workers`."""
 COUNT_SECONDS_MAX = 3.0
 REST_FACTOR = 20
@@ -35,9 +36,9 @@ REST_FACTOR = 20
 SDK_CHARACTERS_MAX = 200
 
 
-def local_workers(node: NodeCore) -> pb.ListWorkersResponse:
+def local_workers(node: NodeCore) -> pb.NodeWorkers:
     """Return this node's workers and queues. Of each version, only the name, workers and is_fallback are set."""
-    response = pb.ListWorkersResponse(queues=local_queues(node))
+    response = pb.NodeWorkers(queues=local_queues(node), has_outcomes=True, failing_workers=failing_workers(node))
     catalog = node.catalog
     fallbacks = {version_at(catalog.deployments[each].address) for each in node.version_health.fallbacks(catalog)}
     for pool in node.sessions.worker_pools.values():
@@ -61,14 +62,14 @@ def local_workers(node: NodeCore) -> pb.ListWorkersResponse:
     return response
 
 
-async def list_workers(node: NodeCore) -> pb.ListWorkersResponse:
+async def list_workers(node: NodeCore, *, with_streaks: bool = False) -> pb.ListWorkersResponse:
     """Return all registered versions, oldest first, each with its connected workers, and the queues."""
     answers = await ask_other_nodes(node, WORKERS_OF_NODE, request=None)
-    reports = [answer for answer in answers.values() if answer is not None]
-    reports.append(local_workers(node))
-    reported = [version for report in reports for version in report.versions]
+    reports = {name: answer for name, answer in answers.items() if answer is not None}
+    reports[node.name] = local_workers(node)
+    reported = [version for report in reports.values() for version in report.versions]
     response = pb.ListWorkersResponse(silent_nodes=sorted(name for name, answer in answers.items() if answer is None))
-    response.queues.extend(merged_queues(queue for report in reports for queue in report.queues))
+    response.queues.extend(merged_queues(queue for report in reports.values() for queue in report.queues))
     for deployment in sorted(node.catalog.deployments.values(), key=lambda each: (each.created_at_ms, each.id)):
         if (version := version_at(deployment.address)) is not None:
             own = [each for each in reported if each.version == version]
@@ -76,6 +77,8 @@ async def list_workers(node: NodeCore) -> pb.ListWorkersResponse:
             message = _version_message(node.catalog, deployment, version, workers)
             message.deployment.is_fallback = bool(workers) and any(each.deployment.is_fallback for each in own)
             response.versions.append(message)
+    if with_streaks:
+        await add_streaks(node, response, reports)
     return response
 
 

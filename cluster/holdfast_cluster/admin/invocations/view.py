@@ -29,6 +29,7 @@ from holdfast_cluster.core.routing.admin_error import InvalidRequest
 from holdfast_cluster.core.routing.answers import open_questions
 from holdfast_cluster.core.security.caller import HIDDEN
 from holdfast_partition_processor.invoker.attempt import Attempt, Phase
+from holdfast_partition_processor.invoker.failure_sites import Site, worker_of_event, worker_of_failure
 from holdfast_partition_processor.machine.invocation import standing_work
 from holdfast_partition_processor.machine.invocation.detailed_status import detailed_status
 from holdfast_partition_processor.machine.invocation.failure_handler import callee_id
@@ -302,6 +303,7 @@ def invocation_detail(
     request: admin_pb2.GetInvocationRequest,
     reported: pb.Future | None = None,
     attempt: Attempt | None = None,
+    sites: tuple[Site, ...] = (),
 ) -> admin_pb2.InvocationDetail:
     """Build the response to GetInvocation. ``reported`` is what the handler reports awaiting. Raises InvalidRequest."""
     if request.page_size > ENTRIES_MAX:
@@ -319,7 +321,9 @@ def invocation_detail(
         else:
             detail.omitted_output_bytes = len(output)
     if not request.journal_from:
-        detail.events.extend(map(_event, events_of(storage, row.id)))
+        events = events_of(storage, row.id)
+        detail.events.extend(_event(event, worker_of_event(sites, event)) for event in events)
+        detail.invocation.failure_worker = worker_of_failure(sites, row, events)
         detail.stacktrace = _stacktrace(storage, row)
         detail.awaiting.extend(_awaited(storage, row, reported))
         if request.logs and row.logged is not None:
@@ -396,13 +400,14 @@ def log_lines(storage: TableReader, invocation_id: bytes) -> Iterator[admin_pb2.
             )
 
 
-def _event(event: t.Event) -> admin_pb2.InvocationEvent:
+def _event(event: t.Event, worker: str) -> admin_pb2.InvocationEvent:
     return admin_pb2.InvocationEvent(
         at_ms=event.at_ms,
         attempt=event.attempt,
         journal_size=event.journal_length,
         failure=None if event.failure is None else failure_message(event.failure),
         then=STATUS[event.then],
+        worker=worker,
     )
 
 

@@ -59,6 +59,7 @@ class InvocationEvent(TypedDict):
     attempt: int
     message: str | None
     then: str
+    worker: NotRequired[str]
 
 
 class AwaitedQuestion(TypedDict):
@@ -89,6 +90,7 @@ class JournalPage(TypedDict):
     omitted_output_bytes: int
     calling_service: str | None
     calling_token: str | None
+    failure_worker: NotRequired[str]
 
 
 class HistoryPoint(TypedDict):
@@ -164,6 +166,8 @@ async def get_journal(
         calling_service=detail.calling_service or None,
         calling_token=detail.calling_token or None,
     )
+    if detail.invocation.failure_worker:
+        page["failure_worker"] = detail.invocation.failure_worker
     if blobs := describe_blobs(detail.output):
         page["output_blobs"] = blobs
     return Reply(page)
@@ -211,12 +215,15 @@ def _entry(entry: pb.JournalEntry) -> JournalEntry:
 
 
 def _event(event: pb.InvocationEvent) -> InvocationEvent:
-    return {
+    document: InvocationEvent = {
         "at": time_text(event.at_ms),
         "attempt": event.attempt,
         "message": event.failure.message if event.HasField("failure") else None,
         "then": pb.InvocationStatus.Name(event.then).lower(),
     }
+    if event.worker:
+        document["worker"] = event.worker
+    return document
 
 
 @ROUTES.add("GET", "/cluster-health", checks_caller=True)

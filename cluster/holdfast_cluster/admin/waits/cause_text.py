@@ -25,6 +25,7 @@ from holdfast_proto.admin_pb2 import Cause
 from holdfast_proto.namespaces import local_name
 from holdfast_proto.protocol_pb2 import StepWait
 from holdfast_proto.remedy import as_command
+from holdfast_proto.workers import on_worker
 
 SILENCE_CODE = 504
 """The failure code with which the invoker aborts an attempt that has been silent for too long."""
@@ -255,11 +256,13 @@ def _last_failure(cause: Cause, invocation: pb.Invocation) -> str:
     times = f" ({invocation.retry_count} times in a row)" if invocation.retry_count > 1 else ""
     if times and invocation.retry_count > invocation.attempt:
         times = f" ({invocation.retry_count} failures in a row, counting the retries of steps within attempts)"
-    return f"attempt {invocation.attempt} failed with {cause.failure_code}: {cause.detail}{times}"
+    where = on_worker(invocation.failure_worker)
+    return f"attempt {invocation.attempt} failed with {cause.failure_code}: {cause.detail}{times}{where}"
 
 
-def _step_failures(cause: Cause, _: pb.Invocation) -> str:
-    last = f"; it last failed with {cause.failure_code}: {cause.detail}" if cause.HasField("failure_code") else ""
+def _step_failures(cause: Cause, invocation: pb.Invocation) -> str:
+    failure = f"{cause.failure_code}: {cause.detail}{on_worker(invocation.failure_worker)}"
+    last = f"; it last failed with {failure}" if cause.HasField("failure_code") else ""
     return f"{cause.count} {'failure' if cause.count == 1 else 'failures'}{last}"
 
 

@@ -16,6 +16,7 @@ from holdfast_cluster.admin.invocations.journal_view import OpenCommand, open_co
 from holdfast_cluster.admin.invocations.view import awaited_limit
 from holdfast_cluster.admin.waits.mismatched_entry import entry_of_check, entry_of_failure
 from holdfast_partition_processor.invoker.attempt import Attempt, Phase
+from holdfast_partition_processor.invoker.failure_sites import Site
 from holdfast_partition_processor.leader.mover import Stay
 from holdfast_partition_processor.machine.invocation.queries import callee_of
 from holdfast_partition_processor.machine.journal.validation import attached_id
@@ -55,6 +56,7 @@ class Circumstances:
     leaderless_partition: int | None = None
     paused_since_ms: int | None = None
     attempt: Attempt | None = None
+    failure_sites: tuple[Site, ...] = ()
     is_queued: bool = False
     """Whether it waits for a slot or for its app's capacity, in memory or in a stored queue."""
     app_lacks: str = ""

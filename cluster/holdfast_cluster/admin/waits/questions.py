@@ -23,10 +23,11 @@ from holdfast_cluster.admin.waits.causes import REMARKS, Circumstances, causes_o
 from holdfast_cluster.core.routing.admin_error import Unavailable
 from holdfast_partition_processor.catalog.catalog import Catalog, is_canary
 from holdfast_partition_processor.invoker.attempt import Phase
+from holdfast_partition_processor.invoker.failure_sites import worker_of_failure
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.mover import Mover
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.machine.invocation.queries import callees
+from holdfast_partition_processor.machine.invocation.queries import callees, events_of
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.flow import LimitState
 from holdfast_partition_processor.model.ids import limit_id, partition_of_id
@@ -87,6 +88,7 @@ class Replicas:
             leaderless_partition=partition if not processor.is_leading and processor.leader is None else None,
             paused_since_ms=processor.paused_since_ms,
             attempt=attempt,
+            failure_sites=() if invoker is None else invoker.failure_sites(row),
             is_queued=lacks is not None,
             app_lacks=lacks or "",
             lacks_worker=invoker is not None and invoker.lacks_worker(row),
@@ -141,8 +143,11 @@ class CausesOf(msgspec.Struct, frozen=True, tag="causes"):
 
 def _explained(row: Invocation, partition: int, known: Circumstances, storage: TableReader) -> bytes:
     causes = causes_of(row, storage, known)
+    invocation = invocation_message(row, partition, [], known.attempt)
+    if known.failure_sites:
+        invocation.failure_worker = worker_of_failure(known.failure_sites, row, events_of(storage, row.id))
     return pb.ExplainedInvocation(
-        invocation=invocation_message(row, partition, [], known.attempt),
+        invocation=invocation,
         causes=list(islice(causes, WAITS_MAX)),
         more_causes=sum(1 for _ in causes),
         heartbeat_at_ms=0 if known.attempt is None else known.attempt.heartbeat_ms,

@@ -44,6 +44,7 @@ from holdfast_proto.invocation_filter import DECISIONS
 from holdfast_proto.refusals import Reason
 from holdfast_proto.text import marked_lines
 from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.workers import on_worker
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
@@ -542,7 +543,7 @@ def _print_causes(
     margin = INDENT * (depth + 1)
     if invocation.completed_at_ms:
         failure = f" with {invocation.failure.code}: {invocation.failure.message}" if invocation.failed else ""
-        _print_lines(margin, f"it has ended{failure}")
+        _print_lines(margin, f"it has ended{failure}", on_worker(invocation.failure_worker))
     if command := rerun_command(invocation):
         click.echo(f"{margin}→ {advice(f'once the cause is repaired, run the task again with `{command}`')}")
     if item.calls:

@@ -15,6 +15,7 @@ from holdfast_cluster.cli.common.output import Progress, format_value, one_line,
 from holdfast_cluster.cli.common.selection import status_name, target_text
 from holdfast_proto.django_tasks import is_task
 from holdfast_proto.text import marked_lines
+from holdfast_proto.workers import on_worker
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
@@ -61,6 +62,7 @@ def show_detail(detail: admin_pb2.InvocationDetail) -> None:
             ("to run again", rerun_command(item)),
             ("work stands", item.standing_work),
             ("last failure", _last_failure(item)),
+            ("failed on", item.failure_worker),
             ("created", f"{local_time(item.created_at_ms)} by {item.invoked_by} {item.invoked_by_id}".rstrip()),
             ("caller", f"token {detail.calling_token}" if detail.calling_token else detail.calling_service),
             ("scheduled for", local_time(item.scheduled_for_ms) if item.scheduled_for_ms else ""),
@@ -136,6 +138,7 @@ def _event_row(event: admin_pb2.InvocationEvent, created_at_ms: int) -> list[str
     if event.HasField("failure"):
         label = "a step failed" if event.then == admin_pb2.RUNNING else f"attempt {event.attempt} failed"
         detail = f"{event.failure.code}: {one_line(event.failure.message, DETAIL_CHARACTERS_MAX)}"
+        detail += on_worker(event.worker)
     else:
         label = "paused" if event.then == admin_pb2.PAUSED else "resumed"
         detail = "by an operator"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -14,7 +15,7 @@ from holdfast_cluster.cli.common.options import client_options
 from holdfast_cluster.cli.common.output import advice, print_json, print_table, printable
 from holdfast_cluster.cli.services.deployments import format_revision
 from holdfast_proto.wall_clock import wall_clock_ms
-from holdfast_proto.workers import FULL_SHARE, parse_share
+from holdfast_proto.workers import FULL_SHARE, STREAK_MAX, parse_share
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
@@ -47,6 +48,9 @@ def list_workers(address: str, as_json: bool) -> None:
     marked as relayed if the worker reaches it through another node. "Free" is the part of a worker's concurrency, or
     else of its step threads, that new work could use.
 
+    "Failures in a row" names the handler that has failed most often on a worker since it last succeeded there. If the
+    output is piped, these streaks are notes on stderr.
+
     \b
     Example:
       holdfast workers list --json
@@ -76,11 +80,7 @@ def list_workers(address: str, as_json: bool) -> None:
     )
     if response.versions:
         click.echo()
-        print_table(
-            ["worker", "version", "state", "connected", "attempts>", "free>", "nodes"],
-            [_row(each.version, worker) for each in response.versions for worker in each.workers],
-            empty="no worker is connected",
-        )
+        _print_workers([(each.version, worker) for each in response.versions for worker in each.workers])
     print_queues(response.queues)
     for each in response.versions:
         if each.deployment.is_fallback:
@@ -183,6 +183,30 @@ def _state(version: admin_pb2.WorkerVersion) -> str:
         return f"{version.state} (rollback)"
     is_pending = version.state and version.ramp < FULL_SHARE and version.ramp != version.share
     return f"{version.state} (set to {version.ramp}%)" if is_pending else version.state
+
+
+def _print_workers(listed: Sequence[tuple[str, admin_pb2.Worker]]) -> None:
+    """Only a terminal gets the column of streaks, because scripts take the rest of a line for the nodes."""
+    columns, empty = (
+        ["worker", "version", "state", "connected", "attempts>", "free>", "nodes"],
+        "no worker is connected",
+    )
+    if sys.stdout.isatty():
+        rows = [[*_row(version, worker), _streak(worker)] for version, worker in listed]
+        print_table([*columns, "failures in a row"], rows, empty=empty)
+        return
+    print_table(columns, [_row(version, worker) for version, worker in listed], empty=empty)
+    for _, worker in listed:
+        if worker.failure_streaks:
+            click.echo(printable(f"note: failures in a row on worker {worker.name}: {_streak(worker)}"), err=True)
+
+
+def _streak(worker: admin_pb2.Worker) -> str:
+    if not worker.failure_streaks:
+        return ""
+    longest, *others = worker.failure_streaks
+    count = f"{longest.failures}{'+' if longest.failures >= STREAK_MAX else ''}"
+    return f"{count} in {longest.service}/{longest.handler}" + (f" (and in {len(others)} more)" if others else "")
 
 
 def _row(version: str, worker: admin_pb2.Worker) -> list[str]:

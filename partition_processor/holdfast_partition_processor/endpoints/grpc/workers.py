@@ -79,6 +79,7 @@ class WorkerSession:
         self.name = name
         self.relay = relay
         self.mux = Session(replace(pool.limits, heartbeats=True, fragments=True), pool.node, wake, self._on_capacity)
+        self.mux.worker_name = name
         self.mux.on_drain = self._on_drain
         self.mux.on_call_times = pool.on_call_times
         self.connected_at_ms = wall_clock_ms()

@@ -113,7 +113,7 @@ export default function deployments({ load }) {
 				),
 			deployment.trouble && troubleNotice(deployment.trouble, load),
 			!workers.length && isNeeded(deployment) && h("p.bad", "No worker of this version is connected, so its invocations wait."),
-			workers.length > 0 && grid(["Worker", "State", "SDK", "#Attempts", "#Free capacity", "#Connected for", "Nodes"], workers.map(workerRow)),
+			workers.length > 0 && grid(["Worker", "State", "Failures in a row", "SDK", "#Attempts", "#Free capacity", "#Connected for", "Nodes"], workers.map(workerRow)),
 			h(
 				"footer.actions",
 				deployment.services.some(one => !one.latest) && namespaceButton("Make latest…", () => rollBackWorkers(name)),
@@ -124,10 +124,19 @@ export default function deployments({ load }) {
 	}
 }
 
-const workerRow = ({ name, stalled, draining, sdk, attempts, capacity, free_capacity, connected_at_ms, nodes, relayed_nodes }) => [
+const STREAK_MAX = 100; // Nodes count no further.
+const STREAKS_SHOWN = 3;
+
+const streaks = (all = []) => [
+	all.slice(0, STREAKS_SHOWN).map(({ failures, service, handler }) => h("div.bad", `${failures}${failures < STREAK_MAX ? "" : "+"} in ${service}/${handler}`)),
+	all.length > STREAKS_SHOWN && quiet(`and in ${all.length - STREAKS_SHOWN} more`)
+];
+
+const workerRow = ({ name, stalled, draining, failure_streaks, sdk, attempts, capacity, free_capacity, connected_at_ms, nodes, relayed_nodes }) => [
 	name,
 	h("code", name),
 	stalled ? state("failed", "stalled") : draining ? state("paused", "draining") : "connected",
+	streaks(failure_streaks),
 	sdk,
 	number(attempts),
 	freeCapacity({ capacity, free_capacity }),

@@ -228,6 +228,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 				toInvocation(row.earlier_run_id, "the run before")
 			],
 			["Attempts", String(row.attempt)],
+			journal.failure_worker && ["Failed on", link("deployments", {}, h("code", journal.failure_worker))],
 			row.batch_id && ["Batch", toInvocation(row.batch_id, "the run that handles this item")],
 			row.pinned_deployment_id && deployment(row.pinned_deployment_id),
 			row.idempotency_key && ["Idempotency key", h("code", row.idempotency_key)],
@@ -267,6 +268,8 @@ export default function invocation({ parts: [id], draw, load, go }) {
 			"Failures and operator actions",
 			groups.reverse().map(same => {
 				const [first, last] = [same[0], same.at(-1)];
+				const workers = [...new Set(same.map(event => event.worker).filter(Boolean))];
+				const where = workers.length > 0 && `, ${same.every(event => event.worker) ? "on" : "some on"} ${workers.join(", ")}`;
 				return h(
 					"details.failure",
 					{ key: `${first.at} ${first.message}`, open: !row.completed_at },
@@ -274,7 +277,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 						"summary",
 						last.message ? icon("failed", "bad") : icon(last.then === "paused" ? "paused" : "running"),
 						h("code", last.message ?? `${last.then === "paused" ? "paused" : "resumed"} by an operator`),
-						quiet(describeAttempts(first, last, same.length), ago(last.at), " ago")
+						quiet(describeAttempts(first, last, same.length), ago(last.at), " ago", where)
 					),
 					same === latest && stacktrace && !row.completed_at && h("pre", trace(stacktrace))
 				);

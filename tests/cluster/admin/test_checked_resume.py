@@ -82,6 +82,17 @@ async def test_work_stays_if_no_worker_of_the_latest_version_answers(fault):
         assert await f.resume() == ("UNANSWERED", "dp_old")
 
 
+@on_virtual_time
+async def test_an_idle_endpoint_is_dialled_for_the_check():
+    def dial(address, call, seconds, skip):
+        f.processes[address] = [session]
+        call(session)
+
+    async with resuming() as f:
+        session, f.broadcast = f.processes[NEW].pop(), dial
+        assert await f.resume() == ("FITS", "dp_new")
+
+
 @pytest.mark.parametrize("app", ["old SDK", "HTTP"])
 @on_virtual_time
 async def test_work_moves_to_an_app_that_cannot_check(app):

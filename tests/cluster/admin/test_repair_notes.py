@@ -150,7 +150,8 @@ async def test_begun_work_that_waits_for_its_limit_moves_without_an_error(shop):
     assert shop.paid == {"fit": 2}
 
 
-async def test_work_that_is_held_during_its_check_neither_moves_nor_runs(shop, monkeypatch):
+@pytest.mark.parametrize("wait_seconds", [0.01, 60], ids=["several steps", "one step"])
+async def test_work_that_is_held_during_its_check_neither_moves_nor_runs(shop, monkeypatch, wait_seconds):
     is_asked, may_answer, check = asyncio.Event(), asyncio.Event(), move_checks.check_journal
 
     async def slow_check(*arguments):
@@ -159,7 +160,7 @@ async def test_work_that_is_held_during_its_check_neither_moves_nor_runs(shop, m
         return await check(*arguments)
 
     monkeypatch.setattr(move_checks, "check_journal", slow_check)
-    monkeypatch.setattr(code_checks, "WAIT_SECONDS_MAX", 0.01)
+    monkeypatch.setattr(code_checks, "WAIT_SECONDS_MAX", wait_seconds)
     held, _ = await shop.send("held"), await shop.send("fit")
     await shop.deploy(2)
     shop.is_down = False

@@ -21,7 +21,8 @@ export function whySection({ invocations, deadlock, incomplete }, load) {
 		"section.waiting",
 		{ key: "why", "aria-labelledby": "why" },
 		h("h2", { id: "why" }, title),
-		deadlock.length > 0 && warning(`${count(deadlock.length, "invocation")} wait for each other in a cycle. Cancel one of them, and the others go on. A kill would skip its undos.`),
+		deadlock.length > 0 &&
+			warning(`${count(deadlock.length, "invocation")} wait for each other in a cycle. Cancel one of them, and the others go on. A kill would skip its undos.`),
 		causesOf(root, 0),
 		incomplete && warning("Not all waits were followed: there are too many, or a partition did not answer.")
 	);

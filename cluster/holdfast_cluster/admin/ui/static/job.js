@@ -28,7 +28,13 @@ export default function job({ parts: [id], load }) {
 	}
 
 	const remark = item =>
-		item.new_id ? ["restarted as ", toInvocation(item.new_id, h("code", item.new_id))] : item.appended ? quiet("asked; its handler has to react") : item.check?.reason ? checkNotes([item.check]) : richText(item.message);
+		item.new_id
+			? ["restarted as ", toInvocation(item.new_id, h("code", item.new_id))]
+			: item.appended
+				? quiet("asked; its handler has to react")
+				: item.check?.reason
+					? checkNotes([item.check])
+					: richText(item.message);
 
 	function invocations(found, { result, items, error }) {
 		const counts = countsOf(found);

@@ -25,7 +25,7 @@ def trouble(kind, reason="no route", **fields):
 def screen(monkeypatch):
     def lines_of(*troubles):
         monkeypatch.setattr("sys.stdout.isatty", lambda: True)
-        return click.unstyle(trouble_screen(troubles, terminal_size((80, 30)), now_ms=91_000)).splitlines()
+        return click.unstyle(trouble_screen(troubles, terminal_size((80, 60)), now_ms=91_000)).splitlines()
 
     return lines_of
 

@@ -96,7 +96,7 @@ export default function deployments({ load }) {
 	}
 
 	function version(deployment, { version: name, workers, state: use, share, ramp, rolled_back_to: isChosen }) {
-		const connected = deployment.trouble ? state("failed", `failing on ${count(workers.length, "worker")}`) : state("completed", count(workers.length, "worker"));
+		const connected = deployment.trouble ? state("failed", `failing, ${count(workers.length, "worker")}`) : state("completed", count(workers.length, "worker"));
 		const status = workers.length ? connected : state(isNeeded(deployment) ? "failed" : "pending", "no worker");
 		return card(
 			deployment,

@@ -13,12 +13,14 @@ from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from functools import partial, update_wrapper
 from inspect import BoundArguments, Parameter, Signature
-from types import GenericAlias
+from types import NoneType
 from typing import Any, cast
 
+from holdfast._calls.parameters import Parameters
+from holdfast._calls.task_values import CheckedParameters, NoResult, UndeclaredResult, sent_type
 from holdfast._values.annotations import signature_of
 from holdfast.context import Context, ExecutionOptions, StepOptions
-from holdfast.errors import DefinitionError
+from holdfast.errors import DefinitionError, TerminalError
 from holdfast.handler import HandlerDefinition, HandlerOptions, HandlerType, ServiceType, check_function
 from holdfast.resources import Needed
 from holdfast.retry_policy import finite_or_none, to_ms
@@ -71,12 +73,13 @@ class TaskDefinition(HandlerDefinition):
         async def run(ctx: Context, /, *args: Any, **kwargs: Any) -> Any:
             return await (ctx.step(**options) if options or kwargs else ctx.run)(step, *args, **kwargs)
 
-        async def run_variadic(ctx: Context, /, *args: Any, **kwargs: Any) -> Any:
-            bound = BoundArguments(passed, OrderedDict(named.bind(*args, **kwargs).arguments))
+        async def run_rebound(ctx: Context, /, *args: Any, **kwargs: Any) -> Any:
+            positional, keywords = _as_written(passed, named.bind(*args, **kwargs).arguments)
             # Without the partial, a caller's keyword such as ``at_most_once`` would become an option of the step.
-            return await ctx.step(**options)(partial(step, **bound.kwargs), *bound.args)
+            return await ctx.step(**options)(partial(step, **keywords) if keywords else step, *positional)
 
-        handler = update_wrapper(run_variadic if self._variadics else run, step, updated=())
+        hides_signature = hasattr(step, "__wrapped__") and not hasattr(step, "__signature__")
+        handler = update_wrapper(run_rebound if self._variadics or hides_signature else run, step, updated=())
         vars(handler)["__signature__"] = Signature([_CONTEXT, *named.parameters.values()])
         return handler
 
@@ -86,15 +89,40 @@ class TaskDefinition(HandlerDefinition):
         bound = BoundArguments(self._signature, OrderedDict(self._passed.bind(*args, **kwargs).arguments))
         return super().encode(bound.args, bound.kwargs)
 
-    def _hints(self, local_names: Mapping[str, Any] | None) -> dict[str, Any]:
-        hints = super()._hints(local_names)
+    def _serdes_for(self, hints: dict[str, Any]) -> tuple[Parameters, Serde[Any]]:
         if any(Context in getattr(hint, "__mro__", ()) for hint in hints.values()):
             raise DefinitionError(f"task {self.path} gets no context: remove that parameter, or use @service.handler")
-        for each in self._variadics:
-            item = hints.get(each.name, Any)
-            is_positional = each.kind is Parameter.VAR_POSITIONAL
-            hints[each.name] = GenericAlias(tuple, (item, ...)) if is_positional else GenericAlias(dict, (str, item))
-        return hints
+        sent = [each for each in self._passed.parameters.values() if hints.get(each.name) is not TerminalError]
+        hints |= {each.name: sent_type(each, hints.get(each.name, Any), is_alone=len(sent) == 1) for each in sent}
+        (parameters, output), (input_serde, output_serde) = super()._serdes_for(hints), self._serdes
+        if input_serde is None:
+            parameters = CheckedParameters(self._signature, hints)
+        if output_serde is None and hints.get("return", NoneType) is NoneType:
+            output = NoResult() if "return" in hints else UndeclaredResult(self.path)
+        return parameters, output
+
+
+def _as_written(signature: Signature, values: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+    """Return a call's arguments as callers write them: no defaults, and optional arguments by keyword.
+
+    A request does not keep that form, but a decorator sees it, and may add a keyword such as ``session``.
+    """
+    positional: list[Any] = []
+    keywords: dict[str, Any] = {}
+    parameters = [each for each in signature.parameters.values() if each.name in values]
+    has_rest = any(each.kind is Parameter.VAR_POSITIONAL and values[each.name] for each in parameters)
+    for each in parameters:
+        value = values[each.name]
+        keeps_position = each.kind is Parameter.POSITIONAL_OR_KEYWORD and (has_rest or each.default is each.empty)
+        if each.kind is Parameter.VAR_POSITIONAL:
+            positional += value
+        elif each.kind is Parameter.VAR_KEYWORD:
+            keywords |= value
+        elif each.kind is Parameter.POSITIONAL_ONLY or keeps_position:
+            positional.append(value)
+        elif value is not each.default:
+            keywords[each.name] = value
+    return positional, keywords
 
 
 def _split_options(options: Mapping[str, Any], path: str) -> tuple[HandlerOptions, StepOptions]:

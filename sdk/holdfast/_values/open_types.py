@@ -80,7 +80,7 @@ def _stands_for_any_class(kind: Any) -> bool:
     return bool(of_pydantic["parameters"] if of_pydantic else getattr(kind, "__parameters__", ()))
 
 
-class _Conversion(NamedTuple):
+class Conversion(NamedTuple):
     description: str
     annotation: str
     """The type that would keep the part as it is."""
@@ -115,6 +115,11 @@ def check_kept(kept: Kept, type_hint: Any, value: Any, data: bytes, read: Callab
         logger.warning("%s is converted: %s", subject, _advice(conversions[0], value, is_of_step=function is not None))
 
 
+def find_conversion(sent: Any, read: Any, place: str) -> Conversion | None:
+    """Return the first part of a value that was read as another one. A tuple may become a list."""
+    return None if is_plain_json(sent) else next(_conversions(Kept.VALUES, sent, read, place), None)
+
+
 def result_of(function: Any) -> str:
     function = plain_function(function)
     code = getattr(function, "__code__", None)
@@ -122,7 +127,7 @@ def result_of(function: Any) -> str:
     return f"the result of {getattr(function, '__name__', 'a step')}{where}"
 
 
-def _advice(conversion: _Conversion, value: Any, is_of_step: bool) -> str:
+def _advice(conversion: Conversion, value: Any, is_of_step: bool) -> str:
     whole = _annotation_for(value)
     if not re.search(rf"\b{re.escape(conversion.annotation)}(?!\w)", whole):
         remedy = f"declare that part as `{conversion.annotation}`, in a class or a TypedDict"
@@ -162,7 +167,7 @@ def _is_plain(kept: Kept, value: Any) -> bool:
     return kept <= Kept.KEYS and all(TEXT.issuperset(map(type, part)) for part in dicts)
 
 
-def _conversions(kept: Kept, sent: Any, read: Any, place: str) -> Iterator[_Conversion]:
+def _conversions(kept: Kept, sent: Any, read: Any, place: str) -> Iterator[Conversion]:
     kind, read_kind = sent.__class__, read.__class__
     container = container_of(kind)
     is_alike = container is not None and container is container_of(read_kind)
@@ -171,13 +176,13 @@ def _conversions(kept: Kept, sent: Any, read: Any, place: str) -> Iterator[_Conv
         if kept > Kept.KEYS and is_converted:
             description = f"`{place}` is of type {format_type(kind)}, and is read as {format_type(read_kind)}"
             loses_fields = read_kind not in PLAIN and not set(field_names(kind)) <= set(field_names(read_kind))
-            yield _Conversion(description, _annotation_for(sent), loses_fields)
+            yield Conversion(description, _annotation_for(sent), loses_fields)
     if is_alike and container is dict:
         members = cast("Mapping[Any, Any]", sent)
         if converted := [key for key in members if key not in read]:
             name = format_type(converted[0].__class__)
             annotation = f"dict[{name}, {_common_annotation(members.values())}]"
-            yield _Conversion(f"`{place}` has a key of type {name}, which is read as a string", annotation)
+            yield Conversion(f"`{place}` has a key of type {name}, which is read as a string", annotation)
         for key in members:
             if key in read:
                 yield from _conversions(kept, sent[key], read[key], f"{place}.{key}")

@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
 from datetime import date
+from decimal import Decimal
 from fractions import Fraction
 from unittest import mock
 
@@ -154,6 +155,65 @@ def test_variable_arguments_have_their_declared_type(other):
 
     with SyncEngine([other]) as engine:
         assert engine.call(years, date(2030, 1, 1), end=date(2031, 1, 1)) == [2030, 2031]
+
+
+@pytest.mark.parametrize("value", [b"token", date(2030, 1, 1), Decimal("1.10"), {1: 2}, [{"due": date(2030, 1, 1)}]])
+def test_an_argument_that_json_would_change_is_refused(other, value):
+    task = other.task(name="job")(lambda first=None, **more: None)
+    with SyncEngine([other]) as engine:
+        for send in (lambda: task.send(value), lambda: task.send(extra=value), lambda: engine.send(task, value)):
+            with pytest.raises(holdfast.InvalidValue, match="type hint"):
+                send()
+        assert not list(engine.invocations())
+        task.send((1, "a"), extra={"b": [None, 1.5]}).result()
+
+
+def test_an_argument_must_fit_its_hint(other):
+    @other.task
+    def mail(user: int, token: bytes, subject: str = None) -> None:  # noqa: RUF013
+        runs.append((user, token, subject))
+
+    with SyncEngine([other]):
+        with pytest.raises(holdfast.InvalidValue, match="user"):
+            mail.send("7", b"")
+        mail.send(7, b'1,"user":8\xff', None).result()
+    assert runs == [(7, b'1,"user":8\xff', None)]
+
+
+def test_a_decorator_sees_optional_arguments_only_as_keywords(other):
+    def inner(user, tenant="", session=None):
+        return [user, tenant, session]
+
+    @other.task
+    @functools.wraps(inner)
+    def with_session(*args, **kwargs):
+        return inner(*args, **kwargs, session=f"of {kwargs.get('tenant')}")
+
+    with SyncEngine([other]):
+        assert with_session.send(7, tenant="a").result() == [7, "a", "of a"]
+        assert with_session.send(7).result() == [7, "", "of None"]
+
+
+def test_only_a_declared_result_can_fail_finished_work(other, caplog):
+    @other.task
+    def undeclared():
+        return export.send(1)
+
+    @other.task
+    def nothing() -> None:
+        return 3
+
+    @other.task
+    def declared() -> int:
+        return object()
+
+    with SyncEngine([jobs, other]) as engine:
+        assert undeclared.send().result() is nothing.send().result() is None
+        with pytest.raises(TerminalError):
+            declared.send().result()
+        engine.settle()
+    assert runs == [1]
+    assert "other/undeclared succeeds with the result None" in caplog.text
 
 
 def test_resources_are_no_arguments(other):
@@ -440,6 +500,9 @@ def test_mistaken_definitions_are_explained(other):
             other.task(function)
     with pytest.raises(DefinitionError, match="SyncClient"):
         Service("jobs", client="127.0.0.1:8081")
+    other.task(name="job", on_failure=other.task(name="note")(lambda user, error: None))(lambda user: None)
+    with pytest.raises(DefinitionError, match="keyword-only"):
+        SyncEngine([other])
 
 
 def test_calls_by_name_take_options(other):

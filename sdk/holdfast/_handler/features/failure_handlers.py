@@ -9,6 +9,7 @@ import json
 from collections.abc import Mapping
 
 from holdfast._calls.parameters import Parameters
+from holdfast._calls.task_definition import TaskDefinition
 from holdfast._registration import ServiceBase
 from holdfast.errors import DefinitionError
 from holdfast.handler import HandlerDefinition, failure_handler_path
@@ -24,6 +25,11 @@ def check_failure_handlers(services: Mapping[str, ServiceBase]) -> None:
                 and called.path != handler.path
                 and not _accepts(called.parameters, handler.parameters)
             ):
+                if isinstance(called, TaskDefinition):
+                    raise DefinitionError(
+                        f"{called.path} is the on_failure of {handler.path}, but can't take its input: give it the "
+                        "same parameters and type hints, or none, and add the keyword-only `error: TerminalError`"
+                    )
                 wanted = "".join(f"{each}, " for each in handler.parameters.signature.parameters.values())
                 raise DefinitionError(
                     f"{called.path} is the on_failure of {handler.path}, but can't take its input: declare it as "

@@ -1,0 +1,77 @@
+"""The arguments and results of tasks, which differ from those of handlers because a task's sender rarely waits.
+
+So a send raises at once for an argument that would not arrive as it is, and a job whose work is done does not fail for
+a result that its function has not declared.
+"""
+
+from __future__ import annotations
+
+from inspect import Parameter
+from types import GenericAlias
+from typing import Annotated, Any, Optional, cast
+
+import msgspec
+
+from holdfast._calls.parameters import Parameters
+from holdfast._sdk_logger import SdkLogger
+from holdfast._values.open_types import find_conversion
+from holdfast.errors import InvalidValue, TerminalError
+from holdfast.serde import JsonSerde, NoneSerde
+
+logger = SdkLogger()
+
+_BYTES_IN_JSON = Annotated[bytes, msgspec.Meta()]
+"""These are written in base64, whereas plain `bytes` stand for a whole body."""
+
+
+def sent_type(parameter: Parameter, hint: Any, *, is_alone: bool) -> Any:
+    """Return the type with which the argument of a task's parameter is written and read."""
+    if parameter.kind is Parameter.VAR_POSITIONAL:
+        return GenericAlias(tuple, (hint, ...))
+    if parameter.kind is Parameter.VAR_KEYWORD:
+        return GenericAlias(dict, (str, hint))
+    if parameter.default is None and hint is not Any:  # Much code has `name: str = None`.
+        return cast("Any", Optional)[hint]
+    return _BYTES_IN_JSON if hint is bytes and not is_alone else hint
+
+
+class CheckedParameters(Parameters):
+    """Reads each argument back when it is written."""
+
+    __slots__ = ()
+
+    def _write(self, name: str, value: Any) -> bytes:
+        data = super()._write(name, value)
+        if value.__class__ in getattr(self.serdes[name], "unchanged", ()):
+            return data
+        if (conversion := find_conversion(value, self._read(name, name, data, None), name)) is not None:
+            raise InvalidValue(
+                f"an argument would not arrive unchanged: {conversion.description}. Give it the type hint "
+                f"{conversion.annotation} in the task, or convert it before you send it"
+            )
+        return data
+
+
+class UndeclaredResult(JsonSerde[Any]):
+    """The result of a function without a return type hint, which may end in ``return requests.post(...)``."""
+
+    def __init__(self, path: str) -> None:
+        super().__init__(Any)
+        self._path = path
+        self._has_warned = False
+
+    def serialize(self, value: Any) -> bytes:
+        try:
+            return super().serialize(value)
+        except (InvalidValue, TerminalError) as error:  # The second comes from the placeholder that its step has left.
+            if not self._has_warned:
+                self._has_warned = True
+                logger.warning("task %s succeeds with the result None, since its own is no JSON: %s", self._path, error)
+            return b"null"
+
+
+class NoResult(NoneSerde):
+    """The result of a function with ``-> None``. Its step warns if it returns something else."""
+
+    def serialize(self, value: None) -> bytes:
+        return b""

@@ -95,6 +95,8 @@ class _ChannelMerge:
                 return theirs + ours[len(start) :]
             if _same(list(start), theirs[: len(start)]):
                 return ours + theirs[len(start) :]
+            if not _same(ours, theirs) and (added := _additions(start, theirs)):
+                return ours + added
         self.has_conflict |= type(ours) in (int, float)  # Equal numbers may be a count that each run has raised.
         return self._choose(base, ours, theirs)
 
@@ -146,6 +148,23 @@ class _ChannelMerge:
             [item for each in _grouped(side) for item in (each.message, *merged.get(each.id, each).results.values())]
             for side in sides
         ]
+
+
+def _additions(base: list[Any], changed: list[Any]) -> list[Any]:
+    """Return what a reducer has inserted, or has appended while dropping the oldest items. A rewrite has none."""
+    kept = 0
+    inserted: list[Any] = []
+    for item in changed:
+        if kept < len(base) and _same(base[kept], item):
+            kept += 1
+        else:
+            inserted.append(item)
+    if kept == len(base):
+        return inserted
+    for kept in range(min(len(base), len(changed)), 0, -1):
+        if _same(base[-kept], changed[0]) and _same(base[-kept:], changed[:kept]):
+            return changed[kept:]
+    return []
 
 
 def _are_messages(values: Any) -> bool:

@@ -33,6 +33,7 @@ from holdfast import Context, RetryPolicy, Service, SyncClient, TerminalError
 from holdfast.discovery import manifest
 from holdfast.django import outbox
 from holdfast.django.connections import DatabaseConnections
+from holdfast.serde import serde_for
 from holdfast.testing import Engine
 from tests.cluster.real_node import RealNode, start_node
 from tests.cluster.workers.helpers import listed
@@ -635,7 +636,7 @@ async def test_a_reset_gives_a_task_all_attempts_of_the_current_options(archive,
 
 
 @pytest.mark.parametrize("ending", ["cancel", "kill"])
-async def test_a_plain_reset_runs_a_stopped_task_again(archive, hanging_mail, ending):
+async def test_a_reset_runs_a_stopped_task_again_but_a_cancelled_one_only_by_force(archive, hanging_mail, ending):
     text = str(uuid4())
     async with archive.engine() as engine:
         result, handle = await archive.enqueue(engine, archive.tasks.note_and_mail, text)
@@ -645,9 +646,56 @@ async def test_a_plain_reset_runs_a_stopped_task_again(archive, hanging_mail, en
         hanging_mail.released.set()
         await engine.call_by_name("django-tasks.default", "reconcile")
         assert await state_of(result) == ("FAILED", 1, 1)
-        await engine.reset(handle.id)
+        if ending == "cancel":
+            with pytest.raises(Exception, match="may be unsafe"):
+                await engine.reset(handle.id)
+        await engine.reset(handle.id, force=ending == "cancel")
         await engine.attach(handle.id)
     assert ((await state_of(result))[:2], await written(text)) == (("SUCCESSFUL", 2), 2)
+
+
+async def test_a_worker_that_ignores_the_seed_cannot_take_over_a_reset_task(archive, monkeypatch):
+    from holdfast.django.tasks.progress import InputSerde, Progress
+
+    text, readers = str(uuid4()), [InputSerde().deserialize, serde_for(Progress).deserialize]  # The last is 0.7.0's.
+    monkeypatch.setattr(InputSerde, "deserialize", lambda _, data: readers[-1](data))
+    async with archive.engine() as engine:
+        result, handle = await archive.enqueue(engine, archive.tasks.note_and_mail, text)
+        await fails(engine, handle.id)
+        monkeypatch.setattr(archive.tasks, "send_mail", lambda: "sent")
+        await engine.reset(handle.id)
+        await fails(engine, handle.id, "is not valid")
+        readers.pop()
+        await engine.reset(handle.id)
+        await engine.attach(handle.id)
+    assert (await state_of(result), await written(text)) == (("SUCCESSFUL", 2, 1), 2)
+
+
+async def test_a_reset_of_a_task_without_a_record_fails(archive):
+    async with archive.engine() as engine:
+        result, handle = await archive.enqueue(engine, archive.tasks.divide, 1, 0)
+        await fails(engine, handle.id)
+        await archive.delete(result)
+        await engine.reset(handle.id)
+        await fails(engine, handle.id, "record has been deleted")
+
+
+async def test_a_restart_runs_a_failed_task_whose_record_is_not_finished(archive):
+    async with archive.engine() as engine:
+        result, handle = await archive.enqueue(engine, archive.tasks.divide, 1, 0)
+        await fails(engine, handle.id)
+        await in_thread(lambda: archive.records.filter(id=result.id).update(finished_at=None))
+        await fails(engine, await restart_task(engine, result), "ZeroDivisionError")
+
+
+async def test_a_reset_from_the_step_of_a_task_repeats_only_writes_without_an_identity(archive):
+    text = str(uuid4())
+    async with archive.engine() as engine:
+        _, handle = await archive.enqueue(engine, archive.tasks.note_and_mail, text)
+        await fails(engine, handle.id)
+        await engine.reset(handle.id, from_step="execute", force=True)
+        await fails(engine, handle.id, "ConnectionError")
+    assert (await written(f"{text} by position"), await written(f"{text} by identity")) == (2, 1)
 
 
 async def test_neither_a_restart_nor_a_late_check_disturbs_a_reopened_task(archive, request):

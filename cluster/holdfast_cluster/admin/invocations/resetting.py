@@ -138,10 +138,13 @@ def reset_command(catalog: Catalog, row: Invocation, request: pb.ResetInvocation
 def _reruns_task(catalog: Catalog, row: Invocation, request: pb.ResetInvocationRequest) -> bool:
     """Return whether this is a plain reset of a failed Django task, whose handler goes on at the end of its journal.
 
-    The planner would doubt the step that has stored a cancellation, but that step undoes nothing.
+    The planner may doubt the step that has stored the failure, but that step undoes nothing. If a person has ended the
+    task, only a forced reset overrules the planner.
     """
     handler = catalog.found(row.target.service, row.target.handler)
     if request.from_step or row.failure is None or handler is None:
+        return False
+    if not request.force and detailed_status(row) != "failed_by_error":
         return False
     is_declared = JOURNAL_SHAPE_METADATA in dict(handler.service.metadata)
     return is_declared and is_task(row.target.handler, row.idempotency_key, dict(row.attributes))

@@ -30,12 +30,22 @@ class Progress(TaskRequest):
 
 @dataclass(frozen=True)
 class ResetProgress(Progress):
-    """The progress of an invocation that was reset. A worker of 0.7.0 reads it as a `Progress`."""
+    """The progress of an invocation that was reset."""
 
     earlier_attempts: int = 0
     """The attempts before the latest reset, which don't count against RETRY."""
     seed: int = 0
     """The seed of the failed run's references, which a checkpoint would replace."""
+
+
+@dataclass(frozen=True)
+class _Rerun:
+    """The stored form of a `ResetProgress`. It has no ``id``, so that a worker of 0.7.0 refuses it.
+
+    That worker would ignore the seed, and commit the task's transaction steps again.
+    """
+
+    rerun: ResetProgress
 
 
 class InputSerde:
@@ -50,8 +60,9 @@ class InputSerde:
         return JsonSerde[TaskRequest](TaskRequest).json_schema()
 
     def serialize(self, value: Progress) -> bytes:
-        return serde_for(type(value)).serialize(value)
+        stored = _Rerun(value) if isinstance(value, ResetProgress) else value
+        return serde_for(type(stored)).serialize(stored)
 
     def deserialize(self, data: bytes) -> Progress:
-        progress: Progress = serde_for(ResetProgress if b'"seed"' in data else Progress).deserialize(data)
-        return progress
+        stored: _Rerun | Progress = serde_for(_Rerun if b'"rerun"' in data else Progress).deserialize(data)
+        return stored.rerun if isinstance(stored, _Rerun) else stored

@@ -195,13 +195,16 @@ class TaskRunner:
         return await ctx.run(self.delete_expired)
 
     def execute(self, result_id: str, origin: Origin) -> Outcome | None:
-        """Mark the task as running and call it. Return None if its record stays finished or has been deleted."""
+        """Mark the task as running and call it. Return None if its record stays finished, or it is withdrawn."""
         run = RUN.get()
         try:
             record = self._find(result_id, origin)
+            if record is None and run.reset:
+                return Outcome.of_error(TerminalError("the task can't run again, because its record has been deleted"))
             if record is None or record.status == Status.SUCCESSFUL:
                 return None
-            if run.is_restart and (record.status == Status.FAILED or record.return_value == REOPENED):
+            has_failed = record.status == Status.FAILED and record.finished_at is not None
+            if run.is_restart and (has_failed or record.return_value == REOPENED):
                 return Outcome.of_error(run.refusal())
             if record.finished_at is not None and not (run.reset and self._reopen(record)):
                 return None

@@ -15,7 +15,7 @@ from contextvars import copy_context
 from typing import Any, NamedTuple, TypeVar
 
 from holdfast._blobs.multipart import split
-from holdfast._blobs.stores import PIECE_BYTES, NotAFile
+from holdfast._blobs.stores import PIECE_BYTES
 from holdfast._blobs.transfer import NAME_BYTES_MAX
 from holdfast._blobs.values import write_value
 from holdfast._handler.diagnostics.location import caller
@@ -36,6 +36,7 @@ class Source(NamedTuple):
     file_name: str = ""
     value_type: Any = None
     """None unless the content is a value."""
+    supplement: bytes = b""
 
 
 def open_source(content: Any, stack: ExitStack, *, is_named: bool) -> Source:
@@ -43,7 +44,7 @@ def open_source(content: Any, stack: ExitStack, *, is_named: bool) -> Source:
     kind: Any = content.__class__
     if hasattr(kind, "__fspath__"):
         if os.path.isdir(content):
-            raise NotAFile(
+            raise IsADirectoryError(
                 errno.EISDIR, "Blob.put got a folder, not a file; put each file, or an archive", os.fsdecode(content)
             )
         return _from_file(stack.enter_context(open(content, "rb")))
@@ -67,7 +68,8 @@ def open_source(content: Any, stack: ExitStack, *, is_named: bool) -> Source:
             f"in {caller()}"
         )
     try:
-        return Source(_pieces(io.BytesIO(write_value(content, is_named=is_named))), value_type=kind)
+        data, supplement = write_value(content, is_named=is_named)
+        return Source(_pieces(io.BytesIO(data)), value_type=kind, supplement=supplement)
     except (InvalidValue, UnicodeError) as error:
         raise UsageError(f"Blob.put can't store this value: {error}, in {caller()}") from error
 

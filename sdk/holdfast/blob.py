@@ -17,7 +17,7 @@ from holdfast._blobs.local_copies import local_folder
 from holdfast._blobs.location import find_store
 from holdfast._blobs.stores import explaining_full_disk
 from holdfast._blobs.transfer import VALUE, Access, Handle, check_name, has_mark, is_temporary
-from holdfast._blobs.values import as_named, read_value
+from holdfast._blobs.values import earlier_copy, earlier_file, read_value
 from holdfast._handler.attempt.invocation import ResultRules, current
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.steps.model.references import STEP_DRAWS
@@ -90,10 +90,14 @@ class Blob(Typed, Generic[T]):
         if issubclass(content.__class__, Blob):
             raise UsageError(f"Blob.put got a Blob; copy one with blob.keep(NAME), in {caller()}")
         with ExitStack() as stack:
-            pieces, size, file_name, kind = open_source(content, stack, is_named=name is not None)
+            pieces, size, file_name, kind, supplement = open_source(content, stack, is_named=name is not None)
             if name is not None:
-                return _restore(access.write_named(name, pieces, size, overwrite=overwrite), kind)
-            return _restore(access.write_temporary(pieces, size, file_name=file_name, is_value=kind is not None), kind)
+                earlier = partial(earlier_file, content)
+                return _restore(access.write_named(name, pieces, size, overwrite=overwrite, earlier=earlier), kind)
+            handle = access.write_temporary(
+                pieces, size, file_name=file_name, is_value=kind is not None, supplement=supplement
+            )
+            return _restore(handle, kind)
 
     @overload
     def read(self, /) -> T: ...
@@ -113,8 +117,9 @@ class Blob(Typed, Generic[T]):
             )
         if hint is None or hint is bytes:
             return data
+        supplement = _access("read").read_supplement(self.name)
         try:
-            return read_value(data, hint, is_trusted=has_mark(self.name, VALUE))
+            return read_value(data, hint, is_trusted=has_mark(self.name, VALUE), supplement=supplement)
         except (MemoryError, ImportError):
             raise
         except Exception as error:  # Each library has errors of its own for a malformed file.
@@ -131,10 +136,11 @@ class Blob(Typed, Generic[T]):
     def keep(self, name: str, *, overwrite: bool = False) -> Blob[T]:
         """Copy the blob to a name, as in ``await ctx.run(mp3.keep, "public/7.mp3")``. No codec encodes the copy."""
         access = _access("keep")
-        pieces = access.read(self._handle)
-        if has_mark(self.name, VALUE):
-            pieces = as_named(pieces)
-        kept = access.write_named(name, pieces, self.size or 0, overwrite=overwrite)
+
+        def earlier() -> bytes | None:
+            return earlier_copy(b"".join(access.read(self._handle))) if has_mark(self.name, VALUE) else None
+
+        kept = access.write_named(name, access.read(self._handle), self.size or 0, overwrite=overwrite, earlier=earlier)
         return _restore(kept, own_type(self))
 
     @staticmethod

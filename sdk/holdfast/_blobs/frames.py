@@ -14,6 +14,7 @@ from types import NoneType
 from typing import Any
 
 from holdfast._values.classes.arrays import import_arrow
+from holdfast._values.classes.tags import library_name
 
 _NULLABLE = {"int64": "Int64", "uint64": "UInt64"}
 _OBJECTS_IN_ARROW = ("string", "bytes", "date", "decimal", "boolean", "empty")
@@ -21,7 +22,7 @@ _OBJECTS_IN_ARROW = ("string", "bytes", "date", "decimal", "boolean", "empty")
 
 
 def from_pandas(frame: Any) -> Any:
-    """Return the frame as a table, or None if Arrow lacks its types. `comes_back` checks the cells."""
+    """Return the frame as a table, or None if Arrow lacks its types. `keeps_values` checks the cells."""
     arrow, infer = import_arrow(), import_module("pandas.api.types").infer_dtype
     has_names = infer(frame.columns) == "string" and frame.columns.is_unique
     if not has_names or frame.attrs or getattr(frame.index, "freq", None) is not None:
@@ -60,20 +61,89 @@ def to_pandas(table: Any) -> Any:
     return frame
 
 
-def comes_back(frame: Any, table: Any, *, exactly: bool) -> bool:
-    """Return whether ``table``, which `from_pandas` has made, gives the frame's values back.
+def with_timestamps(frame: Any) -> Any:
+    """Return the frame with midnights for the dates that stand among datetimes, so that Arrow keeps the times."""
+    pandas, result, width = import_module("pandas"), frame.copy(deep=False), len(frame.columns)
+    columns = _columns_and_index(frame)
+    for position, column in enumerate(columns):
+        cells: Any = column.to_numpy(object) if str(column.dtype) in ("object", "category") else ()
+        kinds: set[Any] = set(map(type, cells)) - {pandas.NaT.__class__}
+        if date not in kinds or not (timed := {kind for kind in kinds if issubclass(kind, datetime)}):
+            continue
+        zone = next(cell.tzinfo for cell in cells if cell.__class__ in timed)
+        cells = [datetime.combine(cell, time.min, zone) if cell.__class__ is date else cell for cell in cells]
+        columns[position] = pandas.Index(cells, name=column.name)
+        if position < width:
+            result.isetitem(position, columns[position])
+        else:
+            result = result.set_index(columns[width:])
+    return result
 
-    ``exactly`` also asks for each cell's class, a Decimal's scale and the kind of a missing value, except for NaN.
-    """
-    plain = [name for name, column in frame.items() if isinstance(name, str) and _is_plain(column, exactly)]
-    labels, rest = table.slice(0, 0).to_pandas().columns, to_pandas(table.drop_columns(plain))
-    if exactly and hasattr(frame.index, "levels") != hasattr(rest.index, "levels"):
-        return False
+
+def keeps_values(frame: Any, table: Any) -> bool:
+    """Return whether ``table``, which `from_pandas` has made, gives the frame's values back, in whatever form."""
+    plain = [name for name, column in frame.items() if isinstance(name, str) and _is_plain(column, exactly=False)]
     before = [frame.columns, *_columns_and_index(frame.drop(columns=plain))]
-    after = [labels, *_columns_and_index(rest)]
-    return len(before) == len(after) and all(
-        _is_same_column(one, other, exactly) for one, other in zip(before, after, strict=True)
-    )
+    after = [table.slice(0, 0).to_pandas().columns, *_columns_and_index(to_pandas(table.drop_columns(plain)))]
+    return _are_same_columns(before, after, exactly=False)
+
+
+def changes_in(frame: Any, table: Any) -> dict[str, Any]:
+    """Return what `restore` needs: the labels, index, categories and cells whose form ``table`` has changed."""
+    changes: dict[str, Any] = {}
+    if not _is_same_column(frame.columns, table.slice(0, 0).to_pandas().columns, exactly=True):
+        changes["labels"] = frame.columns
+    bare = [frame.iloc[:, :0], to_pandas(table.drop_columns(table.column_names[: len(frame.columns)]))]
+    before, after = map(_columns_and_index, bare)
+    has_same_shape = hasattr(frame.index, "levels") == hasattr(bare[1].index, "levels")
+    if not has_same_shape or not _are_same_columns(before, after, exactly=True):
+        changes["index"] = frame.index
+    for position, (_, column) in enumerate(frame.items()):
+        if _is_plain(column, exactly=True):
+            continue
+        if column.dtype == object:
+            changes.setdefault("cells", {})[position] = _changed_cells(column.to_numpy(), table[position])
+        elif not _is_same_column(column, table[position].to_pandas().rename(column.name), exactly=True):
+            changes.setdefault("categories", {})[position] = column.array
+    return changes
+
+
+def _changed_cells(cells: Any, stored: Any) -> list[Any]:
+    """Return a mask and a record for each class. Recording objects one by one would be slow."""
+    numpy = import_module("numpy")
+    kept: set[Any] = {NoneType, float, numpy.float64, str, bytes, bool, *([date] if stored.type == "date32" else [])}
+    kinds: list[Any] = list(map(type, cells))
+    groups: list[Any] = []
+    for kind in set(kinds) - kept:
+        chosen = cells[mask := numpy.array([each is kind for each in kinds])]
+        if kind is Decimal:
+            groups.append([mask, "decimals", " ".join(map(str, chosen))])
+        elif kind in (numpy.str_, numpy.bytes_):
+            groups.append([mask, "class of", chosen[0]])
+        else:
+            _, firsts, codes = numpy.unique(list(map(id, chosen)), return_index=True, return_inverse=True)
+            groups.append([mask, "objects", [chosen[firsts], codes]])
+    return groups
+
+
+def _original_cells(stored: Any, form: str, record: Any) -> Any:
+    if form == "objects":
+        distinct, codes = record
+        return distinct[codes]
+    cells = map(Decimal, record.split()) if form == "decimals" else map(record.__class__, stored)
+    return import_module("numpy").fromiter(cells, object)
+
+
+def restore(frame: Any, changes: dict[str, Any]) -> Any:
+    for position, groups in changes.get("cells", {}).items():
+        cells = frame.iloc[:, position].to_numpy(object, copy=True)
+        for mask, form, record in groups:
+            cells[mask] = _original_cells(cells[mask], form, record)
+        frame.isetitem(position, import_module("pandas").Series(cells, frame.index, dtype=object))
+    for position, column in changes.get("categories", {}).items():
+        frame.isetitem(position, column)
+    frame.columns, frame.index = changes.get("labels", frame.columns), changes.get("index", frame.index)
+    return frame
 
 
 def cell_of_each_class(frame: Any) -> list[Any]:
@@ -87,6 +157,8 @@ def _is_plain(column: Any, exactly: bool) -> bool:
         return not hasattr(column.dtype, "categories")
     cells = column.to_numpy()
     kinds: set[Any] = set(map(type, cells)) - {NoneType, float}  # `from_pandas` admits no float but NaN.
+    if not exactly:
+        kinds = {kind for kind in kinds if library_name(kind) not in ("pandas.NaTType", "pandas.NAType")}
     if kinds == {Decimal}:
         return not exactly or _have_one_scale([cell for cell in cells if cell.__class__ is Decimal])
     return len(kinds) <= 1 and kinds <= {str, bytes, bool, date}
@@ -97,6 +169,13 @@ def _have_one_scale(numbers: list[Decimal]) -> bool:
     exponent = numbers[0].as_tuple().exponent
     has_places = isinstance(exponent, int) and exponent <= 0 and all(map(numbers[0].same_quantum, numbers))
     return has_places and not any(number.is_signed() for number in numbers if not number)
+
+
+def _are_same_columns(before: list[Any], after: list[Any], exactly: bool) -> bool:
+    """``exactly`` also asks for each cell's class, a Decimal's scale and the kind of a missing value, except NaN."""
+    return len(before) == len(after) and all(
+        _is_same_column(one, other, exactly) for one, other in zip(before, after, strict=True)
+    )
 
 
 def _is_same_column(one: Any, other: Any, exactly: bool) -> bool:

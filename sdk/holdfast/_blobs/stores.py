@@ -11,7 +11,6 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol
 
-from holdfast.errors import UsageError
 from holdfast_proto.scratch import SCRATCH, STORE_VARIABLE
 from holdfast_proto.wall_clock import wall_clock_ms
 
@@ -23,10 +22,6 @@ INCOMING = f"{SCRATCH}/incoming"
 
 class Missing(Exception):
     """The store exists, and has no file of this name."""
-
-
-class NotAFile(IsADirectoryError, UsageError):
-    """A folder stands where a file must. Unlike another OSError, this is not retried without a limit."""
 
 
 class Store(Protocol):
@@ -81,7 +76,7 @@ class FolderStore:
         self._check_root()
         target, incoming = self._root / name, self._root / incoming_name()
         if target.is_dir() and not target.is_symlink():
-            raise NotAFile(errno.EISDIR, "the blob's name is that of a folder, not of a file", str(target))
+            raise IsADirectoryError(errno.EISDIR, "the blob's name is that of a folder, not of a file", str(target))
         with explaining_full_disk(self.url):
             incoming.parent.mkdir(parents=True, exist_ok=True)
             try:

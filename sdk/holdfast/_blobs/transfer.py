@@ -1,7 +1,10 @@
 """Moves the bytes of blobs to and from a store, and decides who may.
 
-A temporary file is ``FOLDER/RANDOM[-value][-coded][.extension]``. So its name records whether it holds a Python value,
-and whether a codec has encoded it. An encoded file is a series of pieces, each after its length in four bytes.
+A temporary file is ``FOLDER/RANDOM[-value][-exact][-coded][.extension]``. So its name records whether it holds a
+Python value, whether that has a supplement, and whether a codec has encoded it. An encoded file is a series of pieces,
+each after its length in four bytes.
+
+A supplement is the file ``NAME.supplement``. It begins with random bytes, and its digest is the RANDOM in the name.
 """
 
 from __future__ import annotations
@@ -15,8 +18,11 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from holdfast._blobs.stores import PIECE_BYTES, Missing, Store
+from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import RetryableError, TerminalError, UsageError
 from holdfast_proto.scratch import SCRATCH, STORE_VARIABLE
+
+logger = SdkLogger()
 
 NAME_BYTES_MAX = 900
 """S3 allows 1,024, which include the store's prefix."""
@@ -24,7 +30,8 @@ SEGMENT_BYTES_MAX = 255
 ENCODED_PIECE_BYTES_MAX = 4 * PIECE_BYTES
 _FORBIDDEN = re.compile(r"[\x00-\x1f\x7f\\\ud800-\udfff]")
 _EXTENSION = re.compile(r"(\.[a-z]{1,6}\.(gz|bz2|xz|zst)|\.[a-zA-Z0-9]{1,12})\Z")
-VALUE, _CODED = "-value", "-coded"
+VALUE, _EXACT, _CODED, _SUPPLEMENT = "-value", "-exact", "-coded", ".supplement"
+_RANDOM_BYTES = 16
 _GUIDE = "see docs/handlers/files.md#who-can-read-a-temporary-blob"
 _REPAIR = "see docs/handlers/files.md#repair-a-run-that-lacks-a-folder"
 
@@ -98,7 +105,9 @@ class Access:
     encode: Callable[[bytes], bytes] | None = None
     decode: Callable[[bytes], bytes] | None = None
 
-    def write_temporary(self, pieces: Iterable[bytes], size: int, *, file_name: str, is_value: bool) -> Handle:
+    def write_temporary(
+        self, pieces: Iterable[bytes], size: int, *, file_name: str, is_value: bool, supplement: bytes = b""
+    ) -> Handle:
         """The name is random, so that a late execution of a step can't replace the file of the recorded one."""
         if not self.folder:
             raise UsageError(
@@ -106,33 +115,64 @@ class Access:
                 f"but {self._lack()}. A call that is already under way inherits no folder, so it needs a name for a "
                 "blob that its caller reads"
             )
-        extension, measure = _EXTENSION.search(file_name), _Measure()
-        marks = VALUE * is_value + _CODED * bool(self.encode)
-        name = f"{self.folder}/{secrets.token_hex(16)}{marks}{extension[0] if extension else ''}"
+        extension, salted = _EXTENSION.search(file_name), secrets.token_bytes(_RANDOM_BYTES) + supplement
+        stem = hashlib.sha256(salted).hexdigest() if supplement else salted.hex()
+        marks = VALUE * is_value + _EXACT * bool(supplement) + _CODED * bool(self.encode)
+        name = f"{self.folder}/{stem}{marks}{extension[0] if extension else ''}"
+        if supplement:
+            starts = range(0, len(salted), PIECE_BYTES)
+            self._write_encoded(name + _SUPPLEMENT, (salted[at : at + PIECE_BYTES] for at in starts), len(salted))
+        return self._write_encoded(name, pieces, size)
+
+    def _write_encoded(self, name: str, pieces: Iterable[bytes], size: int) -> Handle:
+        measure = _Measure()
         plain = measure.passing(pieces)
         encoded = plain if self.encode is None else (len(each).to_bytes(4) + each for each in map(self.encode, plain))
         self.store.write(name, encoded, size=size)
         return measure.handle(name)
 
-    def write_named(self, name: str, pieces: Iterable[bytes], size: int, *, overwrite: bool) -> Handle:
+    def write_named(
+        self,
+        name: str,
+        pieces: Iterable[bytes],
+        size: int,
+        *,
+        overwrite: bool,
+        earlier: Callable[[], bytes | None] = lambda: None,
+    ) -> Handle:
+        """``earlier`` returns the file that release 0.7 wrote for the same table, which a retried step may find."""
         check_name(name)
         if is_temporary(name):
             raise InvalidName(f"the blob name {name!r} is in {SCRATCH}/, which is only for temporary blobs", code=400)
-        measure, existing = _Measure(), _Measure()
-        if not self.store.write(name, measure.passing(pieces), size=size, replaces=overwrite):
-            try:
-                for _ in existing.passing(self.store.read(name)):
-                    if existing.size > measure.size:
-                        break
-            except Missing:
-                raise OSError(f"{self.store.url} reports a conflict for {name}, but has no such file") from None
-            if existing.handle(name) != measure.handle(name):
-                raise TerminalError(
-                    f"the blob {name} exists with other content; pass overwrite=True to replace it. If a step's "
-                    "content differs each time that it runs, put it without a name, and call keep in the next step",
-                    code=409,
-                )
-        return measure.handle(name)
+        measure = _Measure()
+        is_new = self.store.write(name, measure.passing(pieces), size=size, replaces=overwrite)
+        if is_new or self._exists(measure.handle(name)):
+            return measure.handle(name)
+        if (data := earlier()) and self._exists(found := Handle(name, len(data), hashlib.sha256(data).hexdigest())):
+            logger.warning("the blob %s holds this table without its times of day; overwrite=True replaces it", name)
+            return found
+        raise TerminalError(
+            f"the blob {name} exists with other content; pass overwrite=True to replace it. If a step's "
+            "content differs each time that it runs, put it without a name, and call keep in the next step",
+            code=409,
+        )
+
+    def _exists(self, blob: Handle) -> bool:
+        """Return whether the file that occupies the blob's name has its content."""
+        existing = _Measure()
+        try:
+            for _ in existing.passing(self.store.read(blob.name)):
+                if existing.size > (blob.size or 0):
+                    break
+        except Missing:
+            raise OSError(f"{self.store.url} reports a conflict for {blob.name}, but has no such file") from None
+        return existing.handle(blob.name) == blob
+
+    def read_supplement(self, name: str) -> bytes:
+        if not has_mark(name, _EXACT):
+            return b""
+        digest = name.rpartition("/")[2].partition("-")[0]
+        return b"".join(self.read(Handle(name + _SUPPLEMENT, None, digest)))[_RANDOM_BYTES:]
 
     def read(self, blob: Handle) -> Iterator[bytes]:
         """Yield the plain bytes. They count only if the iteration ends, since the digest is checked last."""

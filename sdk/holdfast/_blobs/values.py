@@ -2,12 +2,14 @@
 
 A text is UTF-8, a table is a compressed Arrow file (Feather), and plain data is JSON, so other programs can read them.
 What those forms would change is written with its classes, like the result of a step.
+
+A value has the same file with or without a name, and in every release, so a retry finds its own content. What that
+file omits of a temporary table, such as a Decimal's scale, goes into a supplement, which a reader may ignore.
 """
 
 from __future__ import annotations
 
 from codecs import BOM_UTF8
-from collections.abc import Iterator
 from contextlib import suppress
 from functools import reduce
 from importlib import import_module
@@ -17,7 +19,16 @@ from typing import Any, Union, get_args, get_origin
 
 import msgspec
 
-from holdfast._blobs.frames import as_table, cell_of_each_class, comes_back, from_pandas, to_pandas
+from holdfast._blobs.frames import (
+    as_table,
+    cell_of_each_class,
+    changes_in,
+    from_pandas,
+    keeps_values,
+    restore,
+    to_pandas,
+    with_timestamps,
+)
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.changes import cached_by_class
 from holdfast._values.classes.arrays import import_arrow, storage_of
@@ -41,24 +52,24 @@ _ARROW, _PANDAS, _POLARS = "pyarrow.Table", "pandas.DataFrame", "polars.DataFram
 _FRAME_WITH_CLASSES = CLASSES_MARK + _TAG + b'"pandas.DataFrame"'
 
 
-def write_value(value: Any, *, is_named: bool) -> bytes:
-    """Other programs read a named table, so that stays Arrow unless a value would be lost. Raises InvalidValue."""
+def write_value(value: Any, *, is_named: bool) -> tuple[bytes, bytes]:
+    """Return the file and its supplement, which is usually empty. Raises InvalidValue."""
     kind, file = library_name(value.__class__), BytesIO()
     if value.__class__ is str:
-        return str.encode(value)
+        return str.encode(value), b""
     if kind == _POLARS and import_module("polars").Object not in value.dtypes:
         level = import_module("polars").CompatLevel.oldest()  # Arrow can't convert its newer string types for pandas.
         value.write_ipc(file, compression="zstd", compat_level=level)
-        return file.getvalue()
+        return file.getvalue(), b""
     if kind == _ARROW:
-        return _write_arrow(value)
+        return _write_arrow(value), b""
     if kind == _PANDAS and (table := from_pandas(value)) is not None:
         return _write_frame(value, table, is_named)
-    data = _write_classes(value, is_named)
+    data, supplement = _write_classes(value, is_named)
     if _TAG not in data and value is not None:  # JSON's null would be a text too.
         with suppress(msgspec.DecodeError):  # JSON has no NaN.
-            return bytes(msgspec.json.decode(data.removeprefix(CLASSES_MARK), type=msgspec.Raw))
-    return data
+            return bytes(msgspec.json.decode(data.removeprefix(CLASSES_MARK), type=msgspec.Raw)), b""
+    return data, supplement
 
 
 @cached_by_class
@@ -71,19 +82,26 @@ def _tag_of_cell(kind: Any) -> Any:
 class _ExactWriter(ResultWriter):
     """Also records how pandas stores each column."""
 
+    has_storage = False
+
     def write_tagged(self, value: Any) -> Any:
         if (row := _tag_of_cell(value.__class__)) is not None:
             return {TAG: row.tag, "value": row.write(value)}
         record = super().write_tagged(value)
         if storage := storage_of(value):
             record["value"]["storage"] = storage
+            self.has_storage = True
         return record
 
 
-def _write_classes(value: Any, is_named: bool) -> bytes:
-    """A named file has the same bytes in every release, so that a retry after an upgrade finds its own content."""
-    writer = ResultWriter if is_named else _ExactWriter
-    return CLASSES_MARK + writer(ClassSerde(value.__class__).declared, masks=True).encode(value)
+def _write_classes(value: Any, is_named: bool) -> tuple[bytes, bytes]:
+    """The supplement of a file with classes is read in its place."""
+    serde = ClassSerde(value.__class__)
+    if is_named:
+        return serde.serialize(value, masks=True), b""
+    writer = _ExactWriter(serde.declared, masks=True)
+    data = CLASSES_MARK + writer.encode(value)
+    return (serde.serialize(value, masks=True), data) if writer.has_storage else (data, b"")
 
 
 def _write_arrow(table: Any) -> bytes:
@@ -94,39 +112,38 @@ def _write_arrow(table: Any) -> bytes:
     return file.getvalue()
 
 
-def _write_frame(frame: Any, table: Any, is_named: bool) -> bytes:
+def _write_frame(frame: Any, table: Any, is_named: bool) -> tuple[bytes, bytes]:
     """A frame that Arrow accepts is never refused, even if the classes of its cells can't be recorded."""
     try:
-        if not comes_back(frame, table, exactly=not is_named):
+        if not keeps_values(frame, table):
             sample = [frame.head(1), cell_of_each_class(frame)]
-            ClassSerde(list).deserialize(_write_classes(sample, is_named))  # Some classes can't be found again.
+            ClassSerde(list).deserialize(_write_classes(sample, is_named)[0])  # Some classes can't be found again.
             return _write_classes(frame, is_named)
+        if not is_named and (changes := changes_in(frame, table)):
+            data, exact = _write_classes(changes, is_named)
+            return _write_arrow(table), exact or data
     except MemoryError:
         raise
     except Exception as error:  # noqa: BLE001 - the cells' own code may raise anything
         logger.warning("a table is stored as Arrow, which changes some of its cells, because %s", error)
-    return _write_arrow(table)
+    return _write_arrow(table), b""
 
 
-def as_named(pieces: Iterator[bytes]) -> Iterator[bytes]:
-    """Yield a temporary value's file for a named copy. A table becomes Arrow if `write_value` would choose that."""
-    first = next(pieces, b"")
-    if not first.startswith(_FRAME_WITH_CLASSES):
-        yield first
-        yield from pieces
-        return
-    data = b"".join([first, *pieces])
+def earlier_file(value: Any) -> bytes | None:
+    """Return the Arrow file that release 0.7 wrote for a pandas table, even if it lost a value."""
+    table = from_pandas(value) if library_name(value.__class__) == _PANDAS else None
+    return None if table is None else _write_arrow(table)
+
+
+def earlier_copy(data: bytes) -> bytes | None:
+    """Return `earlier_file` for the value in a temporary file, or None if this process can't read it."""
     try:
-        frame = ClassSerde(Any).deserialize(data)
-    except InvalidValue as error:
-        logger.warning("a table is kept in Holdfast's own format, because this process can't read it: %s", error)
-    else:
-        if (table := from_pandas(frame)) is not None and comes_back(frame, table, exactly=False):
-            data = _write_arrow(table)
-    yield data
+        return earlier_file(ClassSerde(Any).deserialize(data)) if data.startswith(_FRAME_WITH_CLASSES) else None
+    except InvalidValue:
+        return None
 
 
-def read_value(data: bytes, hint: Any, *, is_trusted: bool) -> Any:
+def read_value(data: bytes, hint: Any, *, is_trusted: bool, supplement: bytes = b"") -> Any:
     """``is_trusted`` says that a step has written the file. Raises InvalidValue, or any error of a table's library."""
     if get_origin(hint) in (Union, UnionType) and NoneType in get_args(hint):
         if data == _NONE:
@@ -135,18 +152,18 @@ def read_value(data: bytes, hint: Any, *, is_trusted: bool) -> Any:
     if hint is str:
         return data.decode()
     if isinstance(hint, type) and library_name(hint) in (_ARROW, _PANDAS, _POLARS):
-        return _read_table(data, library_name(hint), is_trusted)
+        return _read_table(data, library_name(hint), is_trusted, supplement)
     if data.startswith(CLASSES_MARK):
-        return _read_classes(data, hint, is_trusted)
+        return _read_classes(supplement or data, hint, is_trusted)
     return serde_for(hint).deserialize(data.removeprefix(BOM_UTF8))
 
 
-def _read_table(data: bytes, kind: str, is_trusted: bool) -> Any:
+def _read_table(data: bytes, kind: str, is_trusted: bool, supplement: bytes) -> Any:
     if data.startswith(CLASSES_MARK):
-        frame = _read_classes(data, import_module("pandas").DataFrame, is_trusted)
+        frame = _read_classes(supplement or data, import_module("pandas").DataFrame, is_trusted)
         if kind == _PANDAS:
             return frame
-        table = as_table(frame)
+        table = as_table(with_timestamps(frame))
     elif not data.startswith(_ARROW_MARK):
         raise InvalidValue("it is not an Arrow file; for Parquet or CSV, pass blob.path() to the library's reader")
     elif kind == _POLARS:
@@ -157,7 +174,15 @@ def _read_table(data: bytes, kind: str, is_trusted: bool) -> Any:
         table.validate(full=not is_trusted)
     if kind == _POLARS:
         return _without_row_numbers(import_module("polars").from_arrow(table))
-    return table if kind == _ARROW else to_pandas(table)
+    return table if kind == _ARROW else _restored(to_pandas(table), supplement)
+
+
+def _restored(frame: Any, supplement: bytes) -> Any:
+    try:
+        return restore(frame, ClassSerde(Any).deserialize(supplement)) if supplement else frame
+    except InvalidValue as error:
+        logger.warning("a table is read as Arrow, which changes some of its cells, because %s", error)
+        return frame
 
 
 def _is_from_pandas(file: bytes) -> bool:

@@ -191,7 +191,7 @@ async def test_a_starting_worker_removes_only_the_local_copies_of_dead_processes
 
 def test_a_name_cannot_be_that_of_a_folder():
     Blob.put(b"", "uploads/7")
-    with pytest.raises(UsageError, match="folder"):
+    with pytest.raises(IsADirectoryError, match="folder"):
         Blob.put(b"", "uploads")
 
 

@@ -344,7 +344,7 @@ async def test_a_step_streams_an_async_iterator():
     assert await outcome(body) == 2 * PIECE_BYTES + 2
 
 
-async def test_a_folder_is_not_retried_and_can_be_caught_as_an_oserror(tmp_path):
+async def test_a_folder_is_an_oserror_that_follows_the_steps_policy(tmp_path):
     calls = []
 
     def upload() -> Blob:
@@ -356,10 +356,8 @@ async def test_a_folder_is_not_retried_and_can_be_caught_as_an_oserror(tmp_path)
             await ctx.step(raises=IsADirectoryError)(upload)
         except IsADirectoryError:
             calls.append("caught")
-        with pytest.raises(TerminalError):
-            await ctx.step(retry=RetryPolicy(max_attempts=1))(upload)
-        await ctx.run(upload)
+        with pytest.raises(TerminalError, match=r"IsADirectoryError.*a folder, not a file"):
+            await ctx.step(retry=RetryPolicy(max_attempts=2))(upload)
 
-    with pytest.raises(HandlerFailed, match="a folder, not a file"):
-        await outcome(body)
+    await outcome(body)
     assert (calls.count("put"), "caught" in calls) == (3, True)

@@ -1,4 +1,4 @@
-"""A temporary table comes back cell for cell, and a named one is Arrow unless that would lose a value."""
+"""A temporary table comes back cell for cell, and any table is Arrow unless that would lose a value."""
 
 import math
 from datetime import UTC, date, datetime, time
@@ -10,7 +10,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from holdfast import Blob
+from holdfast import Blob, RetryableError, TerminalError
 from holdfast._blobs.stores import MemoryStore
 from holdfast._blobs.transfer import Access
 
@@ -36,7 +36,7 @@ def random_column(rng, rows):
         list(map(Decimal, ["1.50", "2.25", "1.5", "-0.00", "1E+3", "NaN"])),
         ["", "ü", numpy.str_("a"), HTTPMethod.GET],
         [True, False, numpy.True_],
-        [b"a", bytearray(b"b")],
+        [b"a", bytearray(b"b"), numpy.bytes_(b"c")],
         [1, 2.0, 2**70, time(1, tzinfo=UTC), [1, None], {"a": (DAY,)}],
     ]
     typed = [
@@ -71,13 +71,15 @@ def test_a_random_temporary_table_comes_back_cell_for_cell(pandas, seed):
             keys = random_column(rng, rows)
             frame.index = pandas.Index(keys, dtype=keys.dtype, name=rng.choice([None, "id"]))
         frame = frame.iloc[rng.choice([0, 0, 1]) :]
-        assert described(Blob.put(frame).read()) == described(frame)
+        assert described((blob := Blob.put(frame)).read()) == described(frame)
+        assert blob.sha256 == Blob.put(frame, "named", overwrite=True).sha256
 
 
 def test_what_a_file_of_arrow_lacks_comes_back(pandas):
     arrow, plain = import_module("pyarrow"), pandas.DataFrame({"a": ["x", "y"]})
     for frame in (
         plain.astype("category").iloc[:0],
+        plain.set_axis(plain.columns.astype(object), axis=1),
         plain.value_counts(["a"]).to_frame(),
         plain.assign(a=pandas.Series([[1], None], dtype=pandas.ArrowDtype(arrow.list_(arrow.int8())))),
         *(plain.assign(a=Decimal(text)) for text in ("-0.00", "1E+3")),
@@ -92,18 +94,18 @@ def test_a_polars_table_keeps_a_column_that_is_named_like_the_index_of_pandas(pa
     assert Blob.put(pandas.DataFrame({"a": 1}, index=[3, 9, 4])).read(polars.DataFrame).columns == ["a"]
 
 
-def test_a_named_or_kept_table_leaves_arrow_only_to_save_a_value(pandas):
+def test_a_table_leaves_arrow_only_to_save_a_value(pandas):
     for cells, in_arrow in [
-        (["a", math.nan], [True, True, True]),
-        ([Decimal("1.50"), Decimal("0.00")], [True, True, True]),
-        ([Decimal("1.5"), Decimal("2.25")], [False, True, True]),
-        ([HTTPMethod.GET, pandas.NA], [False, True, True]),
-        ([DAY, pandas.Timestamp(DAY), pandas.NaT], [False, True, True]),
-        ([DAY, DEADLINE], [False, False, False]),
+        (["a", math.nan], True),
+        ([Decimal("1.50"), Decimal("0.00")], True),
+        ([Decimal("1.5"), Decimal("2.25")], True),
+        ([HTTPMethod.GET, pandas.NA], True),
+        ([DAY, pandas.Timestamp(DAY), pandas.NaT], True),
+        ([DAY, DEADLINE], False),
     ]:
         temporary = Blob.put(frame := pandas.DataFrame({"a": cells}, dtype=object))
         blobs = [temporary, Blob.put(frame, "named", overwrite=True), temporary.keep("kept", overwrite=True)]
-        assert [blob.read(bytes).startswith(b"ARROW1") for blob in blobs] == in_arrow, cells
+        assert [blob.read(bytes).startswith(b"ARROW1") for blob in blobs] == [in_arrow] * 3, cells
     assert [blob.read().a.tolist() for blob in blobs] == [[DAY, DEADLINE]] * 3
 
 
@@ -115,3 +117,37 @@ def test_a_table_that_only_arrow_accepts_is_stored_with_a_warning(pandas, caplog
     text = type("Text", (str,), {"__module__": "absent"})("a")
     assert Blob.put(pandas.DataFrame({"a": ["b", text]}, dtype=object)).read().a.tolist() == ["b", "a"]
     assert "changes some of its cells" in caplog.text
+
+
+def test_a_kept_value_has_the_bytes_of_a_named_one(pandas):
+    series = pandas.Series(["a"], dtype=pandas.ArrowDtype(import_module("pyarrow").utf8()))
+    for number, value in enumerate([series, series.to_frame("a"), {"nested": series.to_frame("a")}]):
+        assert Blob.put(value, str(number)) == Blob.put(value).keep(str(number))
+    assert Blob.put(series).read().dtype == series.dtype
+
+
+def test_a_retry_accepts_the_file_in_which_an_earlier_release_cut_off_the_times(pandas, caplog):
+    frame = pandas.DataFrame({"a": [DAY, DEADLINE]})
+    earlier = Blob.put(import_module("pyarrow").Table.from_pandas(frame), "due")
+    assert Blob.put(frame, "due").sha256 == Blob.put(frame).keep("due").sha256 == earlier.sha256
+    assert "without its times" in caplog.text
+    with pytest.raises(TerminalError, match="other content"):
+        Blob.put(frame.assign(b=1), "due")
+
+
+@pytest.mark.parametrize("zone", [None, BERLIN])
+def test_other_libraries_read_dates_among_datetimes_as_timestamps(pandas, zone):
+    frame = pandas.DataFrame({"a": [DAY, None, DEADLINE.replace(tzinfo=zone)], "b": 1})
+    expected = [datetime.combine(DAY, time.min, zone), None, DEADLINE.replace(tzinfo=zone)]
+    for blob in map(Blob.put, (frame, frame.set_index("a"))):
+        assert blob.read(import_module("polars").DataFrame)["a"].to_list() == expected
+        assert blob.read(import_module("pyarrow").Table)["a"].to_pylist() == expected
+
+
+def test_a_supplement_is_encoded_and_checked_like_its_blob():
+    access = Access(store := MemoryStore(), "scratch/folder", bytes.swapcase, bytes.swapcase)
+    name = access.write_temporary([b"a"], 0, file_name="", is_value=True, supplement=b"cells").name
+    assert access.read_supplement(name) == b"cells"
+    store.write(f"{name}.supplement", [b"".join(store.read(f"{name}.supplement")).replace(b"CELLS", b"OTHER")])
+    with pytest.raises(RetryableError, match="has changed"):
+        access.read_supplement(name)

@@ -13,7 +13,7 @@ from operator import attrgetter
 from typing import Any
 
 from holdfast._handler.attempt.invocation import Invocation
-from holdfast._handler.diagnostics.failure import with_advice
+from holdfast._handler.diagnostics.failure import is_programming_error, with_advice
 from holdfast._handler.journal import commands
 from holdfast._handler.journal.size import LARGE_VALUE_BYTES, warn_of_large_value
 from holdfast._handler.steps.attempt import final_failures, proposals
@@ -42,11 +42,10 @@ from holdfast._handler.steps.model.wait_table import TABLE, UNLIMITED, Demand, E
 from holdfast._handler.steps.process.execution import NotBegun
 from holdfast._handler.steps.process.executor import PROPOSAL_OVERHEAD_BYTES, StepExecutor
 from holdfast._handler.steps.process.isolation import is_last_execution
-from holdfast._handler.steps.process.retry_rules import needs_repair
 from holdfast._handler.steps.reports.progress_sender import ProgressSender
 from holdfast._handler.steps.reports.waits import StepWaits
 from holdfast._sdk_logger import SdkLogger
-from holdfast.errors import TerminalError, UsageError
+from holdfast.errors import RetryableError, TerminalError, UsageError
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import (
     HEADER_BYTES,
@@ -649,7 +648,9 @@ class AttemptSteps:
             if step.is_start_allowed:  # For example, an interceptor has raised.
                 self._owner.send_cleanup([at_most_once.withdrawal_frame(step.completion_id)])
                 step.set_start_token(0)
-        if needs_repair(step, error) and not step.is_last_attempt:
+        if (
+            is_programming_error(error) or (isinstance(error, RetryableError) and error.pause)
+        ) and not step.is_last_attempt:
             self._owner.fail(error, step)
             return
         failure = final_failures.unless_retried(step, error, self._owner, self._executor.now_ms)

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from holdfast._blobs.stores import NotAFile
-from holdfast._handler.diagnostics.failure import is_programming_error
 from holdfast._handler.steps.model.step import Step
 from holdfast._handler.steps.process.abandoned_threads import THREAD_WAIT_SECONDS_MAX
 from holdfast.errors import RetryableError, TerminalError
@@ -30,16 +28,6 @@ def restore_failures(steps: list[Step], recorded: Sequence[ep.StepReport]) -> No
             step.restore_failures(report.failures, report.elapsed_ms)
         elif step.again:
             step.restore_failures(crashes, step.elapsed_ms if crashes else 0)
-
-
-def needs_repair(step: Step, error: BaseException) -> bool:
-    """Return whether the error ends the attempt, instead of being retried or passed to the handler.
-
-    A folder in place of a file is also an OSError, so it reaches a handler that is prepared for the step's failure."""
-    if isinstance(error, NotAFile):
-        is_declared = step.policy.raises is not None and error in step.policy.raises
-        return not is_declared and not (step.retry is not None and step.retry.ends)
-    return is_programming_error(error) or (isinstance(error, RetryableError) and error.pause)
 
 
 def is_final(step: Step, error: BaseException) -> bool:

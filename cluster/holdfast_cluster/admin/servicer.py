@@ -34,7 +34,6 @@ from holdfast_cluster.admin.cluster.findings import (
     outage_of,
 )
 from holdfast_cluster.admin.cluster.history import (
-    FULL_HISTORY_OF_NODE,
     HISTORY_OF_NODE,
     ClusterHistory,
     cluster_history,
@@ -236,7 +235,6 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
         node.methods.serve(STATUS_OF_NODE, self._serve_status)
         node.methods.serve(USAGE_OF_NODE, partial(local_usage, node))
         node.methods.serve(HISTORY_OF_NODE, self._serve_history)
-        node.methods.serve(FULL_HISTORY_OF_NODE, self._serve_history)
         node.methods.serve(WORKERS_OF_NODE, self._serve_workers)
         node.methods.serve(OUTCOMES_OF_WORKERS, self._serve_outcomes)
         node.methods.serve(STEER_BATCH, self._serve_steer_batch)

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import random
 import time
-from unittest.mock import Mock
 
 import msgspec
 import pytest
 
-from holdfast_cluster.admin.cluster.history import FULL_HISTORY_OF_NODE, HISTORY_OF_NODE, cluster_history
-from holdfast_cluster.admin.cluster.node_status import STATUS_OF_NODE
+from holdfast_cluster.admin.cluster.history import HISTORY_OF_NODE
 from holdfast_cluster.core.metrics.history import HANDLERS_MAX, RINGS, SLOTS, History, merged
-from holdfast_proto import admin_pb2 as pb
 
 
 def test_nodes_are_added_up_and_old_slots_are_forgotten():
@@ -54,20 +51,18 @@ def test_nodes_exchange_their_slots_in_the_released_encoding():
     history = History(lambda: 7 * RINGS[15])
     history.count("shop", "buy", took_ms=0, failed=True, times=2)
     released = msgspec.msgpack.encode([[7, {"shop/buy": [2, 2, {0: 2}]}]])
-    assert HISTORY_OF_NODE.response.encode(history.slots(15)) == released
+    as_released = msgspec.defstruct("Ended", ["completed", "failed", "took"], array_like=True)
+    sent = HISTORY_OF_NODE.response.encode(history.slots(15))
+    assert (
+        msgspec.msgpack.encode(msgspec.msgpack.decode(sent, type=list[tuple[int, dict[str, as_released]]])) == released
+    )
     assert HISTORY_OF_NODE.response.decode(released) == history.slots(15)
 
 
-async def test_a_node_that_does_not_count_cancellations_still_has_its_share():
-    history = History()
+def test_cancellations_are_added_up_over_the_nodes():
+    history, encoding = History(), HISTORY_OF_NODE.response
     history.count("shop", "buy", took_ms=0, failed=True, cancelled=True)
-
-    async def call_each(names, method, request, **_):
-        answer = pb.StatusResponse() if method is STATUS_OF_NODE else history.slots(request)
-        received = method.response.decode(method.response.encode(answer))
-        return {"new": received, "old": None if method is FULL_HISTORY_OF_NODE else received}
-
-    node = Mock(history=History(), started_at_ms=0, **{"others.call_each": call_each, "metadata.view.nodes": {}})
-    node.name = "own"
-    total = (await cluster_history(node, 15, Mock())).handlers["shop/buy"]
-    assert (total.failed, total.cancelled) == (2, 1)
+    history.count("shop", "buy", took_ms=0, failed=True)
+    rings = [history.slots(15), encoding.decode(encoding.encode(history.slots(15)))]
+    total = merged(15, rings, time.time())[2]["shop/buy"]
+    assert (total.failed, total.cancelled) == (4, 2)

@@ -6,31 +6,15 @@ import asyncio
 import time
 from typing import NamedTuple
 
-import msgspec
-
 from holdfast_cluster.admin.cluster.node_status import STATUS_OF_NODE
 from holdfast_cluster.admin.node_core import NodeCore, ask_other_nodes
-from holdfast_cluster.admin.node_methods import Encoding, NodeMethod, as_json, as_msgpack
+from holdfast_cluster.admin.node_methods import NodeMethod, as_json, as_msgpack
 from holdfast_cluster.core.metrics.history import RINGS, Point, Slots, merged
 from holdfast_cluster.core.routing.admin_error import InvalidRequest
 from holdfast_cluster.core.security.caller import Caller
 from holdfast_proto.namespaces import local_name
 
-
-def _without_cancellations(slots: Slots) -> bytes:
-    return msgspec.msgpack.encode(
-        [
-            (number, {name: (each.completed, each.failed, each.took) for name, each in slot.items()})
-            for number, slot in slots
-        ]
-    )
-
-
-FULL_HISTORY_OF_NODE = NodeMethod("FullHistoryOfNode", as_json(int), as_msgpack(Slots))
-HISTORY_OF_NODE = NodeMethod(
-    "HistoryOfNode", as_json(int), Encoding(_without_cancellations, FULL_HISTORY_OF_NODE.response.decode)
-)
-"""The only one of the two that a node before 0.8.0 has."""
+HISTORY_OF_NODE = NodeMethod("HistoryOfNode", as_json(int), as_msgpack(Slots))
 
 
 class ClusterHistory(NamedTuple):
@@ -48,12 +32,9 @@ async def cluster_history(node: NodeCore, minutes: int, caller: Caller) -> Clust
     if minutes not in RINGS:
         raise InvalidRequest(f"minutes must be one of {', '.join(map(str, RINGS))}, got {minutes}")
     rings, statuses = await asyncio.gather(
-        ask_other_nodes(node, FULL_HISTORY_OF_NODE, minutes),
+        ask_other_nodes(node, HISTORY_OF_NODE, minutes),
         ask_other_nodes(node, STATUS_OF_NODE, request=None),
     )
-    if earlier := [name for name, ring in rings.items() if ring is None and statuses.get(name) is not None]:
-        answers = await ask_other_nodes(node, HISTORY_OF_NODE, minutes)
-        rings |= {name: answers.get(name) for name in earlier}
     counted, started_ms = [node.history.slots(minutes)], {node.name: node.started_at_ms}
     for name, ring in rings.items():
         if ring is not None and (status := statuses.get(name)) is not None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy import orm
 
 from holdfast._transactions.drivers import resolved
 from tests.sdk.transactions.shops import ON_POSTGRES, TAKE
@@ -101,6 +102,26 @@ async def test_a_write_of_a_failed_function_deals_with_nothing(warnings_of):
         await db.call("flush")
 
     assert await warnings_of(lambda db, number: (mark if number < 3 else nothing)(db, number), inside=overwrite)
+
+
+class Invoice(orm.declarative_base()):
+    __tablename__ = "note"
+    id = sa.Column(sa.Integer, primary_key=True)
+    text = sa.Column(sa.Text)
+    error = sa.Column(sa.Text)
+
+
+@on_sqlite
+@pytest.mark.parametrize(("attribute", "warns"), [("error", True), ("text", False)])
+async def test_only_the_same_attribute_deals_with_a_flushed_mark(shop, warnings_of, attribute, warns):
+    shop.query("ALTER TABLE note ADD error text")
+
+    async def write(db, number, name="text", value="paid"):
+        setattr(invoice := db.given.get(Invoice, number), name, value)
+        db.given.flush()
+        return invoice
+
+    assert bool(await warnings_of(write, caught=lambda db, number: write(db, number, attribute, "declined"))) is warns
 
 
 CORRECT = {

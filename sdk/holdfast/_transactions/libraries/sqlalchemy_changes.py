@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import Any
-from weakref import WeakKeyDictionary, ref
+from weakref import WeakKeyDictionary, WeakSet, ref
 
 from holdfast._transactions.calls import Record
 from holdfast._transactions.left_changes import UNNAMED, CallersChanges, Changes, Left, LeftChanges, Row
 
 _LEFT: WeakKeyDictionary[Any, tuple[ref[Any], LeftChanges]] = WeakKeyDictionary()
 """For each session in which a call has failed: the transaction of the latest failure, and what is left in it."""
+_FLUSHED: WeakKeyDictionary[Any, Changes] = WeakKeyDictionary()
+"""The attributes that each transaction has flushed, which a session forgets. Any query may flush."""
+_WATCHED: WeakSet[Any] = WeakSet()
 
 
 class SessionChanges(CallersChanges):
@@ -18,6 +21,8 @@ class SessionChanges(CallersChanges):
 
     def __init__(self, session: Any, *, has_written: bool) -> None:
         self._session, self._root = session, session.get_transaction()
+        _watch(session)
+        self._flushed: Changes = {} if self._root is None else dict(_FLUSHED.get(self._root, {}))
         self._savepoints = _savepoints(session)
         innermost = session.get_nested_transaction() or self._root
         flushed = [state for kind in ("_new", "_dirty", "_deleted") for state in getattr(innermost, kind, ())]
@@ -41,25 +46,35 @@ class SessionChanges(CallersChanges):
         return found[1] if found and found[0]() is self._root else None
 
     def leave(self, step: str, call: Record, models: set[str]) -> None:
-        from sqlalchemy import event
-
         changes = {UNNAMED: frozenset[str]()} if self.is_unnamed else _by_row(self._states)
-        rows = {row: Left(step, call, each, self._savepoints) for row, each in changes.items() if row.model in models}
-        if self._session not in _LEFT:
-            event.listen(self._session, "after_flush", _note_flush)
-            event.listen(self._session, "after_soft_rollback", _note_rollback)
+        rows = {
+            row: Left(step, call, each or self._flushed.get(row, each), self._savepoints)
+            for row, each in changes.items()
+            if row.model in models
+        }
         # The function's own writes were rolled back, so they have dealt with nothing.
         _LEFT[self._session] = ref(self._root), LeftChanges({**rows, **self._left_before})
 
 
+def _watch(session: Any) -> None:
+    from sqlalchemy import event
+
+    if session not in _WATCHED:
+        _WATCHED.add(session)
+        event.listen(session, "after_flush", _note_flush)
+        event.listen(session, "after_soft_rollback", _note_rollback)
+
+
 def _note_flush(session: Any, _: object) -> None:
-    transaction, left = _LEFT[session]
-    if transaction() is not None:
-        left.note_write(_by_row(_unflushed(session)))
+    changes, flushed = _by_row(_unflushed(session)), _FLUSHED.setdefault(session.get_transaction(), {})
+    flushed.update({row: names | flushed.get(row, names) for row, names in changes.items() if names})
+    if (found := _LEFT.get(session)) and found[0]() is not None:
+        found[1].note_write(changes)
 
 
 def _note_rollback(session: Any, transaction: Any) -> None:
-    _LEFT[session][1].note_rollback(ref(transaction))
+    if found := _LEFT.get(session):
+        found[1].note_rollback(ref(transaction))
 
 
 def _savepoints(session: Any) -> tuple[object, ...]:

@@ -77,6 +77,11 @@ class Task(Handler[P, R]):
 class AsyncTask(Task[P, R]):
     """A `Task` whose function is an ``async def``."""
 
+    def __init__(self, definition: TaskDefinition, client: SyncClient | Client | None) -> None:
+        super().__init__(definition, client)
+        # By these, `inspect` recognises a coroutine function, so that `mock.patch` replaces it with an AsyncMock.
+        vars(self).update(__code__=self.__call__.__code__, __defaults__=None, __kwdefaults__=None)
+
     async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:  # type: ignore[override]  # pyright: ignore[reportIncompatibleMethodOverride]
         """Call the function here and now, and await it."""
         _check_not_in_handler(self, "(...)")

@@ -189,7 +189,7 @@ def _angled(text: str) -> str:
 
 MADE_BY_THE_SDK = {
     "Application", "Handler", "InvocationHandle", "ItemStream", "Keyed", "Producer", "Saga", "SyncInvocationHandle",
-    "SyncItemStream", "SyncProducer", "SyncRecord", "Task", "TaskSender",
+    "SyncItemStream", "SyncProducer", "SyncRecord", "AsyncTask", "Task", "TaskSender",
 }  # fmt: skip
 """Classes that users receive but don't construct, so the page omits their constructors."""
 PLUMBING = {"attach_to", "cancel_of", "output_of", "stream_of", "stream_url_of"}

@@ -139,13 +139,15 @@ def test_a_worker_sends_with_its_own_settings_unless_the_service_has_a_client(tm
     def credentials_of(role, *options):
         return Credentials(token=run_cli("token", role, "--role", role, "--file", tokens, *options).out.strip())
 
-    operator, ingress = credentials_of("operator"), credentials_of("ingress")
+    admin, ingress = credentials_of("admin"), credentials_of("ingress")
     worker, codec = credentials_of("worker", "--service", "jobs*"), Reversing()
 
-    async def forward_in(name, credentials, **options):
+    async def forward_in(name, credentials, namespace=None, **options):
         jobs, _, forward = make_jobs(name, **options)
-        endpoint = Endpoint([jobs], connect=site.address, credentials=credentials, codec=codec, version=name)
-        async with endpoint.running(), Client(site.address, credentials=ingress) as client:
+        endpoint = Endpoint(
+            [jobs], connect=site.address, credentials=credentials, codec=codec, version=name, namespace=namespace
+        )
+        async with endpoint.running(), Client(site.address, credentials=admin, namespace=namespace) as client:
             while not endpoint.is_ready:  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
             return await client.call(forward)
@@ -159,12 +161,14 @@ def test_a_worker_sends_with_its_own_settings_unless_the_service_has_a_client(tm
 
     with create(tmp_path, "--set", f"security.tokens={tokens}") as site:
         site.node.start()
-        access = {"HOLDFAST_ADDRESS": site.address, "HOLDFAST_TOKEN": operator.token}
+        access = {"HOLDFAST_ADDRESS": site.address, "HOLDFAST_TOKEN": admin.token}
         eventually(
             lambda: run_cli("services", "list", environment=access).code == 0, "the node serves", process=site.node
         )
-        assert asyncio.run(forward_in("jobs1", operator)) == 6
+        assert asyncio.run(forward_in("jobs1", admin)) == 6
         assert b'"secret"' in codec.encoded
+        assert run_cli("namespaces", "add", "shop", environment=access).code == 0
+        assert asyncio.run(forward_in("jobs4", admin, namespace="shop")) == 6
         with pytest.raises(TerminalError, match="give its service a client"):
             asyncio.run(forward_in("jobs2", worker))
         with SyncClient(site.address, credentials=ingress) as client:

@@ -90,6 +90,12 @@ async def test_sends_can_be_mocked():
     assert runs == [9]
 
 
+async def test_an_async_task_can_be_mocked_as_a_whole():
+    assert list(inspect.signature(double).parameters) == ["number"]
+    with mock.patch(f"{__name__}.double", return_value=5):
+        assert await double(1) == 5
+
+
 def test_nodes_see_an_ordinary_handler():
     plain = Service("jobs")
 

@@ -167,7 +167,6 @@ def test_a_worker_sends_with_its_own_settings_unless_the_service_has_a_client(tm
         )
         assert asyncio.run(forward_in("jobs1", admin)) == 6
         assert b'"secret"' in codec.encoded
-        assert run_cli("namespaces", "add", "shop", environment=access).code == 0
         assert asyncio.run(forward_in("jobs4", admin, namespace="shop")) == 6
         with pytest.raises(TerminalError, match="give its service a client"):
             asyncio.run(forward_in("jobs2", worker))

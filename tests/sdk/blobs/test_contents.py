@@ -195,6 +195,11 @@ def test_a_name_cannot_be_that_of_a_folder():
         Blob.put(b"", "uploads")
 
 
+def test_a_string_that_names_a_folder_is_stored_with_a_warning(tmp_path, caplog):
+    assert Blob.put(str(tmp_path), "path.txt").read() == str(tmp_path)
+    assert "names a folder" in caplog.text
+
+
 def test_headers_follow_the_last_extension():
     assert headers_for("a.pdf/unknown") == headers_for("data:text/html,a") == {}
     assert headers_for("a.html.PARQUET") == {"Content-Type": "application/vnd.apache.parquet"}

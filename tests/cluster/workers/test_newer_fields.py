@@ -310,3 +310,13 @@ def test_the_error_for_a_typed_dict_does_not_name_another_type():
     fields = [ep.NewerField(type="Line", name="discount", default="0", version="2")]
     with pytest.raises(DroppedField, match="has in a type and"):
         check_fields(fields, b'{"name": "tea", "discount": 20}', {"name": "tea"})
+
+
+def test_a_default_without_json_is_declared_without_a_warning(recwarn):
+    options = make_dataclass("Options", [("retry", RetryPolicy)])
+
+    async def handler(ctx):
+        return options
+
+    assert "max_interval" in json.loads(named_types([handler]))["RetryPolicy"]
+    assert not recwarn.list

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import logging
 import sys
+import warnings
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -29,7 +30,9 @@ def named_types(functions: Iterable[Callable[..., object]]) -> str:
     types: dict[str, dict[str, str]] = {}
     for kind in _record_classes(list(functions)):
         try:
-            schema = schema_text(serde_for(kind))
+            with warnings.catch_warnings():  # Nobody has asked for this schema, and the class may be Holdfast's own.
+                warnings.filterwarnings("ignore", module=r"pydantic\.json_schema")
+                schema = schema_text(serde_for(kind))
         except Exception:  # Each library has its own errors for a class that is not data, such as one with a client.
             logger.debug("%s has no JSON schema, so it can't be the type of a stored value", kind, exc_info=True)
             continue

@@ -5605,6 +5605,7 @@ class Trouble(_message.Message):
     REPAIR_NAMESPACES_FIELD_NUMBER: _builtins.int
     FAILURE_CODE_FIELD_NUMBER: _builtins.int
     FAILED_STEP_FIELD_NUMBER: _builtins.int
+    FAILED_TASK_FIELD_NUMBER: _builtins.int
     INVOCATIONS_WITH_CAUSE_FIELD_NUMBER: _builtins.int
     PREVIOUS_VERSION_FIELD_NUMBER: _builtins.int
     WAITING_SINCE_MS_FIELD_NUMBER: _builtins.int
@@ -5642,8 +5643,10 @@ class Trouble(_message.Message):
     """The code with which the invocations have failed. If they differ, the most common."""
     failed_step: _builtins.str
     """The step in which they have failed; empty for the handler, absent if it varies."""
+    failed_task: _builtins.str
+    """MOSTLY_FAILING: the function of the Django tasks that have failed most often with that code."""
     invocations_with_cause: _builtins.int
-    """How many of its invocations have that code and step, if others may not."""
+    """How many of its invocations have that code, step and task, if others may not."""
     previous_version: _builtins.str
     """The version to which a crashing or failing release can be rolled back."""
     waiting_since_ms: _builtins.int
@@ -5711,6 +5714,7 @@ class Trouble(_message.Message):
         repair_namespaces: _abc.Iterable[_builtins.str] | None = ...,
         failure_code: _builtins.int | None = ...,
         failed_step: _builtins.str | None = ...,
+        failed_task: _builtins.str = ...,
         invocations_with_cause: _builtins.int = ...,
         previous_version: _builtins.str = ...,
         waiting_since_ms: _builtins.int = ...,
@@ -5736,7 +5740,7 @@ class Trouble(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_failed_step", b"_failed_step", "_failure_code", b"_failure_code", "failed_step", b"failed_step", "failure_code", b"failure_code", "repair", b"repair"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_failed_step", b"_failed_step", "_failure_code", b"_failure_code", "address", b"address", "argument", b"argument", "circumstance", b"circumstance", "deployment_id", b"deployment_id", "ended_invocations", b"ended_invocations", "failed_step", b"failed_step", "failure_code", b"failure_code", "handler", b"handler", "invocation_id", b"invocation_id", "invocations", b"invocations", "invocations_with_cause", b"invocations_with_cause", "involved", b"involved", "is_latest", b"is_latest", "kind", b"kind", "limit", b"limit", "namespace", b"namespace", "nodes", b"nodes", "partitions", b"partitions", "previous_version", b"previous_version", "reason", b"reason", "remedy", b"remedy", "repair", b"repair", "repair_namespaces", b"repair_namespaces", "schedule", b"schedule", "schedules", b"schedules", "service", b"service", "severity", b"severity", "since_ms", b"since_ms", "source", b"source", "step", b"step", "subject", b"subject", "summary", b"summary", "waiting_since_ms", b"waiting_since_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_failed_step", b"_failed_step", "_failure_code", b"_failure_code", "address", b"address", "argument", b"argument", "circumstance", b"circumstance", "deployment_id", b"deployment_id", "ended_invocations", b"ended_invocations", "failed_step", b"failed_step", "failed_task", b"failed_task", "failure_code", b"failure_code", "handler", b"handler", "invocation_id", b"invocation_id", "invocations", b"invocations", "invocations_with_cause", b"invocations_with_cause", "involved", b"involved", "is_latest", b"is_latest", "kind", b"kind", "limit", b"limit", "namespace", b"namespace", "nodes", b"nodes", "partitions", b"partitions", "previous_version", b"previous_version", "reason", b"reason", "remedy", b"remedy", "repair", b"repair", "repair_namespaces", b"repair_namespaces", "schedule", b"schedule", "schedules", b"schedules", "service", b"service", "severity", b"severity", "since_ms", b"since_ms", "source", b"source", "step", b"step", "subject", b"subject", "summary", b"summary", "waiting_since_ms", b"waiting_since_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__failed_step: _TypeAlias = _typing.Literal["failed_step"]  # noqa: Y015
     _WhichOneofArgType__failed_step: _TypeAlias = _typing.Literal["_failed_step", b"_failed_step"]  # noqa: Y015

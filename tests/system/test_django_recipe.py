@@ -100,7 +100,7 @@ def test_the_recipe_runs_handlers_and_tasks(request, tmp_path):
         )
     run(f"{address}; RESULT_ID={result_id}; {one}")
     reach(SUCCESSFUL=52, FAILED=2)
-    run(f"{address}; {many}")
+    run(f"{address}; {many.replace('count_users', 'sync')}")
     reach(SUCCESSFUL=54)
     run(f"{address}; holdfast schedules run-now accounts/nightly")
     reach(SUCCESSFUL=55)

@@ -16,6 +16,7 @@ from holdfast_log.runtime.latency import LatencyCounts
 from holdfast_partition_processor.model.action import InvocationTimed
 from holdfast_partition_processor.model.command import AttemptFailed, Target
 from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_proto.django_tasks import task_path
 
 ONE_CRASH_MS = 1_000
 """Attempts that are lost within this time count as one crash."""
@@ -50,6 +51,11 @@ class FailureCause(NamedTuple):
     has_failed_caller: bool = False
 
 
+def task_of(row: Invocation | None) -> str:
+    """Return the function if it is a Django task. `FailureCause` can't hold it: 0.7.0 decodes only three fields."""
+    return task_path(row.target.handler, row.idempotency_key, dict(row.attributes)) if row else ""
+
+
 class PartitionCounts:
     """The counters of one partition on this node, since the node started."""
 
@@ -71,8 +77,8 @@ class PartitionCounts:
     def __init__(
         self,
         on_ended: Callable[[str, str, int, bool, int, bool], None] | None = None,
-        on_failure: Callable[[InvocationTimed, FailureCause | None], None] | None = None,
-        on_rerun: Callable[[Invocation, FailureCause], None] | None = None,
+        on_failure: Callable[[InvocationTimed, FailureCause | None, str], None] | None = None,
+        on_rerun: Callable[[Invocation, FailureCause, str], None] | None = None,
     ) -> None:
         self.accepted = 0  # Commands that this node accepted as the leader.
         self.appended = 0  # Accepted commands that were appended to the log.
@@ -85,9 +91,9 @@ class PartitionCounts:
         """Called for ended invocations with their service, handler, duration in ms, failure flag and count, and
         whether they were cancelled or killed."""
         self.on_failure = on_failure
-        """Also called for those that ended with a failure, with its cause if they are retained."""
+        """Also called for those that ended with a failure, with its cause and their `task_of` if they are retained."""
         self.on_rerun = on_rerun
-        """Called with the copy of a failed run that a new run has replaced."""
+        """Called with the copy of a failed run that a new run has replaced, its cause and its `task_of`."""
         self.limit_waits: dict[str, LatencyCounts] = {}
         """For each service, how long invocations waited for permits."""
         self.schedule_runs = Counter[tuple[str, str, str]]()

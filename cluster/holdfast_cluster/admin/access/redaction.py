@@ -100,7 +100,7 @@ _VISIBLE: Mapping[str, str] = {
     "NodeUsage": "node",
     "ListTroublesResponse": "silent",
     "Trouble": "service handler address deployment_id invocation_id nodes source schedule limit step failed_step"
-    " repair_namespaces"
+    " failed_task repair_namespaces"
     " argument previous_version subject namespace summary remedy",  # The last two are made again from the other fields.
     "ClusterStatus": "cluster controller",
     "UpgradeStatus": "summary previous_release older_nodes absent_nodes waiting_changes",

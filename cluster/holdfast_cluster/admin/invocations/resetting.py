@@ -52,7 +52,7 @@ _MISMATCH_CAVEAT = (
     "even if that has to be forced"
 )
 _KNOWN_MISMATCH = "The code does not match entry {}, so `{}` is the latest start that repairs the mismatch"
-_TASK_RUNS_AGAIN = "the Django task runs again from its first line, if its worker has Holdfast 0.8.0 or newer"
+_TASK_RUNS_AGAIN = "the Django task runs again from its first line"
 _CANCELLATION_DROPPED = (
     "it was cancelled, but this reset drops the cancellation, so its work will go on; `kill` ends an invocation "
     "without running its code"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.django_tasks import WITHOUT_RESTARTS
 
 _RUNS_AGAIN = "their work runs again; the status failed_by_error leaves them out"
 _GOES_ON = "their work goes on; the status paused_by_error leaves them out"
@@ -26,6 +27,20 @@ _FORGOTTEN = {
     "repeated call runs a second time; purging only the journals keeps those",
     pb.Job.PURGE_JOURNAL: "the cluster forgets their inputs, their steps and their earlier runs; results and keys stay",
 }
+
+
+def task_restart_warning(invocation_id: str = "") -> str:
+    """Return the warning for a restart of this Django task, or of a selection that includes some."""
+    reset = (
+        f"`holdfast invocations reset {invocation_id}`"
+        if invocation_id
+        else f'a reset of the original; among filters, `--where "{WITHOUT_RESTARTS}"` leaves out the copies'
+    )
+    return (
+        "a restart does not run a finished Django task, and the copy of a failed one only fails; if the task's result "
+        "is still unfinished, as after a kill, the copy runs it and repeats its exactly-once writes. To run a failed "
+        f"task again, use {reset}"
+    )
 
 
 def warnings_for(action: pb.Job.Action.ValueType, counts: Mapping[str, int] | None) -> Iterator[str]:

@@ -21,7 +21,7 @@ from holdfast_cluster.admin.access.restrictions import RestrictedCall
 from holdfast_cluster.admin.invocations.listing import Position, page_size
 from holdfast_cluster.admin.jobs import left_out
 from holdfast_cluster.admin.jobs.actions import NOTHING_CHANGED
-from holdfast_cluster.admin.jobs.consequences import EFFECTS, warnings_for
+from holdfast_cluster.admin.jobs.consequences import EFFECTS, task_restart_warning, warnings_for
 from holdfast_cluster.admin.jobs.messages import (
     check_request,
     filter_of,
@@ -47,11 +47,12 @@ from holdfast_cluster.core.security.permissions import Permission
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model.job import NO_CUTOFF_MS, Job
 from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.django_tasks import RUN_HANDLER
 from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
 from holdfast_proto.invocation_filter import InvocationFilter, OneOf
 from holdfast_proto.namespaces import qualify
 from holdfast_proto.refusals import Reason
-from holdfast_proto.workers import covers
+from holdfast_proto.workers import JOURNAL_SHAPE_METADATA, covers
 
 IDS_PER_ITERATION = 250
 """Ids that are decoded before yielding to the event loop."""
@@ -146,12 +147,19 @@ class JobRpcs:
             for (service, handler, deployment), count in counts.most_common()
         ]
         preview = pb.JobPreview(count=counts.total(), groups=groups, created_before_ms=max(1, before_ms))
+        if request.action == pb.Job.RESTART and any(self._runs_django_tasks(each, caller) for each in groups):
+            preview.warnings.append(task_restart_warning())
         if counts and request.action in EFFECTS:
             affected = await self._count_detailed(tuple(EFFECTS[request.action]), portions, caller)
             preview.warnings.extend(warnings_for(request.action, affected))
         if counts and request.action == pb.Job.RESET and caller.payloads:  # The warnings quote failures.
             preview.warnings.extend(await self._count_left_out(request, portions, caller))
         return preview
+
+    def _runs_django_tasks(self, group: pb.JobPreview.Group, caller: Caller) -> bool:
+        found = self._job_node.catalog.found(qualify(caller.namespace, group.service), group.handler)
+        is_declared = found is not None and JOURNAL_SHAPE_METADATA in dict(found.service.metadata)
+        return is_declared and group.handler == RUN_HANDLER
 
     async def _count_left_out(
         self, request: pb.CreateJobRequest, portions: Sequence[InvocationFilter], caller: Caller

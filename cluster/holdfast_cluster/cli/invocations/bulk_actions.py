@@ -144,6 +144,8 @@ def run(
         previewed_ms = wall_clock_ms()
         if not as_json and len(ids) != 1:  # With --json, scripts parse stderr as one document.
             _print_warnings(node, _job_request(operation, options, selected, previewed_ms, is_filtered=not ids))
+        elif not as_json and operation.rpc == RESTART.rpc:
+            _warn_if_django_task(node, ids[0])
         if repeats and not dry_run:
             _confirm_repeating(node, operation, selection, yes, as_json)
         elif selected is None and (dry_run or not yes):  # Otherwise the job selects, without sending the ids here.
@@ -204,6 +206,22 @@ def _print_warnings(node: Connection, request: admin_pb2.CreateJobRequest) -> No
         warnings = list(warnings_for(request.action, None)) if may_act or request.ids else []
     for each in warnings:
         click.echo(commands_apart(advice(f"warning: {each}"), err=True), err=True)
+
+
+def _warn_if_django_task(node: Connection, invocation_id: str) -> None:
+    import grpc
+
+    from holdfast_cluster.admin.jobs.consequences import task_restart_warning
+    from holdfast_proto import admin_pb2
+    from holdfast_proto.django_tasks import is_task
+
+    request = admin_pb2.ListInvocationsRequest(ids=[invocation_id], page_size=1)
+    try:
+        found = node.admin.ListInvocations(request, timeout=PREVIEW_SECONDS_MAX).invocations
+    except grpc.RpcError:
+        return  # The restart itself reports a malformed id or an unreachable node, with the right exit code.
+    if any(is_task(each.handler, each.idempotency_key, each.attributes) for each in found):
+        click.echo(commands_apart(advice(f"warning: {task_restart_warning(invocation_id)}"), err=True), err=True)
 
 
 def _report_unrecorded_holds(node: Connection, ids: list[str]) -> None:

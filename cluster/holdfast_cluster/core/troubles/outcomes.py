@@ -23,6 +23,8 @@ from holdfast_proto import admin_pb2 as pb
 
 Handler = tuple[str, str]
 """The names of a service and of its handler."""
+TaskCause = tuple[FailureCause, str]
+"""A cause with the function of a Django task. All functions share one handler, one code and one step."""
 
 SLOT_MS = 5_000
 WINDOW_MS_MIN, WINDOW_MS_MAX = 30_000, 3_600_000
@@ -31,6 +33,8 @@ WINDOW_INVOCATIONS_MIN = 20
 FAILED_MIN = 10
 """With one invocation in ten failing by chance, fewer than one window in 100,000 has this many and a majority."""
 MESSAGE_CHARACTERS_MAX = 500
+TASKS_MAX = 100
+"""The task functions of one handler that are counted between two samples. It bounds a node's report."""
 
 
 class Slot(msgspec.Struct, array_like=True):
@@ -39,6 +43,7 @@ class Slot(msgspec.Struct, array_like=True):
     failed: int = 0
     bad_requests: int = 0  # A part of the failed ones.
     causes: dict[FailureCause, int] = {}  # The failed ones by their cause. Release 0.6.0 sends none.
+    tasks: dict[TaskCause, int] = {}  # The Django tasks among those. Release 0.7.0 sends none.
 
 
 class HandlerOutcomes(msgspec.Struct):
@@ -51,6 +56,7 @@ class HandlerOutcomes(msgspec.Struct):
     last_failure_ms: int = 0
     failures: dict[FailureCause, str] = {}
     """The latest failure with each cause in the slots."""
+    task_failures: dict[TaskCause, str] = {}
 
 
 class Outcomes:
@@ -63,8 +69,10 @@ class Outcomes:
         self._causes = defaultdict[Handler, Counter[FailureCause]](Counter)
         self._withdrawn = Counter[Handler]()
         self._messages = defaultdict[Handler, dict[FailureCause, str]](dict)  # The latest last.
+        self._tasks = defaultdict[Handler, Counter[TaskCause]](Counter)
+        self._task_messages = defaultdict[Handler, dict[TaskCause, str]](dict)
 
-    def count_failure(self, ended: InvocationTimed, cause: FailureCause | None = None) -> None:
+    def count_failure(self, ended: InvocationTimed, cause: FailureCause | None = None, task: str = "") -> None:
         assert ended.failure is not None
         name = ended.target.service, ended.target.handler
         if ended.is_withdrawn:
@@ -76,20 +84,26 @@ class Outcomes:
         counted[cause] += 1
         self._messages[name].pop(cause, None)
         self._messages[name][cause] = ended.failure.message[:MESSAGE_CHARACTERS_MAX]
+        if task and ((cause, task) in self._tasks[name] or len(self._tasks[name]) < TASKS_MAX):
+            self._tasks[name][cause, task] += 1
+            self._task_messages[name][cause, task] = self._messages[name][cause]
 
-    def forget_failure(self, run: Invocation, cause: FailureCause) -> None:
+    def forget_failure(self, run: Invocation, cause: FailureCause, task: str = "") -> None:
         """Take back the count of a run that was replaced, if this node has it. The new run counts when it ends."""
         name = run.target.service, run.target.handler
         forms = [cause._replace(step=step) for step in (cause.step, family_of(cause.step), None)]
         if run.completed_ms >= self._sampled_ms:
             if counted := next((each for each in forms if self._causes[name][each]), None):
                 self._causes[name] -= Counter([counted])
+                self._tasks[name] -= Counter([(counted, task)])
                 self._withdrawn[name] += 1
             return
         slots = self._handlers[name].slots if name in self._handlers else []
-        for slot in (each for each in reversed(slots) if -SLOT_MS < each.start_ms - run.completed_ms < WINDOW_MS_MIN):
+        near = [each for each in reversed(slots) if -SLOT_MS < each.start_ms - run.completed_ms < WINDOW_MS_MIN]
+        for slot in [each for each in near if each.tasks.get((cause, task))] or near:
             if counted := next((each for each in forms if slot.causes.get(each)), None):
                 slot.causes[counted] -= 1
+                slot.tasks = dict(Counter(slot.tasks) - Counter([(counted, task)]))
                 slot.ended, slot.failed = slot.ended - 1, slot.failed - 1
                 slot.bad_requests -= cause.code in REJECTION_CODES
                 return
@@ -102,16 +116,19 @@ class Outcomes:
                 known = self._handlers.setdefault(name, HandlerOutcomes(*name))
                 causes = self._causes[name]
                 bad_requests = sum(count for cause, count in causes.items() if cause.code in REJECTION_CODES)
-                known.slots.append(Slot(start_ms, ended, causes.total(), bad_requests, dict(causes)))
+                tasks = dict(self._tasks[name])
+                known.slots.append(Slot(start_ms, ended, causes.total(), bad_requests, dict(causes), tasks))
                 if messages := self._messages[name]:
                     known.last_failure, known.last_failure_ms = [*messages.values()][-1], now_ms
                     known.failures |= messages
+                    known.task_failures |= self._task_messages[name]
         self._totals, self._sampled_ms = totals, now_ms
-        for counts in (self._causes, self._messages, self._withdrawn):
+        for counts in (self._causes, self._messages, self._withdrawn, self._tasks, self._task_messages):
             counts.clear()
         for each in self._handlers.values():
             each.slots = _window(each.slots, now_ms)
             each.failures = {cause: each.failures[cause] for slot in each.slots for cause in slot.causes}
+            each.task_failures = {task: each.task_failures[task] for slot in each.slots for task in slot.tasks}
         self._handlers = {name: each for name, each in self._handlers.items() if each.slots}
         return list(self._handlers.values())
 
@@ -154,8 +171,21 @@ def _set_main_cause(
     trouble.MergeFrom(pb.Trouble(failure_code=main.code, failed_step=main.step))
     trouble.invocations_with_cause = sum(counts[each] for each in members)
     trouble.reason = next(part.failures[each] for part in parts for each in members if each in part.failures)
+    _narrow_to_main_task(trouble, window, parts, members)
     if main.has_failed_caller and is_at_fault:
         trouble.circumstance = pb.Trouble.CALLERS_GOT_FAILURES
+
+
+def _narrow_to_main_task(
+    trouble: pb.Trouble, window: list[Slot], parts: list[HandlerOutcomes], causes: list[FailureCause]
+) -> None:
+    """Count and quote only the task function that has failed most often with these causes, if there is one."""
+    counts = sum((Counter(slot.tasks) for slot in window), Counter[TaskCause]())
+    if own := [each for each in counts if each[0] in causes]:
+        main = max(own, key=lambda each: (counts[each], each[1]))
+        trouble.failed_task = main[1]
+        trouble.invocations_with_cause = sum(counts[cause, trouble.failed_task] for cause in causes)
+        trouble.reason = next(part.task_failures[main] for part in parts if main in part.task_failures)
 
 
 def _start_ms(window: list[Slot]) -> int:
@@ -178,5 +208,7 @@ def _window(slots: Iterable[Slot], now_ms: int) -> list[Slot]:
         window[-1].bad_requests += slot.bad_requests
         for cause, count in slot.causes.items():
             window[-1].causes[cause] = window[-1].causes.get(cause, 0) + count
+        for task, count in slot.tasks.items():
+            window[-1].tasks[task] = window[-1].tasks.get(task, 0) + count
         ended += slot.ended
     return window

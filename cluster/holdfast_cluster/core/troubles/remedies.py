@@ -15,6 +15,7 @@ from datetime import UTC, datetime
 from holdfast_cluster.core.troubles.outcomes import SLOT_MS
 from holdfast_partition_processor.model.step_families import ANY_ENDING
 from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.django_tasks import PATH_ATTRIBUTE, WITHOUT_RESTARTS
 from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.invocation_filter import quoted
 from holdfast_proto.namespaces import local_name
@@ -67,6 +68,7 @@ def remedy_for_lost_deployment(deployment_id: str, spared: Iterable[bytes]) -> p
 def selection_of(trouble: pb.Trouble) -> pb.JobFilter:
     """Return the filter for the invocations that have the cause of a handler's trouble."""
     conditions: list[str] = []
+    attributes: list[str] = []
     if trouble.circumstance == pb.Trouble.BY_OPERATOR:
         statuses = ["held"]
     elif trouble.kind == pb.Trouble.MOSTLY_FAILING:
@@ -75,13 +77,18 @@ def selection_of(trouble: pb.Trouble) -> pb.JobFilter:
             conditions.append(f"completion_failure LIKE '[{trouble.failure_code}]%'")
         if trouble.HasField("failed_step"):
             conditions.append(f"failed_step {comparison_with(trouble.failed_step)}")
+        if trouble.failed_task:
+            attributes.append(f"{PATH_ATTRIBUTE}={trouble.failed_task}")
+            conditions.append(WITHOUT_RESTARTS)
     elif trouble.kind == pb.Trouble.PAUSED:
         statuses, conditions = ["paused_by_error"], _last_failure(trouble)
     else:  # An incident is announced once, so its remedy must still hold when the attempts are used up.
         statuses = ["backing_off", "paused_by_error"]
         conditions = _last_failure(trouble) or [f"modified_at {_since_start(trouble)}"]
     where = [" AND ".join(conditions)] if conditions else []
-    return pb.JobFilter(service=local_name(trouble.service), handler=trouble.handler, status=statuses, where=where)
+    return pb.JobFilter(
+        service=local_name(trouble.service), handler=trouble.handler, status=statuses, attribute=attributes, where=where
+    )
 
 
 def _last_failure(trouble: pb.Trouble) -> list[str]:

@@ -52,6 +52,7 @@ export async function perform(verb, rows, { remainder, deployment: advised, rese
 	if (verb === "reset" && rows.length === 1) return resetDialog(rows[0], choice);
 	const groups = Map.groupBy(fit, row => `${row.target_service_name}/${row.target_handler_name}`);
 	const leftOut = rows.length - fit.length;
+	const mayRestartDjangoTask = verb === "restart-as-new" && fit[0].target_handler_name === "run";
 	return formDialog({
 		title: rows.length === 1 ? `${word} ${rows[0].target}?` : `${word} ${count(fit.length, "invocation")}`,
 		explanation,
@@ -59,7 +60,7 @@ export async function perform(verb, rows, { remainder, deployment: advised, rese
 		preview: async values => [
 			rows.length > 1 && previewList([...groups].map(([name, all]) => [name, number(all.length)])),
 			leftOut > 0 && warning(`${count(leftOut, "is", "are")} left out: ${leftOut === 1 ? "its" : "their"} state does not allow it.`),
-			rows.length > 1 && (await consequences(values.journal_only ? "purge_journal" : verb.replace("-as-new", ""), ids)),
+			(rows.length > 1 || mayRestartDjangoTask) && (await consequences(values.journal_only ? "purge_journal" : verb.replace("-as-new", ""), ids)),
 			choice.advice?.(values.deployment)
 		],
 		confirm: fit.length === 1 ? word : `${word} ${count(fit.length, "invocation")}`,

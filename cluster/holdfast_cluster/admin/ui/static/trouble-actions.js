@@ -36,8 +36,9 @@ function repairsOf({ kind, service, invocations, repair, previous_version: previ
 /** Returns the paths of the pages that say more about a trouble, by their labels. */
 function pagesOf({ kind, circumstance, service, handler, source, schedule, limit, involved, deployment_id, invocations, invocation_id, repair }) {
 	const first = `invocations/${invocation_id}`,
-		where = repair?.filter?.where[0];
-	const list = filter => `invocations?${new URLSearchParams({ ...filter, service, handler, ...(where && { where }) })}`;
+		where = repair?.filter?.where[0],
+		target = repair?.filter?.attribute?.[0];
+	const list = filter => `invocations?${new URLSearchParams({ ...filter, service, handler, ...(where && { where }), ...(target && { target }) })}`;
 	const calls = all => (invocations === 1 && invocation_id ? { "Show the call": first } : { "Show the calls": all });
 	const holders = { "Audit log": "audit?search=pause" };
 	if (source) return { Sources: "sources" };

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from enum import Enum, auto
 from typing import NamedTuple
+from weakref import WeakValueDictionary
 
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError
 from holdfast_partition_processor.catalog.journal_shape import has_same_shape
@@ -25,13 +26,20 @@ SERVED_OVER_HTTP = "it is served over HTTP, where nodes can't have a journal che
 SDK_TOO_OLD = "its SDK is too old to check journals"
 NO_REASON = "its worker gives no reason"
 HAS_CHANGED = "the invocation has changed during the check"
+NOT_CONNECTED = "none of its processes is connected"
 CHECKS_AT_ONCE_MAX = 4
-"""Of one partition. Each holds a journal in memory, and an app's calls wait while it replays that."""
+"""Of one partition, since each holds a journal in memory, and on one session, since a replay delays its process."""
 PAUSES_SECONDS = (0.0, 0.5, 2.0)
 """The pause before each try of a check."""
 CONNECT_SECONDS = 1.0
+POLL_SECONDS = 0.1
+WAIT_SECONDS_MAX = 20.0
+"""The longest wait for a process to connect, or for an attempt to end."""
 VERDICT_SECONDS_MAX = 20.0
-"""For all tries together. A forwarded request of an operator has 30 s."""
+"""For all tries and waits of a request together. A forwarded request of an operator has 30 s."""
+
+_session_rooms = WeakValueDictionary[int, asyncio.Semaphore]()
+"""By the identity of a session, which all partitions share. An entry lasts while a check refers to it."""
 
 
 class Fit(Enum):
@@ -60,6 +68,8 @@ class MoveChecks:
         self._sessions = sessions
         self._catalog = catalog
         self._room = asyncio.Semaphore(CHECKS_AT_ONCE_MAX)
+        self._room_of_jobs = asyncio.Semaphore(CHECKS_AT_ONCE_MAX)  # A request has no time to queue behind a job.
+        self._dialling: set[str] = set()
 
     def serving(self, target: Deployment) -> list[Session]:
         return [each for each in self._sessions.connected(target.address)[0] if not each.peer_is_draining]
@@ -74,20 +84,55 @@ class MoveChecks:
         return frames if reads_added_members(session) else MemberFilter(row, frames).apply(frames)
 
     async def verdict(self, row: Invocation, target: Deployment) -> Verdict:
-        """Check an invocation for an operator, who is waiting. A check without an answer is tried again."""
+        """Check an invocation within the time of a request."""
         try:
             async with asyncio.timeout(VERDICT_SECONDS_MAX):
-                for seconds in PAUSES_SECONDS:
-                    await asyncio.sleep(seconds)
-                    row = self._processor.invocation(row.id) or row
-                    try:
-                        fit, reason = self._without_replay(row, target) or await self._replay(row, target)
-                        return Verdict(fit, move_of(row, target.id), reason and reason_in(target, reason))
-                    except (CheckFailed, CatalogError) as error:
-                        failure = str(error)
+                return await self._verdict(row, target, self._room, {})
         except TimeoutError:
-            failure = f"the check has not ended within {VERDICT_SECONDS_MAX:.0f} s"
-        return Verdict(Fit.UNANSWERED, move_of(row, target.id), reason_in(target, failure))
+            late = f"the check has not ended within {VERDICT_SECONDS_MAX:.0f} s"
+            return _unanswered(row, target, late if self.serving(target) else NOT_CONNECTED)
+
+    async def verdict_for_job(self, row: Invocation, target: Deployment, absent_since: dict[str, float]) -> Verdict:
+        """Check an invocation, however long its turn takes to come.
+
+        A job's checks share ``absent_since``, so that the job waits only once for a deployment that stays away.
+        """
+        return await self._verdict(row, target, self._room_of_jobs, absent_since)
+
+    async def _verdict(
+        self, row: Invocation, target: Deployment, room: asyncio.Semaphore, absent_since: dict[str, float]
+    ) -> Verdict:
+        """A check without an answer is tried again."""
+        for seconds in PAUSES_SECONDS:
+            await asyncio.sleep(seconds)
+            row = await self._after_attempt(row)
+            if row.status in (Status.INVOKED, Status.COMPLETED):
+                return _unanswered(row, target, HAS_CHANGED)
+            try:
+                known = self._without_replay(row, target)
+                needs_process = known is None or self._is_given_up(row, target)
+                if needs_process and not await self._connect(row, target, absent_since):
+                    return _unanswered(row, target, NOT_CONNECTED)
+                fit, reason = known or await self._replay(row, target, room)
+                return Verdict(fit, move_of(row, target.id), reason and reason_in(target, reason))
+            except (CheckFailed, CatalogError) as error:
+                failure = str(error)
+        return _unanswered(row, target, failure)
+
+    async def _after_attempt(self, row: Invocation) -> Invocation:
+        """Return the current row, once it is not running or the wait has run out."""
+        for _ in range(round(WAIT_SECONDS_MAX / POLL_SECONDS)):
+            row = self._processor.invocation(row.id) or row
+            if row.status is not Status.INVOKED:
+                break
+            await asyncio.sleep(POLL_SECONDS)
+        return row
+
+    def _is_given_up(self, row: Invocation, target: Deployment) -> bool:
+        """Return whether new work goes elsewhere, as the target's workers are gone or silent. Raises CatalogError."""
+        catalog, service, handler = self._catalog(), row.target.service, row.target.handler
+        is_lost = catalog.resolve_at(target.id, service, handler).deployment.has_lost_workers
+        return is_lost and catalog.resolve(service, handler).deployment.id != target.id
 
     def _without_replay(self, row: Invocation, target: Deployment) -> tuple[Fit, str] | None:
         """Decide from the catalog alone, if that is possible. Raises CatalogError."""
@@ -102,28 +147,34 @@ class MoveChecks:
                 return Fit.FITS, ""
         return None if target.http is None else (Fit.UNSUPPORTED, SERVED_OVER_HTTP)
 
-    async def _replay(self, row: Invocation, target: Deployment) -> tuple[Fit, str]:
+    async def _replay(self, row: Invocation, target: Deployment, room: asyncio.Semaphore) -> tuple[Fit, str]:
         """Raises CheckFailed."""
-        if not self.serving(target):
-            await self._connect(target)
-        async with self._room:
+        async with room:
             if not (serving := self.serving(target)):
-                raise CheckFailed("none of its processes is connected")
+                raise CheckFailed(NOT_CONNECTED)
             if (session := checker_among(serving)) is None:
                 return Fit.UNSUPPORTED, SDK_TOO_OLD
-            row = self._unchanged(row)
-            answer = await check_journal(session, self.request(row, target, session), row.journal_length)
+            async with _session_rooms.setdefault(id(session), asyncio.Semaphore(CHECKS_AT_ONCE_MAX)):
+                row = self._unchanged(row)
+                answer = await check_journal(session, self.request(row, target, session), row.journal_length)
         if not answer.fits:
             return Fit.DIFFERS, answer.difference or NO_REASON
         self._unchanged(row)
         return Fit.FITS, ""
 
-    async def _connect(self, target: Deployment) -> None:
-        """Wait briefly for a session. A node has none with an endpoint that gets no calls."""
-        is_up = asyncio.Event()
-        self._sessions.broadcast(target.address, lambda _: is_up.set(), CONNECT_SECONDS, skip=None)
-        with suppress(TimeoutError):  # The caller then finds no session.
-            await asyncio.wait_for(is_up.wait(), CONNECT_SECONDS)
+    async def _connect(self, row: Invocation, target: Deployment, absent_since: dict[str, float]) -> bool:
+        """Wait for a process of the target, and return whether there is one. Raises CatalogError."""
+        loop, address = asyncio.get_running_loop(), target.address
+        while not self.serving(target) or self._is_given_up(row, target):
+            if address not in self._dialling:  # A node has no session with an endpoint that gets no calls.
+                self._dialling.add(address)
+                loop.call_later(CONNECT_SECONDS, self._dialling.remove, address)
+                self._sessions.broadcast(address, lambda _: None, CONNECT_SECONDS, skip=None)
+            if loop.time() - absent_since.setdefault(target.id, loop.time()) >= WAIT_SECONDS_MAX:
+                return False
+            await asyncio.sleep(POLL_SECONDS)
+        absent_since.pop(target.id, None)
+        return True
 
     def _unchanged(self, row: Invocation) -> Invocation:
         """Return the current row. Raises CheckFailed if a check of ``row`` would not hold for it."""
@@ -131,6 +182,10 @@ class MoveChecks:
         if now is None or not applies_to(move_of(row, row.deployment), now):
             raise CheckFailed(HAS_CHANGED)
         return now
+
+
+def _unanswered(row: Invocation, target: Deployment, failure: str) -> Verdict:
+    return Verdict(Fit.UNANSWERED, move_of(row, target.id), reason_in(target, failure))
 
 
 def checker_among(sessions: Iterable[Session]) -> Session | None:

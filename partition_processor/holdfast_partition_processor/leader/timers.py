@@ -10,7 +10,9 @@ Cleanup timers are deferred: other due timers and incoming calls go first.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from itertools import islice
 from typing import Protocol
 
@@ -73,6 +75,8 @@ class TimerService:
         self._wake: asyncio.TimerHandle | None = None
         self._wake_ms = 0
         self._firing = False  # A batch is in the log and not applied yet.
+        self._retry_holds = Counter[bytes]()  # By invocation.
+        self._held_retries: dict[bytes, bytes] = {}  # The keys of their timers that have become due.
         self._paused = False
         self._closed = False
 
@@ -90,6 +94,19 @@ class TimerService:
         """Stop firing timers, or continue with those that are due by now."""
         self._paused = paused
         self._sleep()
+
+    @contextmanager
+    def holding_retry(self, invocation_id: bytes) -> Iterator[None]:
+        """Keep an invocation's retry timer from firing until the block ends."""
+        self._retry_holds[invocation_id] += 1
+        try:
+            yield
+        finally:
+            self._retry_holds[invocation_id] -= 1
+            if not self._retry_holds[invocation_id]:
+                del self._retry_holds[invocation_id]
+                if (key := self._held_retries.pop(invocation_id, None)) and not self._closed:
+                    self.set(due_ms_of(key), key[DUE_BYTES:])
 
     def close(self) -> None:
         self._closed = True
@@ -154,6 +171,11 @@ class TimerService:
                 fired = self._plan(due_ms_of(key), t.parts_of_timer(key[DUE_BYTES:])[1])
                 if fired is not None:
                     due.append(fired)
+            elif (
+                key[DUE_BYTES] == TimerKind.RETRY
+                and (owner := t.parts_of_timer(key[DUE_BYTES:])[1]) in self._retry_holds
+            ):
+                self._held_retries[owner] = key
             else:
                 due.append(TimerFired(due_ms_of(key), key[DUE_BYTES:]))
             if len(due) == FIRED_AT_ONCE or schedules == SCHEDULES_AT_ONCE:

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
@@ -9,6 +10,7 @@ from msgspec.structs import replace
 
 from holdfast_cluster.admin.invocations.resuming import resume
 from holdfast_cluster.admin.jobs import code_checks
+from holdfast_cluster.cli.invocations.code_checks import IDS_SHOWN_MAX, report_checks
 from holdfast_cluster.core.routing.admin_error import Refused
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.invoker.journal_check import CheckFailed
@@ -42,18 +44,38 @@ class Resuming(Moving):
         assert self.row.status is Status.INVOKED
         return pb.CodeCheck.Result.Name(task.result().check.result), self.row.deployment
 
-    def another_attempt(self, code=500):
-        return c.ResumeInvocation(ID), c.AttemptFailed(ID, self.row.attempt + 1, c.Failure(code, "no"), c.Retry(10**9))
+    def another_attempt(self, code=500, retry_ms=10**9):
+        return c.ResumeInvocation(ID), c.AttemptFailed(
+            ID, self.row.attempt + 1, c.Failure(code, "no"), c.Retry(retry_ms)
+        )
+
+    async def step(self, *numbers):
+        job, rows = (
+            SimpleNamespace(id="job", cutoffs_ms={self.processor.partition: 0}),
+            map(self.processor.invocation, map(invocation_id, numbers)),
+        )
+        return await self.jobs.verdicts(self.processor, job, rows, self.catalog, self.mover.checks)
+
+    async def job(self, *numbers):
+        """Repeat a job's step until all its checks have ended, and return their results."""
+        while None in (verdicts := (await self.step(*numbers)).values()):
+            self.log.commit()
+        return [each.fit.name for each in verdicts]
+
+    def answer_after(self, seconds):
+        self.answer = lambda: asyncio.sleep(seconds, ep.JournalChecked(fits=True))
 
 
 @asynccontextmanager
 async def resuming():
     f = Resuming()
     f.mover.close()
+    f.jobs = code_checks.JobChecks()
     f.catalog = Catalog.of([version("old", 1), version("new", 2)])
     await f.lose_attempt(1)
     with patch.object(move_checks, "check_journal", f.check):
         yield f
+    await asyncio.sleep(code_checks.UNCLAIMED_SECONDS_MAX + 1)  # Jobs release their retries.
 
 
 @pytest.mark.parametrize(("failures", "outcome"), [(2, ("FITS", "dp_new")), (3, ("UNANSWERED", "dp_old"))])
@@ -141,12 +163,97 @@ async def test_running_work_is_refused_and_keeps_its_hold():
 
 
 @on_virtual_time
-async def test_a_check_outlasts_the_steps_of_a_job():
+async def test_the_checks_of_a_job_wait_for_their_turn_and_let_a_request_pass():
     async with resuming() as f:
-        f.answer = lambda: asyncio.sleep(2.5 * code_checks.WAIT_SECONDS_MAX, ep.JournalChecked(fits=True))
-        checks = code_checks.JobChecks()
-        *early, last = [await checks.verdicts("job", [f.row], f.catalog, f.mover.checks) for _ in range(3)]
-        assert (early, last[ID].fit, f.checks) == ([None, None], move_checks.Fit.FITS, 1)
+        f.answer_after(4)
+        for number in (numbers := range(2, 50)):
+            await f.lose_attempt(number)
+        job = asyncio.create_task(f.job(*numbers))
+        await asyncio.sleep(1)
+        assert await f.resume() == ("FITS", "dp_new")
+        assert (await job, f.checks) == (["FITS"] * 48, 49)
+
+
+@on_virtual_time
+async def test_partitions_share_the_limit_of_a_session():
+    async with resuming() as other, resuming() as f:
+        other.processes, target = f.processes, f.catalog.deployments["dp_new"]
+        f.answer_after(2)
+        verdicts = asyncio.gather(*(each.mover.checks.verdict(each.row, target) for each in [f, other] * 4))
+        await asyncio.sleep(1)
+        assert f.checks == move_checks.CHECKS_AT_ONCE_MAX
+        await verdicts
+
+
+@on_virtual_time
+async def test_a_job_keeps_a_target_that_loses_its_workers_and_waits_for_it_once():
+    async with resuming() as f:
+        for number in (2, 3, 4):
+            await f.lose_attempt(number)
+        await f.job(1)
+        healthy, lost = f.catalog, Catalog.of([version("old", 1), version("new", 2, is_lost=True)])
+        f.catalog = lost
+        asyncio.get_running_loop().call_later(15, setattr, f, "catalog", healthy)
+        assert await f.job(2) == ["FITS"]
+        f.catalog = lost
+        assert await f.job(3) == ["UNANSWERED"]
+        assert await asyncio.wait_for(f.job(4), 1) == ["UNANSWERED"]
+
+
+@on_virtual_time
+async def test_a_request_waits_for_a_worker_that_restarts():
+    async with resuming() as f:
+        asyncio.get_running_loop().call_later(18, f.processes[NEW].append, f.processes[NEW].pop())
+        assert await f.resume() == ("FITS", "dp_new")
+
+
+@on_virtual_time
+async def test_a_retry_waits_for_the_check():
+    async def answer():
+        if f.checks == 1:
+            await f.apply(*f.another_attempt(retry_ms=0))
+        return await f.fits()
+
+    async with resuming() as f:
+        f.answer = answer
+        assert await f.resume() == ("FITS", "dp_new")
+
+
+@on_virtual_time
+async def test_an_abandoned_job_releases_the_retry():
+    async with resuming() as f:
+        await f.step(1)
+        await f.apply(*f.another_attempt(retry_ms=0))
+        for seconds, status in (1, Status.BACKING_OFF), (code_checks.UNCLAIMED_SECONDS_MAX, Status.INVOKED):
+            await asyncio.sleep(seconds)
+            await f.commit()
+            assert f.row.status is status
+
+
+@on_virtual_time
+async def test_a_job_checks_after_a_retry_that_began_before_the_step():
+    async with resuming() as f:
+        await f.apply(*f.another_attempt(retry_ms=0))
+        await asyncio.sleep(1)
+        await f.commit()
+        assert await f.step(1) == {ID: None}
+        await f.apply(c.AttemptFailed(ID, f.row.attempt, c.Failure(500, "no"), c.Retry(0)))
+        assert await f.job(1) == ["FITS"]
+
+
+@on_virtual_time
+async def test_work_that_wakes_during_its_check_is_not_refused():
+    async with resuming() as f:
+        f.answer_after(1)
+        f.processor.submit(c.ResumeInvocation(ID))
+        assert await f.resume() == ("UNANSWERED", "dp_old")
+
+
+def test_the_advice_for_many_invocations_can_be_run(capsys):
+    ids = [f"inv_{number}" for number in range(IDS_SHOWN_MAX + 1)]
+    report_checks(dict.fromkeys(ids, pb.CodeCheck(result=pb.CodeCheck.DIFFERS)))
+    said = capsys.readouterr().err
+    assert said.index("ctx.patched") < said.index(f"resume {' '.join(ids[:-1])} --on latest") < said.index("the others")
 
 
 def test_a_node_remembers_only_the_latest_results(monkeypatch):

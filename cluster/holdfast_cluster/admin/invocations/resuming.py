@@ -20,6 +20,7 @@ from holdfast_cluster.admin.invocations.steering import TOO_EARLY, deployment_fo
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.leader.move_checks import HAS_CHANGED, Fit, MoveChecks, Verdict, applies_to
 from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.model.action import Outcome, Reply
 from holdfast_partition_processor.model.command import Deployment, MoveInvocation, ResumeInvocation
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_proto import admin_pb2 as pb
@@ -48,18 +49,24 @@ async def resume(
     ``checks`` is None if this node has never led the partition, which then refuses any command.
     """
     if request.deployment != AUTO or checks is None:
-        return await _submit(partition, request.id, Resumption(resume_command(catalog, row, request.deployment)))
-    target = target_to_check(catalog, row)
-    verdict = None if target is None else await checks.verdict(row, target)
-    response = await _submit(partition, request.id, after_check(partition.invocation(row.id) or row, verdict))
+        reply = await _submit(partition, Resumption(resume_command(catalog, row, request.deployment)))
+        return response_of(reply, request.id, TOO_EARLY)
+    target = target_to_check(catalog, row) if can_move(row) else None
+    with partition.holding_retry(row.id):
+        verdict = None if target is None else await checks.verdict(row, target)
+        reply = await _submit(partition, after_check(partition.invocation(row.id) or row, verdict))
+    if verdict is not None and reply.outcome in (Outcome.RUNNING, Outcome.ALREADY_COMPLETED):
+        response = pb.InvocationResponse(outcome=pb.InvocationResponse.DONE)  # It has continued during the check.
+    else:
+        response = response_of(reply, request.id, TOO_EARLY)
     response.check.CopyFrom(check_message(partition.invocation(row.id), verdict))
     return response
 
 
-async def _submit(partition: PartitionProcessor, text: str, resumption: Resumption) -> pb.InvocationResponse:
+async def _submit(partition: PartitionProcessor, resumption: Resumption) -> Reply:
     command, moves = resumption
     [reply] = await submit_commands(partition, [lambda number: replace(command, request=number)], preceded_by=moves)
-    return response_of(reply, text, TOO_EARLY)
+    return reply
 
 
 def resume_command(catalog: Catalog, row: Invocation, deployment: str) -> ResumeInvocation:
@@ -68,11 +75,14 @@ def resume_command(catalog: Catalog, row: Invocation, deployment: str) -> Resume
     return ResumeInvocation(row.id, "" if is_kept else deployment_for(catalog, row, deployment, INACTIVE_STATUSES))
 
 
+def can_move(row: Invocation) -> bool:
+    return row.status in INACTIVE_STATUSES or row.status is Status.LIMITED
+
+
 def target_to_check(catalog: Catalog, row: Invocation) -> Deployment | None:
     """Return the deployment to which `AUTO` would move the invocation, if there is one. Raises Refused."""
     chosen = resume_command(catalog, row, AUTO).deployment
-    can_move = row.status in INACTIVE_STATUSES or row.status is Status.LIMITED
-    return catalog.deployments[chosen] if can_move and chosen not in ("", row.deployment) else None
+    return catalog.deployments[chosen] if chosen not in ("", row.deployment) else None
 
 
 def after_check(row: Invocation, verdict: Verdict | None) -> Resumption:

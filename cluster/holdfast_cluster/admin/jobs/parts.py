@@ -223,23 +223,24 @@ class JobParts:
             if request.action != pb.Job.RESUME or request.deployment != AUTO:
                 commands = [self._command(processor, job, request, each, row, statuses=statuses) for each, row in due]
                 await _apply(processor, job, commands)
-            elif not await self._resume_checked(processor, job, dict(due), statuses):
-                return StepResult(step.start, _progress(processor, job.id))
+            elif (applied := await self._resume_checked(processor, job, dict(due), statuses)) < len(due):
+                return StepResult(step.start, _progress(processor, job.id), applied=applied)
         return StepResult(
             following, _progress(processor, job.id), applied=len(due), later_wave=min(later.values(), default=0)
         )
 
     async def _resume_checked(
         self, processor: PartitionProcessor, job: Job, due: dict[bytes, Invocation | None], statuses: tuple[str, ...]
-    ) -> bool:
-        """Resume the items with `AUTO`. Return False, and change nothing, while their checks are running."""
+    ) -> int:
+        """Resume with `AUTO` those of the items that don't wait for their checks, and return their number."""
         if (mover := self._node.movers.get(processor.partition)) is None:
             raise Unavailable(f"{self._node.name} does not lead partition {processor.partition}")
-        verdicts = await self._checks.verdicts(job.id, filter(None, due.values()), self._node.catalog, mover.checks)
-        if verdicts is None:
-            return False
+        rows = filter(None, due.values())
+        verdicts = await self._checks.verdicts(processor, job, rows, self._node.catalog, mover.checks)
+        if not (ready := [each for each in due if each not in verdicts or verdicts[each] is not None]):
+            return 0
         request, commands, moves = request_of(job), [], list[MoveInvocation]()
-        for each in due:
+        for each in ready:
             row = _row_of(processor, job, each)  # A person may have held it during the checks.
             command = self._command(processor, job, request, each, row, statuses=statuses)
             if row is not None and command.action is not None:
@@ -249,7 +250,7 @@ class JobParts:
             commands.append(command)
         for each in await _apply(processor, job, commands, moves):
             self._checks.record(job.id, each, check_message(processor.invocation(each), verdicts.get(each)))
-        return True
+        return len(ready)
 
     def _command(
         self,

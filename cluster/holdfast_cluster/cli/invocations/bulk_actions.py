@@ -45,6 +45,8 @@ if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
 
 BATCH_SIZE = 400
+CHECKED_IDS_MAX = 20
+"""`resume --on auto` creates a job for more ids, since their checks may take longer than a request has."""
 OUTSTANDING_MAX = 2
 """Maximum number of concurrent requests, each with up to `BATCH_SIZE` invocations."""
 REQUEST_SECONDS_MAX = RPC_SECONDS_MAX + 10.0
@@ -155,8 +157,8 @@ def run(
             return
         if selected is None and options["detach"]:
             check_names(node, selection)  # Nobody will see that the job has selected nothing.
-        job = None
-        if selected != [] and (not ids or needs_job or (len(ids) > BATCH_SIZE and _are_valid_for_job(ids))):
+        job, ids_max = None, CHECKED_IDS_MAX if _checks_code(operation) else BATCH_SIZE
+        if selected != [] and (not ids or needs_job or (len(ids) > ids_max and _are_valid_for_job(ids))):
             request = _job_request(operation, options, selected, previewed_ms, is_filtered=not ids)
             job = _create_job(node, request, is_required=needs_job)
         if job is not None and options["detach"]:
@@ -178,12 +180,17 @@ def run(
                 _print_notes(node, operation, tally)
 
 
+def _checks_code(operation: Operation) -> bool:
+    from holdfast_proto.remedy import AUTO
+
+    return operation.rpc == RESUME.rpc and operation.fields["deployment"] == AUTO
+
+
 def _print_notes(node: Connection, operation: Operation, tally: Tally) -> None:
     """Say what an action that has succeeded has left undone."""
     from holdfast_proto import admin_pb2
-    from holdfast_proto.remedy import AUTO
 
-    if operation.rpc == RESUME.rpc and operation.fields["deployment"] == AUTO:
+    if _checks_code(operation):
         report_checks(dict.fromkeys(tally.done, admin_pb2.CodeCheck()) | tally.checks)
     elif operation.rpc == PAUSE.rpc:
         if tally.done:

@@ -13,7 +13,8 @@ if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
 
 REASONS_SHOWN_MAX = 3
-IDS_SHOWN_MAX = 20
+IDS_SHOWN_MAX = 100
+LIST_PAUSED = "holdfast invocations list --status paused_by_error"
 
 
 def report_checks(checks: Mapping[str, admin_pb2.CodeCheck]) -> None:
@@ -23,7 +24,9 @@ def report_checks(checks: Mapping[str, admin_pb2.CodeCheck]) -> None:
     texts = {
         CodeCheck.DIFFERS: (
             "resumed {count} without a move, because the latest code differs",
-            "If the difference is harmless, move what pauses again with `{resume} --on latest`",
+            "If steps were added, removed or reordered, deploy code that fits (see ctx.patched) and resume again, or "
+            "reset the work: a move would only pause it with a mismatch. If the difference is harmless, move what "
+            "pauses again with `{resume} --on latest`",
         ),
         CodeCheck.UNANSWERED: (
             "resumed {count} without a move, because the check of the latest code got no answer",
@@ -31,8 +34,8 @@ def report_checks(checks: Mapping[str, admin_pb2.CodeCheck]) -> None:
         ),
         CodeCheck.UNSUPPORTED: ("moved {count} to the latest code without a check", ""),
         CodeCheck.RESULT_UNSPECIFIED: (
-            "no check of the code is known for {count}: a node runs an earlier release, which moves work without "
-            "one, or the leader no longer remembers it",
+            "no check of the code is known for {count}, which may or may not have moved: a node runs an earlier "
+            "release, or the leader no longer remembers the check",
             "",
         ),
     }
@@ -44,5 +47,8 @@ def report_checks(checks: Mapping[str, admin_pb2.CodeCheck]) -> None:
         for reason, example in list(examples.items())[:REASONS_SHOWN_MAX]:
             click.echo(printable(f"  {example}: {reason}"), err=True)
         if remedy:
-            command = f"holdfast invocations resume {' '.join(ids) if len(ids) <= IDS_SHOWN_MAX else 'ID...'}"
+            command = f"holdfast invocations resume {' '.join(ids[:IDS_SHOWN_MAX])}"
             click.echo(commands_apart(advice(remedy.format(resume=command)), err=True), err=True)
+            if len(ids) > IDS_SHOWN_MAX:
+                rest = f"That names the first {IDS_SHOWN_MAX}. To find the others, run `{LIST_PAUSED}`"
+                click.echo(commands_apart(advice(rest), err=True), err=True)

@@ -2186,6 +2186,7 @@ class Cause(_message.Message):
     IS_CANARY_FIELD_NUMBER: _builtins.int
     STEP_WAIT_FIELD_NUMBER: _builtins.int
     ARGUMENT_FIELD_NUMBER: _builtins.int
+    IS_CLEANUP_FIELD_NUMBER: _builtins.int
     text: _builtins.str
     """"it sleeps until 2026-01-01 08:00:00.000 UTC" """
     since_ms: _builtins.int
@@ -2224,6 +2225,8 @@ class Cause(_message.Message):
     """For STEP and STEP_RETRY, if the app reports such a wait."""
     argument: _builtins.str
     """If step_wait is RETRY, the parameter whose value may have changed."""
+    is_cleanup: _builtins.bool
+    """For CALL: it belongs to an undo or a failure handler, or follows a cancellation. Nodes up to 0.7.0 leave it unset."""
     @_builtins.property
     def repair(self) -> Global___Remedy:
         """The action on the invocation that remedy names, if it names one."""
@@ -2261,17 +2264,22 @@ class Cause(_message.Message):
         is_canary: _builtins.bool = ...,
         step_wait: _protocol_pb2.StepWait.Kind.ValueType = ...,
         argument: _builtins.str = ...,
+        is_cleanup: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_failure_code", b"_failure_code", "_number", b"_number", "failure_code", b"failure_code", "number", b"number", "repair", b"repair", "usage", b"usage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_failure_code", b"_failure_code", "_is_cleanup", b"_is_cleanup", "_number", b"_number", "failure_code", b"failure_code", "is_cleanup", b"is_cleanup", "number", b"number", "repair", b"repair", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_failure_code", b"_failure_code", "_number", b"_number", "address", b"address", "argument", b"argument", "at_ms", b"at_ms", "awaited", b"awaited", "count", b"count", "deployment_id", b"deployment_id", "detail", b"detail", "failure_code", b"failure_code", "handler", b"handler", "is_canary", b"is_canary", "is_uncovered", b"is_uncovered", "key", b"key", "kind", b"kind", "lacks_worker", b"lacks_worker", "leads_to", b"leads_to", "limit", b"limit", "name", b"name", "number", b"number", "other_id", b"other_id", "remedy", b"remedy", "repair", b"repair", "service", b"service", "similar", b"similar", "since_ms", b"since_ms", "step_wait", b"step_wait", "text", b"text", "usage", b"usage", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_failure_code", b"_failure_code", "_is_cleanup", b"_is_cleanup", "_number", b"_number", "address", b"address", "argument", b"argument", "at_ms", b"at_ms", "awaited", b"awaited", "count", b"count", "deployment_id", b"deployment_id", "detail", b"detail", "failure_code", b"failure_code", "handler", b"handler", "is_canary", b"is_canary", "is_cleanup", b"is_cleanup", "is_uncovered", b"is_uncovered", "key", b"key", "kind", b"kind", "lacks_worker", b"lacks_worker", "leads_to", b"leads_to", "limit", b"limit", "name", b"name", "number", b"number", "other_id", b"other_id", "remedy", b"remedy", "repair", b"repair", "service", b"service", "similar", b"similar", "since_ms", b"since_ms", "step_wait", b"step_wait", "text", b"text", "usage", b"usage", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__failure_code: _TypeAlias = _typing.Literal["failure_code"]  # noqa: Y015
     _WhichOneofArgType__failure_code: _TypeAlias = _typing.Literal["_failure_code", b"_failure_code"]  # noqa: Y015
+    _WhichOneofReturnType__is_cleanup: _TypeAlias = _typing.Literal["is_cleanup"]  # noqa: Y015
+    _WhichOneofArgType__is_cleanup: _TypeAlias = _typing.Literal["_is_cleanup", b"_is_cleanup"]  # noqa: Y015
     _WhichOneofReturnType__number: _TypeAlias = _typing.Literal["number"]  # noqa: Y015
     _WhichOneofArgType__number: _TypeAlias = _typing.Literal["_number", b"_number"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__failure_code) -> _WhichOneofReturnType__failure_code | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__is_cleanup) -> _WhichOneofReturnType__is_cleanup | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__number) -> _WhichOneofReturnType__number | None: ...
 
@@ -2453,8 +2461,11 @@ class Explanation(_message.Message):
     INVOCATIONS_FIELD_NUMBER: _builtins.int
     DEADLOCK_FIELD_NUMBER: _builtins.int
     INCOMPLETE_FIELD_NUMBER: _builtins.int
+    MEMBER_TO_CANCEL_FIELD_NUMBER: _builtins.int
     incomplete: _builtins.bool
     """True if a partition did not answer, or there were too many waits to follow."""
+    member_to_cancel: _builtins.str
+    """The member of the deadlock to cancel; empty if that would cost an undo. Nodes up to 0.7.0 leave it unset."""
     @_builtins.property
     def invocations(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExplainedInvocation]:
         """The first is the requested invocation."""
@@ -2469,12 +2480,15 @@ class Explanation(_message.Message):
         invocations: _abc.Iterable[Global___ExplainedInvocation] | None = ...,
         deadlock: _abc.Iterable[_builtins.str] | None = ...,
         incomplete: _builtins.bool = ...,
+        member_to_cancel: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_member_to_cancel", b"_member_to_cancel", "member_to_cancel", b"member_to_cancel"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadlock", b"deadlock", "incomplete", b"incomplete", "invocations", b"invocations"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_member_to_cancel", b"_member_to_cancel", "deadlock", b"deadlock", "incomplete", b"incomplete", "invocations", b"invocations", "member_to_cancel", b"member_to_cancel"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__member_to_cancel: _TypeAlias = _typing.Literal["member_to_cancel"]  # noqa: Y015
+    _WhichOneofArgType__member_to_cancel: _TypeAlias = _typing.Literal["_member_to_cancel", b"_member_to_cancel"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__member_to_cancel) -> _WhichOneofReturnType__member_to_cancel | None: ...
 
 Global___Explanation: _TypeAlias = Explanation  # noqa: Y015
 

@@ -107,5 +107,6 @@ def test_a_deadlock(node: RealNode, page: Any) -> None:
     on_home(page, node, "Deadlock").get_by_role("link", name="Show the cycle").click()
     wait_for_text(page, "Deadlock: the invocation waits for itself")
     assert_fits_a_phone(page)
+    wait_for_text(page, f"Cancel {node.json('invocations', 'why', transfers[0])['member_to_cancel']}, and")
     press(open_dialog(page.locator(".awaited", has_text="transfer"), "Kill it…"), "Kill")
     assert_succeeds(node, next(each for each in transfers if each in page.url))

@@ -76,3 +76,11 @@ def listed(names: Sequence[str]) -> str:
     """Join the first few names, and add how many more there are."""
     shown = ", ".join(names[:LISTED_MAX])
     return shown if len(names) <= LISTED_MAX else f"{shown} and {len(names) - LISTED_MAX} more"
+
+
+def who_paused(invocation_id: str) -> str:
+    """Say how to learn who holds an invocation. A pause by filter is recorded as its job, which need not name ids."""
+    return (
+        f"`holdfast audit --search {invocation_id}` shows who paused it; "
+        "after a pause by filter, see `holdfast audit --operation CreateJob --search \"action='pause'\"`"
+    )

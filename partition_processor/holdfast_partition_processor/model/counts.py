@@ -165,7 +165,7 @@ class HandlerAttempts:
         self.last_failure = ""
         self.failed_ms = 0  # When an attempt last failed, or ended with a terminal error.
         self.failed_on = ""  # The id of its deployment.
-        self.failures_on: dict[str, tuple[int, ...]] = {}  # By deployment id, the latest values of `failed_ms`.
+        self.failures_on: dict[str, tuple[int, ...]] = {}  # By deployment id, the times of its latest faults.
         self.completed_ms: dict[str, int] = {}  # By deployment id, when an attempt last ended with a value.
         self.heartbeat_ms = 0  # When a running step last reported progress.
         self.durations = Durations()
@@ -179,6 +179,12 @@ class HandlerAttempts:
             self.succeeded += 1
             if has_result:
                 self.completed_ms[deployment_id] = now_ms
+
+    def count_rejection(self, deployment_id: str, now_ms: int) -> None:
+        """Count a bad request or a cancellation. It stays out of `failures_on`, since the deployment works."""
+        self.terminal_errors += 1
+        self.answered_ms, self.failures_ms = now_ms, ()
+        self.failed_ms, self.failed_on = now_ms, deployment_id
 
     def count_failure(self, deployment_id: str, message: str, now_ms: int) -> None:
         if not self.failures_ms:

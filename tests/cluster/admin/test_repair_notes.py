@@ -7,7 +7,18 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from holdfast import Client, Context, Endpoint, Limit, RetryPolicy, Service, TerminalError
+from holdfast import (
+    Client,
+    Context,
+    Endpoint,
+    Limit,
+    ObjectContext,
+    RetryPolicy,
+    Service,
+    TerminalError,
+    VirtualObject,
+    saga,
+)
 from holdfast.testing import Engine
 from holdfast_cluster.admin.jobs import code_checks
 from holdfast_cluster.admin.troubles import watch
@@ -66,7 +77,10 @@ class LiveShop(Shop):
         self.live, self._stack = live, stack
 
     async def deploy(self, version):
-        port = await self._stack.enter_async_context(Endpoint([self.release(version)]).running("127.0.0.1:0"))
+        await self.serve(self.release(version))
+
+    async def serve(self, service):
+        port = await self._stack.enter_async_context(Endpoint([service]).running("127.0.0.1:0"))
         await self.live.node.deployment_admin.register(f"127.0.0.1:{port}")
 
     async def send(self, order, handler="pay"):
@@ -225,6 +239,111 @@ async def test_a_reset_counts_the_failures_that_it_leaves_out(shop, message):
     await shop.reach()
     assert shop.paid.keys() == {*older, f"newer!{message}"}
     assert re.findall(r"inv_\w+", (await shop.paste(said, "list")).out) == [declined]
+
+
+@pytest.mark.parametrize("owner", ["--key=ann", "--attribute=customer=ann"])
+async def test_the_advised_reset_spares_restarted_failures_and_other_customers(shop, owner):
+    account, paid = VirtualObject("account"), []
+
+    def charge(order: str) -> None:
+        if shop.is_down:
+            raise TerminalError("down")
+        paid.append(order)
+
+    @account.handler
+    async def pay(ctx: ObjectContext, order: str) -> None:
+        ctx.set_attributes(customer=ctx.key)
+        await ctx.run(charge, order)
+
+    await shop.serve(account)
+    orders = {"restarted": "ann", "older": "ann", "newer": "ann", "other": "ben"}
+    ids = {order: await shop.live.send(f"/account/{key}/pay/send", order) for order, key in orders.items()}
+    await shop.reach(COMPLETED=4)
+    shop.is_down = False
+    await shop.run("invocations", "restart", ids["restarted"])
+    said = (await shop.run("invocations", "reset", owner, "--where", f"id = '{ids['newer']}'", "--yes")).err
+    assert re.findall(r"leaves out (\d+).*callers have not retried", said) == ["1"]
+    await shop.paste(said, "reset")
+    await shop.reach(INBOXED=0)
+    assert sorted(paid) == ["newer", "older", "restarted"]
+
+
+@pytest.mark.parametrize("ways", ["call call", "commit commit", "commit commit cancelled", "undo commit", "undo undo"])
+async def test_the_advice_for_a_deadlock_loses_no_money(shop, ways):
+    account, booked, both = VirtualObject("account", inactivity_timeout=0), [], asyncio.Barrier(2)
+
+    @account.handler
+    async def deposit(ctx: ObjectContext) -> None:
+        await ctx.run(booked.append, 100)
+
+    @account.handler
+    async def transfer(ctx: ObjectContext, way: str) -> None:
+        other = deposit["ben" if ctx.key == "ann" else "ann"]
+        async with saga(ctx) as steps:
+            steps.undo(*([other] if way == "undo" else [booked.append, 100]))
+            await ctx.run(booked.append, -100)
+            await ctx.run(both.wait)
+            if way == "undo":
+                raise TerminalError("declined")
+            await (steps.commit if way == "commit" else ctx.call)(other)
+
+    await shop.serve(account)
+    transfers = zip(("ann", "ben"), ways.split(), strict=False)
+    sent = [await shop.live.send(f"/account/{key}/transfer/send", way) for key, way in transfers]
+    await shop.reach(INBOXED=2)
+    if "cancelled" in ways:
+        await shop.run("invocations", "cancel", *sent, "--yes")
+        await shop.reach()
+    said = (await shop.run("invocations", "why", sent[0])).out.partition("are deadlocked")[2]
+    if ways == "undo undo":
+        assert "no cancellation is safe" in said
+        return
+    await shop.paste(said, "cancel")
+    await shop.reach(COMPLETED=4)
+    assert sorted(booked) == [-100, -100, 100, 100]
+
+
+async def test_the_advised_audit_commands_find_a_pause_by_id_and_by_filter(shop):
+    by_id, by_filter = await shop.send("one"), await shop.send("other")
+    await shop.run("invocations", "pause", by_id)
+    await shop.run("invocations", "pause", *BY_ERROR)
+    for verb in ("why", "describe"):
+        for index, (held, operation) in enumerate([(by_id, "PauseInvocation"), (by_filter, "CreateJob")]):
+            commands = re.findall(r"`holdfast (audit [^`]+)`", (await shop.run("invocations", verb, held)).out)
+            assert operation in (await shop.run(*shlex.split(commands[index]))).out
+
+
+@pytest.mark.parametrize(("verb", "ending"), [("why", "error"), ("describe", "cancellation"), ("why", "callee")])
+async def test_the_advised_reset_retries_a_failed_undo(shop, verb, ending):
+    trips, booked = Service("trips", inactivity_timeout=0), []
+
+    def refund() -> None:
+        if shop.is_down:
+            raise TerminalError("down")
+        booked.append(100)
+
+    @trips.handler
+    async def book(ctx: Context, ending: str) -> None:
+        if ending == "callee":
+            await ctx.call(book, "error")
+        async with saga(ctx) as steps:
+            steps.undo(refund)
+            await ctx.run(booked.append, -100)
+            if ending == "error":
+                raise TerminalError("sold out")
+            await ctx.signal("go", str)
+
+    await shop.serve(trips)
+    sent = await shop.live.send("/trips/book/send", ending)
+    if ending == "cancellation":
+        await shop.reach(SUSPENDED=1)
+        await shop.run("invocations", "cancel", sent)
+    await shop.reach(SUSPENDED=0)
+    shop.is_down = False
+    await shop.paste((await shop.run("invocations", verb, sent)).out, "reset")
+    await shop.reach(SUSPENDED=0)
+    assert booked == [-100, 100]
+    assert "retries the undo" not in (await shop.run("invocations", verb, sent)).out
 
 
 @pytest.mark.parametrize("is_detached", [False, True])

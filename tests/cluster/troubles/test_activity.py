@@ -254,6 +254,14 @@ def test_no_rollback_is_advised_to_a_version_that_fails_too() -> None:
         assert trouble.previous_version == expected
 
 
+def test_a_rollback_passes_over_a_version_that_has_never_completed_a_call() -> None:
+    stopped = [replace(version(number), use=VersionUse(vacant_since_ms=9)) for number in (4, 5)]
+    for fifth, completed_ms, expected in ((stopped[1], 4, "v4"), (version(5), 6, "v4"), (version(5), 4, "v5")):
+        health = replace(failed(9, 7, 5, 3, 1, on="dp_6"), completed_ms={"dp_4": completed_ms})
+        [trouble] = with_failing_handlers([], {PLACE: health}, Catalog.of([stopped[0], fifth, version(6)]), NOW_MS)
+        assert trouble.previous_version == expected
+
+
 def test_the_remedy_still_holds_when_the_attempts_are_used_up() -> None:
     [trouble] = failing_on(failed(9, 7, 5, 3, 1))
     assert "--status backing_off --status paused" in trouble.remedy

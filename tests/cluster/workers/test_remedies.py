@@ -26,7 +26,7 @@ from holdfast_proto.identifiers import decode_invocation_id
 from holdfast_proto.remedy import as_command
 from holdfast_proto.text import with_namespace_option
 from tests.cluster.real_node import start_node
-from tests.cluster.workers.helpers import command, listed, soon, worker
+from tests.cluster.workers.helpers import command, labelled, listed, soon, worker
 from tests.cluster.workers.test_moves import AN_HOUR, QUICK
 
 PAUSES = RetryPolicy(max_attempts=1)
@@ -358,9 +358,8 @@ async def deadlock(bank):
         assert trouble["repair"] is None
         async with bank.paying_only([]):
             [why] = commands_in(trouble["remedy"])
-            *_, first, second = commands_in(await command(bank.node, *why.split()))
-            assert second == first.replace("cancel", "kill")
-            await bank.paste(f"`holdfast {first}`")
+            *_, cancel = commands_in(await command(bank.node, *why.split()))
+            await bank.paste(f"`holdfast {cancel}`")
             await asyncio.gather(*(each.result() for each in sent), return_exceptions=True)
     assert sorted(booked) == [-100, -100, 100, 100]
 
@@ -605,3 +604,27 @@ async def test_a_bulk_action_warns_of_decisions_and_spares_one_that_is_made_whil
     await bank.decide("pause", *{"old", "other cause"} - {bank.paid[1][0]}, "held")
     async with bank.paying_only([]):
         await asyncio.to_thread(bank.node.cli, "jobs", "wait", job.strip())
+
+
+@pytest.mark.slow
+async def test_cancellations_do_not_count_against_the_version_to_roll_back_to(tmp_path):
+    node, broken = start_node(tmp_path), Service("rates")
+
+    @broken.handler
+    async def wait(ctx: Context) -> list[str]:
+        raise TerminalError("the key is wrong")
+
+    try:
+        async with Client(node.address) as client, worker(node, "v1", labelled("rates", "v1", **QUICK)):
+            bank = Bank(node, client, None)
+            bank.ids["order"] = (await client.send_by_name("rates", "wait")).id
+            await bank.reach("order", "suspended")
+            await bank.decide("cancel", "order", "cancelled")
+            async with worker(node, "v2", broken):
+                for _ in range(15):
+                    await client.send_by_name("rates", "wait")
+                rollback = commands_in((await bank.trouble("mostly_failing"))["remedy"])[0]
+                assert rollback.startswith("workers rollback v1")
+                await command(node, *rollback.split())
+    finally:
+        node.process.kill()

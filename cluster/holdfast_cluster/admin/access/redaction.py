@@ -60,7 +60,7 @@ _VISIBLE: Mapping[str, str] = {
     "JournalEntry": "type_name name issued_at details",
     "LogLine": "level",
     "Awaited": "awakeable_id signal",
-    "Explanation": "deadlock",
+    "Explanation": "deadlock member_to_cancel",
     "Cause": "remedy leads_to other_id service handler key name awaited limit deployment_id address version argument",
     "LimitUsage": "allows",
     "WaitSample": "",

@@ -2,7 +2,8 @@
 
 A remedy selects since its trouble began, and a restarted node has forgotten the true beginning. The remedy can't simply
 select more, because an older failure with the same code and step may be a declined card. So the messages are compared:
-a reset is advised for equal ones, and a list for the others.
+a reset is advised for equal ones, and a list for the others. The count and the advice keep the selection's key, scope
+and attributes, which say whose work it is. They skip what was restarted, because a reset would do that work twice.
 """
 
 from __future__ import annotations
@@ -26,6 +27,8 @@ MESSAGES_MAX = 10
 WARNINGS_MAX = 6
 UNKNOWN = "it is unknown whether the selection misses stored failures with the same cause"
 _FAILED = "failed_by_error"
+_NOT_RESTARTED = "id NOT IN (SELECT restarted_from FROM sys_invocation WHERE restarted_from IS NOT NULL)"
+_MAY_BE_RETRIED = "check that their callers have not retried them, or the work is done twice"
 _COLUMNS = f"target_service_name, target_handler_name, failed_step, left(completion_failure, {MESSAGE_CHARACTERS_MAX})"
 
 Select = Callable[[str, InvocationFilter, str], Awaitable[list[Any]]]
@@ -53,7 +56,8 @@ async def count_left_out(
     """Return the warnings for a reset of all ``portions``. Raises AdminError."""
 
     async def failures(selection: InvocationFilter) -> Counter[Failure]:
-        narrowed = replace(selection, where=(*selection.where, OneOf("detailed_status", (_FAILED,)).sql()))
+        has_failed = OneOf("detailed_status", (_FAILED,)).sql()
+        narrowed = replace(selection, where=(*selection.where, has_failed, _NOT_RESTARTED))
         rows = await select(f"{_COLUMNS}, count(*)", narrowed, " GROUP BY 1, 2, 3, 4")
         return Counter({Failure(*row[:-1]): row[-1] for row in rows})
 
@@ -64,9 +68,9 @@ async def count_left_out(
         return []
     services = OneOf("target_service_name", tuple({each.service for each in selected})).sql()
     handlers = OneOf("target_handler_name", tuple({each.handler for each in selected})).sql()
-    stored = await failures(
-        InvocationFilter(where=(services, handlers), created_before_ms=portions[0].created_before_ms)
-    )
+    given = portions[0]
+    owner = InvocationFilter(key=given.key, scope=given.scope, attributes=given.attributes)
+    stored = await failures(replace(owner, where=(services, handlers), created_before_ms=given.created_before_ms))
     found = sorted(_warnings(selected, stored - selected, request), reverse=True)
     warnings = [text for _, text in found[:WARNINGS_MAX]]
     if more := sum(count for count, _ in found[WARNINGS_MAX:]):
@@ -84,11 +88,12 @@ def _warnings(
         messages = left_out[cause]
         same = [each for each, _ in messages.most_common() if each in known[cause]][:MESSAGES_MAX]
         if count := sum(messages[each] for each in same):
-            selection, deployment = _selection(cause, same), request.deployment or AUTO
+            selection, deployment = _selection(cause, same, request.filter), request.deployment or AUTO
             reset = pb.Remedy(action=pb.Job.RESET, filter=selection, deployment=deployment, from_step=request.from_step)
-            yield count, f"{_leaves_out(count, cause)} step and message; to include them, run `{as_command(reset)}`"
+            advice = f"{_MAY_BE_RETRIED}; to include them, run `{as_command(reset)}`"
+            yield count, f"{_leaves_out(count, cause)} step and message; {advice}"
         if rest := messages.total() - count:
-            command = list_command(_selection(cause, [cause.code + ANY_ENDING]))
+            command = list_command(_selection(cause, [cause.code + ANY_ENDING], request.filter))
             advice = f"look at them with `{command}`, and pass their ids or those filters to a reset"
             yield rest, f"{_leaves_out(rest, cause)} step and code, whose messages differ; {advice}"
 
@@ -120,9 +125,18 @@ def _by_cause(counts: Counter[Failure], causes: dict[Failure, _Cause]) -> dict[_
     return messages
 
 
-def _selection(cause: _Cause, messages: Iterable[str]) -> pb.JobFilter:
+def _selection(cause: _Cause, messages: Iterable[str], given: pb.JobFilter) -> pb.JobFilter:
     where = [
         " OR ".join(f"completion_failure {comparison_with(each)}" for each in messages),
         f"failed_step {'IS NULL' if cause.step is None else comparison_with(cause.step)}",
+        _NOT_RESTARTED,
     ]
-    return pb.JobFilter(service=cause.service, handler=cause.handler, status=[_FAILED], where=where)
+    return pb.JobFilter(
+        service=cause.service,
+        handler=cause.handler,
+        key=given.key or None,
+        scope=given.scope or None,
+        attribute=given.attribute,
+        status=[_FAILED],
+        where=where,
+    )

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from string import Formatter
 from urllib.parse import quote
 
-from holdfast_cluster.admin.display import format_target, format_time
+from holdfast_cluster.admin.display import format_target, format_time, who_paused
 from holdfast_cluster.core.troubles.activity import NO_SLOT
 from holdfast_cluster.core.troubles.remedies import remedy_for
 from holdfast_cluster.core.troubles.work_wording import (
@@ -240,6 +240,8 @@ def _templates(cause: Cause, invocation: pb.Invocation) -> tuple[str, str]:
         remedy = _MISMATCH
     if is_mismatch:
         remedy += _KILL_AT_MISMATCH if invocation.cancelled_at_ms else _RESET_AT_MISMATCH
+    if cause.kind == Cause.PAUSED_BY_OPERATOR:
+        remedy += ". {who_paused}"
     return text, remedy
 
 
@@ -342,6 +344,7 @@ _PHRASES: Mapping[str, Callable[[Cause, pb.Invocation], str]] = {
     "pause_first": lambda _, its: "" if its.status == pb.PAUSED else f"`holdfast invocations pause {its.id}` and ",
     "mismatch": lambda cause, its: f"; {_last_failure(cause, its)}" if cause.HasField("failure_code") else "",
     "version": lambda cause, _: local_name(cause.version),
+    "who_paused": lambda _, invocation: who_paused(invocation.id),
     "resume": _resume,
     "continuation": _continuation,
     "last_failure": _last_failure,

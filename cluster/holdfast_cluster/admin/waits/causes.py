@@ -18,6 +18,7 @@ from holdfast_cluster.admin.waits.mismatched_entry import entry_of_check, entry_
 from holdfast_partition_processor.invoker.attempt import Attempt, Phase
 from holdfast_partition_processor.invoker.failure_sites import Site
 from holdfast_partition_processor.leader.mover import Stay
+from holdfast_partition_processor.machine.invocation.cleanup import UNDO
 from holdfast_partition_processor.machine.invocation.queries import callee_of
 from holdfast_partition_processor.machine.journal.validation import attached_id
 from holdfast_partition_processor.machine.limits.hold_release import has_threads
@@ -325,6 +326,11 @@ def _command(row: Invocation, storage: TableReader, command: OpenCommand) -> Cau
             cause = _leading_to(Cause.CALL, since, callee)
             cause.service, cause.handler, cause.key = call.service_name, call.handler_name, call.key
             cause.detail = shortened(format_payload(call.parameter))
+            cause.is_cleanup = (
+                UNDO.read(command.body) is not None
+                or (row.flow is not None and row.flow.is_cleanup)
+                or 0 < row.cancelled_ms <= since
+            )
             return cause
         case MessageType.ATTACH_INVOCATION:
             attach = protocol_pb2.AttachInvocationCommandMessage.FromString(command.body)

@@ -13,7 +13,7 @@ from copy import copy
 from holdfast_cluster.admin.waits.calls import count_calls, open_callees
 from holdfast_cluster.admin.waits.cause_text import put_into_words
 from holdfast_cluster.admin.waits.causes import REMARKS
-from holdfast_cluster.admin.waits.graph import PERMIT_WAITS, WaitGraph, vertex_of
+from holdfast_cluster.admin.waits.graph import PERMIT_WAITS, WaitGraph, nearest, vertex_of
 from holdfast_cluster.admin.waits.questions import CallsOf
 from holdfast_partition_processor.catalog.flow_syntax import format_limit
 from holdfast_proto import admin_pb2 as pb
@@ -48,6 +48,23 @@ async def explain(graph: WaitGraph, invocation_id: bytes, *, sees_payloads: bool
     return explanation
 
 
+def _member_to_cancel(cycle: list[pb.ExplainedInvocation]) -> str:
+    """Return the member whose cancellation ends a deadlock and costs no undo, or nothing.
+
+    A call that has not started is best. It ends at once, whereas a caller that commits it would go on waiting.
+    """
+    calls = [(each.invocation.id, cause) for each in cycle for cause in each.causes if cause.kind == Cause.CALL]
+    callers: dict[str, list[str]] = {}
+    for caller, call in calls:
+        callers.setdefault(call.leads_to, []).append(caller)
+    undoing = {name for name, _ in nearest(callers, (caller for caller, call in calls if call.is_cleanup))}
+    known = {call.leads_to for _, call in calls if call.HasField("is_cleanup")}
+    members = [each.invocation for each in cycle if each.invocation.id not in undoing]
+    unstarted = [each.id for each in members if not each.attempt and each.id in known]
+    started = [each.id for each in members if each.attempt and not each.cancelled_at_ms]
+    return min(unstarted or started, default="")  # The explanations of all members name the same one.
+
+
 class _Selection:
     """Chooses the invocations and causes of one explanation."""
 
@@ -67,7 +84,8 @@ class _Selection:
             if name in self._graph.invocations and name not in chosen:
                 chosen[name] = self._explained(self._graph.invocations[name])
                 stack += [cause.leads_to for cause in reversed(chosen[name].causes)]
-        return pb.Explanation(invocations=chosen.values(), deadlock=self._deadlock)
+        member = _member_to_cancel([self._graph.invocations[each] for each in self._deadlock])
+        return pb.Explanation(invocations=chosen.values(), deadlock=self._deadlock, member_to_cancel=member)
 
     def _explained(self, found: pb.ExplainedInvocation) -> pb.ExplainedInvocation:
         waits = [cause for cause in found.causes if cause.kind not in REMARKS]

@@ -39,7 +39,13 @@ from holdfast_cluster.cli.invocations import bulk_actions
 from holdfast_cluster.cli.invocations.journals import read_journals, save_journals
 from holdfast_cluster.cli.invocations.replay import check_in_app, replay_in_app, show_check
 from holdfast_cluster.cli.invocations.reset import reset
-from holdfast_cluster.cli.invocations.timeline import read_detail, rerun_command, show_detail, show_logs
+from holdfast_cluster.cli.invocations.timeline import (
+    failed_undo_remedy,
+    read_detail,
+    rerun_command,
+    show_detail,
+    show_logs,
+)
 from holdfast_proto.invocation_filter import DECISIONS
 from holdfast_proto.refusals import Reason
 from holdfast_proto.text import marked_lines
@@ -505,11 +511,6 @@ def _status_info(item: Any, now: int) -> str:
 
 
 INDENT = "  "
-_DEADLOCK_REMEDIES = (
-    "Cancelling one lets it undo its work, and unblocks the others: `holdfast invocations cancel {id}`",
-    "Only if that does not end it, kill it. That skips its undos and its `except` and `finally` blocks, so you must "
-    "undo its finished steps by hand: `holdfast invocations kill {id}`",
-)
 
 
 def show_explanation(explanation: admin_pb2.Explanation) -> None:
@@ -521,15 +522,24 @@ def show_explanation(explanation: admin_pb2.Explanation) -> None:
     if explanation.deadlock:
         click.echo()
         click.echo(f"These invocations are deadlocked: {', '.join(explanation.deadlock)}.")
-        for remedy in _DEADLOCK_REMEDIES:
-            click.echo(commands_apart(advice(remedy.format(id=_member_to_end(explanation)))))
+        click.echo(commands_apart(advice(_deadlock_remedy(explanation))))
 
 
-def _member_to_end(explanation: admin_pb2.Explanation) -> str:
-    """Prefer a handler that has begun and was not cancelled, because a second cancellation would interrupt an undo."""
+def _deadlock_remedy(explanation: admin_pb2.Explanation) -> str:
     invocations = (item.invocation for item in explanation.invocations)
-    preferred = {each.id for each in invocations if each.attempt and not each.cancelled_at_ms}
-    return min(explanation.deadlock, key=lambda each: each not in preferred)
+    active = {each.id for each in invocations if each.attempt and not each.cancelled_at_ms}
+    handler = min(explanation.deadlock, key=lambda each: each not in active)
+    if not explanation.HasField("member_to_cancel"):  # An earlier release does not say which calls are undos.
+        return (
+            f"Cancelling one lets it undo its work: `holdfast invocations cancel {handler}`. If it waits for a saga's "
+            "commit, cancel that pending call instead. Never cancel a pending undo."
+        )
+    if member := explanation.member_to_cancel:
+        return f"Cancel this one, which unblocks the others and skips no undo: `holdfast invocations cancel {member}`"
+    return (
+        "They are already cancelled or undoing their work, so no cancellation is safe. A kill skips the remaining "
+        f"undos, so you must then undo its finished steps by hand: `holdfast invocations kill {handler}`"
+    )
 
 
 def _print_causes(
@@ -546,6 +556,10 @@ def _print_causes(
         _print_lines(margin, f"it has ended{failure}", on_worker(invocation.failure_worker))
     if command := rerun_command(invocation):
         click.echo(f"{margin}→ {advice(f'once the cause is repaired, run the task again with `{command}`')}")
+    if invocation.standing_work:
+        _print_lines(margin, f"work stands: {invocation.standing_work}")
+    if remedy := failed_undo_remedy(invocation):
+        click.echo(commands_apart(f"{margin}→ {remedy}", margin + INDENT))
     if item.calls:
         total = sum(group.count for group in item.calls)
         click.echo(printable(f"{margin}{total:,} calls: {', '.join(map(_group_text, reversed(item.calls)))}"))

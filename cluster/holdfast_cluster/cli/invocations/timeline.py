@@ -11,7 +11,15 @@ import click
 from holdfast_cluster.admin.blob_handles import describe_blobs
 from holdfast_cluster.cli.common.connection import Connection
 from holdfast_cluster.cli.common.durations import format_span, local_time
-from holdfast_cluster.cli.common.output import Progress, format_value, one_line, print_fields, print_table, printable
+from holdfast_cluster.cli.common.output import (
+    Progress,
+    advice,
+    format_value,
+    one_line,
+    print_fields,
+    print_table,
+    printable,
+)
 from holdfast_cluster.cli.common.selection import status_name, target_text
 from holdfast_proto.django_tasks import is_task
 from holdfast_proto.text import marked_lines
@@ -49,6 +57,8 @@ def read_detail(
 
 
 def show_detail(detail: admin_pb2.InvocationDetail) -> None:
+    from holdfast_cluster.admin.display import who_paused
+
     item = detail.invocation
     print_fields(
         [
@@ -59,8 +69,10 @@ def show_detail(detail: admin_pb2.InvocationDetail) -> None:
             ("result", _result(detail)),
             *(("result blob", each) for each in describe_blobs(detail.output)),
             ("in detail", item.detailed_status.replace("_", " ")),
+            ("held by", advice(who_paused(item.id)) if item.detailed_status == "held" else ""),
             ("to run again", rerun_command(item)),
             ("work stands", item.standing_work),
+            ("to repair", failed_undo_remedy(item)),
             ("last failure", _last_failure(item)),
             ("failed on", item.failure_worker),
             ("created", f"{local_time(item.created_at_ms)} by {item.invoked_by} {item.invoked_by_id}".rstrip()),
@@ -108,6 +120,14 @@ def rerun_command(item: admin_pb2.Invocation) -> str:
     if can_be_reset and is_task(item.handler, item.idempotency_key, item.attributes):
         return f"holdfast invocations reset {item.id}"
     return ""
+
+
+def failed_undo_remedy(item: admin_pb2.Invocation) -> str:
+    from holdfast_proto.endings import StandingWork, reasons_for
+
+    if item.earlier_run_of or reasons_for(StandingWork.FAILED_UNDO) not in item.standing_work:
+        return ""
+    return advice(f"once the cause is repaired, `holdfast invocations reset {item.id}` retries the undo")
 
 
 def show_logs(detail: admin_pb2.InvocationDetail) -> None:

@@ -299,7 +299,7 @@ def _rollback_target(name: Handler, health: HandlerHealth, catalog: Catalog, now
     if release is None or use is None or not use.share_of(release.id) or release.id in health.completed_ms:
         return ""
     is_suspect = bool(health.completed_ms) or now_ms - release.newest_at_ms < NEW_RELEASE_MS
-    previous = _previous_version(release, catalog)
+    previous = _previous_version(release, catalog, [health])
     fails_too = any(
         health.fails_on(each.id) for each in catalog.deployments.values() if version_at(each.address) == previous
     )
@@ -370,7 +370,7 @@ def _blame_release(trouble: pb.Trouble, release: Deployment, health: HandlerHeal
     if release.id in health.completed_ms or not working:
         return
     trouble.deployment_id, trouble.address = release.id, release.address
-    use, previous = catalog.uses.get(trouble.service), _previous_version(release, catalog)
+    use, previous = catalog.uses.get(trouble.service), _previous_version(release, catalog, [health])
     if use is not None and use.share_of(release.id) and any(version_at(each.address) == previous for each in working):
         trouble.previous_version = previous
 
@@ -409,6 +409,7 @@ def _queues(reports: Sequence[Activity], catalog: Catalog) -> Iterator[pb.Troubl
 
 def _crashing(reports: Sequence[Activity], catalog: Catalog, now_ms: int) -> Iterator[pb.Trouble]:
     """Yield the deployments that keep crashing, unless a rollback, a newer release or an undo has replaced them."""
+    handlers = [health for report in reports for health in report.handlers.values()]
     for deployment_id in {each for report in reports for each in report.crashes} & catalog.deployments.keys():
         deployment = catalog.deployments[deployment_id]
         seen = (ms for report in reports for ms in report.crashes.get(deployment_id, ()))
@@ -427,7 +428,7 @@ def _crashing(reports: Sequence[Activity], catalog: Catalog, now_ms: int) -> Ite
                 since_ms=crashes[0],
                 reason=f"at least {len(crashes)} times so far",
                 is_latest=True,
-                previous_version=_previous_version(deployment, catalog),
+                previous_version=_previous_version(deployment, catalog, handlers),
             )
 
 
@@ -492,15 +493,24 @@ def _distinct(times_ms: Iterable[int]) -> list[int]:
     return found
 
 
-def _previous_version(crashing: Deployment, catalog: Catalog) -> str:
-    """Return the newest earlier version of the same app, or nothing. One that still has workers comes first."""
-    names = {service.name for service in crashing.services}
-    earlier = (
+def _previous_version(release: Deployment, catalog: Catalog, handlers: Iterable[HandlerHealth]) -> str:
+    """Return the earlier version of the same app to roll back to, or nothing.
+
+    One that has completed no call of the ``handlers``, while another went on to do so, counts as rolled back.
+    Of the others, one with workers comes first, then one that has completed a call, and then the newest.
+    """
+    names = {service.name for service in release.services}
+    earlier = [
         each
         for each in catalog.deployments.values()
         if version_at(each.address)
-        and each.first_seen_ms < crashing.first_seen_ms
+        and each.first_seen_ms < release.first_seen_ms
         and any(service.name in names for service in each.services)
-    )
-    chosen = max(earlier, key=lambda each: (not each.has_lost_workers, each.first_seen_ms), default=None)
-    return "" if chosen is None or not version_at(crashing.address) else version_at(chosen.address) or ""
+    ]
+    if not earlier or not version_at(release.address):
+        return ""
+    completed_ms = dict(sorted(item for health in handlers for item in health.completed_ms.items()))
+    latest_ms = max(completed_ms.get(each.id, 0) for each in earlier)
+    candidates = (each for each in earlier if each.id in completed_ms or each.first_seen_ms >= latest_ms)
+    chosen = max(candidates, key=lambda each: (not each.has_lost_workers, each.id in completed_ms, each.first_seen_ms))
+    return version_at(chosen.address) or ""

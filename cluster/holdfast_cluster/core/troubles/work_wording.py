@@ -203,7 +203,7 @@ def _repair(trouble: pb.Trouble) -> str:
         case pb.Trouble.SCHEDULE_MISSED:
             return f"`holdfast schedules backfill {_schedule(trouble)} --from TIME --until TIME` runs them"
         case pb.Trouble.DEADLOCK:
-            return f"`holdfast invocations why {trouble.invocation_id}` shows the cycle; cancel one of them"
+            return f"`holdfast invocations why {trouble.invocation_id}` shows the cycle, and which one to cancel"
         case pb.Trouble.LIMIT_STUCK:
             why = f"holdfast invocations why {trouble.invocation_id}"
             return (

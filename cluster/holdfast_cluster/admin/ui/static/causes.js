@@ -12,8 +12,14 @@ const INDENTED_DEPTH_MAX = 4;
 const RESUMPTIONS = { paused: "Resume it…", backing_off: "Retry it now…" };
 const sentence = text => richText(text.replace(/^[a-z](?=[a-z]* )/, letter => letter.toUpperCase()));
 
+/** A node of an earlier release names no `member`. It is empty if no cancellation is safe. */
+function deadlockRemedy(member) {
+	if (member === "") return "They are already cancelled or undoing their work, so no cancellation is safe. Kill one, and undo its finished steps by hand.";
+	return `Cancel ${member ?? "a pending call that is not an undo"}, and the others go on. A kill would skip undos.`;
+}
+
 /** Renders the response of `api.why`. `load` is called after an action. */
-export function whySection({ invocations, deadlock, incomplete }, load) {
+export function whySection({ invocations, deadlock, member_to_cancel, incomplete }, load) {
 	const [root] = invocations,
 		unshown = new Map(invocations.map(one => [one.invocation.id, one]));
 	const title = deadlock.includes(root.invocation.id) ? "Deadlock: the invocation waits for itself" : deadlock.length ? "Waiting for a deadlock" : "Waiting for";
@@ -21,8 +27,8 @@ export function whySection({ invocations, deadlock, incomplete }, load) {
 		"section.waiting",
 		{ key: "why", "aria-labelledby": "why" },
 		h("h2", { id: "why" }, title),
-		deadlock.length > 0 &&
-			warning(`${count(deadlock.length, "invocation")} wait for each other in a cycle. Cancel one of them, and the others go on. A kill would skip its undos.`),
+		deadlock.length > 0 && warning(`${count(deadlock.length, "invocation")} wait for each other in a cycle. ${deadlockRemedy(member_to_cancel)}`),
+		member_to_cancel ? h("p", toInvocation(member_to_cancel, "Open the one to cancel")) : null,
 		causesOf(root, 0),
 		incomplete && warning("Not all waits were followed: there are too many, or a partition did not answer.")
 	);

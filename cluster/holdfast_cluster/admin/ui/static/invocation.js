@@ -7,6 +7,7 @@ import { learnDeployments, versionName } from "./deployment-choice.js";
 import { clock, count, duration, moment, number, took } from "./format.js";
 import { actionButton, warning } from "./forms.js";
 import { holdNote } from "./hold.js";
+import { loadOpenCalls, openCallsNote } from "./open-calls.js";
 import { ago, copy, facts, grid, hiddenPayloads, icon, link, may, part, quiet, seesPayloads, state, tags, target, stateInDetail, stateOf, toInvocation, url } from "./parts.js";
 import { awaited, sendSignal } from "./signals.js";
 import { ACTIONS, allows, actionLabel, perform, resetFrom, restartFrom } from "./steering.js";
@@ -34,6 +35,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 	const calls = callTree(id, draw);
 	const hold = holdNote(id, draw);
 	let why = null, // The explanation, or { error }.
+		openCalls = null, // Those of a held invocation, or { error }.
 		following = null; // The latest run of `followWaits`.
 	let showsJournal = false; // Its table is rendered only while it is open.
 	let scale = "auto",
@@ -93,7 +95,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 					),
 				title(row),
 				about(row, journal),
-				row.detailed_status === "held" && hold(journal),
+				row.detailed_status === "held" && [hold(journal), openCalls && openCallsNote(openCalls, load)],
 				row.standing_work && warning(`Some of its work was not undone: ${row.standing_work}. A new run would repeat that work, so check its effects first.`),
 				!row.completed_at && waits(),
 				journal.awaiting.length > 0 && awaited(row, journal.awaiting, load),
@@ -139,7 +141,11 @@ export default function invocation({ parts: [id], draw, load, go }) {
 	};
 
 	async function followWaits(row, mayHaveCalls) {
-		[why] = await Promise.all([!row.completed_at && api.why(id).catch(error => ({ error })), mayHaveCalls ? calls.load() : calls.clear()]);
+		[why, openCalls] = await Promise.all([
+			!row.completed_at && api.why(id).catch(error => ({ error })),
+			row.detailed_status === "held" && loadOpenCalls(id).catch(error => ({ error })),
+			mayHaveCalls ? calls.load() : calls.clear()
+		]);
 	}
 
 	function waits() {

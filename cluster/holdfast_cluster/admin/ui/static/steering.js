@@ -14,11 +14,16 @@ const ENDED = ["completed", "failed"];
 /** The actions by their verb in the REST routes: [label, states that allow it, explanation, past tense]. */
 export const ACTIONS = {
 	resume: ["Resume", ["paused", "backing-off", "suspended"], "The next attempt starts now. Finished steps do not run again.", "Resumed"],
-	pause: ["Pause", STARTED, "The invocation is paused until it is resumed. A running handler pauses at its next wait.", "Asked to pause"],
+	pause: [
+		"Pause",
+		STARTED,
+		"Each is held until it is resumed. A running handler pauses at its next wait. Open calls are not held, and go on; the page of a held invocation lists them.",
+		"Asked to pause"
+	],
 	reset: [
 		"Reset",
 		["failed", "paused"],
-		"Each runs again under its own id, from what has failed. Finished steps do not run again. A cancellation is dropped, and the work goes on.",
+		"Each runs again under its own id, from what has failed. Finished steps are kept, but those that a saga has undone run again. A Django task starts at its first line. A cancellation is dropped, and the work goes on.",
 		"Reset"
 	],
 	"restart-as-new": ["Restart", ENDED, "Starts a new invocation with the same input. All steps run again, and state is not rolled back.", "Restarted"],
@@ -118,7 +123,7 @@ async function pauseAtOnce(ids, wasPaused) {
 		const answer = await api.act("pause", ids);
 		const isUnrecorded = wasPaused && (await api.invocations(`id IN ${api.list(ids)}`)).some(row => row.detailed_status === "paused_by_error");
 		const held = isUnrecorded ? "It can't be held until the upgrade is finished, so a remedy still resumes it." : "It is held, so remedies leave it paused.";
-		toast(answer.failed[0]?.error ?? (wasPaused ? held : "Asked to pause. A running handler pauses at its next wait."));
+		toast(answer.failed[0]?.error ?? `${wasPaused ? held : "Asked to pause. A running handler pauses at its next wait."} Any open calls go on.`);
 		return answer;
 	} catch (error) {
 		toast(failureText(error));

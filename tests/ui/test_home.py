@@ -143,7 +143,7 @@ def test_a_failing_release_has_no_tick(node, page):
 def test_a_held_invocation_leads_to_its_audit_record(node, page):
     for handler, search, record in (
         ("payments/refund", "inv_", "PauseInvocation"),
-        ("newsletter/deliver", "pause", "action='pause'"),
+        ("newsletter/deliver", "action", "action='pause'"),
     ):
         open_page(page, node)
         opened(page, f"paused  {handler} held").get_by_role("link", name="Show the call").click()
@@ -151,10 +151,50 @@ def test_a_held_invocation_leads_to_its_audit_record(node, page):
         wait_for_text(page.locator(".audit table"), record)
 
 
+def test_the_line_of_a_hold_leads_to_its_audit_records(node, page):
+    for key, label, record in (
+        ("paused  payments/refund held", "Audit log of pauses", "PauseInvocation"),
+        ("service_paused  newsletter", "Audit log", "PauseService"),
+    ):
+        open_page(page, node)
+        opened(page, key).get_by_role("link", name=label).click()
+        wait_for_text(page.locator(".audit table"), record)
+
+
+def test_the_badge_omits_holds_and_a_failing_line_names_its_workers(page, lines):
+    assert page.locator("#nav .count.is-error").inner_text() == "14"
+    opened(page, "failing  payments/charge").get_by_role("link", name="1 of 1 worker of v42").click()
+    wait_for_text(page, "in payments/charge")
+
+
+def test_home_is_not_calm_while_calls_remain_failed(node, page):
+    page.route("**/api/troubles", lambda route: route.fulfill(json={"troubles": []}))
+    open_page(page, node)
+    failed = page.get_by_role("link", name="24 calls remain failed")
+    failed.wait_for()
+    assert not page.locator(".allwell").count()
+    failed.click()
+    page.locator(".rows tr[data-key^=inv_]", has_text="orders").first.wait_for()
+
+
+def test_home_reads_no_rows_of_a_large_table(node, page):
+    def count_many(route):
+        is_count = "SELECT completion_result" in route.request.post_data
+        route.fulfill(json={"rows": [{"completion_result": "failure", "n": 60_000}]}) if is_count else route.fallback()
+
+    page.route("**/api/query", count_many)
+    open_page(page, node)
+    wait_for_text(page.locator(".remaining"), "000 stored runs did not succeed")
+
+
 def test_the_cluster_page_shows_the_release_and_the_free_disk(node, page):
     open_page(page, node, "cluster")
     assert page.locator("td.release").inner_text() == VERSION
     assert re.fullmatch(r"[\d.]+ [MGTP]iB \(\d+ %\)", page.locator("td.disk").inner_text())
+    page.set_viewport_size({"width": 390, "height": 800})
+    assert page.locator("td.disk").evaluate(
+        "one => one.offsetLeft + one.offsetWidth <= one.closest('.scroll').clientWidth"
+    )
 
 
 def test_the_page_and_the_terminal_word_every_trouble_alike(node, page):

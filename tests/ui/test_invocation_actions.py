@@ -173,3 +173,23 @@ def test_a_call_is_sent_with_a_delay_and_an_idempotency_key(node, page):
     page.get_by_role("link", name="View invocation").click()
     page.wait_for_url("**/invocations/inv_*")
     assert wait_for_status(node, page.url.rpartition("/")[2], "scheduled")["invocation"]["idempotency_key"] == key
+
+
+def test_a_held_invocation_offers_to_hold_its_open_call_and_home_shows_what_a_kill_leaves(node, page):
+    order = send(node, "checkout/place", {"customer": "Ada", "city": "Longyearbyen", "items": ["lamp"]})
+    open_page(page, node, f"invocations/{order}")
+    wait_for_text(page, "connection refused")
+    press(page, "Pause")
+    call = page.locator(".unheld a")
+    assert call.inner_text() == "courier/book"
+    callee = call.get_attribute("href").rpartition("/")[2]
+    press(page, "Hold 1 call too")
+    wait_for_status(node, callee, "paused")
+    call.wait_for(state="detached")
+    page.locator(f".note a[href$='audit?search={order}']").wait_for()
+
+    node.done("invocations", "kill", order)
+    wait_for_status(node, order, "completed")
+    open_page(page, node)
+    page.locator(".remaining p", has_text="not undone").get_by_role("link").click()
+    page.locator(f".rows tr[data-key={order}]").wait_for()

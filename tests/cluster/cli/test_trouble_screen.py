@@ -41,6 +41,12 @@ def test_errors_come_first_and_holds_are_no_warnings(screen):
     assert f"{as_command(failing.repair)} --namespace eu" in map(str.strip, lines)
 
 
+def test_only_a_failing_handler_leads_to_the_workers_of_its_namespace(screen):
+    held = trouble(pb.Trouble.PAUSED, circumstance=pb.Trouble.BY_OPERATOR)
+    lines = screen(trouble(pb.Trouble.FAILING, namespace="eu"), held, trouble(pb.Trouble.OVERLOADED))
+    assert [line.strip() for line in lines if "workers list" in line] == ["holdfast workers list --namespace eu"]
+
+
 def test_twenty_troubles_stay_on_the_screen_and_an_error_stays_text(screen):
     lines = screen(*[trouble(pb.Trouble.PAUSED, "\x1b[2J\n名前 `holdfast cluster pause` " * 9)] * 20)
     assert [cell_len(line) for line in lines[-22:-2] if "warning" in line and r"\x1b[2J" in line] == [80] * 20

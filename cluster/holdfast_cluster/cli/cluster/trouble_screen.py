@@ -12,6 +12,7 @@ from rich.cells import cell_len, set_cell_size
 from holdfast_cluster.cli.cluster.trouble_lines import LEVELS, line_of
 from holdfast_cluster.cli.common.durations import format_span
 from holdfast_cluster.cli.common.output import advice, commands_apart, printable
+from holdfast_cluster.core.troubles.kinds import OF_FAILING_HANDLER
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.namespaces import REFERENCE_SEPARATOR
 
@@ -72,3 +73,7 @@ def _remedies(troubles: Sequence[pb.Trouble]) -> Iterator[str]:
             yield ""
         yield click.style(f"{number:>2}{GAP}{printable(trouble.summary)}", fg=COLOURS[line_of(trouble).level])
         yield commands_apart(INDENT + advice(trouble.remedy), INDENT)
+        if trouble.kind in OF_FAILING_HANDLER and line_of(trouble).level in ("error", "warning"):
+            command = "holdfast workers list" + (f" --namespace {trouble.namespace}" if trouble.namespace else "")
+            hint = f"if it runs on workers, see whether only some of them fail: `{command}`"
+            yield commands_apart(INDENT + advice(hint), INDENT)

@@ -53,7 +53,7 @@ const IDLE_REFRESH_MS = 20_000; // A page is reloaded after this long even if th
 
 let page; // The current page.
 let health = { text: "", tone: "" };
-let attention = 0;
+let attention = []; // The levels of the problems other than holds, the worst first.
 let mustSignIn = false;
 
 const here = () => api.pageOf(location.pathname).split("/").filter(Boolean).map(decodeURIComponent);
@@ -88,7 +88,7 @@ function frame() {
 					{ "aria-current": path === first ? "page" : null },
 					icon(shape),
 					h("span", name),
-					path === "" && attention > 0 && h("span.count", { title: `${count(attention, "problem")}` }, String(attention))
+					path === "" && attention.length > 0 && h("span", { class: `count is-${attention[0]}`, title: count(attention.length, "problem") }, String(attention.length))
 				)
 			)
 		),
@@ -153,25 +153,25 @@ async function show() {
 			: error.status === 404 && isUnlistedNamespace()
 				? unknownNamespace(error)
 				: health.lacksLeaders && (error.status === 0 || error.status === 503)
-				? empty(NO_LEADER, "This page may need one of them. ", link("cluster", {}, "Cluster"), " shows which nodes are down.")
-				: h(
-						"div.empty",
-						h(
-							"strong",
-							error.status === 403
-								? "Not allowed"
-								: error.status === 404 || error.status === 410
-									? "Not found"
-									: error.status === 0 || error.status === 503
-										? "This node is not responding"
-										: "Request failed"
-						),
-						h("p", `${error.message[0].toUpperCase()}${error.message.slice(1)}.`),
-						error.status === 0 || error.status === 503
-							? h("p", richText("Any other node of the cluster serves the same pages. To diagnose this one, check `holdfast status` and its log."))
-							: h("p", link(name, {}, "Back to the list")),
-						h("button", { onclick: load }, "Try again")
-					);
+					? empty(NO_LEADER, "This page may need one of them. ", link("cluster", {}, "Cluster"), " shows which nodes are down.")
+					: h(
+							"div.empty",
+							h(
+								"strong",
+								error.status === 403
+									? "Not allowed"
+									: error.status === 404 || error.status === 410
+										? "Not found"
+										: error.status === 0 || error.status === 503
+											? "This node is not responding"
+											: "Request failed"
+							),
+							h("p", `${error.message[0].toUpperCase()}${error.message.slice(1)}.`),
+							error.status === 0 || error.status === 503
+								? h("p", richText("Any other node of the cluster serves the same pages. To diagnose this one, check `holdfast status` and its log."))
+								: h("p", link(name, {}, "Back to the list")),
+							h("button", { onclick: load }, "Try again")
+						);
 	async function load() {
 		clearTimeout(me.timer);
 		if (me.stopped) return;
@@ -279,7 +279,9 @@ async function pollHealth() {
 		try {
 			const found = await loadProblems(showHealth);
 			if (!found.cluster) health = { text: "", tone: "" };
-			attention = problems(found).length;
+			attention = problems(found)
+				.map(line => line.level)
+				.filter(level => level !== "hold");
 		} catch (error) {
 			health = error.status === 404 ? { text: "", tone: "" } : { text: "No response", tone: "bad" }; // The page reports an unknown namespace.
 		}
@@ -293,7 +295,8 @@ const jump = () => openSearch([...offeredPages(), MANUAL], go);
 addEventListener("popstate", show);
 addEventListener("click", event => {
 	const to = event.target.closest?.("a[href]");
-	if (!to?.getAttribute("href").startsWith(api.ROOT) || event.defaultPrevented || event.button || event.metaKey || event.ctrlKey || event.shiftKey || to.download || to.target) return;
+	if (!to?.getAttribute("href").startsWith(api.ROOT) || event.defaultPrevented || event.button || event.metaKey || event.ctrlKey || event.shiftKey || to.download || to.target)
+		return;
 	event.preventDefault();
 	go(api.pageOf(to.getAttribute("href")));
 });

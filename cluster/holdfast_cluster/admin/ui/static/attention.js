@@ -6,7 +6,7 @@ import { holdersOf } from "./limits.js";
 import { outageOf } from "./outage.js";
 import { adviceWithCommands, ago, icon, link, quiet, toObject, toReference, url } from "./parts.js";
 import { actionsOf, isElsewhere } from "./trouble-actions.js";
-import { LEVELS, lineOf, withLocalNames } from "./trouble-lines.js";
+import { isFailure, LEVELS, lineOf, withLocalNames } from "./trouble-lines.js";
 
 const MEMBERS_SHOWN = 6;
 const SHAPES = { error: "failed", warning: "warning", hold: "paused", note: "pending" };
@@ -27,11 +27,11 @@ export const item = (key, [shape, tone], title, detail, side) =>
 	h("li", { class: tone, key }, icon(shape), h("div", h("p", title), detail && h("p.why", detail)), h("div.side", side));
 export const button = (to, label) => link(to, { class: "button" }, label);
 
-/** Returns a line for each trouble, and one for all that make up an outage. Errors come first. */
-export function problems({ troubles, cluster }) {
+/** Returns a line for each trouble, and one for all that make up an outage. Errors come first. `versions` has the workers of this namespace. */
+export function problems({ troubles, cluster }, versions = []) {
 	const outage = outageOf(cluster);
 	const isPart = one => outage && PARTS_OF_OUTAGE.includes(one.kind);
-	const lines = troubles.filter(one => !isPart(one)).map(troubleLine);
+	const lines = troubles.filter(one => !isPart(one)).map(one => troubleLine(one, versions));
 	if (outage) lines.unshift(outageLine(outage, troubles));
 	return lines.sort((a, b) => LEVELS.indexOf(a.level) - LEVELS.indexOf(b.level));
 }
@@ -42,13 +42,14 @@ function keyOf({ kind, namespace, subject, circumstance, failure_code, failed_st
 	return [kind, namespace, subject, ...cause].join(" ");
 }
 
-function troubleLine(trouble) {
+function troubleLine(trouble, versions) {
 	const { namespace, invocations, since_ms, summary, reason, remedy } = trouble,
 		key = keyOf(trouble);
 	const explain = load => [
 		h("p", summary),
 		reason.length > QUOTED_CHARACTERS_MAX && !summary.includes(reason) && h("pre", { key: "reason" }, reason),
 		!isElsewhere(trouble) && involvedIn(trouble),
+		!isElsewhere(trouble) && isFailure(trouble) && failingWorkers(withLocalNames(trouble), versions),
 		h("div.advice", { key: "advice" }, h("h3", "What to do"), adviceWithCommands(remedy)),
 		h("div.actions", { key: "actions" }, actionsOf(withLocalNames(trouble), key, load))
 	];
@@ -68,6 +69,19 @@ function involvedIn({ kind, involved }) {
 	if (kind === "limit_stuck") return h("p.whole", holdersOf({ involved }));
 	const cycle = involved.slice(0, MEMBERS_SHOWN).map(one => [toReference(one), " → "]);
 	return kind === "deadlock" && h("p.whole", cycle, involved.length > MEMBERS_SHOWN ? "…" : "the first");
+}
+
+/** Names the workers on which a handler fails repeatedly, so that one with a wrong setting stands out. */
+function failingWorkers({ service, handler }, versions) {
+	const fails = worker => worker.failure_streaks?.some(one => one.service === service && one.handler === handler);
+	return versions.map(({ version, workers }) => {
+		const names = workers.filter(fails).map(worker => worker.name);
+		const share = link("deployments", {}, `${number(names.length)} of ${count(workers.length, "worker")} of ${version}`);
+		return (
+			names.length > 0 &&
+			h("p.whole", { key: `workers ${version}` }, "It has failures in a row on ", share, `: ${names.slice(0, MEMBERS_SHOWN).join(", ")}`, names.length > MEMBERS_SHOWN && ", …")
+		);
+	});
 }
 
 const badge = (level, text) => h("span", { class: `level is-${level}` }, icon(SHAPES[level]), text);

@@ -67,7 +67,7 @@ export default function cluster({ load }) {
 					? h(
 							"ul.todo",
 							outage && h("li.failed", { key: "outage" }, icon("warning"), h("div", h("p", h("b", outage.names), ` ${outage.effect}`), h("p.quiet", outage.remedy))),
-							wrong.map(finding => h("li.failed", icon("warning"), h("div", h("p", finding.message))))
+							wrong.map(finding => h("li.failed", icon("warning"), h("div", h("p", richText(finding.message)))))
 						)
 					: h(
 							"p.allwell",

@@ -6,6 +6,7 @@ import { chart } from "./chart.js";
 import { clock, count, duration, number } from "./format.js";
 import { warning } from "./forms.js";
 import { choice, copy, empty, grid, head, icon, link, part, quiet, richText, url } from "./parts.js";
+import { storedFailures } from "./stored-failures.js";
 import { isFailure } from "./trouble-lines.js";
 import { loadWorkload, waitingWork, workloadSections } from "./workload.js";
 
@@ -31,6 +32,7 @@ function failingAttempts(failures) {
 }
 
 export default function home({ draw, load }) {
+	const stored = storedFailures(draw);
 	let minutes = 15,
 		workload = {},
 		counting = null,
@@ -51,6 +53,7 @@ export default function home({ draw, load }) {
 	/** Loads the page. Without any leader, it resolves to the troubles alone, because queries would only wait. */
 	const loadParts = () =>
 		new Promise((resolve, reject) => {
+			stored.recount();
 			const problemsFound = loadProblems();
 			problemsFound.then(found => found.cluster?.partitions.every(one => !one.leader) && resolve([null, found, []]), reject);
 			const held = api.query("SELECT service_name, service_key, scope, waiting FROM sys_keyed_service_status WHERE waiting > 2 ORDER BY waiting DESC LIMIT 3");
@@ -70,7 +73,8 @@ export default function home({ draw, load }) {
 			return { history, found, held, deployments };
 		},
 		view(data) {
-			const todo = problems(data.found),
+			const todo = problems(data.found, workload.workers?.versions),
+				failed = stored.notes(),
 				waiting = [...waitingWork(workload), ...data.held.map(longQueue)];
 			if (data.deployments?.length === 0 && !todo.length) return first();
 			return [
@@ -80,7 +84,10 @@ export default function home({ draw, load }) {
 					{ "aria-labelledby": "todo" },
 					h("div.tally", h("h2", { id: "todo" }, "Needs attention"), tally(todo)),
 					data.found.troubles.some(one => one.kind === "cluster_paused") && h("div", { key: "paused" }, warning("The cluster is paused: no handler starts and no timer fires.")),
-					todo.length ? problemList(todo, load) : h("p.allwell", icon("completed"), "Nothing needs attention. Failures are retried, and appear here if they persist.")
+					todo.length
+						? problemList(todo, load)
+						: !failed.length && h("p.allwell", icon("completed"), "Nothing needs attention. Failures are retried, and appear here if they persist."),
+					h("div.remaining", { key: "remaining" }, failed)
 				),
 				waiting.length > 0 && part("Waiting", h("ul.todo", waiting)),
 				workloadSections(workload),

@@ -4,10 +4,12 @@ import * as api from "./api.js";
 import { applyRemedy } from "./bulk.js";
 import { rollBackWorkers } from "./deployment-actions.js";
 import { actionButton } from "./forms.js";
+import { PAUSING_JOBS } from "./hold.js";
 import { toQueue } from "./limits.js";
 import { coversNamespace, currentNamespace, UNFINISHED_FILTER, url } from "./parts.js";
 import { resumeButton } from "./service-pause.js";
 import { actionLabel } from "./steering.js";
+import { isFailure } from "./trouble-lines.js";
 
 const REPAIRS = { paused: "Resume", failing: "Retry now", backing_off: "Retry now", mostly_failing: "Reset" };
 
@@ -22,7 +24,7 @@ export function actionsOf(trouble, key, load) {
 	const toOwnHome = repair => toPage([`${repair.textContent.replace(/…$/, "")} in ${namespace}…`, `#${url(key)}`]);
 	const repairs = repairsOf(trouble, load).map(repair => (isForeign ? toOwnHome(repair) : repair));
 	repairs[0]?.classList.add("primary");
-	return [repairs, Object.entries(pagesOf(trouble)).map(toPage)];
+	return [repairs, Object.entries({ ...pagesOf(trouble), ...(isFailure(trouble) && { "Deployments and workers": "deployments" }) }).map(toPage)];
 }
 
 function repairsOf({ kind, service, invocations, repair, previous_version: previous }, load) {
@@ -40,7 +42,7 @@ function pagesOf({ kind, circumstance, service, handler, source, schedule, limit
 		target = repair?.filter?.attribute?.[0];
 	const list = filter => `invocations?${new URLSearchParams({ ...filter, service, handler, ...(where && { where }), ...(target && { target }) })}`;
 	const calls = all => (invocations === 1 && invocation_id ? { "Show the call": first } : { "Show the calls": all });
-	const holders = { "Audit log": "audit?search=pause" };
+	const holders = { "Audit log of pauses": "audit?operation=PauseInvocation", "Audit log of bulk pauses": PAUSING_JOBS };
 	if (source) return { Sources: "sources" };
 	if (schedule) return { Schedule: `schedules/${url(schedule)}` };
 	switch (kind) {
@@ -54,7 +56,7 @@ function pagesOf({ kind, circumstance, service, handler, source, schedule, limit
 		case "stranded":
 			return { ...calls(`${list({ deployment: deployment_id })}&${UNFINISHED_FILTER}`), Deployments: "deployments" };
 		case "service_paused":
-			return { Service: `services/${url(service)}`, ...holders };
+			return { Service: `services/${url(service)}`, "Audit log": "audit?operation=PauseService" };
 		case "overloaded":
 			return { Service: `services/${url(service)}` };
 		case "backup_failing":

@@ -409,3 +409,11 @@ async def test_on_a_terminal_each_advised_command_stands_alone(shop, monkeypatch
         lines = [each for each in (result.out + result.err).splitlines() if "holdfast " in each]
         assert lines, result
         assert all(re.fullmatch(r" +holdfast [^`]+", each) for each in lines)
+
+
+async def test_a_reset_that_skips_restarted_copies_does_not_advise_them(shop):
+    await shop.send("other!down")
+    await shop.run("invocations", "restart", await shop.send("restarted!down"))
+    await shop.reach(COMPLETED=3)
+    said = await shop.run("invocations", "reset", "--where", "restarted_from IS NULL", "--dry-run")
+    assert "the selection" not in said.err

@@ -17,6 +17,7 @@ from holdfast_cluster.core.troubles.causes import by_family
 from holdfast_cluster.core.troubles.remedies import comparison_with
 from holdfast_partition_processor.model.step_families import ANY_ENDING
 from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.django_tasks import WITHOUT_RESTARTS
 from holdfast_proto.invocation_filter import InvocationFilter, OneOf
 from holdfast_proto.remedy import AUTO, as_command, list_command
 
@@ -57,7 +58,7 @@ async def count_left_out(
 
     async def failures(selection: InvocationFilter) -> Counter[Failure]:
         has_failed = OneOf("detailed_status", (_FAILED,)).sql()
-        narrowed = replace(selection, where=(*selection.where, has_failed, _NOT_RESTARTED))
+        narrowed = replace(selection, where=(*selection.where, has_failed, _restart_condition(request.filter)))
         rows = await select(f"{_COLUMNS}, count(*)", narrowed, " GROUP BY 1, 2, 3, 4")
         return Counter({Failure(*row[:-1]): row[-1] for row in rows})
 
@@ -129,7 +130,7 @@ def _selection(cause: _Cause, messages: Iterable[str], given: pb.JobFilter) -> p
     where = [
         " OR ".join(f"completion_failure {comparison_with(each)}" for each in messages),
         f"failed_step {'IS NULL' if cause.step is None else comparison_with(cause.step)}",
-        _NOT_RESTARTED,
+        _restart_condition(given),
     ]
     return pb.JobFilter(
         service=cause.service,
@@ -140,3 +141,9 @@ def _selection(cause: _Cause, messages: Iterable[str], given: pb.JobFilter) -> p
         status=[_FAILED],
         where=where,
     )
+
+
+def _restart_condition(given: pb.JobFilter) -> str:
+    """A selection that skips restarted copies, as that of Django tasks does, gets no advice to reset them."""
+    skips_copies = any(WITHOUT_RESTARTS in each for each in given.where)
+    return f"{WITHOUT_RESTARTS} AND {_NOT_RESTARTED}" if skips_copies else _NOT_RESTARTED

@@ -28,7 +28,7 @@ NO_REASON = "its worker gives no reason"
 HAS_CHANGED = "the invocation has changed during the check"
 NOT_CONNECTED = "none of its processes is connected"
 CHECKS_AT_ONCE_MAX = 4
-"""Of one partition, since each holds a journal in memory, and on one session, since a replay delays its process."""
+"""Per queue of a partition, as each holds a journal in memory, and per session, as a replay delays its process."""
 PAUSES_SECONDS = (0.0, 0.5, 2.0)
 """The pause before each try of a check."""
 CONNECT_SECONDS = 1.0
@@ -67,8 +67,7 @@ class MoveChecks:
         self._host = host
         self._sessions = sessions
         self._catalog = catalog
-        self._room = asyncio.Semaphore(CHECKS_AT_ONCE_MAX)
-        self._room_of_jobs = asyncio.Semaphore(CHECKS_AT_ONCE_MAX)  # A request has no time to queue behind a job.
+        self._rooms = WeakValueDictionary[tuple[str, bool], asyncio.Semaphore]()
         self._dialling: set[str] = set()
 
     def serving(self, target: Deployment) -> list[Session]:
@@ -87,7 +86,7 @@ class MoveChecks:
         """Check an invocation within the time of a request."""
         try:
             async with asyncio.timeout(VERDICT_SECONDS_MAX):
-                return await self._verdict(row, target, self._room, {})
+                return await self._verdict(row, target, self._room(target, is_job=False), {})
         except TimeoutError:
             late = f"the check has not ended within {VERDICT_SECONDS_MAX:.0f} s"
             return _unanswered(row, target, late if self.serving(target) else NOT_CONNECTED)
@@ -97,7 +96,11 @@ class MoveChecks:
 
         A job's checks share ``absent_since``, so that the job waits only once for a deployment that stays away.
         """
-        return await self._verdict(row, target, self._room_of_jobs, absent_since)
+        return await self._verdict(row, target, self._room(target, is_job=True), absent_since)
+
+    def _room(self, target: Deployment, *, is_job: bool) -> asyncio.Semaphore:
+        """A slow deployment must not delay the checks of others, and a request has no time to queue behind a job."""
+        return self._rooms.setdefault((target.id, is_job), asyncio.Semaphore(CHECKS_AT_ONCE_MAX))
 
     async def _verdict(
         self, row: Invocation, target: Deployment, room: asyncio.Semaphore, absent_since: dict[str, float]

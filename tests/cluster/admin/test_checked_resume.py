@@ -22,7 +22,7 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.session import Limits
 from holdfast_proto.workers import NEWER_FIELD
 from tests.partition_processor.leader.fakes import invocation_id
-from tests.partition_processor.leader.test_mover import NEW, Moving, version
+from tests.partition_processor.leader.test_mover import NEW, Moving, process, version
 from tests.programs.pairs.virtual_loop import on_virtual_time
 
 ID = invocation_id(1)
@@ -172,6 +172,16 @@ async def test_the_checks_of_a_job_wait_for_their_turn_and_let_a_request_pass():
         await asyncio.sleep(1)
         assert await f.resume() == ("FITS", "dp_new")
         assert (await job, f.checks) == (["FITS"] * 48, 49)
+
+
+@on_virtual_time
+async def test_the_checks_of_one_deployment_do_not_delay_those_of_another():
+    async with resuming() as f, asyncio.timeout(3):
+        targets = [version("new", 2), version("other", 3)]
+        f.catalog, f.processes[targets[1].address] = Catalog.of([version("old", 1), *targets]), [process()]
+        f.answer_after(2)
+        await asyncio.gather(*(f.mover.checks.verdict(f.row, each) for each in targets * 4))
+        assert f.checks == 8
 
 
 @on_virtual_time

@@ -108,10 +108,10 @@ class FailurePolicy:
         is_fault = terminal_code not in REJECTION_CODES
         if (has_retried_step or row.last_failure is not None) and (is_fault or row.stop is not None):
             attempts.count_giving_up(resolved.deployment.id, now_ms)
-        elif is_fault:
-            attempts.count_answer(resolved.deployment.id, now_ms, has_result, True)
+        elif not is_fault and (self._host.read_invocation(row.id) or row).was_cancel_requested:
+            attempts.count_cancellation(resolved.deployment.id, now_ms)
         else:
-            attempts.count_rejection(resolved.deployment.id, now_ms)
+            attempts.count_answer(resolved.deployment.id, now_ms, has_result, True)
         if is_fault:
             self._outcomes.failed(resolved, attempt.session, row.id, self._catalog)
         if row.stop is None and (session := attempt.session) is not None:  # A stop's cause has happened elsewhere.

@@ -180,8 +180,8 @@ class HandlerAttempts:
             if has_result:
                 self.completed_ms[deployment_id] = now_ms
 
-    def count_rejection(self, deployment_id: str, now_ms: int) -> None:
-        """Count a bad request or a cancellation. It stays out of `failures_on`, since the deployment works."""
+    def count_cancellation(self, deployment_id: str, now_ms: int) -> None:
+        """Count an attempt that a cancellation has ended. It stays out of `failures_on`, since the deployment works."""
         self.terminal_errors += 1
         self.answered_ms, self.failures_ms = now_ms, ()
         self.failed_ms, self.failed_on = now_ms, deployment_id

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from holdfast_cluster.admin.servicer import AdminServicer
 from holdfast_cluster.core.security.caller import ANYONE
+from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_proto import admin_pb2 as pb
 
 FULL, HUNG = pb.Trouble.DISK_FULL, pb.Trouble.DISK_HUNG
@@ -32,7 +33,9 @@ async def test_a_limited_token_gets_one_error_without_details(causes: Any, down:
     async def complete() -> Any:
         return (troubles, []), pb.ClusterStatus(partitions=2 * [pb.Partition(replicas=replicas)])
 
-    admin: Any = SimpleNamespace(troubles=SimpleNamespace(complete=complete), _node=SimpleNamespace(catalog=None))
+    admin: Any = SimpleNamespace(
+        troubles=SimpleNamespace(complete=complete), _node=SimpleNamespace(catalog=Catalog.of(()))
+    )
     request, team = pb.ListTroublesRequest(), replace(ANYONE, services=frozenset({"shop"}))
     shown = await AdminServicer.ListTroubles.implementation(admin, request, team)
     expected = [(pb.Trouble.CLUSTER_UNAVAILABLE, pb.Finding.ERROR)] if is_outage else []

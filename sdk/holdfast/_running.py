@@ -9,6 +9,8 @@ from holdfast_proto.asyncio_internals import running_loop
 
 RUNNING: ContextVar[Any] = ContextVar("holdfast_invocation", default=(None, False, 0))
 """`invocation.CURRENT`, without its type."""
+DESTINATION: ContextVar[Any] = ContextVar("holdfast_destination", default=None)
+"""The `task_sends.Destination` of the app. Early journals depend on whether a context was empty, so they ignore it."""
 
 
 def running_invocation_id() -> str | None:

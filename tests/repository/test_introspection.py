@@ -27,7 +27,8 @@ ALLOWED = {
     "holdfast._handler.sameness.walk": {"bytecode"},
     # An inline limit is defined by its place in the code, which nothing else records. It never refuses a step.
     "holdfast.limit": {"frames"},
-    # This resolves type hints that name local classes.
+    # These resolve type hints that name local classes.
+    "holdfast.service": {"frames"},
     "holdfast._registration": {"frames"},
     # This starts the debugger.
     "holdfast._handler.replay.replay_command": {"bytecode", "frames", "tracing"},

@@ -15,13 +15,13 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable, Coroutine, Mapping
-from contextvars import Context, ContextVar
+from contextvars import Context
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from holdfast._client.loop_thread import ClientLoop
 from holdfast._client.other_loop import on_other_loop
-from holdfast._running import running_invocation_id
+from holdfast._running import DESTINATION, running_invocation_id
 from holdfast.client import DEFAULT_TIMEOUT, Caller, Client, InvocationHandle, SendOptions, default_address
 from holdfast.errors import UsageError
 from holdfast.handler import Handler
@@ -123,7 +123,7 @@ class Destination:
         self.route = route
         self.is_engine = is_engine
         self.handlers_loop = asyncio.get_running_loop()
-        handlers_context.run(_OWN.set, self)
+        handlers_context.run(DESTINATION.set, self)
 
     def open(self) -> None:
         """Take the sends of code outside the steps too."""
@@ -134,7 +134,6 @@ class Destination:
         _OPEN.pop(self, None)
 
 
-_OWN: ContextVar[Destination | None] = ContextVar("holdfast_destination", default=None)
 _OPEN: dict[Destination, None] = {}  # It is a set, in the order of opening.
 FROM_ENVIRONMENT = LazyClient(SyncClient)
 
@@ -149,7 +148,8 @@ def _open_destinations() -> list[Destination]:
 
 def find_route(client: SyncClient | Client | None) -> Route:
     """Return the route of a task whose service has this client."""
-    destinations = _open_destinations() if (own := _OWN.get()) is None else [own]
+    own: Destination | None = DESTINATION.get()
+    destinations = _open_destinations() if own is None else [own]
     if engines := [each for each in destinations if each.is_engine]:
         return engines[0].route()
     if client is not None:

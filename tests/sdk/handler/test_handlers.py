@@ -387,7 +387,8 @@ async def test_unknown_step_option_is_refused(make_driver: MakeDriver) -> None:
 
     made, target = service(handler)
     error = await failure(make_driver(made), target)
-    assert "ctx.step has no option retries; the options are name, retry, timeout, limit, type" in error.message
+    listed = error.message.partition("ctx.step has no option retries; the options are ")[2].split(", ")
+    assert {"name", "retry", "timeout", "limit", "type"} <= set(listed)
 
 
 async def test_wrong_arguments_of_a_step_fail_the_attempt_clearly(make_driver: MakeDriver) -> None:

@@ -81,6 +81,7 @@ from holdfast._handler.steps.process.retry_rules import restore_failures
 from holdfast._handler.steps.reports.progress_sender import ProgressSender, increment_bytes_max
 from holdfast._handler.steps.reports.reporting import notes_of
 from holdfast._handler.steps.reports.waits import StepWaits
+from holdfast._running import DESTINATION
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.mode import MODE
 from holdfast.codec import CodecFailed
@@ -680,7 +681,7 @@ class Attempt:
         if journal.rules < CONVERSION_RULES:
             variables.run(MODE.set, earlier_mode(journal.rules))
         # A journal of earlier rules depends on whether its handler began without variables. Then no scope is shared.
-        if sentry_scope.is_in_use() and (environment.context or journal.rules >= VARIABLE_RULES):
+        if sentry_scope.is_in_use() and (journal.rules >= VARIABLE_RULES or {*environment.context} - {DESTINATION}):
             variables.run(sentry_scope.enter, invocation)
         if invocation.trace is not None:
             variables.run(invocation.trace.enter)

@@ -36,6 +36,7 @@ from holdfast._handler.runners.runner import (
 )
 from holdfast._handler.runners.task_cancellation import TaskCancellation
 from holdfast._handler.runners.tasks import NAMED_TASK, DurableTask
+from holdfast._running import DESTINATION
 from holdfast._values.mode import MODE
 from holdfast.errors import AttemptStopped, Cancelled, NotDurable
 from holdfast_proto import protocol_pb2 as pb
@@ -335,7 +336,7 @@ def _has_lost_variables(journal: Journal, context: Context) -> bool:
     It woke a task without variables in a copy of its context, so the task lost what it set until its next await. The
     recorded commands depend on that. A marker ends it at the first wait after them.
     """
-    if not {*context} <= {MODE}:  # That SDK did not set it.
+    if not {*context} <= {MODE, DESTINATION}:  # That SDK did not set these.
         return False
     if journal.has_marker(_VARIABLES_MARKER) or journal.failure is not None:
         return False

@@ -12,17 +12,15 @@ Engines and apps are *destinations* while they run. A step uses its own, and oth
 
 from __future__ import annotations
 
-import asyncio
-import os
-from collections.abc import Callable, Coroutine, Mapping
-from contextvars import Context
+from collections.abc import Coroutine, Mapping
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
+from holdfast._client.destinations import Destination, LazyClient, open_destinations
 from holdfast._client.loop_thread import ClientLoop
 from holdfast._client.other_loop import on_other_loop
 from holdfast._running import DESTINATION, running_invocation_id
-from holdfast.client import DEFAULT_TIMEOUT, Caller, Client, InvocationHandle, SendOptions, default_address
+from holdfast.client import DEFAULT_TIMEOUT, Caller, Client, InvocationHandle, SendOptions
 from holdfast.errors import UsageError
 from holdfast.handler import Handler
 from holdfast.ingress_errors import IngressError
@@ -90,68 +88,20 @@ class _SendersLoop:
 
 class _TaskHandle(SyncInvocationHandle[R]):
     def result(self, *, timeout: Duration | None = DEFAULT_TIMEOUT) -> R:
-        if any(each.handlers_loop is running_loop() for each in _open_destinations()):
+        if any(each.handlers_loop is running_loop() for each in open_destinations()):
             raise UsageError(BLOCKS_THE_TASK)
         return super().result(timeout=timeout)
 
 
-class LazyClient:
-    """A client for each process, created at its first use, because connections don't survive a fork.
-
-    A change of HOLDFAST_ADDRESS, as between tests, gives a new one too.
-    """
-
-    def __init__(self, create: Callable[[], SyncClient]) -> None:
-        self.create = create
-        self._clients: dict[tuple[int, str], SyncClient] = {}
-
-    def route(self) -> Route:
-        """No lock is needed, because a client holds nothing before its first request. A fork could inherit one."""
-        key = os.getpid(), default_address()
-        return Route.of(self._clients.get(key) or self._clients.setdefault(key, self.create()))
-
-    def close(self) -> None:
-        for key in list(self._clients):
-            if key[0] == os.getpid():
-                self._clients.pop(key).close()
-
-
-class Destination:
-    """An engine or an app that runs in this process. Create it on the event loop of its handlers."""
-
-    def __init__(self, route: Callable[[], Route], handlers_context: Context, *, is_engine: bool) -> None:
-        self.route = route
-        self.is_engine = is_engine
-        self.handlers_loop = asyncio.get_running_loop()
-        handlers_context.run(DESTINATION.set, self)
-
-    def open(self) -> None:
-        """Take the sends of code outside the steps too."""
-        _open_destinations()
-        _OPEN[self] = None
-
-    def close(self) -> None:
-        _OPEN.pop(self, None)
-
-
-_OPEN: dict[Destination, None] = {}  # It is a set, in the order of opening.
 FROM_ENVIRONMENT = LazyClient(SyncClient)
-
-
-def _open_destinations() -> list[Destination]:
-    """Return the open destinations, latest first. One that was never closed ends with its event loop."""
-    for each in list(_OPEN):
-        if each.handlers_loop.is_closed():
-            each.close()
-    return list(_OPEN)[::-1]
 
 
 def find_route(client: SyncClient | Client | None) -> Route:
     """Return the route of a task whose service has this client."""
     own: Destination | None = DESTINATION.get()
-    destinations = _open_destinations() if own is None else [own]
+    destinations = open_destinations() if own is None else [own]
     if engines := [each for each in destinations if each.is_engine]:
-        return engines[0].route()
+        return Route(*engines[0].connect())
     if client is not None:
         return Route.of(client)
-    return destinations[0].route() if destinations else FROM_ENVIRONMENT.route()
+    return Route(*(destinations[0] if destinations else FROM_ENVIRONMENT).connect())

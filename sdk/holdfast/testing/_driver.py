@@ -24,8 +24,8 @@ from google.protobuf.message import Message
 
 from holdfast._blobs import location
 from holdfast._client.connection import Connection, next_offset
+from holdfast._client.destinations import Destination
 from holdfast._client.ingress import admin_code, check_size, ingress_error
-from holdfast._client.task_sends import Destination, Route
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.diagnostics.failure import summarize_error
 from holdfast._handler.runners.clock import NEVER_MS
@@ -121,7 +121,7 @@ class EngineDriver:
         self._start_node()
         self.deploy(services)
         location.DEFAULTS.append(self.app.blobs)
-        route = Route(Client(codec=codec, connection=EngineConnection(self)), EngineLoop(self._run_node))
+        route = (Client(codec=codec, connection=EngineConnection(self)), EngineLoop(self._run_node))
         self._destination = Destination(lambda: route, self.app.handlers_context, is_engine=True)
         self._destination.open()
 

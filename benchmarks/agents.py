@@ -26,11 +26,11 @@ import grpc
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from benchmarks.harness.cluster import Cluster
 from benchmarks.harness.loads import background_load, percentile_ms
 from benchmarks.harness.process_usage import cpu_seconds
+from benchmarks.harness.processes import Process
 from benchmarks.harness.report import Row, show_rows
-from examples.demo.cluster import Cluster
-from examples.demo.processes import Process
 from holdfast import Client
 from holdfast.agents.scripted import Reply, Request, ScriptedModel
 from holdfast_cluster.programs.bench.caller import FunctionCaller

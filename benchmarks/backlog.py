@@ -23,12 +23,12 @@ import uvloop
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from benchmarks.harness.cluster import Cluster, Machine
 from benchmarks.harness.loads import local_caller, post, run_load
 from benchmarks.harness.process_usage import resident_mib
+from benchmarks.harness.processes import Process
 from benchmarks.harness.report import Row
 from benchmarks.harness.work_directory import work_directory
-from examples.demo.cluster import Cluster, Machine
-from examples.demo.processes import Process
 from holdfast_cluster.programs.bench.load import InFlight
 from holdfast_proto import admin_pb2, admin_pb2_grpc
 

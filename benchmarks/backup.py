@@ -26,11 +26,11 @@ import uvloop
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from benchmarks.harness.cluster import Machine, serving
 from benchmarks.harness.measuring import measure
 from benchmarks.harness.report import Row
 from benchmarks.harness.running import Running
 from benchmarks.harness.work_directory import work_directory
-from examples.demo.cluster import Machine, serving
 from holdfast_proto import admin_pb2, admin_pb2_grpc
 
 IN_FLIGHT = 256

@@ -28,9 +28,9 @@ from rich.console import Console
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from benchmarks.harness.cluster import Cluster, Machine, serving
 from benchmarks.harness.loads import background_load, local_caller, percentile_ms, post, run_load
 from benchmarks.harness.work_directory import work_directory
-from examples.demo.cluster import Cluster, Machine, serving
 from holdfast_cluster.programs.bench.caller import Caller
 from holdfast_cluster.programs.bench.load import Rate
 from tests.system.bad_disk import BadDisk

@@ -27,12 +27,12 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 
 from benchmarks.apps.peers.faulty_jobs import HEALTHY, kind_of
+from benchmarks.harness.cluster import Cluster, Machine
 from benchmarks.harness.process_usage import children, resident_mib
+from benchmarks.harness.processes import READY_SECONDS_MAX, Process, free_ports
 from benchmarks.harness.work_directory import work_directory
 from benchmarks.systems.installed_peers import DIRECTORY, how_to_install
 from benchmarks.systems.python_peers import PEERS
-from examples.demo.cluster import Cluster, Machine
-from examples.demo.processes import READY_SECONDS_MAX, Process, free_ports
 
 JOBS_PER_PROCESS = {"processes": 1, "threads": 4}
 SYSTEMS = (*JOBS_PER_PROCESS, "celery")

@@ -35,9 +35,9 @@ import pytest
 
 from benchmarks.apps.blobs import Span, ping, with_blob, with_obstore
 from benchmarks.harness.process_usage import peak_mib, resident_mib
+from benchmarks.harness.processes import PORTS_PER_NODE, Process, free_ports, node_process, wait_until_healthy
 from benchmarks.harness.report import Row
 from benchmarks.harness.work_directory import work_directory
-from examples.demo.processes import PORTS_PER_NODE, Process, free_ports, node_process, wait_until_healthy
 from holdfast import Client, SyncClient
 from holdfast_proto import admin_pb2, admin_pb2_grpc
 from tests.cluster.backup.fake_cloud import isolate

@@ -22,9 +22,9 @@ import grpc
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.harness.beside_sleepers import POLL_SECONDS, p99, probe, start_sleepers
+from benchmarks.harness.client import Client
+from benchmarks.harness.cluster import Cluster
 from benchmarks.harness.report import Row, show_rows
-from examples.demo.client import Client
-from examples.demo.cluster import Cluster
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import admin_pb2_grpc
 

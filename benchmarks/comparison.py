@@ -24,7 +24,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.harness import chart
-from examples.demo.processes import ROOT
+from benchmarks.harness.processes import ROOT
 from holdfast_proto.version import VERSION
 
 FIGURES = ROOT / "benchmarks" / "figures.json"

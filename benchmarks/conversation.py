@@ -26,9 +26,9 @@ from statistics import median
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.apps.conversation import WORDS
+from benchmarks.harness.cluster import Cluster
+from benchmarks.harness.processes import Process
 from benchmarks.harness.report import Row, show_rows
-from examples.demo.cluster import Cluster
-from examples.demo.processes import Process
 from holdfast import SyncClient
 from holdfast.agents.scripted import Reply, ScriptedModel
 from holdfast_partition_processor.model import tables as t

@@ -23,10 +23,10 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from benchmarks.harness.cluster import Machine, serving
 from benchmarks.harness.process_usage import peak_mib
 from benchmarks.harness.report import Row
 from benchmarks.harness.work_directory import work_directory
-from examples.demo.cluster import Machine, serving
 from examples.documents.app import Progress, index
 from examples.documents.steps import BATCH_CHARACTERS
 from holdfast import SyncClient

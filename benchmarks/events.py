@@ -17,10 +17,10 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.apps.events import happened, start, until
+from benchmarks.harness.cluster import Cluster
 from benchmarks.harness.process_usage import cpu_seconds
+from benchmarks.harness.processes import Process
 from benchmarks.harness.report import Row, show_rows
-from examples.demo.cluster import Cluster
-from examples.demo.processes import Process
 from holdfast import SyncClient
 
 RUNS_PER_CALL = 2_000

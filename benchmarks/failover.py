@@ -30,10 +30,10 @@ from rich.console import Console
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from benchmarks.harness.cluster import Cluster, Machine, serving
 from benchmarks.harness.retrying_clients import RetryingClients
 from benchmarks.harness.work_directory import work_directory
 from benchmarks.systems.netlab import NetLab, NoNamespaces, net_lab
-from examples.demo.cluster import Cluster, Machine, serving
 
 CLIENTS = 16
 STEADY_SECONDS = 1.5

@@ -24,11 +24,11 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 
 from benchmarks.harness.measuring import measure
+from benchmarks.harness.processes import READY_SECONDS_MAX, Process
 from benchmarks.harness.running import Running
 from benchmarks.harness.work_directory import work_directory
 from benchmarks.harness.workloads import ALL
 from benchmarks.systems.shapes import Shape, holdfast
-from examples.demo.processes import READY_SECONDS_MAX, Process
 
 WARM_UP_CALLS = 100
 """For each worker, whose first calls are slow."""

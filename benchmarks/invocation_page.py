@@ -24,8 +24,8 @@ import httpx
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.apps.large_invocations import FAILURE, parent, steps
+from benchmarks.harness.cluster import Cluster
 from benchmarks.harness.report import Row, show_rows
-from examples.demo.cluster import Cluster
 from holdfast import Client
 
 SETUP_SECONDS_MAX = 600

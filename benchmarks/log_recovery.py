@@ -25,10 +25,10 @@ from rich.table import Table
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.harness.append_caller import AppendCaller
+from benchmarks.harness.cluster import Machine
 from benchmarks.harness.loads import run_load
 from benchmarks.harness.work_directory import work_directory
 from benchmarks.systems.log_cluster import LogCluster
-from examples.demo.cluster import Machine
 from holdfast.log import LogClient
 from holdfast_cluster.programs.bench.load import InFlight
 from holdfast_log import NodeIdentity, Wal

@@ -25,11 +25,11 @@ import grpc
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.apps.long_queue import LINE_BYTES, run
+from benchmarks.harness.cluster import Cluster, Machine
 from benchmarks.harness.process_usage import cpu_seconds, mapped_mib, private_mib
+from benchmarks.harness.processes import Process
 from benchmarks.harness.report import Row
 from benchmarks.harness.work_directory import work_directory
-from examples.demo.cluster import Cluster, Machine
-from examples.demo.processes import Process
 from holdfast import Client
 from holdfast_proto import admin_pb2, admin_pb2_grpc
 

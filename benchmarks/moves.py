@@ -22,11 +22,11 @@ import grpc
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.harness.beside_sleepers import POLL_SECONDS, p99, probe, start_sleepers
+from benchmarks.harness.client import Client
+from benchmarks.harness.cluster import Cluster, Machine
+from benchmarks.harness.processes import Process
 from benchmarks.harness.report import Row
 from benchmarks.harness.work_directory import work_directory
-from examples.demo.client import Client
-from examples.demo.cluster import Cluster, Machine
-from examples.demo.processes import Process
 from holdfast_proto import admin_pb2_grpc
 
 SECONDS_MAX = 3_600.0

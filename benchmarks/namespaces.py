@@ -21,12 +21,12 @@ import uvloop
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from benchmarks.harness import processes
+from benchmarks.harness.cluster import Cluster, Machine, serving
 from benchmarks.harness.completions import REQUEST_SECONDS_MAX
 from benchmarks.harness.loads import REFUSED, background_load, local_caller, percentile_ms, post, run_load
 from benchmarks.harness.work_directory import work_directory
 from benchmarks.overload import OTHER_CALLS_PER_SECOND, refused
-from examples.demo import processes
-from examples.demo.cluster import Cluster, Machine, serving
 from holdfast_cluster.programs.bench.load import Rate
 from holdfast_cluster.programs.bench.result import Result
 from holdfast_proto.namespaces import NAMESPACE_HEADER

@@ -27,10 +27,10 @@ import uvloop
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from benchmarks.harness.cluster import Cluster, Machine, serving
 from benchmarks.harness.loads import REFUSED, background_load, local_caller, post, run_load
 from benchmarks.harness.process_usage import cpu_seconds
 from benchmarks.harness.work_directory import work_directory
-from examples.demo.cluster import Cluster, Machine, serving
 from holdfast_cluster.programs.bench.histogram import Histogram
 from holdfast_cluster.programs.bench.load import InFlight, Rate
 from holdfast_cluster.programs.bench.result import Result

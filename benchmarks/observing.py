@@ -34,6 +34,7 @@ from rich.table import Table
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from benchmarks.harness.cluster import Machine, serving
 from benchmarks.harness.loads import (
     LoadFailed,
     background_load,
@@ -45,7 +46,6 @@ from benchmarks.harness.running import Running
 from benchmarks.harness.work_directory import work_directory
 from benchmarks.harness.workloads import WORKLOADS, http_requests
 from benchmarks.systems.switchable_tracing_node import COUNTS, EXPORTER
-from examples.demo.cluster import Machine, serving
 from holdfast_cluster.programs.bench.caller import Caller
 from holdfast_cluster.programs.bench.load import InFlight, Load
 

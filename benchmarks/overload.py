@@ -21,15 +21,15 @@ import uvloop
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from benchmarks.harness.cluster import Cluster
 from benchmarks.harness.completions import completed_on
 from benchmarks.harness.loads import REFUSED, background_load, local_caller, percentile_ms, run_load
 from benchmarks.harness.measuring import measure
 from benchmarks.harness.process_usage import cpu_seconds
+from benchmarks.harness.processes import Process
 from benchmarks.harness.report import Row, show_rows
 from benchmarks.harness.running import Running
 from benchmarks.harness.workloads import WORKLOADS, http_requests
-from examples.demo.cluster import Cluster
-from examples.demo.processes import Process
 from holdfast_cluster.programs.bench.load import Load, Rate
 
 OTHER_CALLS_PER_SECOND = 50

@@ -15,11 +15,11 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.apps.standard import add
+from benchmarks.harness.cluster import Cluster, serving
 from benchmarks.harness.loads import run_load
 from benchmarks.harness.process_usage import cpu_seconds
 from benchmarks.harness.report import Row
 from benchmarks.harness.work_directory import work_directory
-from examples.demo.cluster import Cluster, serving
 from holdfast import Client
 from holdfast_cluster.programs.bench.caller import FunctionCaller
 from holdfast_cluster.programs.bench.load import InFlight

@@ -51,7 +51,7 @@ import uvloop
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks.harness import profile, purge
+from benchmarks.harness import processes, profile, purge
 from benchmarks.harness.approval_desk import Desk, exchange
 from benchmarks.harness.loads import (
     LoadFailed,
@@ -65,7 +65,6 @@ from benchmarks.systems.installed_peers import DIRECTORY, how_to_install
 from benchmarks.systems.python_peers import PEERS, RunningPeer
 from benchmarks.systems.restate import Restate, sdk_app
 from benchmarks.systems.shapes import Shape, holdfast
-from examples.demo import processes
 
 SYSTEMS = ("holdfast", "restate-javascript", "holdfast+javascript", "restate-python", "holdfast+python", *PEERS)
 """With a plus: Holdfast with the app in that SDK of Restate. The app in Python has only the short calls."""

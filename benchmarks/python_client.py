@@ -17,12 +17,12 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.apps.standard import bench, greet
+from benchmarks.harness.cluster import Cluster
 from benchmarks.harness.completions import completed_on
 from benchmarks.harness.loads import run_load
 from benchmarks.harness.process_usage import cpu_seconds
+from benchmarks.harness.processes import Process
 from benchmarks.harness.report import Row, show_rows
-from examples.demo.cluster import Cluster
-from examples.demo.processes import Process
 from holdfast import Client
 from holdfast_cluster.programs.bench.caller import FunctionCaller
 from holdfast_cluster.programs.bench.load import InFlight

@@ -26,10 +26,10 @@ import grpc
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from benchmarks.harness.cluster import Cluster, serving
 from benchmarks.harness.loads import post, run_load
 from benchmarks.harness.work_directory import work_directory
 from benchmarks.systems.netlab import NetLab, net_lab
-from examples.demo.cluster import Cluster, serving
 from holdfast_cluster.programs.bench.http_caller import HttpCaller
 from holdfast_cluster.programs.bench.load import InFlight
 from holdfast_proto.admin_pb2 import GetStatusRequest

@@ -24,10 +24,10 @@ import grpc
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.apps.bulk import call
+from benchmarks.harness.client import Client
+from benchmarks.harness.cluster import Cluster
 from benchmarks.harness.process_usage import cpu_seconds, mapped_mib, private_mib
 from benchmarks.harness.report import Row, show_rows
-from examples.demo.client import Client
-from examples.demo.cluster import Cluster
 from holdfast_proto import admin_pb2, admin_pb2_grpc
 
 SECONDS_MAX = 3600.0

@@ -30,13 +30,13 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.apps.bulk import call, take
 from benchmarks.bulk import KEYS, SECONDS_MAX, SENDS_PER_HANDLER, Bench
+from benchmarks.harness.client import Client
+from benchmarks.harness.cluster import Cluster
 from benchmarks.harness.process_usage import cpu_seconds
+from benchmarks.harness.processes import Process
 from benchmarks.harness.report import Row, show_rows
 from benchmarks.systems.apache_kafka import ApacheKafka
 from benchmarks.systems.kafka import Broker
-from examples.demo.client import Client
-from examples.demo.cluster import Cluster
-from examples.demo.processes import Process
 from holdfast import outbox
 
 TOPIC = "numbers"

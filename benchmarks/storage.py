@@ -28,14 +28,14 @@ import lmdb
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from benchmarks.harness.client import Client
+from benchmarks.harness.cluster import Cluster, Machine
 from benchmarks.harness.loads import LoadFailed, local_caller, run_load
 from benchmarks.harness.process_usage import cpu_seconds
+from benchmarks.harness.processes import Process, free_ports, register
 from benchmarks.harness.report import Row
 from benchmarks.harness.work_directory import work_directory
 from benchmarks.harness.workloads import OVER_HTTP, PROGRAMS, WORKLOADS, http_requests
-from examples.demo.client import Client
-from examples.demo.cluster import Cluster, Machine
-from examples.demo.processes import Process, free_ports, register
 from holdfast_cluster.programs.bench.load import InFlight
 
 MEASURED = PROGRAMS | WORKLOADS | OVER_HTTP

@@ -26,9 +26,9 @@ import uvloop
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from benchmarks.harness.cluster import Machine, serving
 from benchmarks.harness.loads import local_caller, percentile_ms, post, run_load
 from benchmarks.harness.work_directory import work_directory
-from examples.demo.cluster import Machine, serving
 from holdfast_cluster.programs.bench.caller import Caller
 from holdfast_cluster.programs.bench.load import InFlight, Rate
 from tests.system.bad_disk import BadDisk

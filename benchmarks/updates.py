@@ -19,9 +19,9 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.apps.updates import add, count, increase
+from benchmarks.harness.cluster import Cluster
 from benchmarks.harness.loads import run_load
 from benchmarks.harness.report import Row, show_rows
-from examples.demo.cluster import Cluster
 from holdfast import Client, Handler
 from holdfast_cluster.programs.bench.caller import FunctionCaller
 from holdfast_cluster.programs.bench.load import InFlight

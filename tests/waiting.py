@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
-from examples.demo.processes import Process
+from benchmarks.harness.processes import Process
 
 T = TypeVar("T")
 

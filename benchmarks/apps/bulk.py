@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 
-from examples.demo.client import Client
+from benchmarks.harness.client import Client
 from holdfast import Context, ObjectContext, Service, VirtualObject, serve
 
 bulk = Service("bulk")

@@ -8,12 +8,12 @@ import time
 from collections.abc import Callable
 
 from benchmarks.apps.bulk import call
+from benchmarks.harness.client import Client
 from benchmarks.harness.loads import (
     background_load,
     local_caller,
     post,
 )
-from examples.demo.client import Client
 from holdfast_cluster.programs.bench.caller import Caller, Failure, Finished
 from holdfast_cluster.programs.bench.load import Rate
 from holdfast_proto import admin_pb2 as pb

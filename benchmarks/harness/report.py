@@ -6,9 +6,9 @@ import json
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass
 
+from benchmarks.harness.cluster import Cluster, Machine, serving
+from benchmarks.harness.processes import Process
 from benchmarks.harness.work_directory import work_directory
-from examples.demo.cluster import Cluster, Machine, serving
-from examples.demo.processes import Process
 
 
 @dataclass(frozen=True)

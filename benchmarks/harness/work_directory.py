@@ -12,7 +12,7 @@ from pathlib import Path
 
 import grpc
 
-from examples.demo.processes import ROOT
+from benchmarks.harness.processes import ROOT
 
 
 @contextmanager

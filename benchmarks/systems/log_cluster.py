@@ -8,8 +8,8 @@ from pathlib import Path
 
 import grpc
 
-from examples.demo.cluster import Cluster, Machine
-from examples.demo.processes import READY_SECONDS_MAX
+from benchmarks.harness.cluster import Cluster, Machine
+from benchmarks.harness.processes import READY_SECONDS_MAX
 from holdfast_proto import log_pb2 as pb
 from holdfast_proto.log_pb2_grpc import LogStub
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from examples.demo.cluster import Machine
+from benchmarks.harness.cluster import Machine
 
 
 class NetLab:

@@ -22,8 +22,8 @@ from typing import Any
 from benchmarks.harness.loads import DRAIN_SECONDS_MAX, LoadFailed
 from benchmarks.harness.measuring import Row
 from benchmarks.harness.process_usage import family_cpu_seconds, resident_mib
+from benchmarks.harness.processes import READY_SECONDS_MAX, ROOT, Process, free_ports
 from benchmarks.harness.workloads import Workload
-from examples.demo.processes import READY_SECONDS_MAX, ROOT, Process, free_ports
 
 CHECKOUT_PROCESSES = 16
 """Of Celery's worker for the checkout. Its tasks mostly wait, so the default of one for each core would be too few."""

@@ -19,9 +19,9 @@ from typing import Any, Protocol
 import grpc
 import grpc.aio
 
+from benchmarks.harness.cluster import Machine
+from benchmarks.harness.processes import Process, free_ports
 from benchmarks.systems.log_cluster import LogCluster
-from examples.demo.cluster import Machine
-from examples.demo.processes import Process, free_ports
 from holdfast.log import LogClient
 
 NODES = 3

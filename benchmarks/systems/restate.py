@@ -13,8 +13,8 @@ import urllib.request
 from collections.abc import Mapping
 from pathlib import Path
 
+from benchmarks.harness.processes import ROOT, Process, free_ports
 from benchmarks.harness.running import Running
-from examples.demo.processes import ROOT, Process, free_ports
 
 READY_SECONDS_MAX = 60.0
 PORTS_PER_NODE = 4  # HTTP, gRPC (it has none), admin, node to node

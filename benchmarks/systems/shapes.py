@@ -18,10 +18,10 @@ from pathlib import Path
 import trustme
 
 from benchmarks.harness import profile
+from benchmarks.harness.cluster import Cluster, Machine
 from benchmarks.harness.process_usage import children
+from benchmarks.harness.processes import READY_SECONDS_MAX, Process, free_ports, register
 from benchmarks.harness.running import Running, admin_request
-from examples.demo.cluster import Cluster, Machine
-from examples.demo.processes import READY_SECONDS_MAX, Process, free_ports, register
 from holdfast import Credentials
 from tests.system.bad_disk import BadDisk
 

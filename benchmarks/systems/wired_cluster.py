@@ -8,8 +8,8 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from functools import partial
 from pathlib import Path
 
-from examples.demo.cluster import Cluster
-from examples.demo.processes import app_process, free_ports, register
+from benchmarks.harness.cluster import Cluster
+from benchmarks.harness.processes import app_process, free_ports, register
 
 NODES = 3
 FABRIC_PORT_OFFSET = 3

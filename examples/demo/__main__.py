@@ -21,10 +21,10 @@ import grpc
 from rich.console import Console
 from rich.table import Table
 
+from benchmarks.harness.client import Answer, Client
+from benchmarks.harness.cluster import Cluster, Machine, serving
+from benchmarks.harness.processes import ROOT, Process
 from examples.demo.audit import Audit, Outcome, audit
-from examples.demo.client import Answer, Client
-from examples.demo.cluster import Cluster, Machine, serving
-from examples.demo.processes import ROOT, Process
 from examples.podcast.outside import Ledger
 
 EPISODES = 300

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from examples.demo.cluster import serving
+from benchmarks.harness.cluster import serving
 from holdfast import Client
 from holdfast.agents import AgentItem
 from tests.system import site as sites

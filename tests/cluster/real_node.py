@@ -20,8 +20,8 @@ from typing import Any, TypeVar
 import grpc
 from click.testing import CliRunner
 
-from examples.demo.client import Client
-from examples.demo.processes import Process
+from benchmarks.harness.client import Client
+from benchmarks.harness.processes import Process
 from holdfast_cluster.cli.main import cli
 from holdfast_proto import admin_pb2_grpc, ingress_pb2_grpc
 from tests.waiting import eventually

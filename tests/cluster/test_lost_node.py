@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
-from examples.demo.client import Client
-from examples.demo.cluster import serving
+from benchmarks.harness.client import Client
+from benchmarks.harness.cluster import serving
 from tests.waiting import SECONDS_MAX
 
 KEYS = [f"key-{number}" for number in range(16)]

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from examples.demo import processes
+from benchmarks.harness import processes
 from holdfast_partition_processor.model.command import FORMAT_VERSION
 from holdfast_proto.version import VERSION
 from tests.installation.environments import (

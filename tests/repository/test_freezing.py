@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.processes import ROOT
+from benchmarks.harness.processes import ROOT
 from tests import freezing
 from tests.freezing import changed_tests, frozen, is_running
 from tests.tools import tool

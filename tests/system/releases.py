@@ -11,7 +11,7 @@ import tarfile
 from collections.abc import Mapping
 from pathlib import Path
 
-from examples.demo.processes import ROOT, Process
+from benchmarks.harness.processes import ROOT, Process
 from tests.tools import FIRST_RELEASE, tool
 
 FIRST = FIRST_RELEASE

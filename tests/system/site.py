@@ -11,9 +11,9 @@ from typing import Any
 
 import grpc
 
-from examples.demo import processes
-from examples.demo.client import Answer, Client
-from examples.demo.processes import Process
+from benchmarks.harness import processes
+from benchmarks.harness.client import Answer, Client
+from benchmarks.harness.processes import Process
 from holdfast_proto import admin_pb2, admin_pb2_grpc
 
 ENDPOINTS_MAX = 4

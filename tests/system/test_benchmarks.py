@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
+from benchmarks.harness.processes import ROOT
 from benchmarks.systems.slow_motion import SlowMotion
-from examples.demo.processes import ROOT
 from tests.skips import needs_privileges
 
 pytestmark = [pytest.mark.long, pytest.mark.slow(15)]

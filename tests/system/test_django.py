@@ -28,7 +28,7 @@ from django.db import connections, transaction
 from django.test import override_settings
 from django.utils import timezone, translation
 
-from examples.demo.processes import Process, wait_until_healthy
+from benchmarks.harness.processes import Process, wait_until_healthy
 from holdfast import Context, RetryPolicy, Service, SyncClient, TerminalError
 from holdfast.discovery import manifest
 from holdfast.django import outbox

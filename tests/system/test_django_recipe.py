@@ -12,7 +12,7 @@ from pathlib import Path
 import django
 import pytest
 
-from examples.demo.processes import Process
+from benchmarks.harness.processes import Process
 from tests.repository.documents import blocks
 from tests.repository.sources import ROOT
 from tests.waiting import eventually

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo import processes
+from benchmarks.harness import processes
 from tests.repository.documents import DOCUMENTS, Block, blocks, handlers, output_of
 from tests.system.site import Site
 from tests.waiting import eventually

@@ -11,7 +11,7 @@ from uuid import uuid4
 
 import pytest
 
-from examples.demo import processes
+from benchmarks.harness import processes
 from tests.skips import needs_privileges
 from tests.system.misbehaving_app import MODULE, release, runs
 from tests.system.site import Site, create

@@ -9,8 +9,8 @@ from uuid import uuid4
 
 import pytest
 
-from examples.demo.client import Client
-from examples.demo.cluster import Machine, serving
+from benchmarks.harness.client import Client
+from benchmarks.harness.cluster import Machine, serving
 from holdfast import SyncClient
 from tests.system.events_app import booked, collect, pack, packed, paid
 from tests.waiting import eventually

@@ -10,7 +10,7 @@ from uuid import uuid4
 
 import pytest
 
-from examples.demo import processes
+from benchmarks.harness import processes
 from tests.system import misbehaving_app
 from tests.system.half_open import Proxy
 from tests.system.misbehaving_app import release, runs

@@ -10,7 +10,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from examples.demo import processes
+from benchmarks.harness import processes
 from holdfast import Context, Service, serve
 from holdfast_proto import admin_pb2
 from tests.system.releases import THIRD, environment_of

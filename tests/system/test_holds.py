@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.cluster import serving
+from benchmarks.harness.cluster import serving
 from holdfast import Client
 from tests.system.holding_app import use
 from tests.waiting import until

@@ -12,7 +12,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from examples.demo.cluster import serving
+from benchmarks.harness.cluster import serving
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto.ingress_pb2_grpc import IngressStub
 from tests.system.test_leader_changes import call

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.cluster import serving
+from benchmarks.harness.cluster import serving
 from tests.cluster.real_node import RealNode
 from tests.waiting import eventually
 

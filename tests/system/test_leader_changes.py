@@ -20,7 +20,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.cluster import Cluster, serving
+from benchmarks.harness.cluster import Cluster, serving
 from tests.system.pace import Pace
 from tests.waiting import eventually
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.cluster import Cluster, serving
+from benchmarks.harness.cluster import Cluster, serving
 from tests.app import LIMIT
 from tests.waiting import eventually
 

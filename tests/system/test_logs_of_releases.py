@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.processes import Process
+from benchmarks.harness.processes import Process
 from tests.system.releases import PREVIOUS, environment_of, unexpected_tracebacks
 from tests.waiting import eventually
 

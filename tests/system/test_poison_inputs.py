@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from examples.demo.processes import Process, free_ports
+from benchmarks.harness.processes import Process, free_ports
 from tests.cluster.real_node import start_node
 from tests.system import poison_app
 from tests.waiting import eventually

@@ -9,12 +9,12 @@ import sys
 
 import pytest
 
-from examples.demo import processes
-from examples.demo.processes import PORTS_PER_BLOCK, ROOT, free_ports
+from benchmarks.harness import processes
+from benchmarks.harness.processes import PORTS_PER_BLOCK, ROOT, free_ports
 
 PROGRAM = """
 import sys
-from examples.demo.processes import free_ports
+from benchmarks.harness.processes import free_ports
 print(*(free_ports(8) for _ in range(20)), flush=True)
 sys.stdin.read()
 """
@@ -42,7 +42,7 @@ def test_concurrent_processes_get_different_ports() -> None:
 
 def test_a_claim_keeps_away_a_program_that_shares_no_files_with_this_one(tmp_path) -> None:
     """Such as the tests of another user."""
-    program = f"from examples.demo import processes; processes.BLOCKS = [{free_ports(4)}]; processes.free_ports(4)"
+    program = f"from benchmarks.harness import processes; processes.BLOCKS = [{free_ports(4)}]; processes.free_ports(4)"
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
     done = subprocess.run([sys.executable, "-c", program], cwd=ROOT, env=environment, capture_output=True, text=True)
     assert "no free ports" in done.stderr

@@ -11,7 +11,7 @@ from pathlib import Path
 import django
 import pytest
 
-from examples.demo.processes import Process
+from benchmarks.harness.processes import Process
 from holdfast import SyncClient, TerminalError
 from tests.cluster.workers.test_supervised_processes import has_exited
 from tests.repository.documents import blocks

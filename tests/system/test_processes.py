@@ -25,8 +25,8 @@ import pytest
 from click.testing import CliRunner
 from prometheus_client.parser import text_string_to_metric_families
 
-from examples.demo.client import Client
-from examples.demo.processes import app_process, free_ports, node_process, register
+from benchmarks.harness.client import Client
+from benchmarks.harness.processes import app_process, free_ports, node_process, register
 from holdfast.log import LogClient
 from holdfast_cluster.cli.main import cli
 from holdfast_log.types import server_of

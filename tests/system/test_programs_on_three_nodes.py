@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 
-from examples.demo.cluster import Cluster
-from examples.demo.processes import Process, app_process, free_ports, register
+from benchmarks.harness.cluster import Cluster
+from benchmarks.harness.processes import Process, app_process, free_ports, register
 from holdfast import Client, TerminalError
 from tests.programs.interpreter import layers
 from tests.programs.model import ProgramGenerator, World

@@ -9,7 +9,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from examples.demo.cluster import serving
+from benchmarks.harness.cluster import serving
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import admin_pb2_grpc
 from holdfast_proto import endpoint_pb2 as ep

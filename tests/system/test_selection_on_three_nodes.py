@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from examples.demo.cluster import serving
+from benchmarks.harness.cluster import serving
 from holdfast import Client, IngressError
 from holdfast_cluster.cli.main import cli
 from tests.cluster.selection import app

@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 import pytest
 
-from examples.demo.cluster import serving
+from benchmarks.harness.cluster import serving
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import admin_pb2_grpc
 from tests.waiting import eventually

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.processes import node_process
+from benchmarks.harness.processes import node_process
 from tests.system.site import Site
 
 pytestmark = pytest.mark.slow

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from click.testing import CliRunner
 
-from examples.demo.cluster import Cluster
+from benchmarks.harness.cluster import Cluster
 from holdfast_cluster.cli.main import cli
 from tests.waiting import eventually
 

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from examples.demo.cluster import serving
+from benchmarks.harness.cluster import serving
 from holdfast import Client, Rewind
 from tests.waiting import until
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.processes import Process
+from benchmarks.harness.processes import Process
 from holdfast import (
     Client,
     Credentials,

@@ -12,8 +12,8 @@ from pathlib import Path
 import grpc
 import pytest
 
-from examples.demo import processes
-from examples.demo.processes import Process
+from benchmarks.harness import processes
+from benchmarks.harness.processes import Process
 from holdfast import IngressError, SyncClient, TerminalError, Workflow, WorkflowContext, asgi, serve
 from holdfast_proto import admin_pb2
 from tests.system.releases import THIRD, environment_of

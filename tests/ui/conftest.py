@@ -14,8 +14,8 @@ from uuid import uuid4
 
 import pytest
 
-from examples.demo.cluster import serving
-from examples.demo.processes import Process
+from benchmarks.harness.cluster import serving
+from benchmarks.harness.processes import Process
 from tests.cluster.real_node import RealNode, start_node
 from tests.cluster.workers.helpers import listed
 from tests.shared_nodes import shared

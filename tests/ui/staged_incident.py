@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Any
 from urllib.request import Request, urlopen
 
-from examples.demo.processes import Process
+from benchmarks.harness.processes import Process
 from tests.cluster.real_node import RealNode
 from tests.ui.conftest import wait_for_status
 from tests.waiting import SECONDS_MAX, eventually

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from examples.demo.processes import ROOT, Process, free_ports
+from benchmarks.harness.processes import ROOT, Process, free_ports
 from holdfast import Credentials, SyncClient
 from tests.cluster.security.tenants import FOREIGN, SECRET, Tenants, http, serving_tenants
 from tests.shared_nodes import shared

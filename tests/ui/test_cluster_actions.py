@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.processes import Process
+from benchmarks.harness.processes import Process
 from holdfast import outbox
 from holdfast_partition_processor.model.release import WAITING_CHANGES
 from holdfast_proto.version import PREVIOUS_VERSION

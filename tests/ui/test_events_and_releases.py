@@ -11,7 +11,7 @@ from uuid import uuid4
 
 import pytest
 
-from examples.demo.processes import Process
+from benchmarks.harness.processes import Process
 from tests.cluster.real_node import RealNode, start_node
 from tests.cluster.security.tenants import http
 from tests.cluster.workers.helpers import listed

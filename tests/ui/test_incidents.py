@@ -11,8 +11,8 @@ from urllib.request import urlopen
 
 import pytest
 
-from examples.demo.cluster import serving
-from examples.demo.processes import Process
+from benchmarks.harness.cluster import serving
+from benchmarks.harness.processes import Process
 from tests.cluster.real_node import RealNode
 from tests.cluster.workers.helpers import listed
 from tests.shared_nodes import shared

@@ -13,7 +13,7 @@ from uuid import uuid4
 
 import pytest
 
-from examples.demo.processes import PORTS_PER_NODE, free_ports
+from benchmarks.harness.processes import PORTS_PER_NODE, free_ports
 from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.core.troubles.kinds import describe
 from holdfast_proto import admin_pb2 as pb

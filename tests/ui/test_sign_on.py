@@ -18,7 +18,7 @@ from mcp.client.auth import AuthorizationCodeResult, OAuthClientProvider
 from mcp.client.streamable_http import streamable_http_client
 from mcp.shared.auth import OAuthClientMetadata
 
-from examples.demo.processes import Process, free_ports
+from benchmarks.harness.processes import Process, free_ports
 from holdfast_cluster.core.security.tokens import make_token
 from tests.cluster.real_node import start_node
 from tests.cluster.security.fake_provider import write_sign_on

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from examples.demo.cluster import serving
+from benchmarks.harness.cluster import serving
 from tests.cluster.real_node import RealNode
 from tests.durations import short_and_long
 from tests.shared_nodes import shared

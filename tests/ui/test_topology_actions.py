@@ -7,7 +7,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from examples.demo.cluster import serving
+from benchmarks.harness.cluster import serving
 from tests.cluster.real_node import RealNode
 from tests.ui.conftest import confirm, open_dialog, open_page, press, wait_for_text, wait_until_closed
 from tests.waiting import eventually

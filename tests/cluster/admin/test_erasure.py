@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 import pytest
 import zstandard
 
-from examples.demo.processes import PORTS_PER_NODE, free_ports
+from benchmarks.harness.processes import PORTS_PER_NODE, free_ports
 from holdfast import Context, Endpoint, ObjectContext, Service, TerminalError, VirtualObject, Workflow, WorkflowContext
 from holdfast_cluster.admin.erasure import deletion, rpcs, steps, tracker
 from holdfast_cluster.node.node import Node

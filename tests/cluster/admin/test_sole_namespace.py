@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from examples.demo.processes import PORTS_PER_NODE, free_ports
+from benchmarks.harness.processes import PORTS_PER_NODE, free_ports
 from holdfast import Context, Endpoint, Service
 from holdfast_cluster.core.config.loading import load
 from holdfast_cluster.core.routing.router import Router

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from examples.demo.processes import PORTS_PER_NODE, free_ports
+from benchmarks.harness.processes import PORTS_PER_NODE, free_ports
 from holdfast_cluster.core.config.loading import load
 from holdfast_cluster.node.fabric import WrongCluster
 from holdfast_cluster.node.node import Node

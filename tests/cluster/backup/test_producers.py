@@ -6,7 +6,7 @@ from contextlib import aclosing, asynccontextmanager
 
 import pytest
 
-from examples.demo.processes import free_ports
+from benchmarks.harness.processes import free_ports
 from holdfast import Client, Context, Endpoint, IngressError, Service, Workflow, WorkflowContext
 from holdfast.log import LogClient, LogRestored
 from holdfast_cluster.core.config.loading import load

@@ -12,7 +12,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from examples.demo.processes import PORTS_PER_NODE, free_ports
+from benchmarks.harness.processes import PORTS_PER_NODE, free_ports
 from holdfast_cluster.cli.cluster import backup as backup_commands
 from holdfast_cluster.core.backup import read_back, recorder, snapshot_sources
 from holdfast_cluster.core.backup.archive import open_store

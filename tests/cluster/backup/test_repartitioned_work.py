@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from examples.demo.processes import free_ports
+from benchmarks.harness.processes import free_ports
 from holdfast import (
     Client,
     Context,

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from examples.demo.processes import Process
+from benchmarks.harness.processes import Process
 from holdfast import Blob, Embedded
 from holdfast_cluster.core.security.tokens import make_token
 from tests.cluster.blobs.app import notes, write

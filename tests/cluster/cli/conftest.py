@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from examples.demo.processes import Process
+from benchmarks.harness.processes import Process
 from tests.cluster.real_node import RealNode
 
 Deploy = Callable[..., tuple[str, str]]

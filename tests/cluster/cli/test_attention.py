@@ -11,7 +11,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from examples.demo.processes import Process
+from benchmarks.harness.processes import Process
 from tests.cluster.real_node import RealNode, start_node
 from tests.shared_nodes import shared
 from tests.waiting import eventually

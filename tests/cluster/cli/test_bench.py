@@ -19,8 +19,8 @@ import grpc
 import pytest
 import uvloop
 
-from examples.demo.cluster import Cluster, Machine
-from examples.demo.processes import Process
+from benchmarks.harness.cluster import Cluster, Machine
+from benchmarks.harness.processes import Process
 from holdfast_cluster.cli.bench.report import Report
 from tests.cluster.real_node import RealNode, run_cli, start_node
 from tests.cluster.security.certificates import Authority

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from examples.demo.processes import free_ports
+from benchmarks.harness.processes import free_ports
 from tests.cluster.real_node import CommandResult, run_cli
 
 SCRIPT = str(Path(sys.executable).with_name("holdfast"))

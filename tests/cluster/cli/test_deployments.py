@@ -7,7 +7,7 @@ from typing import Any
 import httpx
 import pytest
 
-from examples.demo.processes import Process
+from benchmarks.harness.processes import Process
 from tests.cluster.cli.conftest import Deploy
 from tests.cluster.real_node import RealNode
 from tests.waiting import eventually

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.processes import ROOT, Process
+from benchmarks.harness.processes import ROOT, Process
 from tests.cluster.cli.test_exit_codes import SCRIPT, script
 from tests.cluster.real_node import CommandResult, RealNode
 from tests.waiting import eventually

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.processes import Process, free_ports
+from benchmarks.harness.processes import Process, free_ports
 
 PAUSES = int(os.environ.get("HOLDFAST_PAUSES", "2"))
 PAUSE_SECONDS = 5.5

@@ -11,7 +11,7 @@ import grpc.aio
 import pytest
 from click.testing import CliRunner
 
-from examples.demo.processes import PORTS_PER_NODE, free_ports
+from benchmarks.harness.processes import PORTS_PER_NODE, free_ports
 from holdfast import Client, Context, Endpoint, Event, Service, SyncClient, Unavailable
 from holdfast_cluster.admin.troubles.collection import TroubleList
 from holdfast_cluster.cli.main import cli

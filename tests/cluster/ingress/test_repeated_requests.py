@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from examples.demo.processes import PORTS_PER_NODE, free_ports
+from benchmarks.harness.processes import PORTS_PER_NODE, free_ports
 from holdfast import Context, Endpoint, ObjectContext, Service, VirtualObject
 from holdfast_cluster.core.config.loading import load
 from holdfast_cluster.core.http.message import Request

@@ -3,7 +3,7 @@
 import asyncio
 from pathlib import Path
 
-from examples.demo.processes import PORTS_PER_NODE, free_ports
+from benchmarks.harness.processes import PORTS_PER_NODE, free_ports
 from holdfast_cluster.core.config.loading import load
 from holdfast_cluster.node.node import Node
 from tests.waiting import SECONDS_MAX

@@ -4,7 +4,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from examples.demo.processes import PORTS_PER_NODE, free_ports
+from benchmarks.harness.processes import PORTS_PER_NODE, free_ports
 from holdfast_cluster.core.config.loading import load
 from holdfast_cluster.node.fabric import open_fabric
 from holdfast_log.network.transport import AddressSource

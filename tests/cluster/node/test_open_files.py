@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.processes import free_ports
+from benchmarks.harness.processes import free_ports
 from holdfast_cluster.core.config.config import Config
 from holdfast_cluster.core.http.message import HttpLimits
 from holdfast_cluster.node.descriptors import Shares, allow_open_files, find_exhaustion, warn_of_low_limit, within_share

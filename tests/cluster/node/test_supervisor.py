@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from examples.demo.processes import free_ports
+from benchmarks.harness.processes import free_ports
 from holdfast_cluster.core.config.loading import ConfigError, load
 from holdfast_cluster.node.processes import supervisor
 from holdfast_cluster.node.processes.layout import ProcessLayout

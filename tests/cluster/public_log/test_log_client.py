@@ -10,7 +10,7 @@ from typing import Any
 import grpc.aio
 import pytest
 
-from examples.demo.processes import free_ports
+from benchmarks.harness.processes import free_ports
 from holdfast._log.nodes import ATTEMPT_SECONDS_MAX
 from holdfast.log import (
     BeyondTail,

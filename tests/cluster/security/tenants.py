@@ -13,7 +13,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
-from examples.demo.cluster import Cluster, Machine
+from benchmarks.harness.cluster import Cluster, Machine
 from holdfast_cluster.core.security.permissions import ROLES, ROLES_THAT_NAME_SERVICES
 from holdfast_cluster.core.security.tokens import digest, make_token
 from tests.cluster.real_node import RealNode

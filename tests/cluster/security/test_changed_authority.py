@@ -8,7 +8,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from examples.demo.processes import PORTS_PER_NODE, free_ports
+from benchmarks.harness.processes import PORTS_PER_NODE, free_ports
 from holdfast import Client, Credentials, IngressError
 from holdfast._client import channels
 from holdfast._serving.worker.dialer import Dialer, parse_addresses

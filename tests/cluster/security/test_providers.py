@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 import httpx
 import pytest
 
-from examples.demo.processes import free_ports
+from benchmarks.harness.processes import free_ports
 from holdfast_cluster.cli.node import login
 from holdfast_cluster.core.security.permissions import Permission
 from holdfast_cluster.core.security.tokens import Refusal

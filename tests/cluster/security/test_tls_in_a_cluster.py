@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from examples.demo.cluster import Cluster
-from examples.demo.processes import Process
+from benchmarks.harness.cluster import Cluster
+from benchmarks.harness.processes import Process
 from tests.cluster.security.certificates import Authority
 from tests.waiting import eventually
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from examples.demo.processes import PORTS_PER_NODE, free_ports
+from benchmarks.harness.processes import PORTS_PER_NODE, free_ports
 from holdfast import Client, Context, Endpoint, Service, TerminalError
 from holdfast_cluster.admin.troubles import watch
 from holdfast_cluster.admin.troubles.collection import TROUBLES_OF_NODE

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.processes import Process
+from benchmarks.harness.processes import Process
 from holdfast_cluster.admin.troubles.watch import EXCHANGE, Exchange
 from holdfast_cluster.core.config.loading import load
 from holdfast_cluster.core.troubles.announcer import Record

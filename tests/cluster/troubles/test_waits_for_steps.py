@@ -10,7 +10,7 @@ from unittest import mock
 
 import pytest
 
-from examples.demo.processes import Process
+from benchmarks.harness.processes import Process
 from holdfast import Context, Service, TerminalError, saga
 from holdfast_cluster.admin.access.redaction import redact
 from holdfast_cluster.admin.waits.explanation import explain

@@ -10,7 +10,7 @@ import grpc
 import pytest
 from fastapi import FastAPI
 
-from examples.demo.processes import ROOT, free_ports
+from benchmarks.harness.processes import ROOT, free_ports
 from holdfast import Client, Credentials, DefinitionError, Endpoint, IngressError, WorkerRefused
 from holdfast._serving.worker.connector import TOKEN_POLL_SECONDS
 from holdfast._serving.worker.dialer import Dialer, parse_addresses

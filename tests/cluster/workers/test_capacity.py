@@ -19,7 +19,7 @@ import pytest
 import uvicorn
 
 import holdfast.asgi
-from examples.demo.processes import free_ports
+from benchmarks.harness.processes import free_ports
 from holdfast import Client, Context, Endpoint, Limit, Service, TerminalError
 from holdfast._handler.capacity import permit_waiters
 from holdfast.errors import DefinitionError

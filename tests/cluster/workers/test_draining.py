@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack, nullcontext
 
 import pytest
 
-from examples.demo.processes import PORTS_PER_NODE, free_ports, register
+from benchmarks.harness.processes import PORTS_PER_NODE, free_ports, register
 from holdfast import Client, Context, Endpoint, Limit, RetryPolicy, Service, TerminalError, saga
 from holdfast._serving.worker import continuation
 from holdfast._serving.worker.continuation import SETTLE_SECONDS

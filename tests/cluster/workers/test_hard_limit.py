@@ -8,7 +8,7 @@ from datetime import timedelta
 
 import pytest
 
-from examples.demo.processes import Process
+from benchmarks.harness.processes import Process
 from holdfast import DefinitionError, SyncClient, TerminalError
 from holdfast._serving.process.health import find_problem
 from holdfast._serving.process.options import process_options

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 import pytest
 from msgspec.structs import replace
 
-from examples.demo.processes import Process
+from benchmarks.harness.processes import Process
 from holdfast import (
     Client,
     Context,

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from examples.demo.processes import free_ports
+from benchmarks.harness.processes import free_ports
 from holdfast import Context, Endpoint, Limit
 from tests.cluster.workers import test_capacity
 from tests.cluster.workers.helpers import command, soon

@@ -16,7 +16,7 @@ from dataclasses import replace
 
 import pytest
 
-from examples.demo.processes import PORTS_PER_NODE, free_ports, wait_until_healthy
+from benchmarks.harness.processes import PORTS_PER_NODE, free_ports, wait_until_healthy
 from holdfast import Client, Context, Limit, ObjectContext, RetryPolicy, Service, TerminalError, VirtualObject, saga
 from holdfast_cluster.core.troubles.kinds import KINDS, Scope, advise_in, describe, kind_name
 from holdfast_cluster.core.troubles.outcomes import SLOT_MS

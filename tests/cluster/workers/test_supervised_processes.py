@@ -10,7 +10,7 @@ from contextlib import closing, suppress
 
 import pytest
 
-from examples.demo.processes import ROOT, Process, free_ports
+from benchmarks.harness.processes import ROOT, Process, free_ports
 from holdfast import DefinitionError
 from holdfast.__main__ import main
 from holdfast._serving.process.health import SILENT_SECONDS_MAX, Health, HealthFile, find_problem

@@ -9,7 +9,7 @@ from dataclasses import make_dataclass
 
 import pytest
 
-from examples.demo.processes import PORTS_PER_NODE, free_ports
+from benchmarks.harness.processes import PORTS_PER_NODE, free_ports
 from holdfast import Client, Context, Endpoint, RetryPolicy, Service, VirtualObject
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import call, command, labelled, listed, refusal, soon, worker

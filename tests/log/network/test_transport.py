@@ -12,7 +12,7 @@ import grpc
 import pytest
 from msgspec.structs import replace
 
-from examples.demo.processes import free_ports
+from benchmarks.harness.processes import free_ports
 from holdfast_log import Entry, EntryKind
 from holdfast_log.network.arrival import STILL_POLLS_MAX
 from holdfast_log.network.hello import Hello

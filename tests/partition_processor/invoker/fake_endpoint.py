@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from examples.demo.processes import free_ports
+from benchmarks.harness.processes import free_ports
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType as M

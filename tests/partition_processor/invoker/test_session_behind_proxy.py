@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from examples.demo.processes import free_ports
+from benchmarks.harness.processes import free_ports
 from holdfast import Service
 from holdfast.endpoint import Endpoint
 from holdfast_partition_processor.catalog.catalog import Catalog

@@ -11,7 +11,7 @@ import httpx
 import pytest
 from fastapi import HTTPException
 
-from examples.demo import processes
+from benchmarks.harness import processes
 from holdfast import Context, Service, TerminalError
 from holdfast.testing import Engine
 from tests.repository.documents import blocks

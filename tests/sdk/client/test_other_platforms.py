@@ -8,7 +8,7 @@ from contextlib import closing
 import httpx
 import pytest
 
-from examples.demo.processes import Process, free_ports
+from benchmarks.harness.processes import Process, free_ports
 from holdfast import SyncClient
 from tests.system.site import Site
 from tests.waiting import eventually

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from examples.demo.processes import ROOT
+from benchmarks.harness.processes import ROOT
 from tests.durations import short_and_long
 from tests.system.releases import FIFTH, FOURTH, environment_of
 

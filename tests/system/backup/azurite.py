@@ -7,7 +7,7 @@ from email.utils import formatdate
 from http.client import HTTPConnection
 from pathlib import Path
 
-from examples.demo.processes import Process, free_ports
+from benchmarks.harness.processes import Process, free_ports
 from tests.tools import tool
 from tests.waiting import eventually
 

@@ -12,8 +12,8 @@ from contextlib import contextmanager
 
 from click.testing import CliRunner
 
-from examples.demo.client import Client
-from examples.demo.cluster import Cluster, Machine
+from benchmarks.harness.client import Client
+from benchmarks.harness.cluster import Cluster, Machine
 from holdfast_cluster.cli.main import cli
 from tests.waiting import eventually
 

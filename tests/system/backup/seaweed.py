@@ -9,7 +9,7 @@ import botocore.config
 import botocore.exceptions
 import botocore.session
 
-from examples.demo.processes import Process, free_ports
+from benchmarks.harness.processes import Process, free_ports
 from tests.tools import tool
 from tests.waiting import eventually
 

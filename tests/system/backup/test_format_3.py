@@ -7,7 +7,7 @@ import sys
 import pytest
 from click.testing import CliRunner
 
-from examples.demo.cluster import Machine, serving
+from benchmarks.harness.cluster import Machine, serving
 from holdfast_cluster.cli.main import cli
 from holdfast_cluster.core.backup.log_reader import format_time
 from tests.system.backup.books import SECONDS_MAX, holdfast, now_ms, restore_and_audit, stall, transfers, wait_for_more

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from examples.demo.cluster import serving
+from benchmarks.harness.cluster import serving
 from holdfast_cluster.core.backup.log_reader import format_time
 from tests.system.backup.books import holdfast, now_ms, poll, restore_and_audit, stall, transfers, wait_for_more
 from tests.waiting import eventually

@@ -6,8 +6,8 @@ import time
 
 import pytest
 
-from examples.demo.client import Client
-from examples.demo.cluster import Machine, serving
+from benchmarks.harness.client import Client
+from benchmarks.harness.cluster import Machine, serving
 from holdfast.log import SyncLogClient
 from tests.system.backup.books import SECONDS_MAX, holdfast, poll, resume_and_audit, transfers, wait_for_more
 from tests.system.cluster.verification import verify

@@ -7,7 +7,7 @@ from itertools import islice
 
 import pytest
 
-from examples.demo.cluster import Machine, serving
+from benchmarks.harness.cluster import Machine, serving
 from holdfast.log import SyncLogClient
 from holdfast_cluster.core.backup.log_reader import format_time
 from tests.system.backup.books import (

@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from examples.demo.cluster import Cluster, Machine, serving
+from benchmarks.harness.cluster import Cluster, Machine, serving
 from tests.sdk.transactions.shops import Shop
 from tests.system.backup.books import holdfast, poll
 from tests.waiting import eventually

@@ -10,7 +10,7 @@ from dataclasses import asdict
 import obstore
 import pytest
 
-from examples.demo.processes import ROOT, Process
+from benchmarks.harness.processes import ROOT, Process
 from holdfast import Blob
 from holdfast_proto import admin_pb2
 from tests.cluster.backup.fake_cloud import isolate

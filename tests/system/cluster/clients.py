@@ -15,7 +15,7 @@ from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import Any
 
-from examples.demo.client import Answer, Client
+from benchmarks.harness.client import Answer, Client
 from tests.system.cluster.checker import Effect, FinalState, check
 from tests.system.cluster.history import History, Kind, Operation
 

@@ -14,8 +14,8 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 
+from benchmarks.harness.cluster import Machine
 from benchmarks.systems.netlab import NetLab
-from examples.demo.cluster import Machine
 from tests.system.bad_disk import COORDINATION, EVERYTHING, LOG, TABLES
 from tests.system.cluster.progress import check_progress
 from tests.system.cluster.testbed import PARTITIONS, Testbed

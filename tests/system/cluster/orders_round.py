@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.client import Answer, Client
-from examples.demo.cluster import Cluster
+from benchmarks.harness.client import Answer, Client
+from benchmarks.harness.cluster import Cluster
 from holdfast import IngressError, SyncClient
 from tests.waiting import eventually
 

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 
-from examples.demo.client import Client
+from benchmarks.harness.client import Client
 from holdfast_partition_processor.model.ids import partition_key_of, partition_of
 
 ATTEMPT_SECONDS = 3.0

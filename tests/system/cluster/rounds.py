@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
-from examples.demo.processes import ROOT
+from benchmarks.harness.processes import ROOT
 
 ROUND_SECONDS = 300.0
 

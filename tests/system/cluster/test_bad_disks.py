@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.cluster import Cluster, Machine, serving
+from benchmarks.harness.cluster import Cluster, Machine, serving
 from holdfast_cluster.node.exit_codes import EXIT_FAILED
 from tests.cluster.real_node import run_cli
 from tests.system.bad_disk import COORDINATION, TABLES, BadDisk

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.cluster import Cluster, serving
-from examples.demo.processes import free_ports
+from benchmarks.harness.cluster import Cluster, serving
+from benchmarks.harness.processes import free_ports
 from holdfast import Client, SyncClient
 from holdfast._client import channels, ingress
 from tests.sdk.client.ledger_app import book, chatty, job, limited, place

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.cluster import Cluster
+from benchmarks.harness.cluster import Cluster
 from holdfast.log import SyncLogClient
 
 SCRIPT = str(Path(sys.executable).with_name("holdfast"))

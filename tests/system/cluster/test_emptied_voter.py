@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.cluster import Machine, serving
+from benchmarks.harness.cluster import Machine, serving
 from holdfast_cluster.core.coordination.member import CHANGE
 from holdfast_cluster.core.coordination.storage import CoordinationLog
 from holdfast_log.runtime.disk import FileDisk

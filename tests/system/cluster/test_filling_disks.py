@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.cluster import Cluster, serving
+from benchmarks.harness.cluster import Cluster, serving
 from tests.cluster.real_node import run_cli
 from tests.skips import needs_privileges
 from tests.system.log.small_disk import NoMounts, mounted

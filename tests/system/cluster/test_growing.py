@@ -8,8 +8,8 @@ import time
 import grpc
 import pytest
 
-from examples.demo.client import Client
-from examples.demo.cluster import Machine, serving
+from benchmarks.harness.client import Client
+from benchmarks.harness.cluster import Machine, serving
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import admin_pb2_grpc
 from tests.system.cluster.verification import verify

@@ -9,8 +9,8 @@ from pathlib import Path
 import grpc
 import pytest
 
-from examples.demo.client import Client
-from examples.demo.cluster import Cluster, Machine, serving
+from benchmarks.harness.client import Client
+from benchmarks.harness.cluster import Cluster, Machine, serving
 from examples.podcast.outside import Ledger
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import admin_pb2_grpc

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.client import Client
-from examples.demo.cluster import serving
-from examples.demo.processes import Process
+from benchmarks.harness.client import Client
+from benchmarks.harness.cluster import serving
+from benchmarks.harness.processes import Process
 from holdfast.log import SyncLogClient
 from tests.system.cluster.verification import verify
 from tests.waiting import eventually

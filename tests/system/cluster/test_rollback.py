@@ -13,9 +13,9 @@ from contextlib import ExitStack
 
 import pytest
 
-from examples.demo.client import Client
-from examples.demo.cluster import Cluster, Machine
-from examples.demo.processes import ROOT, Process
+from benchmarks.harness.client import Client
+from benchmarks.harness.cluster import Cluster, Machine
+from benchmarks.harness.processes import ROOT, Process
 from holdfast_partition_processor.model.command import FORMAT_VERSION
 from holdfast_proto.version import PREVIOUS_VERSION
 from tests.cluster.real_node import run_cli

@@ -14,9 +14,9 @@ import pytest
 
 pytest.importorskip("opentelemetry.exporter.otlp.proto.http", reason="make install brings it")
 
-from examples.demo.client import Client
-from examples.demo.cluster import Cluster
-from examples.demo.processes import Process, app_process, free_ports, register
+from benchmarks.harness.client import Client
+from benchmarks.harness.cluster import Cluster
+from benchmarks.harness.processes import Process, app_process, free_ports, register
 from holdfast_log.network.hello import outdated_release
 from holdfast_partition_processor.model.command import PEER_FORMAT_MIN
 from tests.cluster.real_node import run_cli

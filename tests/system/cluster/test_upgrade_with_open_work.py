@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.cluster import Cluster, Machine
-from examples.demo.processes import Process, app_process, free_ports, register
+from benchmarks.harness.cluster import Cluster, Machine
+from benchmarks.harness.processes import Process, app_process, free_ports, register
 from tests.cluster.real_node import run_cli
 from tests.system.cluster.orders_round import FAILED, SECONDS_MAX, WAITING, Round
 from tests.system.cluster.upgrading import ask, install

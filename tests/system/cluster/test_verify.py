@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.client import Client
-from examples.demo.cluster import serving
+from benchmarks.harness.client import Client
+from benchmarks.harness.cluster import serving
 from holdfast_partition_processor.model.tables import STATE
 from holdfast_partition_processor.tables.store import LmdbStore
 from tests.system.cluster.verification import verify

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.client import Client
-from examples.demo.cluster import Machine, serving
+from benchmarks.harness.client import Client
+from benchmarks.harness.cluster import Machine, serving
 from tests.cluster.real_node import run_cli
 from tests.system.releases import PREVIOUS, environment_of
 from tests.system.wrong_clock import WrongClock

@@ -12,10 +12,10 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from benchmarks.harness.client import Client
+from benchmarks.harness.cluster import Cluster, Machine, serving
+from benchmarks.harness.processes import Process
 from benchmarks.systems.netlab import NetLab, NoNamespaces, net_lab
-from examples.demo.client import Client
-from examples.demo.cluster import Cluster, Machine, serving
-from examples.demo.processes import Process
 from examples.podcast.outside import Ledger
 from tests.system.bad_disk import BadDisk
 from tests.system.cluster.checker import Effect

@@ -11,7 +11,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from datetime import datetime
 from typing import Any
 
-from examples.demo.client import Client
+from benchmarks.harness.client import Client
 from tests.waiting import eventually
 
 SECONDS_MAX = 800.0

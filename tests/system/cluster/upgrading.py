@@ -5,7 +5,7 @@ import subprocess
 from collections.abc import Mapping
 from typing import Any
 
-from examples.demo.cluster import Cluster, Machine
+from benchmarks.harness.cluster import Cluster, Machine
 from tests.cluster.real_node import run_cli
 from tests.system.cluster.orders_round import SECONDS_MAX
 from tests.waiting import eventually

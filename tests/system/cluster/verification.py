@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import time
 
-from examples.demo.cluster import Cluster
+from benchmarks.harness.cluster import Cluster
 from tests.cluster.real_node import run_cli
 
 RETRY_SECONDS_MAX = 60.0

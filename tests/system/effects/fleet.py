@@ -15,8 +15,8 @@ from random import Random
 
 import grpc
 
-from examples.demo.cluster import Cluster
-from examples.demo.processes import Process, free_ports
+from benchmarks.harness.cluster import Cluster
+from benchmarks.harness.processes import Process, free_ports
 from holdfast_proto import admin_pb2, admin_pb2_grpc
 from tests.system.effects import ledger
 from tests.waiting import eventually

@@ -15,9 +15,9 @@ from random import Random
 
 import msgspec
 
+from benchmarks.harness.client import Client
+from benchmarks.harness.cluster import Cluster, Machine
 from benchmarks.systems.netlab import NetLab, NoNamespaces, net_lab
-from examples.demo.client import Client
-from examples.demo.cluster import Cluster, Machine
 from tests.system.cluster import faults as node_faults
 from tests.system.effects import ledger
 from tests.system.effects.fleet import Fleet

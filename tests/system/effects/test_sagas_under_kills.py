@@ -12,8 +12,8 @@ from random import Random
 
 import pytest
 
-from examples.demo.client import Client
-from examples.demo.cluster import Cluster, Machine
+from benchmarks.harness.client import Client
+from benchmarks.harness.cluster import Cluster, Machine
 from tests.system.effects import ledger
 from tests.system.effects.fleet import Fleet
 from tests.system.effects.storm import FINISH_SECONDS_MAX, Site, injected

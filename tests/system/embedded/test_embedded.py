@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.cluster import Cluster, Machine
-from examples.demo.processes import Process
+from benchmarks.harness.cluster import Cluster, Machine
+from benchmarks.harness.processes import Process
 from holdfast import (
     Client,
     Context,

@@ -12,7 +12,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from examples.demo.processes import Process
+from benchmarks.harness.processes import Process
 from holdfast import DefinitionError, Embedded, SyncClient, outbox, transactions
 from holdfast._embedded.site import site_of
 from holdfast_cluster.core.config.loading import ConfigError, load

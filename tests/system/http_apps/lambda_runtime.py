@@ -14,7 +14,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
 
-from examples.demo.processes import Process
+from benchmarks.harness.processes import Process
 
 TIMEOUT_SECONDS = 60
 

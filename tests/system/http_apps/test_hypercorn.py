@@ -10,7 +10,7 @@ import pytest
 from hypercorn.asyncio import serve
 from hypercorn.config import Config
 
-from examples.demo.processes import free_ports
+from benchmarks.harness.processes import free_ports
 from holdfast import Context, Service, asgi
 from holdfast_partition_processor.endpoints.http import hypercorn
 from holdfast_partition_processor.endpoints.http.endpoints import HttpEndpoints, HttpEnvironment

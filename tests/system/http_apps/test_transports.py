@@ -18,7 +18,7 @@ from typing import Any
 import grpc
 import pytest
 
-from examples.demo.processes import Process, free_ports
+from benchmarks.harness.processes import Process, free_ports
 from holdfast import Client, IngressError, TerminalError
 from holdfast_partition_processor.endpoints.http.request_identity import make_key, public_key
 from holdfast_proto import admin_pb2

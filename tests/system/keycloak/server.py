@@ -13,7 +13,7 @@ from typing import Any
 import httpx
 import trustme
 
-from examples.demo.processes import Process, free_ports
+from benchmarks.harness.processes import Process, free_ports
 from tests.tools import tool
 from tests.waiting import eventually
 

@@ -16,8 +16,8 @@ from tempfile import TemporaryDirectory
 import jwt
 import pytest
 
+from benchmarks.harness.processes import Process, free_ports
 from benchmarks.systems.apache_kafka import ApacheKafka
-from examples.demo.processes import Process, free_ports
 from holdfast import Credentials, SyncClient
 from holdfast_cluster.cli.node import login
 from holdfast_cluster.core.security.sign_on.oauth import unverified_claims

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.cluster import Machine
 from benchmarks.systems.log_cluster import LogCluster
-from examples.demo.cluster import Machine
 from holdfast.log import LogClient
 from tests.durations import short_and_long
 from tests.skips import needs_privileges

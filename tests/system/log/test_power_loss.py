@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.cluster import Machine
 from benchmarks.systems.log_cluster import LogCluster
-from examples.demo.cluster import Machine
 from holdfast.log import LogError
 from tests.durations import short_and_long
 from tests.system.log.workload import Workload

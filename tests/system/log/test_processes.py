@@ -9,8 +9,8 @@ import signal
 
 import pytest
 
+from benchmarks.harness.processes import Process
 from benchmarks.systems.log_cluster import LogCluster
-from examples.demo.processes import Process
 from tests.durations import short_and_long
 from tests.system.log.workload import Workload
 

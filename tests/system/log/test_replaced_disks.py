@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.processes import Process
 from benchmarks.systems.log_cluster import LogCluster
-from examples.demo.processes import Process
 from holdfast.log import LogClient, LogUnavailable
 from tests.durations import short_and_long
 from tests.system.log.workload import Workload

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import httpx
 
-from examples.demo.processes import Process, free_ports
+from benchmarks.harness.processes import Process, free_ports
 from holdfast import Client
 from tests.waiting import SECONDS_MAX, eventually
 

@@ -14,7 +14,7 @@ from mcp import Client, MCPError, StdioServerParameters
 from mcp.client.streamable_http import streamable_http_client
 from mcp_types import ElicitResult, ToolListChangedNotification
 
-from examples.demo.processes import ROOT
+from benchmarks.harness.processes import ROOT
 from holdfast import TerminalError
 from tests.system.mcp_gateway.gateways import APP, HOLDFAST
 from tests.waiting import SECONDS_MAX

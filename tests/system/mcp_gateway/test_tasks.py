@@ -10,7 +10,7 @@ import httpx
 import pytest
 import trustme
 
-from examples.demo.processes import ROOT
+from benchmarks.harness.processes import ROOT
 from holdfast.codec import MARK, decode
 from holdfast_cluster.programs.mcp.http import BODY_BYTES_MAX
 from holdfast_proto.questions import OPEN_ATTRIBUTE

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
-from examples.demo.processes import Process
+from benchmarks.harness.processes import Process
 from holdfast import Credentials, IngressError, SyncClient, TerminalError
 from holdfast_cluster.core.security.permissions import ROLES, ROLES_THAT_NAME_SERVICES
 from holdfast_cluster.core.security.tokens import make_token

@@ -18,8 +18,8 @@ from tempfile import TemporaryDirectory
 import grpc
 import pytest
 
-from examples.demo.cluster import Cluster, Machine
-from examples.demo.processes import Process
+from benchmarks.harness.cluster import Cluster, Machine
+from benchmarks.harness.processes import Process
 from holdfast_cluster.admin.rest.dispatch import ROUTES
 from holdfast_cluster.admin.servicer import OPERATIONS
 from holdfast_cluster.admin.sql.columns import COLUMNS

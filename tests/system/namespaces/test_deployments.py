@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.processes import Process, free_ports
+from benchmarks.harness.processes import Process, free_ports
 from holdfast import Credentials, IngressError, SyncClient
 from holdfast_cluster.programs.sources.cluster_client import ClusterClient
 from holdfast_cluster.programs.sources.feed import Blocker

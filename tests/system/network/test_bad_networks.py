@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.processes import ROOT
+from benchmarks.harness.processes import ROOT
 from tests.skips import needs_privileges
 from tests.system.network.lab import sandbox
 

@@ -16,8 +16,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from examples.demo.cluster import Cluster, Machine
-from examples.demo.processes import READY_SECONDS_MAX, Process
+from benchmarks.harness.cluster import Cluster, Machine
+from benchmarks.harness.processes import READY_SECONDS_MAX, Process
 from holdfast import SyncClient
 from tests.cluster.security.certificates import Authority
 from tests.system.cluster.verification import verify

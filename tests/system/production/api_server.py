@@ -12,7 +12,7 @@ from pathlib import Path
 
 import httpx
 
-from examples.demo.processes import Process, free_ports
+from benchmarks.harness.processes import Process, free_ports
 from holdfast_proto.tls import client_context
 from tests.cluster.security.certificates import Authority
 from tests.system.production.pod import Manifest

@@ -29,7 +29,7 @@ from typing import Any
 
 import pytest
 
-from examples.demo.processes import Process
+from benchmarks.harness.processes import Process
 from holdfast_cluster.core.troubles.kinds import KINDS, kind_name
 from tests.cluster.real_node import CommandResult, run_cli
 from tests.skips import needs_privileges

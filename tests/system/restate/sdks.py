@@ -8,7 +8,7 @@ import sys
 from functools import cache
 from pathlib import Path
 
-from examples.demo.processes import Process
+from benchmarks.harness.processes import Process
 from tests.tools import tool
 
 HERE = Path(__file__).parent

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.processes import PORTS_PER_NODE, ROOT, Process
+from benchmarks.harness.processes import PORTS_PER_NODE, ROOT, Process
 from holdfast_partition_processor.endpoints.http.request_identity import make_key, public_key
 from tests.cluster.real_node import CommandResult, run_cli
 from tests.durations import short_and_long

@@ -25,8 +25,8 @@ from typing import Any
 import grpc
 import pytest
 
-from examples.demo.cluster import Cluster
-from examples.demo.processes import ROOT, Process, free_ports, node_process, wait_until_healthy
+from benchmarks.harness.cluster import Cluster
+from benchmarks.harness.processes import ROOT, Process, free_ports, node_process, wait_until_healthy
 from holdfast_partition_processor.endpoints.http.request_identity import make_key, public_key
 from holdfast_proto import admin_pb2, admin_pb2_grpc
 from holdfast_proto.endpoint_pb2 import Options

@@ -9,7 +9,7 @@ from typing import Any
 
 import psycopg
 
-from examples.demo.client import Answer
+from benchmarks.harness.client import Answer
 
 Purchase = dict[str, Any]
 PRICES_CENTS = {f"product {number}": 199 + 100 * number for number in range(10)}

@@ -21,8 +21,8 @@ from itertools import islice
 import psycopg
 import pytest
 
-from examples.demo.client import Answer, Client
-from examples.demo.processes import PORTS_PER_NODE, ROOT, Process
+from benchmarks.harness.client import Answer, Client
+from benchmarks.harness.processes import PORTS_PER_NODE, ROOT, Process
 from tests.durations import short_and_long
 from tests.system.shop.books import SCARCE, Books
 from tests.system.site import Site, create

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.client import Client
-from examples.demo.processes import PORTS_PER_NODE, READY_SECONDS_MAX, ROOT, Process, free_ports
+from benchmarks.harness.client import Client
+from benchmarks.harness.processes import PORTS_PER_NODE, READY_SECONDS_MAX, ROOT, Process, free_ports
 
 pytestmark = pytest.mark.slow(15)
 

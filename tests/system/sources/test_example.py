@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.demo.processes import ROOT, Process
+from benchmarks.harness.processes import ROOT, Process
 from tests.system.site import Site
 from tests.waiting import eventually
 

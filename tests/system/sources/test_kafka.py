@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from examples.demo import processes
-from examples.demo.client import Client
-from examples.demo.cluster import Cluster
-from examples.demo.processes import Process
+from benchmarks.harness import processes
+from benchmarks.harness.client import Client
+from benchmarks.harness.cluster import Cluster
+from benchmarks.harness.processes import Process
 from tests.system.releases import PREVIOUS, environment_of
 from tests.system.site import Site
 from tests.system.test_leader_changes import call

@@ -10,9 +10,9 @@ from contextlib import ExitStack
 import pytest
 
 pytest.importorskip("confluent_kafka", reason="installed by make install")
+from benchmarks.harness.client import Client
+from benchmarks.harness.cluster import serving
 from benchmarks.systems.apache_kafka import ApacheKafka
-from examples.demo.client import Client
-from examples.demo.cluster import serving
 from tests.system.sources.test_kafka import kafka_process
 from tests.tools import tool
 from tests.waiting import eventually

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from examples.demo.processes import Process
+from benchmarks.harness.processes import Process
 from holdfast import ObjectContext, VirtualObject, outbox
 from tests.system.site import Site
 from tests.system.sources import postgres

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from examples.demo.processes import Process, wait_until_healthy
+from benchmarks.harness.processes import Process, wait_until_healthy
 from holdfast import Client, IngressError, InvocationHandle, TerminalError, serve
 from holdfast_proto import admin_pb2
 from tests.system.site import SECONDS_MAX, Site, create

@@ -10,8 +10,8 @@ from tests.waiting import eventually
 
 pytest.importorskip("opentelemetry.exporter.otlp.proto.http", reason="make install brings it")
 
-from examples.demo.cluster import Cluster, Machine
-from examples.demo.processes import app_process, free_ports, register
+from benchmarks.harness.cluster import Cluster, Machine
+from benchmarks.harness.processes import app_process, free_ports, register
 from tests.system.tracing.collector import collecting
 from tests.system.tracing.test_traces import CLIENT, QUICK, complete, post
 

@@ -18,9 +18,9 @@ from typing import NamedTuple
 
 import pytest
 
-from examples.demo.client import Client
-from examples.demo.cluster import Cluster
-from examples.demo.processes import Process
+from benchmarks.harness.client import Client
+from benchmarks.harness.cluster import Cluster
+from benchmarks.harness.processes import Process
 from tests.cluster.real_node import RealNode
 from tests.system.effects import ledger
 from tests.system.pace import Pace

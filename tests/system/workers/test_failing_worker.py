@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from examples.demo.cluster import Cluster
+from benchmarks.harness.cluster import Cluster
 from holdfast import Context, Endpoint, RetryPolicy, Service, TerminalError
 from tests.cluster.real_node import RealNode
 from tests.cluster.workers.helpers import call, command, listed, soon, worker

@@ -10,8 +10,8 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from examples.demo.cluster import Cluster
-from examples.demo.processes import PORTS_PER_NODE, free_ports
+from benchmarks.harness.cluster import Cluster
+from benchmarks.harness.processes import PORTS_PER_NODE, free_ports
 from holdfast import Client, Context, Service
 from tests.cluster.real_node import RealNode, start_node
 from tests.cluster.workers.helpers import listed, soon, worker

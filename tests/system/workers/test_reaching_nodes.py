@@ -10,7 +10,7 @@ from contextlib import suppress
 
 import pytest
 
-from examples.demo.cluster import Cluster
+from benchmarks.harness.cluster import Cluster
 from holdfast import Client, Context, Endpoint
 from holdfast._serving.worker import membership
 from holdfast._serving.worker.dialer import Dialer

@@ -16,10 +16,10 @@ from contextlib import ExitStack
 
 import pytest
 
+from benchmarks.harness.client import Client
+from benchmarks.harness.cluster import Cluster
+from benchmarks.harness.processes import Process, free_ports
 from benchmarks.systems.netlab import NoNamespaces, net_lab
-from examples.demo.client import Client
-from examples.demo.cluster import Cluster
-from examples.demo.processes import Process, free_ports
 from tests.cluster.real_node import RealNode
 from tests.cluster.workers.helpers import listed
 from tests.durations import short_and_long

@@ -30,7 +30,7 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
-from examples.demo.processes import ROOT
+from benchmarks.harness.processes import ROOT
 from tests.tools import tool
 
 LANGUAGES = ("java17", "java25", "go", "rust")

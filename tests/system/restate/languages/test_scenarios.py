@@ -18,7 +18,7 @@ from urllib.parse import quote
 
 import pytest
 
-from examples.demo.processes import Process, free_ports, register
+from benchmarks.harness.processes import Process, free_ports, register
 from holdfast_partition_processor.endpoints.http.endpoints import LINGER_SECONDS
 from holdfast_partition_processor.endpoints.http.request_identity import make_key, public_key
 from holdfast_proto import admin_pb2

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from examples.demo.processes import (
+from benchmarks.harness.processes import (
     PORTS_PER_BLOCK,
     PORTS_PER_NODE,
     READY_SECONDS_MAX,

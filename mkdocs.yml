@@ -115,5 +115,10 @@ nav:
   - Internals:
       - Architecture: ARCHITECTURE.md
       - internals/endpoint-protocol.md
-      - internals/simulation.md
       - source/CONTRIBUTING.md.md
+      - internals/recipes.md
+      - internals/formats.md
+      - internals/writing-tests.md
+      - internals/simulation.md
+      - internals/writing-docs.md
+      - internals/releasing.md

@@ -66,7 +66,7 @@ def test_the_links_of_the_built_pages_lead_to_files(built: Path) -> None:
 
 
 def test_a_numbered_list_goes_on_after_an_item_with_code(built: Path) -> None:
-    recipe = article_of(built / "source/CONTRIBUTING.md.html").partition('id="add-a-context-operation"')[2]
+    recipe = article_of(built / "internals/recipes.html").partition('id="add-a-context-operation"')[2]
     (items,) = re.findall(r"<ol>.*?</ol>", recipe.partition("<h2")[0], re.DOTALL)
     assert "<li>" in items.partition("</pre>")[2]
 

@@ -9,8 +9,8 @@
         ├─ forwarding to the leader of the partition that the request concerns
         └─ the permission of each REST route that uses it; optionally the whole route, with its OpenAPI schemas
 
-The implementations are the methods of `AdminServicer` and its base classes. CONTRIBUTING.md has the recipe for adding
-one.
+The implementations are the methods of `AdminServicer` and its base classes. To add one, follow
+docs/internals/recipes.md#add-an-admin-operation.
 """
 
 from __future__ import annotations

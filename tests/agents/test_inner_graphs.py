@@ -16,7 +16,7 @@ from holdfast import last_progress, record_progress
 from holdfast._handler.steps.reports import progress_sender
 from holdfast.agents.langgraph import _nested_progress, durable
 from holdfast.agents.langgraph._change_log import SLACK_BYTES, ChangeLog
-from holdfast_partition_processor.invoker import attempt_opening
+from holdfast_partition_processor.invoker.attempt import attempt_opening
 from holdfast_partition_processor.machine.journal import step_records as machine
 from holdfast_proto.endpoint_pb2 import Open
 from tests.agents.differential.graphs import calling, line

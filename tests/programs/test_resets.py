@@ -22,7 +22,7 @@ from uuid import UUID
 import pytest
 
 from holdfast import Context, IngressError, InvocationInfo, Service, TerminalError, Workflow, WorkflowContext, saga
-from holdfast_partition_processor.machine.invocation import kept_failures
+from holdfast_partition_processor.machine.retention import kept_failures
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.ids import partition_of_id
 from holdfast_partition_processor.model.invocation import Invocation, Status

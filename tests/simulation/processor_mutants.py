@@ -64,7 +64,7 @@ PROCESSOR_MUTANTS = (
     mutant(
         "confirmed-before-durable",
         "the steps of a queued call start when its predecessor's End is proposed",
-        f"{PROCESSOR}.invoker.pipeline",
+        f"{PROCESSOR}.invoker.attempt.pipeline",
         "        self._invoker.assign_slot(attempt)\n",
         "        self._invoker.assign_slot(attempt)\n        _wire(attempt).send(_CONFIRM)\n",
         Script("steps of queued calls"),
@@ -73,7 +73,7 @@ PROCESSOR_MUTANTS = (
     mutant(
         "successor-overtakes",
         "the commands of a queued call overtake the later parts of its predecessor's",
-        f"{PROCESSOR}.invoker.pipeline",
+        f"{PROCESSOR}.invoker.attempt.pipeline",
         "        if not pipelines.host.is_proposing(previous.invocation.id):\n",
         "        if True:\n",
         PIPELINING,

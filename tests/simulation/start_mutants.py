@@ -11,7 +11,7 @@ START_MUTANTS = (
     mutant(
         "busy-worker-saves-up-starts",
         "a call starts with a rate's grant of any age",
-        f"{PROCESSOR}.invoker.renewals",
+        f"{PROCESSOR}.invoker.queue.renewals",
         " > GRANT_VALID_MS\n",
         ' > float("inf")\n',
         REFERENCE,
@@ -27,7 +27,7 @@ START_MUTANTS = (
     mutant(
         "newcomer-passes-stored-calls",
         "a new call takes a free place in the head although older calls of its key are stored",
-        f"{PROCESSOR}.invoker.stored_queues",
+        f"{PROCESSOR}.invoker.queue.stored_queues",
         "if not spilled and head.queued[key] < ",
         "if head.queued[key] + spilled < ",
         REFERENCE,
@@ -51,7 +51,7 @@ START_MUTANTS = (
     mutant(
         "fairness-key-keeps-its-turn",
         "a fairness key stays first until it has no calls",
-        f"{PROCESSOR}.invoker.fair_queue",
+        f"{PROCESSOR}.invoker.queue.fair_queue",
         "            by_key[key] = group\n",
         "            by_key[key] = group\n            by_key.move_to_end(key, last=False)\n",
         REFERENCE,

@@ -20,8 +20,8 @@ from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
 from holdfast_partition_processor.endpoints.watch import EndpointWatch
 from holdfast_partition_processor.invoker.invoker import Invoker
-from holdfast_partition_processor.invoker.outcomes import Streaks
-from holdfast_partition_processor.invoker.version_health import VersionHealth
+from holdfast_partition_processor.invoker.versions.outcomes import Streaks
+from holdfast_partition_processor.invoker.versions.version_health import VersionHealth
 from holdfast_partition_processor.leader.mover import Mover
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.stalled import StalledInvocations

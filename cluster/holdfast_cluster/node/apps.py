@@ -12,8 +12,8 @@ from holdfast_partition_processor.endpoints.grpc.session import SessionOptions
 from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
 from holdfast_partition_processor.endpoints.http.endpoints import HttpEndpoints, HttpEnvironment
 from holdfast_partition_processor.endpoints.watch import EndpointWatch
-from holdfast_partition_processor.invoker.app_capacity import AppCapacity
-from holdfast_partition_processor.invoker.outcome_reports import OutcomeReports
+from holdfast_partition_processor.invoker.queue.app_capacity import AppCapacity
+from holdfast_partition_processor.invoker.versions.outcome_reports import OutcomeReports
 from holdfast_partition_processor.model.counts import AttemptCounts
 from holdfast_proto.session import Limits
 

@@ -21,9 +21,9 @@ from holdfast_cluster.node.table_space import TableSpace
 from holdfast_log.health.report import DiskPart
 from holdfast_log.runtime.scheduler import DiskExecutor
 from holdfast_log.types import PUBLIC_LOG_FIRST, public_log_group
+from holdfast_partition_processor.invoker.attempt.leader_term import LeaderTerm
+from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
 from holdfast_partition_processor.invoker.invoker import Invoker
-from holdfast_partition_processor.invoker.leader_term import LeaderTerm
-from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.leader.clock import ClockCheck
 from holdfast_partition_processor.leader.damage import add_remedy
 from holdfast_partition_processor.leader.leadership import LeaderDuties, LeaderHost

@@ -1,7 +1,7 @@
 """Finds the *previous version* of a service: the one that may take work which the version in use can't do now.
 
 It was in use before the present one, and still has workers. There is none after an operator has chosen a version, and
-one that was rolled back never counts. `invoker.fallback` decides when it gets work.
+one that was rolled back never counts. `invoker.versions.fallback` decides when it gets work.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The background work of a partition's leader for failed work; see `machine.invocation.kept_failures`.
+"""The background work of a partition's leader for failed work; see `machine.retention.kept_failures`.
 
 **Rules.** It copies the catalog's `FailureRules` into the partition's log when they differ from those in the tables.
 
@@ -16,7 +16,7 @@ from functools import partial
 from holdfast_log.types import LogError, NotLeader
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.machine.invocation import kept_failures
+from holdfast_partition_processor.machine.retention import kept_failures
 from holdfast_partition_processor.model.failed_work import DropFailures, FailureRules, SetFailureRules
 
 RETRY_SECONDS = 0.5

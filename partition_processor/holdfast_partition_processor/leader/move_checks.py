@@ -12,9 +12,9 @@ from weakref import WeakValueDictionary
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError
 from holdfast_partition_processor.catalog.journal_shape import has_same_shape
 from holdfast_partition_processor.catalog.newer_fields import fields_for_move
-from holdfast_partition_processor.invoker.added_members import MemberFilter, reads_added_members
-from holdfast_partition_processor.invoker.host import InvokerHost, Sessions
-from holdfast_partition_processor.invoker.journal_check import CheckFailed, check_journal, request_frames
+from holdfast_partition_processor.invoker.attempt.added_members import MemberFilter, reads_added_members
+from holdfast_partition_processor.invoker.attempt.host import InvokerHost, Sessions
+from holdfast_partition_processor.invoker.versions.journal_check import CheckFailed, check_journal, request_frames
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.command import Deployment, MoveInvocation
 from holdfast_partition_processor.model.invocation import Invocation, Status

@@ -33,11 +33,11 @@ from holdfast_log.types import LogFull, NotLeader, Overloaded
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, is_pinned
 from holdfast_partition_processor.catalog.in_use import is_replaced, renaming_version
 from holdfast_partition_processor.catalog.journal_shape import has_same_shape
-from holdfast_partition_processor.invoker.host import InvokerHost, Sessions
-from holdfast_partition_processor.invoker.journal_check import CheckFailed, check_journal
-from holdfast_partition_processor.invoker.leader_term import LeaderTerm
-from holdfast_partition_processor.invoker.step_search import may_have_steps
-from holdfast_partition_processor.invoker.thread_watch import DetachedStops
+from holdfast_partition_processor.invoker.attempt.host import InvokerHost, Sessions
+from holdfast_partition_processor.invoker.attempt.leader_term import LeaderTerm
+from holdfast_partition_processor.invoker.takeover.step_search import may_have_steps
+from holdfast_partition_processor.invoker.takeover.thread_watch import DetachedStops
+from holdfast_partition_processor.invoker.versions.journal_check import CheckFailed, check_journal
 from holdfast_partition_processor.leader.move_checks import (
     NO_REASON,
     SDK_TOO_OLD,

@@ -1,7 +1,8 @@
 """Retries invocations as soon as the endpoint that they could not reach is back.
 
-Most calls to an absent app are spilled and have no timer; see `invoker.absence`. This module serves the others: those
-that failed before the absence was known, those that keep permits for detached steps, and all before `SPILL_FORMAT`.
+Most calls to an absent app are spilled and have no timer; see `invoker.queue.absence`. This module serves the others:
+those that failed before the absence was known, those that keep permits for detached steps, and all before
+`SPILL_FORMAT`.
 
 Back-offs grow, so an invocation that waited through an outage would wait about as long again after it. Its retry timer
 is therefore fired early. Only the part of the back-off that the outage caused is skipped. The part caused by the
@@ -21,8 +22,8 @@ from holdfast_log.types import LogFull, NotLeader, Overloaded
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError, ResolvedHandler
 from holdfast_partition_processor.catalog.journal_shape import same_shape_successor
 from holdfast_partition_processor.endpoints.watch import EndpointWatch
-from holdfast_partition_processor.invoker.attempt_failure import has_fixed_delay, interval_ms
-from holdfast_partition_processor.invoker.attempt_opening import handler_of
+from holdfast_partition_processor.invoker.attempt.attempt_failure import has_fixed_delay, interval_ms
+from holdfast_partition_processor.invoker.attempt.attempt_opening import handler_of
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import ResumeInvocation, TimerFired

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from holdfast_log.types import PartitionLog
 from holdfast_partition_processor.machine.delivery import is_duplicate
-from holdfast_partition_processor.machine.invocation import retention
+from holdfast_partition_processor.machine.retention import retention
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.ids import publication_id, workflow_id

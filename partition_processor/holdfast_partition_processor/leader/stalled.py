@@ -18,7 +18,7 @@ from holdfast_partition_processor.leader.recent import RecentInvocations
 from holdfast_partition_processor.leader.retry_on_reconnect import RetryOnReconnect
 from holdfast_partition_processor.leader.schedule_watch import ScheduleWatch
 from holdfast_partition_processor.leader.waiting_calls import WaitingCalls
-from holdfast_partition_processor.machine.invocation.detailed_status import detailed_status
+from holdfast_partition_processor.machine.ending.detailed_status import detailed_status
 from holdfast_partition_processor.machine.reset.failed_step import failed_step
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import STALLED, Invocation, Status

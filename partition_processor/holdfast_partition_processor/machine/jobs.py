@@ -8,7 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.invocation.detailed_status import unselected_decision
+from holdfast_partition_processor.machine.ending.detailed_status import unselected_decision
 from holdfast_partition_processor.machine.invocation.operations import (
     apply_kill,
     apply_pause,

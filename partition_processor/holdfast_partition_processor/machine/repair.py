@@ -26,9 +26,9 @@ import msgspec
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION, read_catalog_rows, schedules_of
+from holdfast_partition_processor.machine.ending.detailed_status import detailed_status
 from holdfast_partition_processor.machine.events import repair as event_repair
 from holdfast_partition_processor.machine.gathering import repair as gathering_repair
-from holdfast_partition_processor.machine.invocation.detailed_status import detailed_status
 from holdfast_partition_processor.machine.limits.hold_repair import DisplacedHolder, repair_holds
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c

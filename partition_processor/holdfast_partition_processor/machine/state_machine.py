@@ -33,7 +33,7 @@ from holdfast_partition_processor.machine.erasure import apply_erase_key, apply_
 from holdfast_partition_processor.machine.events import topics
 from holdfast_partition_processor.machine.gathering.gatherings import apply_join, apply_leave, apply_update_rules
 from holdfast_partition_processor.machine.gathering.verdicts import apply_verdict
-from holdfast_partition_processor.machine.invocation import kept_failures, owners, retention
+from holdfast_partition_processor.machine.invocation import owners
 from holdfast_partition_processor.machine.invocation.calls import (
     apply_attach,
     apply_invoke,
@@ -89,6 +89,7 @@ from holdfast_partition_processor.machine.namespaces import deletion
 from holdfast_partition_processor.machine.partition_pause import apply_set_paused
 from holdfast_partition_processor.machine.reset.reset import apply_reset, apply_reset_callee
 from holdfast_partition_processor.machine.reset.restart import apply_restart
+from holdfast_partition_processor.machine.retention import kept_failures, retention
 from holdfast_partition_processor.machine.schedules import (
     apply_drop_schedule,
     apply_pause_schedule,

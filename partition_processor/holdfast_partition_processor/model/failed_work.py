@@ -1,4 +1,4 @@
-"""How long failed work is kept, and the commands and rows for that; see `machine.invocation.kept_failures`."""
+"""How long failed work is kept, and the commands and rows for that; see `machine.retention.kept_failures`."""
 
 from __future__ import annotations
 

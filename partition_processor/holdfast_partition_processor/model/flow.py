@@ -158,7 +158,7 @@ class Flow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     held: tuple[str, ...] = ()  # The limits whose permits its callers hold for this call; see `model.hold`.
     gather: GatherRule | None = None  # Set if the call joins a gathering; see `model.gathering`.
     is_batch: bool = False  # Whether it is the run of a batch.
-    is_cleanup: bool = False  # Whether it is exempt from declared time limits; see `machine.invocation.cleanup`.
+    is_cleanup: bool = False  # Whether it is exempt from declared time limits; see `machine.ending.cleanup`.
 
 
 class Grant(msgspec.Struct, frozen=True, array_like=True, gc=False):

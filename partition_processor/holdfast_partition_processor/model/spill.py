@@ -12,7 +12,8 @@ A spilled call has no row in RUNNING and no retry timer. No leader sends it to a
 so a new leader neither loads it nor asks an app about it.
 
 Calls that are served alike share a *stored queue*. In a queue the fairness keys take turns, and the calls of one key
-are ordered by age. `machine.invocation.spills` writes these rows, and `invoker.stored_queues` makes the decisions.
+are ordered by age. `machine.invocation.spills` writes these rows, and `invoker.queue.stored_queues` makes the
+decisions.
 """
 
 from __future__ import annotations

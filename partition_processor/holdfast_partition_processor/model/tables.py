@@ -21,7 +21,7 @@ RUN_COUNTS          b""                      18 bits of an invocation id     see
 PRODUCER_GAPS       b""                      hash of the producer's name     ProducerGaps
 ATTRIBUTES          attribute                sortable invocation id          empty
 OUTPUT              sortable invocation id   b""                             the result, once the journal is purged
-                                             or as in COMPLETED_COMMANDS     see `machine.invocation.late_results`
+                                             or as in COMPLETED_COMMANDS     see `machine.retention.late_results`
 STREAMS             sortable invocation id   offset u64 of the last item     EmittedItems
 STATE               object                   state key                       value bytes, or Expiring
 EXPIRING            b""                      timer of the value              StateKey

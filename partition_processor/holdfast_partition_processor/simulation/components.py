@@ -23,8 +23,8 @@ from holdfast_log.simulation.process_io import ProcessDisk
 from holdfast_log.types import Entry, LogConsumer, PartitionLog, ReadableLog, SnapshotHooks, public_log_group
 from holdfast_log.wal.identity import NodeIdentity
 from holdfast_partition_processor.catalog.catalog import Catalog
+from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
 from holdfast_partition_processor.invoker.invoker import Invoker
-from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.leader.leadership import LeaderDuties, LeaderHost
 from holdfast_partition_processor.leader.ordered_sender import Courier
 from holdfast_partition_processor.leader.processor import PartitionProcessor, ProcessorOptions

@@ -73,7 +73,7 @@ class Endpoint:
 
 
 class EndpointSessions:
-    """Implements `invoker.host.Sessions` and `invoker.absence.Endpoints`, for one process of one node."""
+    """Implements `invoker.attempt.host.Sessions` and `invoker.queue.absence.Endpoints`, for one process of one node."""
 
     is_stopping = False
 

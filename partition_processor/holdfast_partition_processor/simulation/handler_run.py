@@ -62,7 +62,7 @@ Waits = Generator[int, pb.Notification, None]
 class HandlerRun:
     """Runs the `Program` of one attempt. ``answer`` sends frames to the node.
 
-    With a ``predecessor``, the attempt is speculative (see `invoker.pipeline`): it starts on the state that the
+    With a ``predecessor``, the attempt is speculative (see `invoker.attempt.pipeline`): it starts on the state that the
     predecessor leaves, and runs no step until the node confirms it.
     """
 

@@ -13,7 +13,7 @@ from holdfast_cluster.admin.jobs import code_checks
 from holdfast_cluster.cli.invocations.code_checks import IDS_SHOWN_MAX, report_checks
 from holdfast_cluster.core.routing.admin_error import Refused
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.invoker.journal_check import CheckFailed
+from holdfast_partition_processor.invoker.versions.journal_check import CheckFailed
 from holdfast_partition_processor.leader import move_checks
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.invocation import Status

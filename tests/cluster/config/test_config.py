@@ -15,7 +15,7 @@ from holdfast_cluster.core.placement.reconciler import ReconcilerOptions
 from holdfast_cluster.core.routing.admission import AdmissionOptions
 from holdfast_log.node.options import LogOptions
 from holdfast_log.public.options import PublicLogOptions
-from holdfast_partition_processor.invoker.options import InvokerOptions
+from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
 from holdfast_partition_processor.tables.store import StoreOptions
 
 FILE = """

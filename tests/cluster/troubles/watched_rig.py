@@ -23,8 +23,8 @@ from holdfast_cluster.core.troubles.activity import ActivityMeter
 from holdfast_cluster.core.troubles.attention import Attention
 from holdfast_cluster.core.troubles.listing import TroubleLog
 from holdfast_cluster.core.troubles.outcomes import Outcomes
+from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
 from holdfast_partition_processor.invoker.invoker import Invoker
-from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.leader.leadership import LeaderDuties
 from holdfast_partition_processor.leader.retry_on_reconnect import RetryOnReconnect
 from holdfast_partition_processor.leader.stalled import StalledInvocations

@@ -4,7 +4,7 @@ import pytest
 
 from holdfast import Context, Service
 from holdfast._serving.sessions import call_timer, session
-from holdfast_partition_processor.invoker.leader_term import LeaderTerm
+from holdfast_partition_processor.invoker.attempt.leader_term import LeaderTerm
 from tests.waiting import until
 
 from . import test_replaced_leaders as leaders

@@ -16,8 +16,8 @@ from holdfast._serving.sessions.session import Session
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.grpc import workers
 from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
+from holdfast_partition_processor.invoker.attempt.leader_term import LeaderTerm
 from holdfast_partition_processor.invoker.invoker import Invoker
-from holdfast_partition_processor.invoker.leader_term import LeaderTerm
 from holdfast_partition_processor.model.action import StartAttempt
 from holdfast_proto.workers import address_of_version
 from tests.partition_processor.invoker.conftest import Bench, deployment

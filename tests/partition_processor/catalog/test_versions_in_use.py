@@ -18,7 +18,7 @@ from holdfast_partition_processor.catalog.registration import (
     number_revisions_of_return,
 )
 from holdfast_partition_processor.catalog.worker_versions import WorkerOffer, _service_differences, plan_version
-from holdfast_partition_processor.invoker.attempt_opening import handler_of
+from holdfast_partition_processor.invoker.attempt.attempt_opening import handler_of
 from holdfast_partition_processor.machine.deployments import schedules_of
 from holdfast_partition_processor.model import command as c
 from holdfast_proto.events import SUBSCRIPTIONS

@@ -14,8 +14,8 @@ from holdfast_log.types import LogError
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.grpc.session import SessionOptions
 from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
+from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
 from holdfast_partition_processor.invoker.invoker import Invoker
-from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.model.action import EffectsStored, StartAttempt
 from holdfast_partition_processor.model.command import (
     FORMAT_VERSION,

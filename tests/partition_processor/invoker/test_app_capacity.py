@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from holdfast_cluster.admin.deployments.queues import NO_PROCESS, local_queues
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.invoker.app_capacity import AppCapacity
-from holdfast_partition_processor.invoker.attempt import Phase
+from holdfast_partition_processor.invoker.attempt.attempt import Phase
+from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
 from holdfast_partition_processor.invoker.invoker import Invoker
-from holdfast_partition_processor.invoker.options import InvokerOptions
+from holdfast_partition_processor.invoker.queue.app_capacity import AppCapacity
 from holdfast_partition_processor.model.action import StartAttempt, SuspendAttempt
 from holdfast_partition_processor.model.command import Effects, HttpEndpoint, Pause, WithdrawAttempt
 from holdfast_partition_processor.model.flow import Flow

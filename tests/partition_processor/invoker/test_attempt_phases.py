@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from holdfast_partition_processor.invoker import attempt as module
-from holdfast_partition_processor.invoker.attempt import Attempt, Phase
+from holdfast_partition_processor import invoker
+from holdfast_partition_processor.invoker.attempt.attempt import Attempt, Phase
 
 
 def test_an_attempt_that_is_over_cannot_come_back():
@@ -22,7 +22,7 @@ def test_an_attempt_that_is_over_cannot_come_back():
 def test_only_its_own_methods_write_an_attempt():
     writes = [
         f"{path.name}:{node.lineno}"
-        for path in Path(module.__file__).parent.glob("*.py")
+        for path in Path(invoker.__file__).parent.rglob("*.py")
         for node in ast.walk(ast.parse(path.read_text()))
         if isinstance(node, ast.Attribute)
         and isinstance(node.ctx, ast.Store)

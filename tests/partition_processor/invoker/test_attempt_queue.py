@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from holdfast_partition_processor.invoker.attempt import Phase
-from holdfast_partition_processor.invoker.fair_queue import Backlog
-from holdfast_partition_processor.invoker.options import InvokerOptions
+from holdfast_partition_processor.invoker.attempt.attempt import Phase
+from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
+from holdfast_partition_processor.invoker.queue.fair_queue import Backlog
 from holdfast_partition_processor.model.command import HandlerType, InvokedBy
 from holdfast_partition_processor.model.flow import Flow
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from holdfast_partition_processor.invoker.failure_sites import (
+from holdfast_partition_processor.invoker.failures.failure_sites import (
     INVOCATIONS_MAX,
     FailureSites,
     Site,

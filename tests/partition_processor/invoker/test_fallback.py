@@ -8,8 +8,9 @@ import pytest
 from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.invoker import app_capacity, version_health
-from holdfast_partition_processor.invoker.fallback import OVERFLOW_MS
+from holdfast_partition_processor.invoker.queue import app_capacity
+from holdfast_partition_processor.invoker.versions import version_health
+from holdfast_partition_processor.invoker.versions.fallback import OVERFLOW_MS
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.action import StartAttempt
 from holdfast_partition_processor.model.flow import Flow

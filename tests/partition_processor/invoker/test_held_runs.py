@@ -2,7 +2,7 @@
 
 import pytest
 
-from holdfast_partition_processor.invoker.options import InvokerOptions
+from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
 from holdfast_partition_processor.model.command import AttemptFailed, HandlerType
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import REQUESTED_ACK

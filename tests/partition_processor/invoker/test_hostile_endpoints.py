@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.invoker.options import InvokerOptions
+from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
 from holdfast_partition_processor.model.action import ForwardNotifications, StartAttempt, SuspendAttempt
 from holdfast_partition_processor.model.command import (
     AttemptFailed,

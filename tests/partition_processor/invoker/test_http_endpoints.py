@@ -21,8 +21,8 @@ from holdfast_partition_processor.endpoints.http import stream as http_stream
 from holdfast_partition_processor.endpoints.http.client import HttpOptions
 from holdfast_partition_processor.endpoints.http.endpoints import HttpEndpoints, HttpEnvironment
 from holdfast_partition_processor.endpoints.http.stream import HttpStream
+from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
 from holdfast_partition_processor.invoker.invoker import Invoker
-from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.model.action import ForwardNotifications
 from holdfast_partition_processor.model.command import (
     AttemptFailed,

@@ -5,9 +5,9 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from holdfast_partition_processor.invoker.attempt import Phase
-from holdfast_partition_processor.invoker.fair_queue import FairQueue
-from holdfast_partition_processor.invoker.idle_preemption import IdlePreemption
+from holdfast_partition_processor.invoker.attempt.attempt import Phase
+from holdfast_partition_processor.invoker.queue.fair_queue import FairQueue
+from holdfast_partition_processor.invoker.queue.idle_preemption import IdlePreemption
 
 SLOTS = 3
 QUEUED = 1_000

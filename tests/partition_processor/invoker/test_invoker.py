@@ -8,9 +8,9 @@ from itertools import pairwise
 import pytest
 
 from holdfast_log.types import LogFull, NotLeader, Overloaded
-from holdfast_partition_processor.invoker.attempt import Phase
-from holdfast_partition_processor.invoker.options import InvokerOptions
-from holdfast_partition_processor.invoker.state_reads import ITERATION_BYTES_MAX, VALUE_BYTES
+from holdfast_partition_processor.invoker.attempt.attempt import Phase
+from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
+from holdfast_partition_processor.invoker.attempt.state_reads import ITERATION_BYTES_MAX, VALUE_BYTES
 from holdfast_partition_processor.model.action import ForwardNotifications, SuspendAttempt
 from holdfast_partition_processor.model.command import AttemptFailed, Effects, HandlerOptions, HandlerType
 from holdfast_proto import endpoint_pb2 as ep

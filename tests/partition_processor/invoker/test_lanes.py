@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from holdfast_partition_processor.invoker.attempt import QUEUED
-from holdfast_partition_processor.invoker.lanes import Lane, LaneKey, LaneOrder
+from holdfast_partition_processor.invoker.attempt.attempt import QUEUED
+from holdfast_partition_processor.invoker.queue.lanes import Lane, LaneKey, LaneOrder
 from holdfast_partition_processor.model.flow import LOW_PRIORITY_INTERVAL
 from holdfast_partition_processor.model.invocation import Place
 

@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 
 from holdfast_log.types import NotLeader
-from holdfast_partition_processor.invoker.state_selection import EAGER_ROWS_MAX, eager_state
+from holdfast_partition_processor.invoker.attempt.state_selection import EAGER_ROWS_MAX, eager_state
 from holdfast_partition_processor.leader import leadership
 from holdfast_partition_processor.leader.leadership import LeaderHost
 from holdfast_partition_processor.leader.processor import PartitionProcessor

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from holdfast_partition_processor.invoker import app_capacity, move_budget, paced_lanes
-from holdfast_partition_processor.invoker.attempt_queue import UNCHECKED_STARTS
+from holdfast_partition_processor.invoker.queue import app_capacity, move_budget, paced_lanes
+from holdfast_partition_processor.invoker.queue.attempt_queue import UNCHECKED_STARTS
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.flow import Limit, Use
 from holdfast_partition_processor.model.invocation import Status

@@ -4,7 +4,7 @@ import asyncio
 from itertools import product
 from types import SimpleNamespace
 
-from holdfast_partition_processor.invoker.outcomes import Outcomes
+from holdfast_partition_processor.invoker.versions.outcomes import Outcomes
 from holdfast_proto.session import Limits, Session
 
 HANDLERS = [

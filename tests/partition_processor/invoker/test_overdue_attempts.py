@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from holdfast_partition_processor.invoker import step_search
-from holdfast_partition_processor.invoker.options import InvokerOptions
+from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
+from holdfast_partition_processor.invoker.takeover import step_search
 from holdfast_partition_processor.model.action import StartAttempt
 from holdfast_partition_processor.model.command import GiveUp, HttpEndpoint
 from holdfast_partition_processor.model.flow import Flow

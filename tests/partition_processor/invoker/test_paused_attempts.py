@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from holdfast_partition_processor.invoker.options import InvokerOptions
+from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
 from holdfast_partition_processor.model.action import StartAttempt, SuspendAttempt
 from holdfast_partition_processor.model.command import HttpEndpoint, WithdrawAttempt
 from holdfast_proto.framing import MessageType as M

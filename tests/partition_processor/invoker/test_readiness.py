@@ -15,10 +15,10 @@ from msgspec.structs import replace
 from holdfast._serving.sessions.readiness import SUCCESS_SECONDS, ReceivedReport, find_failure
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
-from holdfast_partition_processor.invoker.app_capacity import AppCapacity
 from holdfast_partition_processor.invoker.invoker import Invoker
-from holdfast_partition_processor.invoker.outcome_reports import OutcomeReports
-from holdfast_partition_processor.invoker.version_health import CRASH_WINDOW_SECONDS, PAUSE_SECONDS_MAX
+from holdfast_partition_processor.invoker.queue.app_capacity import AppCapacity
+from holdfast_partition_processor.invoker.versions.outcome_reports import OutcomeReports
+from holdfast_partition_processor.invoker.versions.version_health import CRASH_WINDOW_SECONDS, PAUSE_SECONDS_MAX
 from holdfast_partition_processor.model import command as c
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType as M

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from holdfast_partition_processor.invoker import grant_holders, renewals
+from holdfast_partition_processor.invoker.queue import grant_holders, renewals
 from holdfast_partition_processor.machine.limits import rate
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from holdfast_partition_processor.catalog.catalog import Settings
-from holdfast_partition_processor.invoker.attempt_failure import JITTER, decide
+from holdfast_partition_processor.invoker.attempt.attempt_failure import JITTER, decide
 from holdfast_partition_processor.model.command import GiveUp, Pause, Retry
 
 SETTINGS = Settings(

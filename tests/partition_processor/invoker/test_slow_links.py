@@ -7,7 +7,7 @@ import pytest
 
 from holdfast._serving.sessions.session import LIMITS
 from holdfast_partition_processor.endpoints.grpc.workers import LOST_TICKS, WorkerPool
-from holdfast_partition_processor.invoker import journal_check
+from holdfast_partition_processor.invoker.versions import journal_check
 from holdfast_proto.framing import MessageType, encode_frame
 from holdfast_proto.session import MIB, Limits, Session
 from holdfast_proto.session_fragments import BURST_BYTES

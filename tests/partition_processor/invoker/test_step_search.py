@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from holdfast_partition_processor.invoker import step_search
-from holdfast_partition_processor.invoker.leader_term import LeaderTerm
+from holdfast_partition_processor.invoker.attempt.leader_term import LeaderTerm
+from holdfast_partition_processor.invoker.takeover import step_search
 from holdfast_proto.framing import MessageType, encode_frame
 from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.session import Limits, Session

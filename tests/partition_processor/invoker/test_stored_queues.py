@@ -13,10 +13,10 @@ from holdfast_cluster.admin.waits.causes import causes_of
 from holdfast_cluster.admin.waits.questions import Replicas
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.health import EndpointHealth
-from holdfast_partition_processor.invoker.app_capacity import AppCapacity
+from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
 from holdfast_partition_processor.invoker.invoker import Invoker
-from holdfast_partition_processor.invoker.options import InvokerOptions
-from holdfast_partition_processor.invoker.stored_queues import REQUEUED_AT_ONCE
+from holdfast_partition_processor.invoker.queue.app_capacity import AppCapacity
+from holdfast_partition_processor.invoker.queue.stored_queues import REQUEUED_AT_ONCE
 from holdfast_partition_processor.leader.leadership import LeaderDuties
 from holdfast_partition_processor.machine.namespaces import contents
 from holdfast_partition_processor.machine.repartition import rewrite_rows

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from holdfast_partition_processor.invoker import inventory, step_search
+from holdfast_partition_processor.invoker.takeover import inventory, step_search
 from holdfast_partition_processor.model.action import StartAttempt, SuspendAttempt
 from holdfast_partition_processor.model.command import WithdrawAttempt
 from holdfast_partition_processor.model.flow import Flow

@@ -8,7 +8,7 @@ import random
 
 import pytest
 
-from holdfast_partition_processor.invoker.attempt_failure import FIXED_DELAY
+from holdfast_partition_processor.invoker.attempt.attempt_failure import FIXED_DELAY
 from holdfast_partition_processor.model.command import HttpEndpoint, Pause, Retry
 from holdfast_proto.retry_after import RETRY_AFTER_SECONDS_MAX, retry_after_ms
 

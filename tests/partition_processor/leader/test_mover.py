@@ -7,8 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.invoker.journal_check import CheckFailed
-from holdfast_partition_processor.invoker.leader_term import LeaderTerm
+from holdfast_partition_processor.invoker.attempt.leader_term import LeaderTerm
+from holdfast_partition_processor.invoker.versions.journal_check import CheckFailed
 from holdfast_partition_processor.leader import mover
 from holdfast_partition_processor.leader.leadership import LeaderDuties
 from holdfast_partition_processor.leader.pace import Pace

@@ -2,7 +2,7 @@
 
 import pytest
 
-from holdfast_partition_processor.machine.invocation.detailed_status import detailed_status, unselected_decision
+from holdfast_partition_processor.machine.ending.detailed_status import detailed_status, unselected_decision
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.job import AddJobItems, AdvanceJobPart, PartStage
 from holdfast_partition_processor.model.release import HELD_PAUSES_FORMAT

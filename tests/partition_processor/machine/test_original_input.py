@@ -2,7 +2,7 @@
 
 import pytest
 
-from holdfast_partition_processor.machine.invocation import original_input
+from holdfast_partition_processor.machine.retention import original_input
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_proto import endpoint_pb2 as ep

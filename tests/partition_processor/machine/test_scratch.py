@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from holdfast_partition_processor.machine.invocation import scratch
+from holdfast_partition_processor.machine.retention import scratch
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.release import required_format

@@ -14,8 +14,8 @@ from contextlib import closing
 from functools import partial
 from typing import Any
 
+from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
 from holdfast_partition_processor.invoker.invoker import Invoker
-from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.machine.invocation.spills import read_queues
 from holdfast_partition_processor.tables.memory_store import MemoryStore
 from holdfast_proto import endpoint_pb2 as ep

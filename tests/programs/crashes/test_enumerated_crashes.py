@@ -10,7 +10,7 @@ from holdfast._handler.features.sagas.attempt_sagas import AttemptSagas
 from holdfast._handler.features.sagas.callee import SagaCallee
 from holdfast._handler.features.sagas.pair import PairedStep
 from holdfast._handler.steps.process.detached import DetachedSteps
-from holdfast_partition_processor.invoker.attempt import Attempt
+from holdfast_partition_processor.invoker.attempt.attempt import Attempt
 from tests.durations import short_and_long
 from tests.programs.crashes.enumeration import Crash, crashes_of, faults, play
 from tests.programs.crashes.programs import PROGRAMS

@@ -39,8 +39,8 @@ from holdfast_log.simulated_disk import SimulatedDisk
 from holdfast_log.wal.identity import NodeIdentity
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.health import EndpointHealth
+from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
 from holdfast_partition_processor.invoker.invoker import Invoker
-from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.leader.leadership import LeaderDuties
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.retry_on_reconnect import RetryOnReconnect

@@ -18,8 +18,8 @@ from holdfast_cluster.embedding.in_memory.node import DIRECTORY, NAME, SEGMENT_B
 from holdfast_log.node.founding import NewWal
 from holdfast_log.simulated_disk import SimulatedDisk
 from holdfast_log.wal.identity import NodeIdentity, lock_directory
-from holdfast_partition_processor.machine.invocation.kept_failures import total_bytes
 from holdfast_partition_processor.machine.repartition import deliver_messages
+from holdfast_partition_processor.machine.retention.kept_failures import total_bytes
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.simulation.queue_checks import queue_faults
 from holdfast_partition_processor.tables.memory_store import MemoryStorage, MemoryStore, decode_tables, encode_tables

@@ -16,7 +16,7 @@ from holdfast._handler.features.holds import HOLD_BLOCKS, HoldBlock
 from holdfast.replaying import replay
 from holdfast.testing import Engine, HandlerFailed
 from holdfast_partition_processor.catalog.limit_owners import TOKEN_METADATA, check_step
-from holdfast_partition_processor.invoker import frame_reader
+from holdfast_partition_processor.invoker.attempt import frame_reader
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.limits import holders, holds
 from holdfast_partition_processor.model import command as c

@@ -18,7 +18,7 @@ from holdfast import (
     WorkflowSharedContext,
 )
 from holdfast.testing import Engine
-from holdfast_partition_processor.machine.invocation import kept_failures, kept_state
+from holdfast_partition_processor.machine.retention import kept_failures, kept_state
 from holdfast_partition_processor.model import tables as t
 from tests.sdk.testing.step_tools import unconsumed
 

@@ -23,12 +23,12 @@ from holdfast import (
 from holdfast._handler.attempt.state_fetching import StateFetcher
 from holdfast._serving.sessions import session
 from holdfast.testing import Engine
-from holdfast_partition_processor.invoker import state_selection
-from holdfast_partition_processor.invoker.attempt import Attempt
-from holdfast_partition_processor.invoker.frame_reader import FrameReader
+from holdfast_partition_processor.invoker.attempt import state_selection
+from holdfast_partition_processor.invoker.attempt.attempt import Attempt
+from holdfast_partition_processor.invoker.attempt.frame_reader import FrameReader
+from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
+from holdfast_partition_processor.invoker.attempt.state_selection import Selection, StateSelector
 from holdfast_partition_processor.invoker.invoker import Invoker
-from holdfast_partition_processor.invoker.options import InvokerOptions
-from holdfast_partition_processor.invoker.state_selection import Selection, StateSelector
 from holdfast_partition_processor.leader.leadership import LeaderHost
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import MessageType as M

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from holdfast import Interceptor, ObjectContext, TerminalError, VirtualObject
 from holdfast._serving.sessions import session
 from holdfast.testing import Engine
+from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
 from holdfast_partition_processor.invoker.invoker import Invoker
-from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import flow
 from holdfast_partition_processor.model import tables as t

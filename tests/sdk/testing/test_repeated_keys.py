@@ -10,7 +10,7 @@ from holdfast import Context, Event, IngressError, Service
 from holdfast._values.order import sorting_dicts
 from holdfast.testing import Engine
 from holdfast_cluster.core.ingress.grpc_api import GrpcIngress
-from holdfast_partition_processor.machine.invocation import original_input
+from holdfast_partition_processor.machine.retention import original_input
 from tests.sdk.testing.step_tools import unconsumed
 
 

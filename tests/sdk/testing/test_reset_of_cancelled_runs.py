@@ -9,7 +9,8 @@ import pytest
 
 from holdfast import Context, Event, RetryPolicy, Service, TerminalError
 from holdfast.testing import Engine
-from holdfast_partition_processor.machine.invocation import signals, stopping
+from holdfast_partition_processor.machine.ending import stopping
+from holdfast_partition_processor.machine.invocation import signals
 from holdfast_partition_processor.machine.reset import plan
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.tables import sortable_id

@@ -21,7 +21,7 @@ from holdfast import (
     WorkflowSharedContext,
 )
 from holdfast.testing import Engine, HandlerFailed
-from holdfast_partition_processor.invoker import attempt_opening, list_items, state_reads
+from holdfast_partition_processor.invoker.attempt import attempt_opening, list_items, state_reads
 from holdfast_partition_processor.leader.leadership import LeaderHost
 from holdfast_partition_processor.machine.journal import list_reads
 from holdfast_partition_processor.model import tables as t

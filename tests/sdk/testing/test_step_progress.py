@@ -13,7 +13,7 @@ from holdfast.adapters import last_increments, record_increments
 from holdfast.aws_lambda import VALUE_BYTES_MAX
 from holdfast.testing import Engine
 from holdfast_cluster.cli.invocations.timeline import show_detail
-from holdfast_partition_processor.invoker import attempt_opening
+from holdfast_partition_processor.invoker.attempt import attempt_opening
 from holdfast_partition_processor.machine.journal import step_records as machine
 from holdfast_partition_processor.model.command import Kill
 from holdfast_proto import endpoint_pb2 as ep

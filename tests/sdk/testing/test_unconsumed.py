@@ -21,7 +21,7 @@ from holdfast import (
 )
 from holdfast.testing import Engine
 from holdfast_cluster.cli.invocations.timeline import show_detail
-from holdfast_partition_processor.machine.invocation import unread
+from holdfast_partition_processor.machine.retention import unread
 from holdfast_partition_processor.model.command import Purge
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto.identifiers import decode_invocation_id

@@ -15,7 +15,7 @@ from holdfast._handler.journal import journal
 from holdfast._serving.sessions import session
 from holdfast.serde import serde_for
 from holdfast.testing import Engine
-from holdfast_partition_processor.invoker.added_members import MemberFilter
+from holdfast_partition_processor.invoker.attempt.added_members import MemberFilter
 from holdfast_partition_processor.model.command import InvokedBy
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.defaulted_fields import without_defaulted

@@ -7,7 +7,7 @@ import pytest
 from holdfast._blobs.transfer import Access
 from holdfast_cluster.core.backup import horizon
 from holdfast_cluster.programs.blobs import sweep
-from holdfast_partition_processor.machine.invocation import scratch
+from holdfast_partition_processor.machine.retention import scratch
 from tests.simulation.scratch.world import Violation, World
 
 EVENTS = 120

@@ -18,8 +18,8 @@ from holdfast.errors import RetryableError, TerminalError
 from holdfast_cluster.admin.invocations.scratch_claims import look_twice
 from holdfast_cluster.core.backup import horizon
 from holdfast_cluster.programs.blobs.sweep import Sweep
-from holdfast_partition_processor.machine.invocation import scratch
 from holdfast_partition_processor.machine.repartition import deliver_messages, rewrite_rows
+from holdfast_partition_processor.machine.retention import scratch
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from holdfast_cluster.admin.node_core import NodeCore
 from holdfast_cluster.core.troubles.activity import NO_SLOT
-from holdfast_partition_processor.invoker.attempt import WAITING
+from holdfast_partition_processor.invoker.attempt.attempt import WAITING
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_proto import admin_pb2 as pb

@@ -25,10 +25,10 @@ import msgspec
 
 from holdfast_cluster.admin.invocations.view import invocation_message, status_of, summarize_wait
 from holdfast_cluster.core.routing.admin_error import InvalidRequest
-from holdfast_partition_processor.invoker.attempt import Attempt
+from holdfast_partition_processor.invoker.attempt.attempt import Attempt
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.machine.invocation.detailed_status import detailed_status
+from holdfast_partition_processor.machine.ending.detailed_status import detailed_status
 from holdfast_partition_processor.machine.invocation.spills import read_queues
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.ids import partition_key_of, partition_of, partition_of_id

@@ -19,7 +19,7 @@ from holdfast_cluster.core.routing.admin_error import InvalidRequest
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.leader.mover import Stay
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.machine.invocation.detailed_status import detailed_status
+from holdfast_partition_processor.machine.ending.detailed_status import detailed_status
 from holdfast_partition_processor.machine.reset import earlier_runs
 from holdfast_partition_processor.machine.reset.cause import (
     first_survived_failure,

@@ -1,4 +1,4 @@
-"""Tells a sweep which scratch folders have no claim; `machine.invocation.scratch` has the rules."""
+"""Tells a sweep which scratch folders have no claim; `machine.retention.scratch` has the rules."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from holdfast_cluster.admin.node_methods import NodeMethod, as_msgpack
 from holdfast_cluster.core.backup.horizon import restore_horizon_ms
 from holdfast_cluster.core.routing.admin_error import Forbidden, InvalidRequest, Refused
 from holdfast_cluster.core.security.caller import Caller
-from holdfast_partition_processor.machine.invocation import scratch
+from holdfast_partition_processor.machine.retention import scratch
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.namespaces import display_name

@@ -28,11 +28,11 @@ from holdfast_cluster.admin.invocations.journal_view import entry as entry_messa
 from holdfast_cluster.core.routing.admin_error import InvalidRequest
 from holdfast_cluster.core.routing.answers import open_questions
 from holdfast_cluster.core.security.caller import HIDDEN
-from holdfast_partition_processor.invoker.attempt import Attempt, Phase
-from holdfast_partition_processor.invoker.failure_sites import Site, worker_of_event, worker_of_failure
-from holdfast_partition_processor.machine.invocation import standing_work
-from holdfast_partition_processor.machine.invocation.detailed_status import detailed_status
-from holdfast_partition_processor.machine.invocation.failure_handler import callee_id
+from holdfast_partition_processor.invoker.attempt.attempt import Attempt, Phase
+from holdfast_partition_processor.invoker.failures.failure_sites import Site, worker_of_event, worker_of_failure
+from holdfast_partition_processor.machine.ending import standing_work
+from holdfast_partition_processor.machine.ending.detailed_status import detailed_status
+from holdfast_partition_processor.machine.ending.failure_handler import callee_id
 from holdfast_partition_processor.machine.invocation.queries import events_of, result_value
 from holdfast_partition_processor.machine.invocation.references import reset_point
 from holdfast_partition_processor.machine.journal.notification import failure_message

@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from enum import IntEnum
 
-from holdfast_partition_processor.invoker.attempt import Attempt, Phase
+from holdfast_partition_processor.invoker.attempt.attempt import Attempt, Phase
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.invocation import Invocation, Status

@@ -40,7 +40,7 @@ from holdfast_cluster.core.routing.admin_error import Refused, Unavailable
 from holdfast_cluster.core.security.caller import Caller
 from holdfast_partition_processor.leader.pace import Pace
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.machine.invocation.detailed_status import unselected_decision
+from holdfast_partition_processor.machine.ending.detailed_status import unselected_decision
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.command import JobAction, MoveInvocation, RunJobItem

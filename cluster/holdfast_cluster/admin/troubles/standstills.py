@@ -13,7 +13,7 @@ from typing import NamedTuple
 from holdfast_cluster.admin.invocations.journal_view import LOOK_BACK_FRAMES_MAX, open_commands
 from holdfast_cluster.core.troubles.hanging import Standstill
 from holdfast_cluster.core.troubles.outcomes import Handler
-from holdfast_partition_processor.invoker.attempt import Attempt
+from holdfast_partition_processor.invoker.attempt.attempt import Attempt
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t

@@ -19,7 +19,7 @@ from holdfast_cluster.core.troubles.work_wording import (
     END_WAIT_OF_RETRY,
     WHERE_IT_CONTINUES,
 )
-from holdfast_partition_processor.invoker.frame_reader import UNKNOWN_TARGET
+from holdfast_partition_processor.invoker.attempt.frame_reader import UNKNOWN_TARGET
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.admin_pb2 import Cause
 from holdfast_proto.namespaces import local_name

@@ -22,8 +22,8 @@ from holdfast_cluster.admin.invocations.view import INLINE_ENTRIES_MAX, invocati
 from holdfast_cluster.admin.waits.causes import REMARKS, Circumstances, causes_of
 from holdfast_cluster.core.routing.admin_error import Unavailable
 from holdfast_partition_processor.catalog.catalog import Catalog, is_canary
-from holdfast_partition_processor.invoker.attempt import Phase
-from holdfast_partition_processor.invoker.failure_sites import worker_of_failure
+from holdfast_partition_processor.invoker.attempt.attempt import Phase
+from holdfast_partition_processor.invoker.failures.failure_sites import worker_of_failure
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.mover import Mover
 from holdfast_partition_processor.leader.processor import PartitionProcessor

@@ -31,7 +31,7 @@ from typing import NamedTuple
 import msgspec
 
 from holdfast_log.types import Overloaded
-from holdfast_partition_processor.invoker.fair_queue import Backlog, FairQueue
+from holdfast_partition_processor.invoker.queue.fair_queue import Backlog, FairQueue
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.command import HandlerType, Invoke
 from holdfast_partition_processor.model.flow import PRIORITY_DEFAULT

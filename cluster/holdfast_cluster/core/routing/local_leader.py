@@ -50,10 +50,10 @@ from holdfast_partition_processor.leader.outbox import DELIVERY_SECONDS_MAX
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.delivery import is_duplicate
 from holdfast_partition_processor.machine.deployments import read_catalog_rows
-from holdfast_partition_processor.machine.invocation import original_input
 from holdfast_partition_processor.machine.invocation.calls import DUPLICATE_REQUEST
 from holdfast_partition_processor.machine.invocation.queries import read_stream
-from holdfast_partition_processor.machine.invocation.retention import (
+from holdfast_partition_processor.machine.retention import original_input
+from holdfast_partition_processor.machine.retention.retention import (
     completion_due_ms,
     is_gone_for_callers,
     may_be_called_again,

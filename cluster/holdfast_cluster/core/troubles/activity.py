@@ -28,7 +28,7 @@ from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.in_use import is_replaced, uses_of
 from holdfast_partition_processor.endpoints.grpc.workers import WorkerPool
 from holdfast_partition_processor.invoker.invoker import Invoker
-from holdfast_partition_processor.invoker.version_health import FAILING_SECONDS
+from holdfast_partition_processor.invoker.versions.version_health import FAILING_SECONDS
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.stalled import StalledInvocations
 from holdfast_partition_processor.model.command import Deployment

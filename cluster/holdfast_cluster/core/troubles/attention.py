@@ -16,8 +16,8 @@ from holdfast_cluster.core.troubles.kinds import advise_in, has_settled
 from holdfast_cluster.core.troubles.listing import TroubleLog, listed
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.watch import EndpointWatch
-from holdfast_partition_processor.invoker.attempt_queue import QueueReading
 from holdfast_partition_processor.invoker.invoker import Invoker
+from holdfast_partition_processor.invoker.queue.attempt_queue import QueueReading
 from holdfast_partition_processor.leader.mover import Mover, Origin
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.schedule_watch import Condition

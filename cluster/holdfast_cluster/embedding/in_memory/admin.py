@@ -15,7 +15,7 @@ from holdfast_cluster.admin.invocations.listing import list_invocations
 from holdfast_cluster.admin.invocations.view import invocation_detail
 from holdfast_cluster.core.routing.admin_error import InvalidRequest
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.invoker.attempt import Attempt
+from holdfast_partition_processor.invoker.attempt.attempt import Attempt
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.move_checks import MoveChecks
 from holdfast_partition_processor.leader.processor import PartitionProcessor

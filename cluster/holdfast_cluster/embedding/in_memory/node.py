@@ -30,9 +30,9 @@ from holdfast_log.wal.identity import NodeIdentity
 from holdfast_partition_processor.catalog.catalog import Catalog, Settings
 from holdfast_partition_processor.catalog.registration import RegistrationOutcome, plan_registration
 from holdfast_partition_processor.endpoints.discovery import validate
-from holdfast_partition_processor.invoker.host import InvokerHost, Sessions
+from holdfast_partition_processor.invoker.attempt.host import InvokerHost, Sessions
+from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
 from holdfast_partition_processor.invoker.invoker import Invoker
-from holdfast_partition_processor.invoker.options import InvokerOptions
 from holdfast_partition_processor.leader.leadership import LeaderDuties
 from holdfast_partition_processor.leader.move_checks import MoveChecks
 from holdfast_partition_processor.leader.processor import PartitionProcessor

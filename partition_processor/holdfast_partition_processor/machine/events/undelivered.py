@@ -12,8 +12,9 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.events import waits
-from holdfast_partition_processor.machine.invocation import original_input, owners, retention, unconsumed
+from holdfast_partition_processor.machine.invocation import owners
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
+from holdfast_partition_processor.machine.retention import original_input, retention, unconsumed
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.event import UnpublishedEvent
 from holdfast_partition_processor.model.failed_work import MessageKind, Unconsumed

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog.flow_rules import oversized_item
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.invocation import cleanup
-from holdfast_partition_processor.machine.invocation.failure_handler import METADATA_ENTRIES_MAX, TEXT_CHARACTERS_MAX
+from holdfast_partition_processor.machine.ending import cleanup
+from holdfast_partition_processor.machine.ending.failure_handler import METADATA_ENTRIES_MAX, TEXT_CHARACTERS_MAX
 from holdfast_partition_processor.machine.invocation.references import FIRST_RUN
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t

@@ -8,8 +8,8 @@ operations check, and those that the state machine sends to an invocation's own 
 from __future__ import annotations
 
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.invocation import retention
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
+from holdfast_partition_processor.machine.retention import retention
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.release import NAMESPACES_FORMAT

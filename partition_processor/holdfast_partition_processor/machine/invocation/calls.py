@@ -13,27 +13,21 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.machine import schedules
 from holdfast_partition_processor.machine.context import ApplyContext, is_well_formed
+from holdfast_partition_processor.machine.ending import failure_handler, left_calls, sharing, standing_work
 from holdfast_partition_processor.machine.events import topics, undelivered
-from holdfast_partition_processor.machine.invocation import (
-    access,
-    failure_handler,
-    gone_callees,
-    late_results,
-    left_calls,
-    lifecycle,
-    original_input,
-    owners,
-    retention,
-    sharing,
-    standing_work,
-    unconsumed,
-    workflow_updates,
-)
+from holdfast_partition_processor.machine.invocation import access, lifecycle, owners, workflow_updates
 from holdfast_partition_processor.machine.invocation.queries import result_of
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.objects import locks
 from holdfast_partition_processor.machine.reset import earlier_runs, rerun
 from holdfast_partition_processor.machine.reset.failed_step import step_for_caller
+from holdfast_partition_processor.machine.retention import (
+    gone_callees,
+    late_results,
+    original_input,
+    retention,
+    unconsumed,
+)
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome
 from holdfast_partition_processor.model.event import SUBSCRIBER_CALLED

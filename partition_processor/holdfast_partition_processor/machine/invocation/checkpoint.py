@@ -15,20 +15,14 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.ending import left_calls, standing_work
 from holdfast_partition_processor.machine.events import waits
-from holdfast_partition_processor.machine.invocation import (
-    left_calls,
-    lifecycle,
-    original_input,
-    references,
-    standing_work,
-    unread,
-    workflow_updates,
-)
+from holdfast_partition_processor.machine.invocation import lifecycle, references, workflow_updates
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.machine.journal import large_reads, list_reads, readings, step_records
 from holdfast_partition_processor.machine.journal.notification import key_of
 from holdfast_partition_processor.machine.limits import hold_release
+from holdfast_partition_processor.machine.retention import original_input, unread
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_partition_processor.model.release import EVENTS_FORMAT, READINGS_FORMAT

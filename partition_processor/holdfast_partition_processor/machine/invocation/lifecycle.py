@@ -14,23 +14,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.ending import cleanup, failure_handler, left_calls, sharing, standing_work
 from holdfast_partition_processor.machine.events import waits
 from holdfast_partition_processor.machine.gathering import batches, members
-from holdfast_partition_processor.machine.invocation import (
-    cleanup,
-    failure_handler,
-    gone_callees,
-    left_calls,
-    references,
-    retention,
-    scratch,
-    sharing,
-    spills,
-    standing_work,
-    step_failures,
-    suspension,
-    unread,
-)
+from holdfast_partition_processor.machine.invocation import references, spills, step_failures, suspension
 from holdfast_partition_processor.machine.invocation.attributes import add_to_index
 from holdfast_partition_processor.machine.invocation.queries import callees
 from holdfast_partition_processor.machine.invocation.references import FIRST_RUN
@@ -40,6 +27,7 @@ from holdfast_partition_processor.machine.limits import hold_release, permits, r
 from holdfast_partition_processor.machine.limits.rules import changed_flow
 from holdfast_partition_processor.machine.objects import locks
 from holdfast_partition_processor.machine.reset.failed_step import step_for_caller
+from holdfast_partition_processor.machine.retention import gone_callees, retention, scratch, unread
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import (
     AbortAttempt,

@@ -15,10 +15,12 @@ from __future__ import annotations
 from typing import assert_never
 
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.invocation import lifecycle, retention, sharing, workflow_updates
+from holdfast_partition_processor.machine.ending import sharing
+from holdfast_partition_processor.machine.invocation import lifecycle, workflow_updates
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.objects import lists, locks, state_expiry
 from holdfast_partition_processor.machine.objects.state_version import state_version
+from holdfast_partition_processor.machine.retention import retention
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, SuspendAttempt

@@ -10,16 +10,9 @@ from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.ending import left_calls, sharing
 from holdfast_partition_processor.machine.gathering import members
-from holdfast_partition_processor.machine.invocation import (
-    access,
-    late_results,
-    left_calls,
-    lifecycle,
-    sharing,
-    unread,
-    workflow_updates,
-)
+from holdfast_partition_processor.machine.invocation import access, lifecycle, workflow_updates
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.journal.notification import (
     failure_message,
@@ -28,6 +21,7 @@ from holdfast_partition_processor.machine.journal.notification import (
     signal_key,
 )
 from holdfast_partition_processor.machine.objects import locks
+from holdfast_partition_processor.machine.retention import late_results, unread
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, SuspendAttempt

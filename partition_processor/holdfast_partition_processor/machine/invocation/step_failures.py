@@ -1,4 +1,4 @@
-"""The failures of steps that have no result yet; `invoker.step_retries` decides what follows a failure.
+"""The failures of steps that have no result yet; `invoker.failures.step_retries` decides what follows a failure.
 
 Each such step has its own count, start time and due time in the invocation's row, so that its retry policy continues
 exactly in a later attempt. The invocation's ``retry_count`` follows the step that has failed most often, rather than

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.ending import stopping
 from holdfast_partition_processor.machine.events import topics
 from holdfast_partition_processor.machine.gathering import gatherings, members
-from holdfast_partition_processor.machine.invocation import lifecycle, retention, stopping, workflow_updates
+from holdfast_partition_processor.machine.invocation import lifecycle, workflow_updates
 from holdfast_partition_processor.machine.invocation.update import load
 from holdfast_partition_processor.machine.journal.notification import completion
 from holdfast_partition_processor.machine.limits import deadlocks, holds, permits
 from holdfast_partition_processor.machine.objects import promises, state_expiry
+from holdfast_partition_processor.machine.retention import retention
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Failure, HandlerType, TimerFired
 from holdfast_partition_processor.model.invocation import Invocation, Status

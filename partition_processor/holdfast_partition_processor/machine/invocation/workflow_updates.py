@@ -17,10 +17,12 @@ from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.invocation import lifecycle, retention, sharing
+from holdfast_partition_processor.machine.ending import sharing
+from holdfast_partition_processor.machine.invocation import lifecycle
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.journal.notification import failure_of, named_signal_key
 from holdfast_partition_processor.machine.reset import earlier_runs
+from holdfast_partition_processor.machine.retention import retention
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.ids import workflow_id

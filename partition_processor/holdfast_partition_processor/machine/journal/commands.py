@@ -13,15 +13,13 @@ from google.protobuf.message import Message
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.ending import cleanup
 from holdfast_partition_processor.machine.events import waits
 from holdfast_partition_processor.machine.invocation import (
     access,
-    cleanup,
     dropped_calls,
-    key_expiry,
     owners,
     references,
-    scratch,
     step_failures,
     workflow_updates,
 )
@@ -42,6 +40,7 @@ from holdfast_partition_processor.machine.journal.validation import (
 from holdfast_partition_processor.machine.limits import hold_release, holds, step_permits
 from holdfast_partition_processor.machine.objects import lists, promises
 from holdfast_partition_processor.machine.objects.state_expiry import store_with_ttl
+from holdfast_partition_processor.machine.retention import key_expiry, scratch
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import (
     Attach,

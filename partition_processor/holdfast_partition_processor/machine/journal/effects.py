@@ -12,18 +12,16 @@ from typing import Any
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.ending import stopping
 from holdfast_partition_processor.machine.events import waits
 from holdfast_partition_processor.machine.gathering import batches
 from holdfast_partition_processor.machine.invocation import (
     attributes,
     checkpoint,
     lifecycle,
-    scratch,
     step_failures,
-    stopping,
     suspects,
     suspension,
-    unread,
 )
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.journal import log_lines, plain_commands, step_records, streams
@@ -42,6 +40,7 @@ from holdfast_partition_processor.machine.journal.validation import (
 )
 from holdfast_partition_processor.machine.limits import holds, reservations, step_permits
 from holdfast_partition_processor.machine.objects import locks
+from holdfast_partition_processor.machine.retention import scratch, unread
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import AbortAttempt, EffectsStored

@@ -9,10 +9,11 @@ from typing import Any, TypeAlias
 import msgspec
 from google.protobuf.message import DecodeError, Message
 
-from holdfast_partition_processor.machine.invocation import attributes, scratch, suspension
+from holdfast_partition_processor.machine.invocation import attributes, suspension
 from holdfast_partition_processor.machine.journal import plain_commands, step_results
 from holdfast_partition_processor.machine.journal.plain_commands import PlainCommand
 from holdfast_partition_processor.machine.journal.step_results import StepResult
+from holdfast_partition_processor.machine.retention import scratch
 from holdfast_partition_processor.model import scope
 from holdfast_partition_processor.model.command import HandlerType, ParsedFrame
 from holdfast_partition_processor.model.frame_body import (

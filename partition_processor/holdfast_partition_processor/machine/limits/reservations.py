@@ -9,7 +9,7 @@ has a `Reservation` until it has begun::
                   it is sent, or withdrawn ◀──────── GrantRenewed ── If so, it is counted again.
 
 A renewal never waits, so the call keeps its permits meanwhile. A call that is withdrawn releases them all, and acquires
-them in the usual order, at its earlier places in their queues. `invoker.renewals` makes the decisions.
+them in the usual order, at its earlier places in their queues. `invoker.queue.renewals` makes the decisions.
 
 This module has the invocation's side, and `permits` has the limit's.
 """

@@ -16,10 +16,11 @@ from holdfast_partition_processor.machine.deployments import (
 )
 from holdfast_partition_processor.machine.events import topics
 from holdfast_partition_processor.machine.gathering import gatherings
-from holdfast_partition_processor.machine.invocation import lifecycle, retention
+from holdfast_partition_processor.machine.invocation import lifecycle
 from holdfast_partition_processor.machine.invocation.update import load
 from holdfast_partition_processor.machine.limits import hold_release, retained_permits
 from holdfast_partition_processor.machine.objects import lists
+from holdfast_partition_processor.machine.retention import retention
 from holdfast_partition_processor.machine.schedules import apply_drop_schedule
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t

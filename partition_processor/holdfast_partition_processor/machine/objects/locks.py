@@ -2,10 +2,10 @@
 
 The lock is held from the first attempt to the result, through suspension, back-off and pause.
 
-The leader may run queued calls speculatively, see `invoker.pipeline`. It assumes that the calls ahead of each one end
-in their first attempt, and that nothing else changes the object or the call. Every event that breaks this assumption
-calls `interrupt`, which counts it in the lock. The commands of a speculative attempt name the count that the leader
-read, and are accepted only if the call got the object at that count.
+The leader may run queued calls speculatively, see `invoker.attempt.pipeline`. It assumes that the calls ahead of each
+one end in their first attempt, and that nothing else changes the object or the call. Every event that breaks this
+assumption calls `interrupt`, which counts it in the lock. The commands of a speculative attempt name the count that the
+leader read, and are accepted only if the call got the object at that count.
 
 To run a call *speculatively* is to start its handler before the call has the lock. ``group`` identifies the object in
 the tables, and ``sub`` is the key of a call's row in its inbox.

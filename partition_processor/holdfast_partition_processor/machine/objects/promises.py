@@ -23,8 +23,8 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.invocation import unconsumed
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
+from holdfast_partition_processor.machine.retention import unconsumed
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Failure, HandlerType, InvokedBy, ResponseSink, Target
 from holdfast_partition_processor.model.failed_work import MessageKind, Unconsumed

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.gathering import members
-from holdfast_partition_processor.machine.invocation import kept_failures, retention, scratch
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
+from holdfast_partition_processor.machine.retention import kept_failures, retention, scratch
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import StallChanged
 from holdfast_partition_processor.model.command import Failure

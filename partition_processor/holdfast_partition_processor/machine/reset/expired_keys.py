@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from hashlib import blake2b
 
-from holdfast_partition_processor.machine.invocation import key_expiry
 from holdfast_partition_processor.machine.reset.recorded_run import Entry, RecordedRun, listed
+from holdfast_partition_processor.machine.retention import key_expiry
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.failed_work import DEFAULT_RETENTION_MS
 from holdfast_proto import events

@@ -17,13 +17,7 @@ from dataclasses import dataclass, replace
 
 from google.protobuf.message import DecodeError
 
-from holdfast_partition_processor.machine.invocation import (
-    failure_handler,
-    kept_state,
-    late_results,
-    standing_work,
-    unconsumed,
-)
+from holdfast_partition_processor.machine.ending import failure_handler, standing_work
 from holdfast_partition_processor.machine.journal import large_reads, list_reads
 from holdfast_partition_processor.machine.journal.notification import completion_key
 from holdfast_partition_processor.machine.journal.validation import attached_id
@@ -40,6 +34,7 @@ from holdfast_partition_processor.machine.reset.cause import RETRIED, Cause, fin
 from holdfast_partition_processor.machine.reset.earlier_runs import ENTRIES_MAX
 from holdfast_partition_processor.machine.reset.recorded_run import Entry, RecordedRun, listed, undoes_before
 from holdfast_partition_processor.machine.reset.state import StatePlan, plan_state
+from holdfast_partition_processor.machine.retention import kept_state, late_results, unconsumed
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.command import HandlerType

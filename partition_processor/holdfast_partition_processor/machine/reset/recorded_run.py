@@ -10,7 +10,7 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
-from holdfast_partition_processor.machine.invocation.standing_work import WITH_EFFECT
+from holdfast_partition_processor.machine.ending.standing_work import WITH_EFFECT
 from holdfast_partition_processor.machine.journal.validation import RULES
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.ids import NO_CALLEE, workflow_id

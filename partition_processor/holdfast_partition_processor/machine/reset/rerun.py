@@ -10,7 +10,7 @@ from __future__ import annotations
 from google.protobuf.message import DecodeError
 
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.invocation import standing_work
+from holdfast_partition_processor.machine.ending import standing_work
 from holdfast_partition_processor.machine.reset.earlier_runs import ENTRIES_MAX
 from holdfast_partition_processor.machine.reset.recorded_run import RecordedRun
 from holdfast_partition_processor.model.failures import KILLED

@@ -26,22 +26,11 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.ending import left_calls, standing_work
+from holdfast_partition_processor.machine.ending.detailed_status import unselected_decision
 from holdfast_partition_processor.machine.events import waits
-from holdfast_partition_processor.machine.invocation import (
-    checkpoint,
-    dropped_calls,
-    gone_callees,
-    kept_state,
-    late_results,
-    left_calls,
-    lifecycle,
-    references,
-    retention,
-    standing_work,
-    unread,
-)
+from holdfast_partition_processor.machine.invocation import checkpoint, dropped_calls, lifecycle, references
 from holdfast_partition_processor.machine.invocation.attributes import add_to_index, remove_from_index
-from holdfast_partition_processor.machine.invocation.detailed_status import unselected_decision
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.journal import commands, list_reads, readings, step_records, streams
 from holdfast_partition_processor.machine.journal.notification import is_completion
@@ -53,6 +42,7 @@ from holdfast_partition_processor.machine.reset.journal_copy import append_entri
 from holdfast_partition_processor.machine.reset.plan import Planner, ResetPlan, ResetRefused
 from holdfast_partition_processor.machine.reset.recorded_run import Entry
 from holdfast_partition_processor.machine.reset.refusal import check_plan
+from holdfast_partition_processor.machine.retention import gone_callees, kept_state, late_results, retention, unread
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import DetachedStepsKilled, Outcome, StallChanged

@@ -25,16 +25,9 @@ from google.protobuf.message import Message
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.ending import cleanup, standing_work
 from holdfast_partition_processor.machine.events import waits
-from holdfast_partition_processor.machine.invocation import (
-    cleanup,
-    lifecycle,
-    owners,
-    references,
-    scratch,
-    standing_work,
-    unconsumed,
-)
+from holdfast_partition_processor.machine.invocation import lifecycle, owners, references
 from holdfast_partition_processor.machine.invocation.attributes import add_to_index
 from holdfast_partition_processor.machine.invocation.queries import callee_of
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
@@ -44,6 +37,7 @@ from holdfast_partition_processor.machine.journal.notification import completion
 from holdfast_partition_processor.machine.limits import recorded_holds
 from holdfast_partition_processor.machine.reset import earlier_runs, gathered_work
 from holdfast_partition_processor.machine.reset.journal_copy import append_entries
+from holdfast_partition_processor.machine.retention import scratch, unconsumed
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, StallChanged

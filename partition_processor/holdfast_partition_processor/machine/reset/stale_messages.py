@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from holdfast_partition_processor.machine.invocation import late_results
 from holdfast_partition_processor.machine.journal.notification import is_completion
 from holdfast_partition_processor.machine.objects.promises import is_completed
 from holdfast_partition_processor.machine.reset.recorded_run import NAME_CHARACTERS_MAX, Entry, RecordedRun, listed
+from holdfast_partition_processor.machine.retention import late_results
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import HandlerType
 from holdfast_proto.framing import SIGNAL_FIRST_AWAKEABLE

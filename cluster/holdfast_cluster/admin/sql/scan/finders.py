@@ -21,7 +21,7 @@ from holdfast_cluster.admin.sql.scan.table import (
     SqlTable,
 )
 from holdfast_cluster.admin.sql.scan.values import time_text
-from holdfast_partition_processor.machine.invocation import scratch
+from holdfast_partition_processor.machine.retention import scratch
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.flow import SCOPE, LimitState
 from holdfast_partition_processor.model.invocation import Invocation, Status

@@ -17,9 +17,10 @@ from holdfast_cluster.admin.sql.enumerations import INVOKED_BY, LIVE_STATUS, SER
 from holdfast_cluster.admin.sql.scan.journal_json import future_json, waiting_json
 from holdfast_cluster.admin.sql.scan.table import PartitionView, Read
 from holdfast_cluster.admin.sql.scan.values import id_text, json_text, signed, time_text, utf8_text
-from holdfast_partition_processor.machine.invocation import standing_work, unconsumed
-from holdfast_partition_processor.machine.invocation.detailed_status import detailed_status
+from holdfast_partition_processor.machine.ending import standing_work
+from holdfast_partition_processor.machine.ending.detailed_status import detailed_status
 from holdfast_partition_processor.machine.reset.failed_step import failed_step
+from holdfast_partition_processor.machine.retention import unconsumed
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import InvokedBy, Target
 from holdfast_partition_processor.model.gathering import MemberPhase

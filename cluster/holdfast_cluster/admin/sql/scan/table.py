@@ -10,7 +10,7 @@ import msgspec
 from holdfast_cluster.admin.sql.columns import Value
 from holdfast_cluster.admin.sql.scan.grouping import RowGrouper
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.invoker.attempt import Attempt
+from holdfast_partition_processor.invoker.attempt.attempt import Attempt
 from holdfast_partition_processor.tables.count_cache import KindCounts
 from holdfast_partition_processor.tables.view import View
 from holdfast_proto.framing import PROTOCOL_VERSION_MAX

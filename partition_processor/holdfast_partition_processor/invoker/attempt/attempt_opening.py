@@ -1,0 +1,373 @@
+"""Builds the first frames of an attempt: the handler to run, its object's state, and the journal so far.
+
+Open has Holdfast's own fields, and Start those of Restate's protocol. `split` separates the scope from the key that the
+handler sees.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from functools import lru_cache
+from itertools import groupby, islice
+from typing import Protocol
+
+from holdfast_partition_processor.catalog.catalog import Catalog, ResolvedHandler, Settings, UnknownDeployment
+from holdfast_partition_processor.catalog.input_changes import changed_at_ms, other_inputs
+from holdfast_partition_processor.catalog.newer_fields import fields_for_attempt
+from holdfast_partition_processor.invoker.attempt.added_members import MemberFilter
+from holdfast_partition_processor.invoker.attempt.attempt import Attempt
+from holdfast_partition_processor.invoker.attempt.leader_term import LeaderTerm
+from holdfast_partition_processor.invoker.attempt.list_items import ListHost, ListItems
+from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
+from holdfast_partition_processor.invoker.attempt.protocol_versions import WITH_ACKS, WITHOUT_METADATA, choose_version
+from holdfast_partition_processor.invoker.attempt.state_reads import SMALL_BYTES_MAX, StateReads, is_large
+from holdfast_partition_processor.invoker.attempt.state_selection import (
+    NO_STATE,
+    EagerState,
+    StateHost,
+    StateSelector,
+    eager_state,
+)
+from holdfast_partition_processor.machine.invocation.references import reset_points
+from holdfast_partition_processor.machine.journal.step_records import is_increment, step_of
+from holdfast_partition_processor.model.command import PEER_FORMAT_MIN, Deployment, InvokedBy
+from holdfast_partition_processor.model.invocation import OWN_PROTOCOL, Invocation
+from holdfast_partition_processor.model.release import SDK_RULES_BY_FORMAT
+from holdfast_partition_processor.model.scope import split
+from holdfast_partition_processor.model.tables import StepRecord, clamp_time, state_value
+from holdfast_partition_processor.model.trace import Spans
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import FEATURES, PROTOCOL_VERSION, MessageType, decode_frames, pack_header
+from holdfast_proto.identifiers import encode_invocation_id, seed_of
+from holdfast_proto.namespaces import local_name, namespace_of
+from holdfast_proto.workers import NEWER_FIELD, version_at
+
+PROGRESS_BYTES_MAX = 8 * 1024 * 1024
+"""Most progress that is sent with an attempt. Beyond that, the oldest steps start from their beginning."""
+ALL_PROGRESS_BYTES_MAX = 30 * 1024 * 1024
+"""Increments fill Open up to this size, which leaves room in its frame for the remaining fields."""
+INCREMENT_OVERHEAD_BYTES = 24
+"""Most bytes that an increment adds to Open besides its value."""
+_OPEN, _START = int(MessageType.OPEN), int(MessageType.START)
+_BY_SERVICE = InvokedBy.SERVICE
+
+
+class OpeningHost(ListHost, StateHost, Protocol):
+    """The operations of the partition that opening an attempt needs."""
+
+    def now_ms(self) -> int:
+        """Return the time on the partition's clock."""
+
+    def committed_format(self) -> int:
+        """Return the format of the partition's newest applied entry."""
+
+    def read_step_records(self, invocation_id: bytes) -> Iterable[tuple[bytes, StepRecord]]:
+        """Return the invocation's rows of STEP_RECORDS, in the order of their steps."""
+
+
+class Opener:
+    """Reads the state for the attempts of one partition, and builds their first frames."""
+
+    def __init__(
+        self,
+        host: OpeningHost,
+        spans: Spans | None,
+        options: InvokerOptions,
+        term: LeaderTerm,
+        read_cluster_id: Callable[[], int],
+    ) -> None:
+        """``read_cluster_id`` returns `Open.cluster_id`."""
+        self._host = host
+        self._term = term
+        self._read_cluster_id = read_cluster_id
+        self._cluster_id = 0  # It never changes once it is known.
+        self._spans = spans
+        self._eager_state_bytes_max = options.eager_state_bytes_max
+        self._journal_bytes_max = options.journal_bytes_max
+        self.state_reads = StateReads()
+        self.selector = StateSelector(host, self.state_reads, options.eager_state_bytes_max)
+        self.list_items = ListItems(host, self.state_reads)
+
+    def has_large_state(self, row: Invocation, settings: Settings) -> bool:
+        """Return whether the state that is sent with the start counts towards `state_reads`."""
+        if row.list_bytes > SMALL_BYTES_MAX:
+            return True
+        target = row.target
+        if target.key is None or settings.state_sent is not None:
+            return False
+        rows = self._host.read_state(target.service, target.key, names=None)
+        return is_large((name, state_value(row) or b"") for name, row in rows)
+
+    def read_state(self, attempt: Attempt, journal: bytes) -> EagerState:
+        """Return the state to send with the start of an attempt, and charge it to `state_reads`."""
+        row, resolved, stream = attempt.invocation, attempt.resolved, attempt.stream
+        service, key = row.target.service, row.target.key
+        if key is None:
+            return NO_STATE
+        assert resolved is not None
+        assert stream is not None
+        if resolved.settings.state_sent is not None:
+            names = [name.encode() for name in resolved.settings.state_sent]
+            return eager_state(self._host.read_state(service, key, names), names, self._eager_state_bytes_max)
+        if not (self._eager_state_bytes_max and stream.fetches_state(resolved.deployment)):
+            return self.selector.all_that_fits(service, key)
+        # An attempt that takes over steps or permits can't be handed back for more state. Over HTTP, any retry may.
+        takes_over = attempt.follows_loss or attempt.is_inherited
+        if takes_over or attempt.activity or row.retry_count or row.failed_steps or row.suspicion:
+            return self.selector.all_for(row, journal)
+        state, selection = self.selector.select(row, journal, attempt.selection, stream.defers_input)
+        attempt.select_state(selection)
+        return state
+
+    def frames(self, attempt: Attempt, journal: bytes, state: EagerState, predecessor: int = 0) -> bytes:
+        """Return Open, Start and the journal. For Restate's SDKs, the request's head takes the place of Open.
+
+        ``predecessor`` is the id of the stream behind which a pipelined call runs, or 0; see `pipeline`.
+        """
+        row, stream, now_ms = attempt.invocation, attempt.stream, self._host.now_ms()
+        assert stream is not None
+        text_id = encode_invocation_id(row.id)
+        key = split(row.target.key)[1] if row.target.key else ""
+        trace = None if attempt.trace is None else attempt.trace.context
+        start = _start_frame(attempt, text_id, key, state, now_ms)
+        stream.prepare(row, text_id, key, trace, self._spans is not None)
+        if not stream.reads_added_members:
+            stream.member_filter = MemberFilter(row, journal)
+            journal = stream.notifications(journal)
+        if attempt.protocol != OWN_PROTOCOL:
+            return start + journal
+        if row.list_bytes and stream.defers_input:
+            journal = self.list_items.insert(row.target, journal)
+        opening = _open_message(row, text_id, key, state, now_ms)
+        if row.has_step_records:
+            opening.step_progress.extend(_latest_progress(self._host.read_step_records(row.id)))
+            free_bytes = max(0, ALL_PROGRESS_BYTES_MAX - opening.ByteSize())
+            opening.step_increments.extend(_latest_increments(self._host.read_step_records(row.id), free_bytes))
+        if row.flow is not None and row.flow.is_batch:
+            opening.is_batch = True
+        if stream.defers_input:
+            opening.request_response = True
+            opening.continued = attempt.activity > 0
+        if attempt.is_invited:
+            opening.invited = True
+        if predecessor:
+            opening.predecessor = predecessor
+        if trace is not None:
+            opening.traceparent, opening.tracestate = trace.traceparent, trace.state
+        elif self._spans is not None:
+            opening.untraced = True
+        assert attempt.resolved is not None
+        target, settings = row.target, attempt.resolved.settings
+        deployment = attempt.resolved.deployment
+        catalog = attempt.owner.catalog()
+        may_be_foreign = row.by is _BY_SERVICE or row.created_ms <= deployment.created_at_ms or row.last_failure
+        if may_be_foreign and _has_foreign_input(row, deployment, catalog):
+            opening.foreign_input = True
+        elif catalog.varying_inputs and (names := (target.service, target.handler)) in catalog.varying_inputs:
+            opening.other_inputs.extend(other_inputs(catalog.deployments.values(), deployment, names, row.created_ms))
+        if newer := catalog.newer_fields:
+            opening.newer_fields.extend(
+                fields_for_attempt(newer.get(deployment.id, ()), row.created_ms, row.commands > 1)
+            )
+        if not self._cluster_id:
+            self._cluster_id = self._read_cluster_id()
+        body = opening.SerializeToString() + _handler_fields(
+            target.service, target.handler, settings.retry_max_attempts, settings.retry_on_max_attempts,
+            deployment.id, self._term, self._cluster_id, self._journal_bytes_max, self._host.committed_format(),
+            0 if stream.session is None else stream.session.common_rules,
+        )  # fmt: skip
+        return b"".join((pack_header(_OPEN, 0, len(body)), body, start, journal))
+
+
+def _has_foreign_input(row: Invocation, deployment: Deployment, catalog: Catalog) -> bool:
+    """Return whether the input may have been written for a version of workers in which the handler takes another."""
+    names = row.target.service, row.target.handler
+    if row.by is _BY_SERVICE and (names in catalog.varying_inputs or row.execute_at_ms or row.has_reached_app):
+        return version_at(deployment.address) is not None  # During a delay or retries, the caller may be removed.
+    if needs_ramp(row) and names not in catalog.varying_inputs:
+        return version_at(deployment.address) is not None  # The version that it waits for has been removed.
+    return row.created_ms <= deployment.created_at_ms and row.created_ms <= changed_at_ms(deployment, *names)
+
+
+@lru_cache(maxsize=4_096)
+def _handler_fields(
+    service: str,
+    handler: str,
+    max_attempts: int,
+    on_max_attempts: str,
+    deployment_id: str,
+    term: LeaderTerm,
+    cluster_id: int,
+    journal_bytes_max: int,
+    committed_format: int,
+    common_rules: int,
+) -> bytes:
+    """Encode the fields of Open that all attempts of a handler share. Protobuf merges messages that are joined."""
+    opening = ep.Open(
+        service=local_name(service), handler=handler, protocol_version=PROTOCOL_VERSION, step_reports=True
+    )
+    opening.cluster_id, opening.history_start_ms = cluster_id, term.history_start_ms
+    opening.journal_bytes_max, opening.namespace = journal_bytes_max, namespace_of(service)
+    if term.number:
+        opening.log, opening.term = term.log_at(deployment_id), term.number
+    opening.max_attempts, opening.stores_increments = max_attempts, True
+    rules = SDK_RULES_BY_FORMAT[max(committed_format, PEER_FORMAT_MIN)]
+    opening.rules = min(rules, common_rules or rules)
+    if on_max_attempts != "pause":
+        opening.on_max_attempts = ep.FAIL if on_max_attempts == "fail" else ep.KILL
+    return opening.SerializeToString()
+
+
+def _latest_progress(records: Iterable[tuple[bytes, StepRecord]]) -> Iterable[ep.StepProgress]:
+    """Return the progress of the newest steps that fits into `PROGRESS_BYTES_MAX`."""
+    fitting, size = deque[ep.StepProgress](), 0
+    for sub, record in records:
+        if record.progress is not None and not is_increment(sub):
+            fitting.append(ep.StepProgress(step=step_of(sub), value=record.progress))
+            size += fitting[-1].ByteSize()
+            while size > PROGRESS_BYTES_MAX:
+                size -= fitting.popleft().ByteSize()
+    return fitting
+
+
+def _latest_increments(records: Iterable[tuple[bytes, StepRecord]], bytes_max: int) -> Iterable[ep.StepProgress]:
+    """Return the increments that fit into ``bytes_max``. The oldest steps lose theirs, the last ones first."""
+    fitting, size = deque[tuple[int, list[bytes]]](), 0
+    for step, rows in groupby((row for row in records if is_increment(row[0])), lambda row: step_of(row[0])):
+        values = [record.progress or b"" for _, record in rows]
+        fitting.append((step, values))
+        size += sum(map(len, values)) + len(values) * INCREMENT_OVERHEAD_BYTES
+        while size > bytes_max:
+            _, oldest = fitting[0]
+            size -= len(oldest.pop()) + INCREMENT_OVERHEAD_BYTES
+            if not oldest:
+                fitting.popleft()
+    return (ep.StepProgress(step=step, increments=ep.Increments(values=values)) for step, values in fitting)
+
+
+def _open_message(row: Invocation, text_id: str, key: str, state: EagerState, now_ms: int) -> ep.Open:
+    opening = ep.Open()  # Setting the fields one by one is cheaper than passing them.
+    opening.features = FEATURES
+    opening.attempt = row.attempt
+    opening.invocation_id = text_id
+    opening.created_at_ms = row.created_ms
+    opening.node_time_ms = now_ms
+    if key:
+        opening.key = key
+    if row.stream is not None:
+        opening.items = row.stream.handler_items
+        opening.step_items = bool(row.stream.step_offsets)
+    if row.retry_count:
+        opening.counted_failures = max(0, row.retry_count - row.unreached - row.failed_in_steps)
+    for failed in row.failed_steps:
+        opening.failed_steps.add(
+            step=failed.step,
+            failures=failed.failures + failed.crashes,
+            elapsed_ms=max(0, now_ms - failed.since_ms),
+            due_ms=failed.due_ms if failed.due_ms > now_ms else 0,
+        )
+    if row.suspicion is not None:
+        opening.crashes = row.suspicion.crashes
+        opening.culprits.extend(row.suspicion.culprits)
+    if row.suspicion is not None and not row.suspicion.was_only_attempt:
+        opening.failed_steps.add(step=0)  # Only the culprits, which are listed above, are charged for crashes.
+    elif row.failed_steps:  # Step 0 stands for all other steps: for them, only the crashes count.
+        reported = max(failed.failures for failed in row.failed_steps)
+        opening.failed_steps.add(step=0, failures=max(0, row.retry_count - row.unreached - reported))
+    if row.flow is not None:
+        opening.holds_permits, opening.deadline_at_ms = row.permits_held > 0, clamp_time(row.deadline_at_ms)
+    if row.awakeables:
+        opening.awakeables = row.awakeables
+    if row.extras is not None:
+        opening.name_seed, opening.scratch = row.name_seed, row.scratch
+        opening.resets.extend(reset_points(row))
+    if state.absent:
+        opening.absent_state.extend(state.absent)
+    if state.fetching is not None:
+        opening.state_fetching.CopyFrom(state.fetching)
+    for name, expires_at_ms in state.expiring:
+        opening.expiring_state.add(name=name, expires_at_ms=expires_at_ms)
+    return opening
+
+
+def _start_frame(attempt: Attempt, text_id: str, key: str, state: EagerState, now_ms: int) -> bytes:
+    row = attempt.invocation
+    start = pb.StartMessage()
+    start.id = row.id
+    start.debug_id = text_id
+    start.known_entries = attempt.known_entries
+    start.partial_state = state.partial
+    if key:
+        start.key = key
+    if attempt.protocol != WITHOUT_METADATA:
+        start.random_seed = row.random_seed or seed_of(row.id)
+    if row.retry_count > row.unreached:
+        start.retry_count_since_last_stored_entry = row.retry_count - row.unreached
+        start.duration_since_last_stored_entry = max(0, now_ms - row.last_progress_ms)
+    if attempt.protocol >= WITH_ACKS:
+        if row.idempotency_key is not None:
+            start.idempotency_key = split(row.idempotency_key)[1]
+        if row.flow is not None and row.flow.scope:
+            start.scope = row.flow.scope
+            if row.flow.limit_key:
+                start.limit_key = row.flow.limit_key
+    for name, value in state.entries:
+        start.state_map.add(key=name, value=value)
+    body = start.SerializeToString()
+    return pack_header(_START, 0, len(body)) + body
+
+
+def resolve(attempt: Attempt, catalog: Catalog, protocol_max: int) -> ResolvedHandler:
+    """Set and return the attempt's handler, and set its protocol version and its pin. Raises CatalogError."""
+    row = attempt.invocation
+    resolved = handler_of(row, catalog)
+    attempt.resolve(resolved, choose_version(row, resolved.deployment, protocol_max))
+    return resolved
+
+
+def handler_of(row: Invocation, catalog: Catalog) -> ResolvedHandler:
+    """Return the handler that the invocation's next attempt runs. Raises CatalogError."""
+    service, handler = row.target.service, row.target.handler
+    if row.last_failure is not None and needs_ramp(row):
+        return catalog.route(row.target, row.id, needs_ramp=True)
+    if not row.deployment:
+        # Format 2 could store the steps of an HTTP endpoint without recording their deployment.
+        if row.commands > 1 and not row.resets:
+            return catalog.resolve_as_of(row.created_ms, service, handler)
+        return catalog.route(row.target, row.id)
+    try:
+        pinned = catalog.resolve_at(row.deployment, service, handler)
+    except UnknownDeployment:
+        # The deployment was removed just now. An invocation that did nothing there yet can start elsewhere.
+        if row.commands > 1 or service not in catalog.services:
+            raise
+        return catalog.route(row.target, row.id)
+    if row.commands <= 1 and pinned.deployment.has_lost_workers:
+        return catalog.route(row.target, row.id)
+    return pinned
+
+
+def needs_ramp(row: Invocation) -> bool:
+    """Return whether an invocation has not begun because its input was written for another version.
+
+    It goes to the ramp, or else to the version in use, even if it is pinned.
+    """
+    return row.commands <= 1 and row.last_failure is not None and row.last_failure.failure.code == NEWER_FIELD
+
+
+def is_in_ramp(row: Invocation, catalog: Catalog) -> bool:
+    """Return whether an invocation waits apart from the others of its handler, because it goes to a ramp."""
+    return needs_ramp(row) or (not row.deployment and catalog.is_in_ramp(row.target, row.id))
+
+
+def frame_count(frames: bytes) -> int:
+    """Count the frames of a journal. Frames that exceed the endpoint's limit are detected later, when they are sent."""
+    return sum(1 for _ in decode_frames(frames, body_bytes_max=len(frames)))
+
+
+def frame_body(frames: bytes, index: int) -> bytes:
+    """Return the body of the journal entry at ``index``, which must exist."""
+    _, _, start, end = next(islice(decode_frames(frames, body_bytes_max=len(frames)), index, None))
+    return frames[start:end]

@@ -1,0 +1,585 @@
+"""Parses the frames that an endpoint sends for one attempt, and checks each against those before it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Any
+
+import msgspec
+from google.protobuf.message import DecodeError
+from msgspec.structs import replace
+
+from holdfast_partition_processor.catalog.catalog import (
+    Catalog,
+    CatalogError,
+    FlowRefused,
+    ResolvedHandler,
+    UnknownHandler,
+    UnknownService,
+)
+from holdfast_partition_processor.catalog.flow_syntax import BadFlow
+from holdfast_partition_processor.catalog.limit_owners import check_exported_call, check_step
+from holdfast_partition_processor.invoker.attempt.attempt_failure import FrameRefused
+from holdfast_partition_processor.invoker.attempt.attempt_stream import AttemptStream
+from holdfast_partition_processor.invoker.attempt.attempt_trace import AttemptTrace
+from holdfast_partition_processor.invoker.attempt.permit_requests import PermitRequests
+from holdfast_partition_processor.invoker.attempt.protocol_versions import WITH_ACKS
+from holdfast_partition_processor.machine.invocation.suspension import TooDeep
+from holdfast_partition_processor.machine.journal.validation import (
+    PARSERS,
+    RECURRING,
+    RECURRING_BYTES_MAX,
+    RULES,
+    parse_recurring,
+    validate,
+)
+from holdfast_partition_processor.model.command import (
+    Failure,
+    HandlerType,
+    ParsedFrame,
+    Pause,
+    ResolvedCall,
+    ResolvedEvent,
+    StoredFrame,
+    Target,
+)
+from holdfast_partition_processor.model.flow import Flow
+from holdfast_partition_processor.model.frame_body import STATE_KEY_BYTES_MAX, InvalidFrame
+from holdfast_partition_processor.model.invocation import OWN_PROTOCOL, Invocation, Suspicion
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import (
+    HEADER_BYTES,
+    REQUESTED_ACK,
+    SIGNAL_CANCEL,
+    STEP_WAITS_MAX,
+    MalformedFrame,
+    encode_frame,
+    is_command,
+    read_varint,
+    split_frames,
+    unpack_header,
+)
+from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal_commands import commands_where
+from holdfast_proto.namespaces import local_name, namespace_of, qualify, without_prefixes
+from holdfast_proto.session import PROTOCOL_VIOLATION
+from holdfast_proto.workflow_messages import START_HEADER
+
+BAD_CALL, UNKNOWN_TARGET = 400, 404
+_ONLY_IN_SESSIONS = commands_where(lambda traits: traits.needs_own_sdk)
+_COMPLETION_FIELDS = {int(code): rule.completions for code, rule in RULES.items() if rule.completions}
+_SIGNAL, _LOG, _AWAITING_ON = int(M.SIGNAL), int(M.LOG), int(M.AWAITING_ON)
+_RUN, _PROPOSAL, _ACK = int(M.RUN), int(M.PROPOSE_RUN_COMPLETION), int(M.PROPOSE_RUN_COMPLETION_ACK)
+_RUN_COMPLETION = int(M.RUN_COMPLETION)
+AWAITED_MAX = 1_000
+"""Most AwaitingOn frames in a row, without other activity. More would only waste the node's time."""
+AWAITED_BYTES_MAX = 16 * 1024
+"""A larger AwaitingOn frame is ignored."""
+
+RUNNING_MAX = 10_000
+"""Most steps of one attempt that are remembered as running, for blaming a crash."""
+STEP_NAME_CHARACTERS_MAX = 200
+NOTE_CHARACTERS_MAX = 1_000
+LOG_BYTES_MAX = 64 * 1024
+"""Largest Log frame that is stored. Our SDK sends no larger ones, and a truncated frame can't be read."""
+
+
+class Received(msgspec.Struct, gc=False):
+    """The frames that arrived for one attempt in one flush."""
+
+    stored: list[StoredFrame] = []
+    logged: list[StoredFrame] = []  # Log frames. They are stored too, but don't count as progress of the handler.
+    commands: int = 0
+    is_progress: bool = False  # Whatever the commands are, the retry count restarts from zero.
+    outputs: int = 0  # Output commands. They are not progress: an attempt could fail after its Output forever.
+    acks: list[bytes] = []  # The frames to send to the endpoint when these frames are stored.
+    ended: bool = False  # No frame may follow. Unless one of the next three is set, the last stored frame ends it.
+    error: pb.ErrorMessage | None = None
+    reset: ep.Reset | None = None
+    hand_back: ep.HandBack | None = None
+    granted: int = 0  # Bytes of credit that the endpoint granted.
+    control_bytes: int = 0  # Bytes that are not stored, so their credit is returned immediately.
+    size: int = 0  # Bytes that are stored.
+    non_journal_bytes: int = 0  # The part of `size` that does not go into the journal.
+    terminal_code: int | None = None  # Set if they end the attempt, and its Output is a failure.
+    has_step_report: bool = False
+    has_barrier: bool = False
+    has_heartbeat: bool = False  # A running step reports progress.
+    fetch: ep.FetchState | None = None  # Of several, only the last is answered; it asks for the same page.
+    answers: bytes = b""  # The frames to send to the endpoint at once.
+    parks: bool = False  # The response ends while steps wait for permits; see `continuations`.
+    running_threads: list[int] = []  # Steps that have ended while their threads still run.
+
+
+class FrameReader(msgspec.Struct, eq=False):
+    """What the endpoint has said in one attempt. Only its own methods change it."""
+
+    invocation: Invocation
+    resolved: ResolvedHandler
+    protocol: int  # As in `Attempt`.
+    stream: AttemptStream
+    catalog: Callable[[], Catalog]
+    commands: int  # The commands of the journal, including those that were read and are not stored yet.
+    reads_lists: bool  # Frames for the app may need the items of lists; see `list_items`.
+    trace: AttemptTrace | None
+    earlier_output: bytes | None  # The Output of an earlier attempt that failed; this one may repeat it once.
+    awaiting: pb.Future | None = None  # The futures that the handler last reported waiting for.
+    note: str = ""  # The endpoint's explanation of why the steps don't start.
+    step_waits: tuple[pb.StepWait, ...] = ()  # Those of the latest heartbeat.
+    heartbeat_ms: int = 0  # When a running step last reported progress.
+    open_steps: int = 0  # Steps that have started and have no outcome yet.
+    unacknowledged_steps: int = 0  # Proposed outcomes that the endpoint retains until they are acknowledged.
+    has_called: bool = False
+    running: dict[int, ep.Running] | None = None  # By step, what a crash would be blamed on; None without any report.
+    permit_requests: PermitRequests | None = None  # Set with the first StepLimit.
+    _is_acquitted: bool = False
+    _awaiting_frames: int = 0  # AwaitingOn frames since the last other activity.
+    _has_step_limits: bool = False  # One of the steps, or the handler, has requested a permit.
+    _has_output: bool = False
+    _output_code: int | None = None
+    _completions: dict[int, int] = {}
+    """By completion id, the type of the command that announced it. For a step whose outcome was proposed, the value is
+    `_ACK` if the endpoint asked for an acknowledgement, and `_PROPOSAL` otherwise."""
+
+    @property
+    def awaited(self) -> pb.Future | None:
+        """The signals that the handler waits for, as a flat list. Its other waits can be derived from the journal."""
+        found, pending = pb.Future(), [] if self.awaiting is None else [self.awaiting]
+        while pending:
+            node = pending.pop()
+            pending.extend(node.nested_futures)
+            found.waiting_signals.extend(each for each in node.waiting_signals if each != SIGNAL_CANCEL)
+            found.waiting_named_signals.extend(node.waiting_named_signals)
+        return None if self.awaiting is None else found
+
+    @property
+    def suspicion(self) -> Suspicion | None:
+        """The invocation's suspicion once the frames that were read are applied."""
+        return None if self._is_acquitted else self.invocation.suspicion
+
+    def update(self, invocation: Invocation) -> None:
+        """Continue with a newer row of the invocation."""
+        self.invocation = invocation
+
+    def date_heartbeat(self, now_ms: int) -> None:
+        self.heartbeat_ms = now_ms
+
+    def allow_awaiting(self) -> None:
+        """Restart the count of AwaitingOn frames in a row, because time has passed."""
+        self._awaiting_frames = 0
+
+    def read(self, data: bytes) -> Received:
+        """Parse and validate all frames of a flush. If one is invalid, raise FrameRefused, and none is stored."""
+        received = Received()
+        handler = self.invocation.target.type
+        kinds = _KINDS_FOR_RESTATE if self.protocol != OWN_PROTOCOL else _KINDS_IN_SESSIONS
+        frame: ParsedFrame | None
+        try:
+            for code, flags, body in split_frames(data):
+                if received.ended:
+                    raise self._refused(received, code, f"message type 0x{code:04x} after the end of the attempt")
+                if (kind := kinds.get(code)) is None:
+                    self._read_control(received, code, body)
+                    continue
+                recurs, reader, counts_as_command = kind
+                if recurs and len(body) <= RECURRING_BYTES_MAX:
+                    frame = parse_recurring(code, body, handler)
+                else:
+                    frame = ParsedFrame(code, body, None, validate(code, body, handler))
+                if reader is not None and (frame := reader(self, received, frame, flags)) is None:
+                    received.control_bytes += HEADER_BYTES + len(body)
+                    continue
+                received.stored.append(frame)
+                if counts_as_command:
+                    if flags & REQUESTED_ACK:
+                        ack = pb.CommandAckMessage(command_index=self.commands + received.commands)
+                        received.acks.append(encode_frame(M.COMMAND_ACK, ack.SerializeToString()))
+                    received.commands += 1
+                elif code > _SIGNAL:
+                    received.non_journal_bytes += HEADER_BYTES + len(body)
+        except InvalidFrame as error:
+            refused = self._refused(received, code, str(error))
+            if isinstance(error, TooDeep):
+                refused.failed = replace(refused.failed, then=Pause())
+            raise refused from error
+        except MalformedFrame as error:
+            raise FrameRefused(PROTOCOL_VIOLATION, f"the endpoint sent a malformed frame: {error}") from error
+        except DecodeError as error:
+            raise FrameRefused(PROTOCOL_VIOLATION, f"the endpoint sent an undecodable message: {error}") from error
+        self.commands += received.commands
+        if self._awaiting_frames and (received.stored or received.logged):
+            self._awaiting_frames = 0
+        return received
+
+    def forward(self, notifications: bytes) -> bytes:
+        """Return the frames to send for ``notifications``, in which the outcome of each step that the endpoint has
+        retained is replaced with an acknowledgement. The handler may then report its waits again."""
+        self._awaiting_frames = 0
+        if not self.unacknowledged_steps:
+            return notifications
+        parts: list[bytes] = []
+        position, size = 0, len(notifications)
+        while position < size:
+            code, _, length = unpack_header(notifications, position)
+            head, start = position, position + HEADER_BYTES
+            position = start + length
+            if code == _RUN_COMPLETION:
+                number = read_varint(notifications, start + 1)[0]  # The body starts with the completion id.
+                if self._completions.get(number) == _ACK:
+                    self.unacknowledged_steps -= 1
+                    parts.append(_acknowledgement(number))
+                    continue
+            parts.append(notifications[head:position])
+        return b"".join(parts)
+
+    # Each reader below checks a valid frame against the attempt so far. It returns the frame to store, or None to
+    # drop it, and raises InvalidFrame or FrameRefused.
+
+    def _read_command(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        """Record the command's completion ids. A result for an id that is used twice would be lost silently."""
+        code = frame.type
+        for field in _COMPLETION_FIELDS[code]:
+            number = getattr(frame.message, field)
+            if number == 0 or number in self._completions:
+                raise _bad_completion_id(code, field, number)
+            self._completions[number] = code
+        return frame
+
+    def _read_run(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        number: int = frame.message
+        if not number or number in self._completions:
+            raise _bad_completion_id(_RUN, "result_completion_id", number)
+        self._completions[number] = _RUN
+        self.open_steps += 1
+        return frame
+
+    def _read_proposal(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        number = frame.message.step
+        announced = self._completions.get(number)
+        if announced == _RUN:
+            self.open_steps -= 1
+        # Steps of earlier attempts are in the journal, which is not parsed here; a first attempt has none.
+        elif announced is not None or self.invocation.commands <= 1:
+            problem = "was proposed before" if announced in (_PROPOSAL, _ACK) else "belongs to no durable step"
+            raise InvalidFrame(f"the outcome of step {number} {problem}")
+        if flags & REQUESTED_ACK and (self.protocol == OWN_PROTOCOL or self.protocol >= WITH_ACKS):
+            self._completions[number] = _ACK
+            self.unacknowledged_steps += 1
+        else:
+            self._completions[number] = _PROPOSAL
+        self.stream.on_step_outcome(number)
+        return frame
+
+    def _read_attach(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        self.has_called = True
+        return self._read_command(received, frame, flags)
+
+    def _read_list(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        self.reads_lists = not self.stream.defers_input
+        return self._read_command(received, frame, flags)
+
+    def _read_promise_result(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        """Record how long the result is kept if the workflow key has no run."""
+        self._read_command(received, frame, flags)
+        target = self.invocation.target
+        return replace(frame, resolved=ResolvedCall(target, self.catalog().workflow_retention_ms(target.service)))
+
+    def _read_call(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        """Resolve the callee, so that the log records its target and options as of this moment."""
+        self._read_command(received, frame, flags)
+        message = frame.message
+        is_awaited = type(message) is pb.CallCommandMessage
+        self.has_called = self.has_called or is_awaited
+        idempotency_key = message.idempotency_key if message.HasField("idempotency_key") else None
+        catalog, caller = self.catalog(), self.resolved.deployment
+        namespace = namespace_of(self.invocation.target.service)
+        try:
+            call = catalog.call_of(
+                message, idempotency_key, may_be_empty=self.protocol != OWN_PROTOCOL, namespace=namespace
+            )
+            if (call.flow or call.start) and call.target.namespace != namespace:
+                check_exported_call(catalog, call, message.headers)
+        except CatalogError as error:
+            if is_awaited and message.may_be_refused:
+                return ParsedFrame(frame.type, frame.body, _refused_call(message, error), message)
+            what = f"it calls {message.service_name[:80]}/{message.handler_name[:80]}: {error.message}"
+            status = BAD_CALL if isinstance(error, FlowRefused) else UNKNOWN_TARGET
+            raise self._refused(received, frame.type, what, status, message.name) from error
+        own = self.invocation.flow
+        if is_awaited and (message.held or (own is not None and own.held)):
+            named = (qualify(namespace, name) for name in message.held)
+            held = tuple(dict.fromkeys((*(() if own is None else own.held), *named)))
+            call = replace(call, flow=replace(call.flow or Flow(), held=held))
+        versions_differ = catalog.ramps or catalog.varying_inputs or catalog.newer_fields
+        if versions_differ and catalog.keeps_call(caller, call.target):
+            call = replace(call, deployment=caller.id)
+        if self.trace is not None:
+            call = replace(call, trace=self.trace.for_callees)
+        return ParsedFrame(frame.type, frame.body, catalog.with_shape(caller, call, message.shape), message)
+
+    def _read_workflow_signal(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        """Check that the workflow exists, and resolve the run that the signal starts, if it does."""
+        self._read_command(received, frame, flags)
+        message, catalog = frame.message, self.catalog()
+        namespace, key = self.invocation.target.namespace, message.key
+        try:
+            workflow = catalog.service_for(namespace, message.service_name)
+            call = catalog.call(workflow, catalog.main_handler(workflow), key, idempotency_key=None)
+            if any(header.key == START_HEADER for header in message.headers):
+                call = replace(call, start=catalog.start_of(workflow, key, message.headers))
+            if call.target.namespace != namespace:
+                check_exported_call(catalog, call, message.headers)
+        except CatalogError as error:
+            status = BAD_CALL if isinstance(error, FlowRefused) else UNKNOWN_TARGET
+            what = f"it signals {message.service_name[:80]}: {error.message}"
+            raise self._refused(received, frame.type, what, status, message.name) from error
+        if self.trace is not None:
+            call = replace(call, trace=self.trace.for_callees)
+        return ParsedFrame(frame.type, frame.body, catalog.with_shape(self.resolved.deployment, call), message)
+
+    def _read_publish(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        """Resolve the event's subscribers, so that the log records them as of this moment."""
+        self._read_command(received, frame, flags)
+        message, catalog = frame.message, self.catalog()
+        event = qualify(self.invocation.target.namespace, message.event)
+        try:
+            subscribers = tuple(catalog.subscribers_of(event, message.key, message.value.content, message.headers))
+        except CatalogError as error:
+            what = f"it publishes {message.event}: {error.message}"
+            raise self._refused(received, frame.type, what, BAD_CALL) from error
+        trace = b"" if self.trace is None else self.trace.for_callees
+        return replace(
+            frame, resolved=ResolvedCall(self.invocation.target, trace=trace, event=ResolvedEvent(subscribers))
+        )
+
+    def _read_await_event(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        self._read_command(received, frame, flags)
+        target = self.invocation.target
+        latest = self.catalog().found(target.service, target.handler) or self.resolved
+        return replace(frame, resolved=ResolvedCall(target, event=ResolvedEvent((), latest.settings.ingress_private)))
+
+    def _read_step_limit(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame | None:
+        message, target = frame.message, self.invocation.target
+        flow = self._declared_limit("StepLimit", message.limit) if message.limit else None
+        if flow is not None and message.HasField("weight"):
+            self._check_weight(flow.uses[0].name)
+        if not message.thread_runs and not self.stream.on_step_limit(message.step, is_request=bool(message.limit)):
+            return None
+        if flow is not None:
+            self._has_step_limits = True
+            frame = replace(frame, resolved=ResolvedCall(target, flow=flow))
+        if message.thread_runs:
+            row = self.invocation
+            if not (row.permits_held or row.steps or row.excludes_others or self._has_step_limits):
+                return None  # There is no permit to retain.
+            received.running_threads.append(message.step)
+        requests = self.permit_requests = self.permit_requests or PermitRequests()
+        if message.limit or message.renews:
+            requests.add(message.step, frame)
+        else:
+            requests.withdraw(message.step)
+        return frame
+
+    def _read_acquisition(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        self._read_command(received, frame, flags)
+        self._has_step_limits = self.has_called = True  # Like a callee, the holder may need this attempt's permits.
+        flow = self._declared_limit("AcquirePermit", frame.message.limit)
+        return replace(frame, resolved=ResolvedCall(self.invocation.target, flow=flow))
+
+    def _declared_limit(self, frame_name: str, declaration: str) -> Flow:
+        """Return the limit that a frame names, with its current numbers."""
+        catalog = self.catalog()
+        latest = catalog.services.get(self.invocation.target.service)
+        is_latest = latest is None or latest.deployment.id == self.resolved.deployment.id
+        try:
+            flow = catalog.flows.of_step(declaration, is_latest=is_latest, namespace=self.invocation.target.namespace)
+            check_step(catalog, self.resolved.deployment, flow.uses[0].name)
+        except BadFlow as error:
+            raise InvalidFrame(f"{frame_name}: {error}") from error
+        return flow
+
+    def _check_weight(self, limit: str) -> None:
+        """Refuse a weight under a limit that the handler holds. Its step could queue behind calls that wait for it."""
+        flow = self.invocation.flow
+        if flow is not None and (limit in flow.held or any(use.name == limit for use in flow.uses)):
+            problem = f"a step has a weight under the limit {local_name(limit)}, which its handler is under too"
+            refused = FrameRefused(BAD_CALL, f"{problem}; put that limit only on the step")
+            refused.failed = replace(refused.failed, then=Pause())
+            raise refused
+
+    def _read_step_start(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame | None:
+        message = frame.message
+        return frame if message.withdrawn or self.stream.on_step_start(message.step, message.token) else None
+
+    def _read_step_progress(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        if ack := self.stream.acknowledge_progress(frame.message.step):
+            received.acks.append(ack)
+        return frame
+
+    def _read_step_report(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        received.has_step_report = True
+        self._is_acquitted |= frame.message.resumed
+        return frame
+
+    def _read_output(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame | None:
+        self._output_code = None if frame.message.failure is None else frame.message.failure.code
+        if frame.body == self.earlier_output:
+            self.earlier_output = None
+            return None
+        # For Restate, the last output counts.
+        if self.protocol == OWN_PROTOCOL and (self._has_output or self.invocation.output_index):
+            raise InvalidFrame("Output: the invocation already has one")
+        self._has_output = True
+        received.outputs += 1
+        return frame
+
+    def _read_end(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        if not (self._has_output or self.invocation.output_index):
+            raise InvalidFrame("End: there was no Output before it")
+        received.terminal_code = self._output_code
+        received.ended = True
+        return frame
+
+    def _read_suspension(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        if self.invocation.commands == 1:  # Otherwise an earlier attempt may have announced the completion.
+            unknown = [number for number in frame.message.completions if number not in self._completions]
+            if unknown:
+                raise InvalidFrame(f"Suspension: completion {min(unknown)} belongs to no command")
+        received.ended = True
+        return frame
+
+    def _read_checkpoint(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:
+        received.ended = True
+        return frame
+
+    def _read_control(self, received: Received, code: int, body: bytes) -> None:
+        """Read a frame that does not change the invocation. Raises InvalidFrame, DecodeError."""
+        if self.protocol != OWN_PROTOCOL and code > _SIGNAL:
+            raise InvalidFrame(f"message type 0x{code:04x} is not part of the service protocol")
+        if code == _LOG:
+            received.logged.append(StoredFrame(code, body[:LOG_BYTES_MAX]))
+            received.control_bytes += max(0, len(body) - LOG_BYTES_MAX)
+            return
+        received.control_bytes += HEADER_BYTES + len(body)
+        if code == _AWAITING_ON:
+            self._awaiting_frames += 1
+            if self._awaiting_frames > AWAITED_MAX:
+                raise InvalidFrame(f"more than {AWAITED_MAX} AwaitingOn frames in a row")
+            awaiting = (_parse_recurring_awaiting if len(body) <= RECURRING_BYTES_MAX else _parse_awaiting)(body)
+            if isinstance(awaiting, tuple):
+                self.note, has_progress, self.step_waits = awaiting
+                received.has_heartbeat |= has_progress
+            else:
+                self.awaiting = awaiting
+        elif code == M.RUNNING:
+            self._read_running(received, ep.Running.FromString(body))
+        elif code == M.BARRIER and not self.stream.defers_input:
+            received.has_barrier = True
+        elif code == M.FETCH_STATE and self.invocation.target.key is not None and not self.stream.defers_input:
+            received.fetch = ep.FetchState.FromString(body)
+            if any(len(name) > STATE_KEY_BYTES_MAX for name in (received.fetch.start[:-1], *received.fetch.names)):
+                raise InvalidFrame(f"FetchState: a name has more than {STATE_KEY_BYTES_MAX} bytes")
+        elif code == M.CREDIT:
+            received.granted += ep.Credit.FromString(body).bytes
+        elif code == M.HALF_CLOSE and self.stream.may_park:
+            received.parks = True
+        elif code == M.ERROR:
+            received.error, received.ended = pb.ErrorMessage.FromString(body), True
+        elif code == M.HAND_BACK:
+            received.hand_back, received.ended = ep.HandBack.FromString(body), True
+            if any(len(name) > STATE_KEY_BYTES_MAX for name in received.hand_back.state_names):
+                raise InvalidFrame(f"HandBack: a name has more than {STATE_KEY_BYTES_MAX} bytes")
+        elif code == M.RESET:
+            received.reset, received.ended = ep.Reset.FromString(body), True
+        else:
+            raise InvalidFrame(f"message type 0x{code:04x} is not one that an endpoint may send")
+
+    def _read_running(self, received: Received, message: ep.Running) -> None:
+        if self.running is None:
+            self.running = {}
+        if message.state == ep.Running.NO:
+            self.running.pop(message.step, None)
+            self.stream.on_turn_ended(message.step)
+            return
+        if len(self.running) < RUNNING_MAX or message.step in self.running:
+            name = message.name[:STEP_NAME_CHARACTERS_MAX]
+            self.running[message.step] = ep.Running(
+                step=message.step, state=message.state, name=name, has_own_limits=message.has_own_limits
+            )
+        if message.asks:
+            received.answers += self.stream.answer_running(message.step)
+
+    def _refused(
+        self, received: Received, code: int, what: str, status: int = PROTOCOL_VIOLATION, name: str = ""
+    ) -> FrameRefused:
+        """Return the error for a refused frame of type ``code``. If it is a command, the failure names it."""
+        related = (self.commands + received.commands, name, code) if is_command(code) else (-1, "", -1)
+        return FrameRefused(status, f"the endpoint's frame was refused: {what}", related)
+
+
+def _refused_call(message: pb.CallCommandMessage, error: CatalogError) -> ResolvedCall:
+    target = Target(message.service_name, message.handler_name, key=None, type=HandlerType.SERVICE)
+    code = UNKNOWN_TARGET if isinstance(error, UnknownService | UnknownHandler) else BAD_CALL
+    return ResolvedCall(target, refusal=Failure(code, without_prefixes(error.message)))
+
+
+def _bad_completion_id(code: int, field: str, number: int) -> InvalidFrame:
+    problem = "is used twice" if number else "is not set; they count from 1"
+    return InvalidFrame(f"{M(code).name}: {field} {number} {problem}")
+
+
+@lru_cache(maxsize=1_024)
+def _acknowledgement(step: int) -> bytes:
+    return encode_frame(_ACK, pb.Notification(completion_id=step).SerializeToString())  # Both have it in field 1.
+
+
+def _parse_awaiting(body: bytes) -> pb.Future | tuple[str, bool, tuple[pb.StepWait, ...]] | None:
+    """Return the futures in an AwaitingOn frame, None if they are too many, or the note of a heartbeat, whether a
+    step makes progress, and the waits for steps. Raises DecodeError."""
+    message = pb.AwaitingOnMessage.FromString(body)
+    if not message.HasField("awaiting_on"):
+        waits = tuple(map(_bounded_wait, message.step_waits[:STEP_WAITS_MAX]))
+        return message.note[:NOTE_CHARACTERS_MAX], message.has_progress, waits
+    return message.awaiting_on if len(body) <= AWAITED_BYTES_MAX else None
+
+
+def _bounded_wait(wait: pb.StepWait) -> pb.StepWait:
+    name, argument = wait.name[:STEP_NAME_CHARACTERS_MAX], wait.argument[:STEP_NAME_CHARACTERS_MAX]
+    return pb.StepWait(step=wait.step, name=name, kind=wait.kind, waited_ms=wait.waited_ms, argument=argument)
+
+
+_parse_recurring_awaiting = lru_cache(maxsize=1_024)(_parse_awaiting)
+"""All invocations of a handler report the same waits. The result is shared, so it must not be changed."""
+
+
+_READERS: dict[int, Callable[[FrameReader, Received, Any, int], ParsedFrame | None]] = {
+    **dict.fromkeys(_COMPLETION_FIELDS, FrameReader._read_command),
+    M.RUN: FrameReader._read_run,
+    M.PROPOSE_RUN_COMPLETION: FrameReader._read_proposal,
+    M.ATTACH_INVOCATION: FrameReader._read_attach,
+    M.READ_LIST: FrameReader._read_list,
+    M.COMPLETE_PROMISE: FrameReader._read_promise_result,
+    M.CALL: FrameReader._read_call,
+    M.ONE_WAY_CALL: FrameReader._read_call,
+    M.PUBLISH_EVENT: FrameReader._read_publish,
+    M.AWAIT_EVENT: FrameReader._read_await_event,
+    M.SIGNAL_WORKFLOW: FrameReader._read_workflow_signal,
+    M.STEP_LIMIT: FrameReader._read_step_limit,
+    M.ACQUIRE_PERMIT: FrameReader._read_acquisition,
+    M.STEP_REPORT: FrameReader._read_step_report,
+    M.STEP_START: FrameReader._read_step_start,
+    M.STEP_PROGRESS: FrameReader._read_step_progress,
+    M.OUTPUT: FrameReader._read_output,
+    M.END: FrameReader._read_end,
+    M.SUSPENSION: FrameReader._read_suspension,
+    M.CHECKPOINT: FrameReader._read_checkpoint,
+}
+_KINDS_IN_SESSIONS = {
+    int(code): (code in RECURRING, _READERS.get(code), is_command(code)) for code in (*RULES, *PARSERS)
+}
+"""For each type of frame that is stored: whether it recurs, its reader, and whether it is a command."""
+_KINDS_FOR_RESTATE = {
+    code: kind for code, kind in _KINDS_IN_SESSIONS.items() if code < _SIGNAL and code not in _ONLY_IN_SESSIONS
+}

@@ -1,0 +1,171 @@
+"""Requests to an app about steps that have no attempt: to cancel them, and to report when their threads have ended.
+
+A thread can't be stopped, so it keeps counting under its limits; see `machine.limits.retained_permits`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+
+from holdfast_partition_processor.endpoints.http.thread_poll import AppProcess, ThreadPoll, UnansweredRequest
+from holdfast_partition_processor.invoker.attempt.host import Sessions
+from holdfast_partition_processor.model.flow import ALL_STEPS
+from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto.framing import DETACHED_STEP_MS, MessageType, encode_frame
+from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.session import Session, SessionStream
+
+STOP_SECONDS_MAX = DETACHED_STEP_MS / 1000
+
+
+class ThreadWatches:
+    """The open watches of one invoker. A watch is one request to an app to report the end of a step's threads.
+
+    A watch may outlast the attempt, so it is a stream of its own on the attempt's session, or over HTTP a `ThreadPoll`.
+    ``on_ended`` is called once for each watch, with its invocation, its step, and whether the app could not be asked.
+    """
+
+    def __init__(self, on_ended: Callable[[bytes, int, bool], None], has_attempt: Callable[[bytes], bool]) -> None:
+        self._on_ended = on_ended
+        self._has_attempt = has_attempt
+        self._open: dict[_Watch, None] = {}
+        self._polls: set[ThreadPoll | UnansweredRequest] = set()
+
+    def watch(
+        self, process: Session | AppProcess | UnansweredRequest | None, invocation: Invocation, step: int
+    ) -> None:
+        """Start a watch; for ALL_STEPS after a kill. It ends immediately if the app can't be asked."""
+        if isinstance(process, UnansweredRequest):
+            self._polls.add(process)
+            process.wait(partial(self._answered, process, invocation, step))
+        elif isinstance(process, AppProcess):
+            self._poll(process, invocation.id, invocation.created_ms, step)
+        elif process is not None and process.peer.watches_threads and process.has_capacity:
+            watch = _Watch(invocation.id, step, self._ended)
+            self._open[watch] = None
+            process.open(watch)
+        else:
+            self._on_ended(invocation.id, step, True)
+
+    def close(self, code: int, message: str) -> None:
+        """Abandon all watches without reporting them."""
+        watches, self._open = self._open, {}
+        for watch in watches:
+            watch.stream.reset(code, message)
+        while self._polls:
+            self._polls.pop().close()
+
+    def _answered(
+        self, request: UnansweredRequest, invocation: Invocation, step: int, process: AppProcess | None
+    ) -> None:
+        self._polls.remove(request)
+        self.watch(process, invocation, step)
+
+    def _poll(self, process: AppProcess, invocation_id: bytes, created_ms: int, step: int) -> None:
+        def request() -> bytes:
+            # The app can't tell a kill from a lost request, and may not have noticed either yet. So the poll stops the
+            # steps, unless a reset has started the invocation again meanwhile.
+            stops = step == ALL_STEPS and not self._has_attempt(invocation_id)
+            return _request(invocation_id, step, created_ms if stops else None)
+
+        def ended(is_confirmed: bool) -> None:
+            self._polls.remove(poll)
+            self._on_ended(invocation_id, step, not is_confirmed)
+
+        poll = ThreadPoll(process, request, ended)
+        self._polls.add(poll)
+
+    def _ended(self, watch: _Watch) -> None:
+        del self._open[watch]
+        self._on_ended(watch.invocation_id, watch.step, not watch.is_answered)
+
+
+class DetachedStops:
+    """Tells the processes of an app to cancel the detached steps that no attempt will adopt.
+
+    A process that is not connected gets the request when it returns, for as long as it would let the steps run.
+    """
+
+    def __init__(self, sessions: Sessions, slots: int) -> None:
+        self._sessions = sessions
+        self._unrecorded_left = slots
+        """The previous leader may have opened attempts of which the log shows nothing. They were at the head of its
+        queue and held its slots, so the rest of a long queue needs no requests."""
+        self._loop = asyncio.get_running_loop()
+        self._resumed: dict[bytes, asyncio.TimerHandle] = {}  # By invocation, the expiry of its `resumed` request.
+
+    def ended(self, address: str, invocation: Invocation) -> None:
+        """Stop the invocation's steps in all processes."""
+        self._sessions.broadcast(address, partial(_stop, invocation), STOP_SECONDS_MAX, skip=None)
+
+    def resumed(
+        self,
+        address: str,
+        invocation: Invocation,
+        session: Session,
+        has_none: Callable[[Session], bool] = lambda other: False,
+    ) -> None:
+        """Stop its steps in all processes but the one behind ``session``, where an attempt has just been opened.
+        ``has_none`` tells which are known to have no steps."""
+
+        def stop(other: Session) -> None:
+            if self._resumed.get(invocation.id) is expiry and not has_none(other):
+                _stop(invocation, other)
+
+        self.forget(invocation.id)
+        if not invocation.has_reached_app:
+            if not self._unrecorded_left:
+                return
+            self._unrecorded_left -= 1
+        expiry = self._resumed[invocation.id] = self._loop.call_later(STOP_SECONDS_MAX, self.forget, invocation.id)
+        self._sessions.broadcast(address, stop, STOP_SECONDS_MAX, session)
+
+    def forget(self, invocation_id: bytes) -> None:
+        """Withdraw the request of `resumed`. After another loss, it could reach the steps that are to be adopted."""
+        if (expiry := self._resumed.pop(invocation_id, None)) is not None:
+            expiry.cancel()
+
+    def close(self) -> None:
+        """Leave it to the next leader where the invocations continue."""
+        for invocation_id in list(self._resumed):
+            self.forget(invocation_id)
+
+
+def _stop(invocation: Invocation, session: Session) -> None:
+    if session.peer.watches_threads and session.has_capacity:
+        session.open(_Watch(invocation.id, ALL_STEPS, lambda watch: None, invocation.created_ms))
+
+
+def _request(invocation_id: bytes, step: int, stop_created_ms: int | None) -> bytes:
+    text = encode_invocation_id(invocation_id)
+    return ep.WatchThreads(invocation_id=text, step=step, stop_created_at_ms=stop_created_ms).SerializeToString()
+
+
+class _Watch:
+    """Implements `StreamUser`. Any frame from the app ends the watch, and so does the loss of the session."""
+
+    def __init__(
+        self, invocation_id: bytes, step: int, on_ended: Callable[[_Watch], None], stop_created_ms: int | None = None
+    ) -> None:
+        self._stop_created_ms = stop_created_ms
+        self.invocation_id = invocation_id
+        self.step = step
+        self.is_answered = False
+        self.stream: SessionStream
+        self._on_ended = on_ended
+
+    def opened(self, stream: SessionStream) -> None:
+        self.stream = stream
+        request = _request(self.invocation_id, self.step, self._stop_created_ms)
+        stream.send(encode_frame(MessageType.WATCH_THREADS, request))
+
+    def received(self, data: bytes) -> None:
+        self.is_answered = True
+        self.stream.close()
+        self._on_ended(self)
+
+    def lost(self, code: int, message: str) -> None:
+        self._on_ended(self)

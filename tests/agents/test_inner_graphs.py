@@ -22,7 +22,7 @@ from holdfast_proto.endpoint_pb2 import Open
 from tests.agents.differential.graphs import calling, line
 from tests.agents.runs import complete, started
 from tests.sdk.testing.step_tools import pass_time, row_of, step_records
-from tests.sdk.testing.test_codec import Scrambled
+from tests.sdk.testing.types.test_codec import Scrambled
 
 MIB = 1024 * 1024
 

@@ -23,7 +23,7 @@ from tests.programs.pairs.rig import Rig, reproducible
 from tests.programs.pairs.scenario import Scenario
 from tests.programs.pairs.virtual_loop import VirtualLoop
 from tests.programs.repartition.rig import DividingRig
-from tests.sdk.testing.test_updates import Compressed
+from tests.sdk.testing.workflows.test_updates import Compressed
 
 FIRST_SEED = int(os.environ.get("HOLDFAST_SEED", "2"))
 ACTIONS, QUIET_SECONDS = 40, 400

@@ -10,10 +10,10 @@ PROCESSOR = "holdfast_partition_processor"
 STATE_MACHINE = Tests("tests/partition_processor/machine/test_transcripts.py")
 LEADERSHIP = Tests("tests/partition_processor/leader/test_processor.py")
 SNAPSHOTS = Tests("tests/partition_processor/tables/test_store_snapshots.py")
-STREAMS = Tests("tests/sdk/testing/test_streams.py")
-CHECKPOINTS = Tests("tests/sdk/testing/test_checkpoints.py")
+STREAMS = Tests("tests/sdk/testing/calls/test_streams.py")
+CHECKPOINTS = Tests("tests/sdk/testing/workflows/test_checkpoints.py")
 PUBLIC_LOG = Tests("tests/log/public")
-PIPELINING = Tests("tests/sdk/testing/test_pipelining.py")
+PIPELINING = Tests("tests/sdk/testing/objects/test_pipelining.py")
 HOT_KEY = World(nodes=(1,), steps=40, hot_key_share=1.0)
 
 PROCESSOR_MUTANTS = (

@@ -7,8 +7,7 @@ import pytest
 from holdfast_cluster.admin.cluster.pause import set_cluster_paused
 from holdfast_cluster.core.routing.admin_error import Unavailable
 from holdfast_log.types import NotLeader
-
-from .conftest import MemoryNode
+from tests.cluster.admin.conftest import MemoryNode
 
 
 async def test_a_resume_names_the_partitions_that_it_missed_and_can_be_repeated(node: MemoryNode) -> None:

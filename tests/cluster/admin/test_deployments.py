@@ -18,8 +18,7 @@ from holdfast_partition_processor.endpoints.discovery import UNREACHABLE, Discov
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.model.command import HandlerOptions, HttpEndpoint, ServiceType
 from holdfast_proto.endpoint_pb2 import Options
-
-from .conftest import FakeManifest, MemoryNode, service
+from tests.cluster.admin.conftest import FakeManifest, MemoryNode, service
 
 ENDPOINT = "127.0.0.1:9080"
 

@@ -24,9 +24,8 @@ from holdfast_proto import admin_pb2
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import encode_invocation_id
+from tests.cluster.admin.conftest import NOW_MS, MemoryNode
 from tests.cluster.explaining import explain_now
-
-from .conftest import NOW_MS, MemoryNode
 
 
 def explained(node: MemoryNode, invocation_id: bytes) -> admin_pb2.Explanation:

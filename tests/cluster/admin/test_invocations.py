@@ -22,8 +22,7 @@ from holdfast_proto import admin_pb2, admin_pb2_grpc
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.identifiers import encode_invocation_id
-
-from .conftest import PARTITIONS, MemoryNode, service
+from tests.cluster.admin.conftest import PARTITIONS, MemoryNode, service
 
 if TYPE_CHECKING:
     from holdfast_partition_processor.leader.processor import PartitionProcessor

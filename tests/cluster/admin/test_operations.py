@@ -20,8 +20,7 @@ from holdfast_cluster.core.security.caller import Caller
 from holdfast_cluster.core.security.permissions import Permission
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import encode_invocation_id
-
-from .conftest import service
+from tests.cluster.admin.conftest import service
 
 
 def test_each_implementation_is_annotated_with_the_messages_of_its_rpc():

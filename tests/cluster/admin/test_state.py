@@ -13,8 +13,7 @@ from holdfast_partition_processor.model.command import Effects, ServiceType, Sto
 from holdfast_proto import admin_pb2
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType
-
-from .conftest import PARTITIONS, MemoryNode, service
+from tests.cluster.admin.conftest import PARTITIONS, MemoryNode, service
 
 
 @pytest.fixture

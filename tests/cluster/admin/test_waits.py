@@ -31,9 +31,8 @@ from holdfast_proto import protocol_pb2
 from holdfast_proto.framing import MessageType
 from holdfast_proto.identifiers import encode_invocation_id as name_of
 from holdfast_proto.namespaces import qualify
-
-from .conftest import PARTITIONS, MemoryNode, service
-from .test_explanation import call, suspend
+from tests.cluster.admin.conftest import PARTITIONS, MemoryNode, service
+from tests.cluster.admin.test_explanation import call, suspend
 
 SHOP = Caller("shop", services=("shop",))
 MINUTE = 60_000

@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from tests.cluster.real_node import RealNode
-from tests.partition_processor.invoker.test_discovery import manifest
+from tests.partition_processor.endpoints.test_discovery import manifest
 
 
 @contextmanager

@@ -18,7 +18,7 @@ from holdfast_cluster.core.ingress.http_api import IngressHttp
 from holdfast_cluster.core.security.caller import Caller
 from tests.cluster.explaining import explain_in
 from tests.sdk.testing.step_tools import detail_of
-from tests.sdk.testing.test_updates import Compressed
+from tests.sdk.testing.workflows.test_updates import Compressed
 
 notes, hidden = Workflow("notes"), Workflow("hidden")
 START = "x-holdfast-start"

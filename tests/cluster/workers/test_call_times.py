@@ -5,9 +5,8 @@ import pytest
 from holdfast import Context, Service
 from holdfast._serving.sessions import call_timer, session
 from holdfast_partition_processor.invoker.attempt.leader_term import LeaderTerm
+from tests.cluster.workers import test_replaced_leaders as leaders
 from tests.waiting import until
-
-from . import test_replaced_leaders as leaders
 
 lead = leaders.lead
 

@@ -17,9 +17,8 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import REQUESTED_ACK, encode_frame
 from holdfast_proto.framing import MessageType as M
-
-from .conftest import INPUT, NOW_MS, Bench
-from .fake_endpoint import Connection, Seen, end, frame, output, propose, run
+from tests.partition_processor.invoker.conftest import INPUT, NOW_MS, Bench
+from tests.partition_processor.invoker.fake_endpoint import Connection, Seen, end, frame, output, propose, run
 
 SIGNAL = encode_frame(M.SIGNAL, pb.Notification(signal_id=17).SerializeToString())
 

@@ -33,7 +33,7 @@ ADDRESS = "unix:data/sockets/node.sock"
 SEND_WITH_DJANGO = """
 from django.core.management import call_command
 from holdfast.django import outbox
-from tests.system.django_project.shop import services, tasks
+from tests.system.apps.django_project.shop import services, tasks
 
 for alias in ("default", "archive"):
     call_command("migrate", database=alias, run_syncdb=True, verbosity=0)
@@ -180,7 +180,7 @@ def test_a_second_program_and_an_unsupported_database_are_refused(start):
 def test_djangos_worker_runs_tasks_and_reads_each_named_database(tmp_path, request):
     with postgres.running() as url:
         environment = {
-            "DJANGO_SETTINGS_MODULE": "tests.system.django_project.settings",
+            "DJANGO_SETTINGS_MODULE": "tests.system.apps.django_project.settings",
             "SHOP_POSTGRES": url.partition("?host=")[2],
             "SHOP_SQLITE": str(tmp_path / "100% archive?.db"),
         }

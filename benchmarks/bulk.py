@@ -25,9 +25,9 @@ import grpc
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.apps.bulk import RETENTION_SECONDS, call, expiring
-from benchmarks.harness.beside_sleepers import p99, probe
 from benchmarks.harness.client import Client
 from benchmarks.harness.cluster import Cluster
+from benchmarks.harness.probes import p99, probe
 from benchmarks.harness.process_usage import cpu_seconds
 from benchmarks.harness.processes import Process
 from benchmarks.harness.report import Row, show_rows

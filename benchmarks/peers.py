@@ -60,7 +60,7 @@ from benchmarks.harness.measuring import Row, call_through, measure, python_clie
 from benchmarks.harness.rounds import IN_FLIGHT_TRIED, Method, slowest_ms
 from benchmarks.harness.running import Running
 from benchmarks.harness.work_directory import work_directory
-from benchmarks.harness.workloads import ALL, LIMITED, PROGRAMS, Workload, http_requests
+from benchmarks.harness.workloads import ALL, PROGRAMS, Workload, http_requests
 from benchmarks.systems.installed_peers import DIRECTORY, how_to_install
 from benchmarks.systems.python_peers import PEERS, RunningPeer
 from benchmarks.systems.restate import Restate, sdk_app
@@ -305,8 +305,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--rate", type=float, help="runs that start each second, for a light load (as many as finish)")
     parser.add_argument("--no-purge", dest="purge", action="store_false", help="keep the default retention of a day")
     parser.add_argument("--profile", action="store_true", help="print where Holdfast's nodes spend their CPU")
-    names = [name for name in ALL if name not in LIMITED]
-    parser.add_argument("--workloads", nargs="+", choices=names)
+    parser.add_argument("--workloads", nargs="+", choices=list(ALL))
     options = parser.parse_args()
     is_holdfast_only = options.production or options.sync_ms or options.round_trip_ms
     options.nodes = options.nodes or (3 if options.production else 1)

@@ -1,9 +1,8 @@
-"""The app for `bulk.py`, `bulk_jobs.py`, `moves.py` and `sleepers.py`: many calls, long journals, and sleeps."""
+"""The app for `bulk.py` and `sources.py`: many calls, and long journals."""
 
 from __future__ import annotations
 
 import asyncio
-import time
 
 from benchmarks.harness.client import Client
 from holdfast import Context, ObjectContext, Service, VirtualObject, serve
@@ -44,8 +43,6 @@ class Handled:
 
 
 handled = Handled()
-asleep = Handled()
-"""Counts the attempts of `wake`. The first attempt of each invocation goes to sleep."""
 passed = Handled()
 
 
@@ -100,37 +97,6 @@ async def remember(ctx: Context, steps: int) -> str:
 
 def one() -> int:
     return 1
-
-
-@bulk.handler
-async def wait_asleep(ctx: Context, count: int) -> int:
-    return await ctx.run(asleep.until, count)
-
-
-late: list[float] = []
-"""For each sleep, the seconds between its due time and the moment at which its handler continued."""
-
-
-@bulk.handler(inactivity_timeout=0)
-async def wake(ctx: Context, at: float) -> None:
-    asleep.add()
-    await ctx.sleep(max(0.0, at - ctx.now().timestamp()))
-    await ctx.run(note_lateness, at)
-
-
-def note_lateness(at: float) -> None:
-    late.append(time.time() - at)
-
-
-@bulk.handler
-async def wake_many(ctx: Context, first_at: float, count: int, every: float) -> None:
-    for number in range(count):
-        ctx.send(wake, first_at + number * every)
-
-
-@bulk.handler
-async def lateness(ctx: Context) -> list[float]:
-    return await ctx.run(lambda: sorted(late))
 
 
 if __name__ == "__main__":

@@ -14,7 +14,6 @@ from typing import Any
 
 from holdfast import (
     Context,
-    Limit,
     ObjectContext,
     RetryPolicy,
     Service,
@@ -45,16 +44,6 @@ failed_rows: set[tuple[str, int]] = set()
 @bench.handler
 async def greet(ctx: Context, name: str) -> str:
     return f"Hello {name}"
-
-
-@bench.handler(limit=10_000)
-async def limited(ctx: Context, name: str) -> str:
-    return f"Hello {name}"
-
-
-@bench.handler(limit=Limit(1_000, "tenant:{input.tenant}"))
-async def named(ctx: Context, who: dict[str, str]) -> str:
-    return f"Hello {who['tenant']}"
 
 
 @bench.handler

@@ -25,8 +25,6 @@ class Workload:
     handler: str
     body: bytes
     keys: int = 0
-    bodies: int = 0
-    """The number of distinct bodies, which are made by formatting ``body`` with a number."""
     idempotent: bool = False
     """Whether each call has its own idempotency key (HTTP only)."""
     connecting: bool = False
@@ -77,21 +75,14 @@ PROGRAMS = {
 Mix = tuple[Workload, ...]
 MIXED: dict[str, Mix] = {"varied": (*[WORKLOADS["greet"]] * 8, WORKLOADS["steps3"], WORKLOADS["counter"])}
 """Mixed workloads. Each call is drawn from the mix, with a random key or a name of 1 to 200 letters."""
-LIMITED = {
-    "limited": Workload("bench", "limited", b'"Ada"'),
-    "named": Workload("bench", "named", b'{"tenant": "%d"}', bodies=1_000),
-    "scoped": Workload("restate/scope/acme/call/bench", "greet", b'"Ada"'),
-}
-"""Workloads under a limit that is never reached. The last uses Restate's HTTP route for scopes."""
-ALL: dict[str, Workload | Mix] = {**PROGRAMS, **WORKLOADS, **OVER_HTTP, **MIXED, **LIMITED}
+ALL: dict[str, Workload | Mix] = {**PROGRAMS, **WORKLOADS, **OVER_HTTP, **MIXED}
 
 
 def calls_of(workload: Workload | Mix) -> list[tuple[Workload, str | None, bytes]]:
     """Return the distinct calls of a workload, each with its key and body."""
     if isinstance(workload, Workload):
         keys: list[str | None] = [f"key-{number}" for number in range(workload.keys)]
-        bodies = [workload.body % number for number in range(workload.bodies)] or [workload.body]
-        return [(workload, key, body) for key in keys or [workload.key] for body in bodies]
+        return [(workload, key, workload.body) for key in keys or [workload.key]]
     rng = random.Random(1)
     return [
         (kind, f"key-{rng.randrange(kind.keys)}", kind.body)

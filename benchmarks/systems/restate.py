@@ -19,7 +19,6 @@ from benchmarks.harness.running import Running
 READY_SECONDS_MAX = 60.0
 PORTS_PER_NODE = 4  # HTTP, gRPC (it has none), admin, node to node
 PARTITIONS = 4
-VQUEUES = {"RESTATE_EXPERIMENTAL_ENABLE_VQUEUES": "true"}
 
 
 def sdk_app(installed: Path, sdk: str, port: int, directory: Path) -> Process | None:
@@ -102,13 +101,9 @@ class Restate:
     def _wait_for_answer(self, port: int) -> None:
         self._post(port, "/bench/greet", "Ada")
 
-    def limit(self, at_once: int) -> None:
-        """Limit the concurrency of every scope. This needs the experimental setting `VQUEUES`."""
-        self._post(self._port(0, 2), "/limits/rules", [{"pattern": "*", "limits": {"concurrency": at_once}}], "PUT")
-
-    def _post(self, port: int, path: str, body: object, method: str = "POST") -> None:
+    def _post(self, port: int, path: str, body: object) -> None:
         head, content = {"content-type": "application/json"}, json.dumps(body).encode()
-        request = urllib.request.Request(f"http://127.0.0.1:{port}{path}", content, head, method=method)
+        request = urllib.request.Request(f"http://127.0.0.1:{port}{path}", content, head, method="POST")
         deadline = time.monotonic() + READY_SECONDS_MAX
         while True:
             try:

@@ -1,4 +1,7 @@
-"""The benchmark programs can be imported, and judge their figures correctly. `make test-long` also runs them."""
+"""The benchmark programs are in the index, can be imported, and judge their figures correctly.
+
+`make test-long` also runs them.
+"""
 
 import importlib
 import json
@@ -11,13 +14,30 @@ from benchmarks import comparison, soak
 from benchmarks.harness.rounds import Method
 from tests.repository.sources import ROOT
 
+PROGRAMS = sorted(path.stem for path in (ROOT / "benchmarks").glob("*.py"))
+INDEX = ROOT / "benchmarks/README.md"
 
-@pytest.mark.parametrize("name", sorted(path.stem for path in (ROOT / "benchmarks").glob("*.py")))
+
+def programs_with_a_row(text):
+    return re.findall(r"^\| \[(\w+)\.py\]\(\1\.py\) \|", text, re.MULTILINE)
+
+
+def test_the_index_has_one_row_for_each_program():
+    assert sorted(programs_with_a_row(INDEX.read_text())) == PROGRAMS
+
+
+def test_make_bench_runs_the_programs_that_the_index_lists_for_the_hot_path():
+    recipe = (ROOT / "Makefile").read_text().split("\nbench:")[1].split("\n\n")[0]
+    section = INDEX.read_text().split("\n## The hot path\n")[1].split("\n## ")[0]
+    assert re.findall(r"benchmarks/(\w+)\.py", recipe) == programs_with_a_row(section)
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
 def test_a_benchmark_program_can_be_imported(name):
     assert callable(importlib.import_module(f"benchmarks.{name}").main)
     source = (ROOT / "benchmarks" / f"{name}.py").read_text()
     if found := re.search(r"^from (benchmarks|examples|tests)\b", source, re.MULTILINE):
-        assert "sys.path.insert" in source[: found.start()], "`make bench` runs it by its path"
+        assert "sys.path.insert" in source[: found.start()], "it is run by its path"
 
 
 @pytest.mark.parametrize(

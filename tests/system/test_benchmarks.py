@@ -51,11 +51,6 @@ def test_log_prints_one_json_object_per_row() -> None:
         assert 0 < row["p50_ms"] <= row["p99_ms"]
 
 
-def test_invocation_page_times_each_page() -> None:
-    rows, _ = run_benchmark("invocation_page --children 20 --entries 20 --repeats 1")
-    assert [row["what"] for row in rows] == ["journal", "done: page", "done: cause", "waiting: page", "waiting: cause"]
-
-
 def test_conversation_prints_its_costs_and_sizes() -> None:
     rows, _ = run_benchmark("conversation --turns 12")
     values = {row["what"]: row["value"] for row in rows}
@@ -128,12 +123,6 @@ def test_log_idle_prints_a_row_for_each_node() -> None:
         assert 0 <= row["idle_share"] < 1
 
 
-def test_embedded_times_a_new_and_a_used_folder() -> None:
-    rows, _ = run_benchmark("embedded --runs 1")
-    assert [row["folder"] for row in rows] == ["new", "used"]
-    assert all(0 < row["result_s"] <= row["exit_s"] for row in rows)
-
-
 def test_log_recovery_prints_a_row_for_each_size_of_record() -> None:
     rows, _ = run_benchmark("log_recovery --mib 4")
     assert [row["payload_bytes"] for row in rows] == [128, 65536]
@@ -176,69 +165,10 @@ def test_bulk_prints_a_row_for_each_operation() -> None:
         assert row["value"] > 0 or row["what"] == "expiry", "expiry may finish before its measurement starts"
 
 
-def test_bulk_jobs_prints_its_rows_across_a_fail_over() -> None:
-    rows, _ = run_benchmark("bulk_jobs --invocations 1500 --seconds 0.5 --fail-over")
-    assert [row["what"] for row in rows] == ["p99 before", "kill", "fail-over", "p99 meanwhile", "p99 growth"]
-    assert all(row["value"] > 0 for row in rows[:-1])
-
-
-def test_moves_prints_its_rows(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("HOLDFAST_WORKERS_GRACE", "1s")
-    rows, _ = run_benchmark("moves --invocations 300 --seconds 0.5")
-    assert [row["what"] for row in rows] == ["p99 before", "move", "p99 meanwhile", "p99 growth"]
-    assert all(row["value"] > 0 for row in rows[:-1])
-
-
-def test_python_client_prints_the_cpu_of_a_call_and_a_send() -> None:
-    rows, _ = run_benchmark("python_client --calls 500")
-    assert [(row["what"].split()[0], row["value"] > 0) for row in rows] == [("call", True), ("send", True)]
-
-
 def test_partitions_prints_the_cpu_when_idle_and_for_a_call() -> None:
     rows, _ = run_benchmark("partitions --partitions 3 --calls 500")
     assert [row["what"] for row in rows] == ["3 partitions, idle", "3 partitions, a call"]
     assert 0 < rows[1]["value"] <= rows[1]["node_cpu_us"]
-
-
-def test_events_prints_a_row_for_each_number_of_waiting_and_matching_runs() -> None:
-    rows, _ = run_benchmark("events --waiting 400 --events 20 --matching 10")
-    assert [row["what"] for row in rows] == [
-        "0 match, 40 wait", "1 match, 40 wait", "0 match, 400 wait", "1 match, 400 wait", "10 match, 400 wait",
-    ]  # fmt: skip
-    assert all(row["value"] > 0 for row in rows)
-
-
-def test_sleepers_prints_its_rows_across_a_restart() -> None:
-    rows = {row["what"]: row for row in run_benchmark("sleepers --sleepers 300 --wakes 100")[0]}
-    assert list(rows) == ["parked", "memory", "mapped", "restart", "memory again", "mapped again", "wake"]
-    assert rows["memory"]["value"] > 1
-    assert rows["restart"]["value"] > 0
-    assert rows["wake"]["count"] == 100
-
-
-def test_agents_prints_the_added_cost_and_the_longest_wait() -> None:
-    rows, _ = run_benchmark("agents --framework pydantic_ai --runs 2 --turns 3")
-    assert [row["target"] for row in rows if row["target"]] == ["< 5 ms", "< 1 ms", "< 250 ms"]
-    assert rows[-1]["value"] > 0
-
-
-def test_updates_compares_them_with_calls() -> None:
-    rows, _ = run_benchmark("updates --requests 20 --in-flight 4")
-    assert [row["what"].partition(": ")[2] for row in rows] == ["call", "update", "ratio"] * 2
-    assert all(row["value"] > 0 for row in rows)
-
-
-def test_streams_prints_latency_and_throughput() -> None:
-    rows, _ = run_benchmark("streams --firsts 3 --items 2000")
-    assert [row["what"] for row in rows] == ["first", "first", "many", "cpu of the node", "cpu of the app"]
-    assert rows[2]["count"] == 2_000
-
-
-def test_schedules_prints_its_rows() -> None:
-    rows = {row["what"]: row for row in run_benchmark("schedules --soon --schedules 300")[0]}
-    assert rows["made"]["count"] == 300
-    assert rows["runs"]["count"] == 30
-    assert all(row["value"] > 0 for name, row in rows.items() if name != "memory")
 
 
 def test_cut_off_prints_its_row() -> None:
@@ -430,17 +360,3 @@ def test_neighbours_prints_the_figures_of_both_parts() -> None:
     assert 0.2 <= row["sleep_median_seconds"] <= row["sleep_longest_seconds"]
     assert 0 < row["small_call_median_seconds"] <= row["small_call_p99_seconds"]
     assert row["small_calls_refused"] == 0
-
-
-def test_namespaces_prints_the_latency_with_and_without_a_flood() -> None:
-    ((row,), _) = run_benchmark("namespaces --seconds 4 --services 3 --rate 200 --connections 4")
-    assert row["flood_accepted_per_second"] > 0
-    assert 0 < row["median_beside_flood_ms"] <= row["p99_beside_flood_ms"]
-
-
-def test_releases_prints_the_throughput_and_the_longest_update() -> None:
-    rows, stderr = run_benchmark("releases --releases 1 --seconds 2")
-    if stderr.startswith("not measured"):
-        pytest.skip(stderr)
-    assert [row["what"] for row in rows] == ["before", "worst release", "worst 5 s", "longest update"]
-    assert [row["value"] > 0 for row in rows if row["target"]] == [True, True]

@@ -1,9 +1,8 @@
-"""Serves the travel agent of the framework ``TRAVEL_FRAMEWORK``, for the kill test and for benchmarks/agents.py.
+"""Serves the travel agent of the framework ``TRAVEL_FRAMEWORK``, for the kill test.
 
 A framework's module in this folder builds an agent on the model at ``MODEL_URL``, with a client that does not retry.
 The agent has the four tools of tools.py, of which ``book`` needs an approval, and may make 1,000 model calls. The
-module's ``async def answer(prompt) -> str`` runs it through its adapter, and ``plain(prompt)`` runs it without, as a
-stream.
+module's ``async def answer(prompt) -> str`` runs it through its adapter.
 """
 
 import gc
@@ -21,24 +20,6 @@ travel = Service("travel")
 @travel.handler
 async def ask(ctx: Context, prompt: str) -> str:
     return await agent.answer(prompt)
-
-
-@travel.handler
-async def ask_in_one_step(ctx: Context, prompt: str) -> str:
-    return await ctx.run(agent.plain, prompt)
-
-
-@travel.handler(inactivity_timeout=1)
-async def ask_and_wait(ctx: Context, prompt: str) -> str:
-    answer = await agent.answer(prompt)
-    await ctx.emit("answered")
-    await ctx.signal("continue", bool)
-    return answer
-
-
-@travel.handler
-async def ping(ctx: Context) -> None:
-    return None
 
 
 if __name__ == "__main__":

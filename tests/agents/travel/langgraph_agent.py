@@ -26,7 +26,3 @@ assistant = durable(agent)
 
 async def answer(prompt: str) -> str:
     return str((await assistant.ainvoke({"messages": [("user", prompt)]}))["messages"][-1].text)
-
-
-async def plain(prompt: str) -> str:
-    return str((await agent.ainvoke({"messages": [("user", prompt)]}))["messages"][-1].text)

@@ -2,7 +2,7 @@
 
 import os
 
-from agents import Agent, OpenAIChatCompletionsModel, RunConfig, Runner, function_tool
+from agents import Agent, OpenAIChatCompletionsModel, function_tool
 from openai import AsyncOpenAI
 
 from holdfast.agents.openai_agents import durable
@@ -16,10 +16,3 @@ assistant = durable(agent)
 
 async def answer(prompt: str) -> str:
     return (await assistant.run(prompt, max_turns=1000)).final_output
-
-
-async def plain(prompt: str) -> str:
-    result = Runner.run_streamed(agent, prompt, max_turns=1000, run_config=RunConfig(tracing_disabled=True))
-    async for _ in result.stream_events():
-        pass
-    return result.final_output

@@ -22,12 +22,3 @@ assistant = durable(agent)
 
 async def answer(prompt: str) -> str:
     return (await assistant.run(prompt, usage_limits=LIMITS)).output
-
-
-async def plain(prompt: str) -> str:
-    return (await agent.run(prompt, usage_limits=LIMITS, event_stream_handler=consume)).output
-
-
-async def consume(_ctx, events) -> None:
-    async for _ in events:
-        pass

@@ -1,4 +1,4 @@
-"""Starts sleeping invocations of `benchmarks.apps.bulk`, and times other calls while the cluster works on those."""
+"""Times small calls to `benchmarks.apps.bulk` while the node does other work."""
 
 from __future__ import annotations
 
@@ -7,35 +7,11 @@ import itertools
 import time
 from collections.abc import Callable
 
-from benchmarks.apps.bulk import call
-from benchmarks.harness.client import Client
-from benchmarks.harness.loads import (
-    background_load,
-    local_caller,
-    post,
-)
+from benchmarks.harness.loads import background_load, local_caller, post
 from holdfast_cluster.programs.bench.caller import Caller, Failure, Finished
 from holdfast_cluster.programs.bench.load import Rate
-from holdfast_proto import admin_pb2 as pb
-from holdfast_proto import admin_pb2_grpc
 
-SLEEPERS_PER_HANDLER = 2_000
-DAY_SECONDS = 86_400
-WRITE_BACK_SECONDS = 2.0
-"""The time within which applied changes are written back to the tables' file."""
 PROBES_PER_SECOND = 100
-POLL_SECONDS = 0.1
-
-
-def start_sleepers(client: Client, admin: admin_pb2_grpc.AdminStub, count: int) -> None:
-    for first in range(0, count, SLEEPERS_PER_HANDLER):
-        part = min(SLEEPERS_PER_HANDLER, count - first)
-        call(client, "wake_many", {"first_at": time.time() + DAY_SECONDS, "count": part, "every": 0})
-    call(client, "wait_asleep", count)
-    request = pb.GetClusterStatusRequest()
-    while any(each.running_invocations for each in admin.GetClusterStatus(request, timeout=30).partitions):
-        time.sleep(POLL_SECONDS)
-    time.sleep(WRITE_BACK_SECONDS)
 
 
 class _Timeline(Caller):

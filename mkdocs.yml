@@ -96,6 +96,7 @@ nav:
       - operations/backup.md
       - operations/runbook.md
       - operations/upgrading.md
+      - operations/upgrading-older.md
   - Help:
       - help/troubleshooting.md
       - help/patterns.md

@@ -31,6 +31,7 @@ SEARCH_WEIGHTS = {
     "reference/commands.md": 0.6,
     "reference/": 0.85,
     "operations/upgrading.md": 0.7,
+    "operations/upgrading-older.md": 0.5,
     "internals/": 0.5,
     "ARCHITECTURE.md": 0.5,
     "source/CONTRIBUTING": 0.5,

@@ -26,7 +26,11 @@ def finish_upgrade(address: str, as_json: bool) -> None:
     lists wait. An upgrade also finishes by itself, after the time that upgrade.finish_after sets.
 
     Every node must be connected and on this release; otherwise the command names the others, and changes nothing.
-    Repeating the command is safe.
+    --dry-run makes only this check. Repeating the command is safe.
+
+    For scripts, `holdfast cluster status --json` has the member `upgrade`. Its `phase` is `rolling` until all nodes are
+    upgraded, `reversible` during the rollback period, and then `finishing` and `finished`. It is `unknown` while
+    partition 0 has no leader.
 
     \b
     Examples:

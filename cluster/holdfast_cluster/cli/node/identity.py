@@ -17,6 +17,7 @@ def identity(path: str) -> None:
     Nodes sign requests to HTTP endpoints with the key in `security.identity_key`. Endpoints are given the public key
     (identityKeys in TypeScript, identity_keys in Python) and refuse all other callers. To rotate the key, first give
     them the new one alongside the old one, then replace the file on all nodes: they reload it.
+    HOLDFAST_IDENTITY_KEYS takes several keys, separated by commas.
 
     \b
     Examples:

@@ -58,6 +58,9 @@ def login(no_browser: bool, port: int | None, print_token: bool, timeout_s: floa
     Later commands for the same address use the login and renew it, unless they are given a token. See
     docs/operations/security.md.
 
+    The tokens are stored in holdfast/logins under XDG_CONFIG_HOME or ~/.config. If the provider has a private CA, set
+    SSL_CERT_FILE for all commands, since any of them may renew the login.
+
     \b
     Examples:
       holdfast login --address holdfast.example.com:8081 --ca system

@@ -48,6 +48,12 @@ def token(
     Nodes keep only a hash, in the TOML file that `security.tokens` names, and reload that file when it changes. Without
     --file the entry is printed too, to be added by hand. To revoke a token, remove its entry.
 
+    --file keeps the file's owner, group and mode, also under sudo. If the file is a symbolic link, the command changes
+    its target.
+
+    From seven days before a token expires, `holdfast status` warns of it, if a node has seen it in the last 25 hours.
+    A sign-on provider's tokens raise no warning, because they are meant to be short-lived.
+
     \b
     Roles:
       status-only  read status and metrics, but no inputs, results or state

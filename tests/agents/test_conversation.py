@@ -27,7 +27,7 @@ from holdfast.testing import Engine
 from holdfast_partition_processor.machine.journal import list_reads
 from holdfast_partition_processor.model.command import Kill
 from holdfast_proto.identifiers import decode_invocation_id
-from tests.sdk.testing.types.test_codec import Scrambled
+from tests.sdk.testing.scrambled_codec import Scrambled
 
 
 class Parrot:

@@ -21,7 +21,7 @@ from holdfast.agents import Conversation, _conversation, langgraph, pydantic_ai
 from holdfast.agents._errors import as_terminal
 from holdfast.agents._revisions import History, RevisingResult, Revision
 from holdfast.testing import Engine
-from tests.agents.test_langgraph import chain
+from tests.agents.graphs import chain
 
 
 def history_of(turns):

@@ -17,10 +17,10 @@ from holdfast import Limit, TerminalError
 from holdfast.agents import ApprovalPending, Conversation, langgraph, openai_agents, pydantic_ai
 from holdfast.testing import Engine
 from tests.agents.differential.chats import calling
+from tests.agents.graphs import chain
 from tests.agents.providers.clients import model_of
 from tests.agents.providers.server import providing
 from tests.agents.test_conversation_adapters import read_until
-from tests.agents.test_langgraph import chain
 
 pytestmark = pytest.mark.slow
 TOKENS = Limit(name="tokens", rate="900000/m")

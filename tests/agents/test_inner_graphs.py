@@ -21,8 +21,8 @@ from holdfast_partition_processor.machine.journal import step_records as machine
 from holdfast_proto.endpoint_pb2 import Open
 from tests.agents.differential.graphs import calling, line
 from tests.agents.runs import complete, started
+from tests.sdk.testing.scrambled_codec import Scrambled
 from tests.sdk.testing.step_tools import pass_time, row_of, step_records
-from tests.sdk.testing.types.test_codec import Scrambled
 
 MIB = 1024 * 1024
 

@@ -32,41 +32,14 @@ from holdfast import DefinitionError, TerminalError
 from holdfast.agents import Conversation, Decision
 from holdfast.agents.langgraph import durable
 from holdfast.testing import Engine, HandlerFailed
+from tests.agents.graphs import Log, chain, logging, run
 from tests.agents.runs import CANCEL, complete, started
-
-
-class Log(TypedDict):
-    log: Annotated[list, operator.add]
 
 
 @pytest.fixture
 def ran():
     """The number of executions by name."""
     return Counter()
-
-
-def logging(name, ran):
-    def node(state):
-        ran[name] += 1
-        return {"log": [name]}
-
-    node.__name__ = name
-    return node
-
-
-def chain(*nodes, state=Log, context=None, policy=None, **options):
-    """Compile nodes that run one after the other. A node is a function, or a pair of a name and a runnable."""
-    builder, previous = StateGraph(state, context_schema=context), START
-    for node in nodes:
-        name, action = node if isinstance(node, tuple) else (node.__name__, node)
-        builder.add_node(name, action, **(policy or {})).add_edge(previous, name)
-        previous = name
-    return builder.compile(**options)
-
-
-def run(graph, value=None, answers=(), config=None, **options):
-    agent = durable(graph, **options)
-    return complete(lambda: agent.ainvoke({"log": []} if value is None else value, config), answers)
 
 
 async def test_plain_nodes_and_a_random_router_are_steps_that_run_once(ran):

@@ -26,8 +26,8 @@ from holdfast.agents.langgraph import durable
 from holdfast.agents.langgraph._leftovers import NOT_APPROVED
 from holdfast.agents.langgraph._merge import merge_states
 from holdfast.testing import Engine
+from tests.agents.graphs import Log, chain, logging, run
 from tests.agents.runs import CANCEL, started
-from tests.agents.test_langgraph import Log, chain, logging, run
 from tests.agents.test_langgraph_threads import THREAD, Deltas, say
 
 

@@ -19,8 +19,8 @@ from holdfast.adapters import current_context
 from holdfast.agents._unanswered import MAY_HAVE_RUN
 from holdfast.agents.langgraph import durable
 from holdfast.agents.langgraph._leftovers import NOT_APPROVED
+from tests.agents.graphs import Log, chain, logging, run
 from tests.agents.runs import CANCEL, complete, started
-from tests.agents.test_langgraph import Log, chain, logging, run
 
 THREAD = {"configurable": {"thread_id": "t"}}
 

@@ -25,7 +25,7 @@ from holdfast.agents.langgraph import _thread, durable
 from holdfast.agents.langgraph._leftovers import NOT_APPROVED, STARTED
 from holdfast.agents.langgraph._leftovers import SENT_FOR_APPROVAL as HELD
 from holdfast.testing import Engine
-from tests.agents.test_langgraph import chain
+from tests.agents.graphs import chain
 from tests.agents.test_langgraph_saves import Counted, Transcript
 from tests.agents.test_langgraph_threads import THREAD, Deltas
 

@@ -23,7 +23,7 @@ from holdfast_cluster.core.security.tokens import make_token
 from tests.cluster.real_node import start_node
 from tests.cluster.security.fake_provider import write_sign_on
 from tests.cluster.security.tenants import http
-from tests.cluster.security.test_tokens import entry
+from tests.cluster.security.token_files import entry
 from tests.shared_nodes import shared
 from tests.system.mcp_gateway.gateways import APP, HttpGateway
 from tests.tools import tool

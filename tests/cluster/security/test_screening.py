@@ -26,7 +26,7 @@ from holdfast_proto.grpc_wire import SETTINGS, Code, start_call
 from tests.cluster.ingress.raw_http import ScriptedHandler, connect, serving
 from tests.cluster.ingress.test_http2 import Client
 from tests.cluster.security.certificates import Authority
-from tests.cluster.security.test_tokens import ADA, BOB, entry
+from tests.cluster.security.token_files import ADA, BOB, entry
 
 LARGE = 30_000_000
 HEADS = [

@@ -17,7 +17,7 @@ from holdfast_cluster.core.security.permissions import Permission
 from holdfast_cluster.core.security.sessions import Sessions
 from holdfast_cluster.core.security.tokens import Tokens, make_token
 from tests.cluster.security.tenants import http, serving_tenants
-from tests.cluster.security.test_tokens import ADA, BOB, entry
+from tests.cluster.security.token_files import ADA, BOB, entry
 from tests.waiting import eventually
 
 

@@ -13,15 +13,9 @@ from holdfast_cluster.core.security.tokens import (
     Refusal,
     Tokens,
     TokensError,
-    digest,
     make_token,
 )
-
-ADA, BOB = make_token("ada"), make_token("bob")
-
-
-def entry(token, role="admin", *more):
-    return "\n".join([f"[{token.split('_')[1]}]", f'role = "{role}"', f'sha256 = "{digest(token)}"', *more, ""])
+from tests.cluster.security.token_files import ADA, BOB, entry, refusal
 
 
 @pytest.fixture
@@ -30,11 +24,6 @@ def file(tmp_path, monkeypatch):
     path = tmp_path / "tokens.toml"
     path.write_text(entry(ADA) + entry(BOB))
     return path
-
-
-def refusal(tokens, token):
-    verdict = tokens.admit(f"Bearer {token}", Permission.READ)
-    return verdict if isinstance(verdict, Refusal) else None
 
 
 @pytest.mark.parametrize("remains", ["", textwrap.indent(entry(BOB), "# ")], ids=["deleted", "commented out"])

@@ -22,7 +22,7 @@ from holdfast_cluster.programs.sources.outbox.row import InvalidRow, record_of
 from holdfast_cluster.programs.sources.outbox.table import table_of
 from holdfast_proto.text import Unreadable
 from tests.cluster.sources.fake_node import Node
-from tests.sdk.testing.types.test_codec import Scrambled
+from tests.sdk.testing.scrambled_codec import Scrambled
 
 account = VirtualObject("account")
 files = Service("files")

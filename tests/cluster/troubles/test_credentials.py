@@ -17,7 +17,7 @@ from holdfast_cluster.node.credential_troubles import find_credential_troubles
 from holdfast_partition_processor.endpoints.http.request_identity import make_key
 from holdfast_proto import followed_files
 from tests.cluster.security.certificates import DAY, Authority
-from tests.cluster.security.test_tokens import ADA, BOB, entry, refusal
+from tests.cluster.security.token_files import ADA, BOB, entry, refusal
 from tests.cluster.troubles.test_certificates import issued
 
 SETTINGS = ("certificate", "key", "node_certificate", "node_key", "node_ca", "endpoint_ca", "tokens", "identity_key")

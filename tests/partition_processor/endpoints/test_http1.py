@@ -15,8 +15,8 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.http2 import Receiver
 from tests.partition_processor.endpoints.http1_server import Http1Server, response
-from tests.partition_processor.endpoints.test_http_endpoints import V7, effects
-from tests.partition_processor.endpoints.test_http_endpoints import bench as bench
+from tests.partition_processor.endpoints.http_bench import V7, effects
+from tests.partition_processor.endpoints.http_bench import bench as bench
 from tests.partition_processor.invoker.conftest import INPUT
 from tests.partition_processor.invoker.fake_endpoint import end, frame
 

@@ -9,8 +9,8 @@ from holdfast_partition_processor.model.action import PermitsRetained
 from holdfast_partition_processor.model.command import HttpEndpoint, ReleasePermits
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import http_binding
-from tests.partition_processor.endpoints.test_http_endpoints import Bench, Request
-from tests.partition_processor.endpoints.test_http_endpoints import bench as bench
+from tests.partition_processor.endpoints.http_bench import Bench, Request
+from tests.partition_processor.endpoints.http_bench import bench as bench
 from tests.partition_processor.invoker.conftest import INPUT
 from tests.partition_processor.invoker.fake_endpoint import run
 from tests.waiting import until

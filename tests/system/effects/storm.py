@@ -22,7 +22,7 @@ from tests.system.cluster import faults as node_faults
 from tests.system.effects import ledger
 from tests.system.effects.fleet import Fleet
 from tests.system.effects.programs import draw_program
-from tests.system.restate.test_official_sdks import AWS
+from tests.system.restate.testbed import AWS
 from tests.waiting import eventually
 
 BACKLOG = 40

@@ -30,7 +30,7 @@ from holdfast_proto.framing import MessageType, split_frames
 from tests.cluster.real_node import start_node
 from tests.shared_nodes import shared
 from tests.system.http_apps import lambda_runtime
-from tests.system.restate.test_official_sdks import AWS
+from tests.system.restate.testbed import AWS
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow

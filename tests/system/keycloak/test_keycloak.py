@@ -26,7 +26,7 @@ from tests.cluster.real_node import start_node
 from tests.cluster.security.fake_provider import manual_example
 from tests.cluster.security.tenants import http
 from tests.cluster.security.test_providers import rows
-from tests.cluster.security.test_tokens import entry
+from tests.cluster.security.token_files import entry
 from tests.repository.documents import blocks
 from tests.system.keycloak.server import PASSWORD, create_realm, running_keycloak
 from tests.tools import ROOT, tool

@@ -12,7 +12,7 @@ import pytest
 
 from tests.shared_nodes import shared
 from tests.system.restate.scripted import PLACES, ScriptedEndpoint
-from tests.system.restate.test_official_sdks import Ingress, node, register
+from tests.system.restate.testbed import Ingress, node, register
 
 UNKNOWN = "inv_1gNwJDNMcpaF7q6HvpGJo3GEBIvWZ6oQ5V"
 

@@ -10,7 +10,7 @@ from tests.waiting import eventually
 
 pytest.importorskip("opentelemetry.exporter.otlp.proto.http", reason="make install brings it")
 
-from tests.system.restate.test_official_sdks import node, register, serving
+from tests.system.restate.testbed import node, register, serving
 from tests.system.tracing.collector import collecting
 
 pytestmark = pytest.mark.slow

@@ -12,8 +12,8 @@ from holdfast_partition_processor.invoker.attempt.attempt_failure import FIXED_D
 from holdfast_partition_processor.model.command import HttpEndpoint, Pause, Retry
 from holdfast_proto.retry_after import RETRY_AFTER_SECONDS_MAX, retry_after_ms
 from tests.partition_processor.endpoints.http1_server import Http1Server, response
-from tests.partition_processor.endpoints.test_http_endpoints import bench as bench
-from tests.partition_processor.endpoints.test_http_endpoints import refuses
+from tests.partition_processor.endpoints.http_bench import bench as bench
+from tests.partition_processor.endpoints.http_bench import refuses
 from tests.partition_processor.invoker.conftest import INPUT, NOW_MS, SETTINGS
 from tests.partition_processor.invoker.fake_endpoint import error
 

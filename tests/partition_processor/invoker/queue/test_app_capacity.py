@@ -12,104 +12,20 @@ from holdfast_cluster.admin.deployments.queues import NO_PROCESS, local_queues
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.invoker.attempt.attempt import Phase
 from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
-from holdfast_partition_processor.invoker.invoker import Invoker
-from holdfast_partition_processor.invoker.queue.app_capacity import AppCapacity
 from holdfast_partition_processor.model.action import StartAttempt, SuspendAttempt
 from holdfast_partition_processor.model.command import Effects, HttpEndpoint, Pause, WithdrawAttempt
 from holdfast_partition_processor.model.flow import Flow
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import MessageType as M
-from holdfast_proto.framing import split_frames
-from holdfast_proto.session import Limits, Session
-from tests.partition_processor.endpoints import test_http_endpoints as http
-from tests.partition_processor.invoker.conftest import INPUT, SETTINGS, Bench, deployment
+from tests.partition_processor.endpoints import http_bench as http
+from tests.partition_processor.invoker.conftest import INPUT, SETTINGS, deployment
 from tests.partition_processor.invoker.fake_endpoint import frame, propose, run
+from tests.partition_processor.invoker.played_app import ADDRESS, Process
+from tests.partition_processor.invoker.played_app import site as site
 from tests.waiting import until
 
-ADDRESS = "app.test:9080"
-HAND_BACK = frame(M.HAND_BACK, ep.HandBack(reason="busy"))
 http_bench = http.bench
-
-
-class Process(Session):
-    """An app process that the test plays. ``node`` is the other end of its session."""
-
-    def __init__(self, **limits) -> None:
-        super().__init__(Limits(**{"invitations": True, **limits}), "app")
-        self.node = Session(Limits(invitations=True), "node")
-        self.opened, self.waiting, self.answers = [], [], []
-        self.on_waiting, self.on_invite = self.waiting.append, self.answers.append
-        self.exchange()
-
-    def accept(self, stream):
-        def received(data):
-            for code, _, body in split_frames(data):
-                if code == M.START:
-                    self.opened.append((pb.StartMessage.FromString(body), stream))
-
-        return SimpleNamespace(received=received)
-
-    def exchange(self) -> None:
-        for sender, receiver in ((self, self.node), (self.node, self)) * 2:
-            while (message := sender.take()) is not None:
-                receiver.receive(message)
-
-    async def hand_back(self, before: bytes = b"") -> None:
-        """Hand back all open attempts, the last one first."""
-        self.exchange()
-        while self.opened:
-            self.opened.pop()[1].finish(before, HAND_BACK)
-        self.exchange()
-        await asyncio.sleep(0)
-        self.exchange()
-
-    def invite(self, count: int, priorities=()) -> list[bytes]:
-        known = len(self.opened)
-        self.put(
-            0, frame(M.INVITE, ep.Invite(service="greeter", handlers=["greet"], count=count, priorities=priorities))
-        )
-        self.exchange()
-        return [start.id for start, _ in self.opened[known:]]
-
-
-class Site(Bench):
-    """Invokers that share their app's processes. New attempts go to the last process."""
-
-    is_stopping = False
-
-    def __init__(self) -> None:
-        self.processes, self.addresses = [Process()], []
-        self.capacity = AppCapacity(self)
-        super().__init__(SimpleNamespace(address=ADDRESS), self)
-
-    def make_invoker(self, options=None):
-        self.invoker = Invoker(self.host, self, lambda: self.catalog, options, capacity=self.capacity)
-        self.invokers.append(self.invoker)
-        return self.invoker
-
-    def open(self, address, user):
-        self.addresses.append(address)
-        self.processes[-1].node.open(user)
-
-    def connected(self, address):
-        return [process.node for process in self.processes], False
-
-    def broadcast(self, address, call, seconds, skip):
-        for process in self.processes:
-            if process.node is not skip:
-                call(process.node)
-
-    def start_many(self, count: int, flow: Flow | None = None) -> list[bytes]:
-        return [self.start(replace(self.row(), flow=flow), INPUT) for _ in range(count)]
-
-
-@pytest.fixture
-async def site():
-    made = Site()
-    yield made
-    for invoker in made.invokers:
-        invoker.close()
 
 
 async def test_attempts_return_to_their_places_without_a_command(site):

@@ -38,7 +38,7 @@ from holdfast_proto.framing import MessageType as M
 from holdfast_proto.namespaces import qualify
 from tests.partition_processor.invoker.conftest import deployment
 from tests.partition_processor.invoker.fake_endpoint import frame
-from tests.partition_processor.invoker.queue.test_app_capacity import ADDRESS, Process
+from tests.partition_processor.invoker.played_app import ADDRESS, Process
 from tests.partition_processor.leader.fakes import loop_iterations
 from tests.partition_processor.leader.fixture import Fixture
 

@@ -10,11 +10,12 @@ from holdfast_partition_processor.invoker.takeover import step_search
 from holdfast_partition_processor.model.action import StartAttempt
 from holdfast_partition_processor.model.command import GiveUp, HttpEndpoint
 from holdfast_partition_processor.model.flow import Flow
-from tests.partition_processor.invoker.queue import test_app_capacity as capacity
+from tests.partition_processor.endpoints import http_bench as http
+from tests.partition_processor.invoker import played_app
 from tests.partition_processor.invoker.takeover.test_paused_attempts import Process, opened
 from tests.waiting import until
 
-site, http_bench = capacity.site, capacity.http_bench
+site, http_bench = played_app.site, http.bench
 EXPIRED = [(408, GiveUp())]
 
 

@@ -13,12 +13,13 @@ from holdfast_partition_processor.model.action import StartAttempt, SuspendAttem
 from holdfast_partition_processor.model.command import HttpEndpoint, WithdrawAttempt
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.framing import encode_frame, split_frames
-from tests.partition_processor.invoker.queue import test_app_capacity as capacity
+from tests.partition_processor.endpoints import http_bench as http
+from tests.partition_processor.invoker import played_app
 
-site, http_bench = capacity.site, capacity.http_bench
+site, http_bench = played_app.site, http.bench
 
 
-class Process(capacity.Process):
+class Process(played_app.Process):
     """Answers every search for steps alike."""
 
     def __init__(self, *, has_steps: bool = False, finds_steps: bool = True) -> None:
@@ -105,7 +106,7 @@ async def test_an_attempt_that_is_paused_while_its_app_connects_does_not_start(s
 async def test_over_http_a_paused_attempt_is_sent_only_if_it_may_have_steps(http_bench, has_run):
     bench = http_bench
     bench.use(HttpEndpoint(native=True, bidirectional=False))
-    bench.server.scripts["bad"] = capacity.http.refuses(500)
+    bench.server.scripts["bad"] = http.refuses(500)
     row = replace(bench.row("bad"), pause_requested=True, commands=1 + has_run)
     bench.invoker.start(StartAttempt(row, is_inherited=True))
     (command,) = await bench.commands(row.id)

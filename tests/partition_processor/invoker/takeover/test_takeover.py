@@ -17,8 +17,8 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.framing import encode_frame, split_frames
 from holdfast_proto.identifiers import encode_invocation_id
+from tests.partition_processor.invoker import played_app
 from tests.partition_processor.invoker.fake_endpoint import frame
-from tests.partition_processor.invoker.queue import test_app_capacity as capacity
 from tests.partition_processor.invoker.takeover.test_overdue_attempts import EXPIRED, endings
 from tests.partition_processor.invoker.takeover.test_paused_attempts import opened
 from tests.waiting import until
@@ -29,7 +29,7 @@ def listing(rows) -> bytes:
     return frame(M.HELD, ep.Held(invocations=listed))
 
 
-class Process(capacity.Process):
+class Process(played_app.Process):
     """A full process with the steps of ``rows``. ``requests`` has the type of each stream's first frame."""
 
     def __init__(self, *rows, lists_held=True, is_silent=False) -> None:
@@ -60,7 +60,7 @@ class Process(capacity.Process):
         self.question.finish(b"", data or listing(self.rows))
 
 
-class Site(capacity.Site):
+class Site(played_app.Site):
     are_more_expected = False
 
     def __init__(self) -> None:

@@ -20,7 +20,7 @@ from holdfast_proto.framing import MessageType as M
 from holdfast_proto.workers import JOURNAL_SHAPE_METADATA, PINNED_METADATA
 from tests.partition_processor.invoker.conftest import INPUT, NOW_MS, deployment, handler
 from tests.partition_processor.invoker.fake_endpoint import end, error, frame, output
-from tests.partition_processor.invoker.queue.test_app_capacity import Process, Site
+from tests.partition_processor.invoker.played_app import Process, Site
 from tests.waiting import until
 
 ROLLBACK, SHARE, EXCLUSIVE = c.OperatorChoice.ROLLBACK, c.OperatorChoice.SHARE, c.HandlerType.EXCLUSIVE

@@ -26,7 +26,7 @@ from holdfast_proto.session import Limits, Session
 from holdfast_proto.workers import HEARTBEAT_SECONDS
 from tests.partition_processor.invoker.conftest import INPUT, NOW_MS, Bench
 from tests.partition_processor.invoker.fake_endpoint import end, error, frame, output, run
-from tests.partition_processor.invoker.queue.test_app_capacity import HAND_BACK
+from tests.partition_processor.invoker.played_app import HAND_BACK
 from tests.partition_processor.invoker.versions.test_fallback import version
 from tests.programs.pairs.virtual_loop import on_virtual_time
 

@@ -10,7 +10,7 @@ from holdfast import Context
 from holdfast.testing import Engine, HandlerFailed
 from holdfast_proto.framing import MessageType
 from holdfast_proto.protocol_pb2 import IssuedAt
-from tests.sdk.testing.versions.test_replaying import app, recording
+from tests.sdk.testing.recordings import app, recording
 
 
 @pytest.fixture(autouse=True)

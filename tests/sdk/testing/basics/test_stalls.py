@@ -10,8 +10,8 @@ from holdfast._handler.steps.attempt.start_gate import StartGate
 from holdfast._handler.steps.process import stalls
 from holdfast.testing import Engine
 from holdfast_partition_processor.model import command as c
+from tests.sdk.testing.gated_steps import Gate, interrupt, serving, start
 from tests.sdk.testing.step_tools import pass_time, submit
-from tests.sdk.testing.steps.test_detached_steps import Gate, interrupt, serving, start
 from tests.waiting import until
 
 

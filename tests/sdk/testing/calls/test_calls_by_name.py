@@ -9,8 +9,8 @@ import pytest
 
 from holdfast import Context, ObjectContext, Service, TerminalError, VirtualObject
 from holdfast.testing import Engine
+from tests.sdk.testing.scrambled_codec import Scrambled
 from tests.sdk.testing.step_tools import detail_of
-from tests.sdk.testing.types.test_codec import Scrambled
 
 front, account = Service("front"), VirtualObject("account")
 

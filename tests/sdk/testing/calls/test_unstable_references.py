@@ -10,7 +10,7 @@ from holdfast._handler.journal.rules import TASK_RULES
 from holdfast.adapters import draw_id
 from holdfast.testing import Engine, HandlerFailed
 from holdfast_proto.protocol_pb2 import IssuedAt
-from tests.sdk.testing.versions.test_replaying import app
+from tests.sdk.testing.recordings import app
 
 due = Event("due", str)
 payments, invoices = Service("payments"), Workflow("invoices")

@@ -11,9 +11,9 @@ from holdfast import Context, Limit, RetryableError, Service, TerminalError, emi
 from holdfast.testing import Engine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.invocation import Status
-from tests.sdk.testing.limits.test_limit_rules import usage
+from tests.sdk.testing.gated_steps import Gate, interrupt, lose_frames, start
+from tests.sdk.testing.limit_tools import usage
 from tests.sdk.testing.step_tools import pass_time, row_of, submit
-from tests.sdk.testing.steps.test_detached_steps import Gate, interrupt, lose_frames, start
 from tests.waiting import until
 
 

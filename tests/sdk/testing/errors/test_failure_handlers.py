@@ -23,8 +23,8 @@ from holdfast.testing import Engine
 from holdfast_partition_processor.catalog.registration import IncompatibleDeployment
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
+from tests.sdk.testing.scrambled_codec import Scrambled
 from tests.sdk.testing.step_tools import detail_of, row_of, submit
-from tests.sdk.testing.types.test_codec import Scrambled
 
 
 @dataclass

@@ -11,7 +11,7 @@ from holdfast import Cancelled, Context, OutcomeUnknown, TerminalError
 from holdfast.testing import Engine
 from tests.sdk.inline_handlers import service
 from tests.sdk.testing.errors.test_step_exceptions import caught, raising
-from tests.sdk.testing.types.test_codec import Scrambled
+from tests.sdk.testing.scrambled_codec import Scrambled
 
 
 class Declined(TerminalError):

@@ -25,7 +25,7 @@ from holdfast import (
 )
 from holdfast.testing import Engine, HandlerFailed
 from tests.sdk.inline_handlers import service
-from tests.sdk.testing.types.test_codec import Scrambled
+from tests.sdk.testing.scrambled_codec import Scrambled
 
 THREE_TIMES = RetryPolicy(max_attempts=3)
 

@@ -17,21 +17,12 @@ from holdfast_partition_processor.catalog.registration import IncompatibleDeploy
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import flow
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.ids import limit_id
 from holdfast_proto.identifiers import decode_invocation_id
+from tests.sdk.testing.limit_tools import set_rule, usage
 from tests.sdk.testing.limits.test_limits import Work
 from tests.waiting import until
 
 EVERY_MINUTE = RetryPolicy(initial_interval=60, max_interval=60)
-
-
-def set_rule(engine: Engine, pattern: str, limit: flow.Limit | None) -> None:
-    """Do what ``holdfast limits set`` does, or ``reset`` if ``limit`` is None."""
-    driver = engine._driver
-    command = c.SetLimitRule(pattern, None if limit is None else flow.LimitRule(limit))
-    driver.node.process.run(lambda: driver.node._processor.submit(command))
-    driver.clock.scheduler.run(0.0)
-    driver.wake()
 
 
 def resume(engine: Engine, invocation_id: str) -> None:
@@ -39,12 +30,6 @@ def resume(engine: Engine, invocation_id: str) -> None:
     command = c.ResumeInvocation(decode_invocation_id(invocation_id))
     driver.node.process.run(lambda: driver.node._processor.submit(command))
     driver.wake()
-
-
-def usage(engine: Engine, name: str) -> tuple[int, int]:
-    """Return how many permits are held, and how many are waited for."""
-    state = engine._driver.node.storage.get(t.LIMITS, b"", limit_id(name))
-    return (0, 0) if state is None else (state.used, state.waiting)
 
 
 def worker(work: Work, **options):

@@ -13,9 +13,9 @@ from holdfast_partition_processor.machine.limits import rate
 from holdfast_partition_processor.model import flow
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.ids import limit_id
-from tests.sdk.testing.limits.test_limit_rules import set_rule
+from tests.sdk.testing.gated_steps import Gate, interrupt, serving, start
+from tests.sdk.testing.limit_tools import set_rule
 from tests.sdk.testing.step_tools import pass_time
-from tests.sdk.testing.steps.test_detached_steps import Gate, interrupt, serving, start
 
 TOKENS = Limit(name="tokens", rate="1000/m")
 START = datetime(2030, 1, 1, tzinfo=UTC)

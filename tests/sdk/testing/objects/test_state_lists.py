@@ -25,7 +25,7 @@ from holdfast_partition_processor.invoker.attempt import attempt_opening, list_i
 from holdfast_partition_processor.leader.leadership import LeaderHost
 from holdfast_partition_processor.machine.journal import list_reads
 from holdfast_partition_processor.model import tables as t
-from tests.sdk.testing.types.test_codec import SECRET, Scrambled
+from tests.sdk.testing.scrambled_codec import SECRET, Scrambled
 
 room = VirtualObject("room")
 LIST_TABLES = (t.LISTS, t.LIST_ITEMS, t.LIST_READERS)

@@ -12,7 +12,7 @@ import pytest
 
 from holdfast import Context, Limit, RetryableError, RetryPolicy, Service, TerminalError
 from holdfast.testing import Engine, HandlerFailed
-from tests.sdk.testing.steps.test_detached_steps import serving
+from tests.sdk.testing.gated_steps import serving
 
 
 def busy(**headers: str) -> httpx.HTTPStatusError:

@@ -14,7 +14,7 @@ from holdfast_partition_processor.machine.invocation.queries import events_of
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import flow
 from holdfast_partition_processor.model.invocation import Status
-from tests.sdk.testing.limits.test_limit_rules import set_rule
+from tests.sdk.testing.limit_tools import set_rule
 from tests.sdk.testing.step_tools import pass_time, row_of, submit
 from tests.waiting import until
 

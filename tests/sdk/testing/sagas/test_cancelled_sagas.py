@@ -9,8 +9,8 @@ from holdfast import Cancelled, Context, Service, TerminalError, saga
 from holdfast._handler.journal import journal
 from holdfast.testing import Engine
 from holdfast_proto.protocol_pb2 import IssuedAt
+from tests.sdk.testing.recordings import app
 from tests.sdk.testing.sagas.test_commit import REPLAYS, _new_world, cancel_at, do, outcome, outcome_of, ship, world
-from tests.sdk.testing.versions.test_replaying import app
 
 __all__ = ["_new_world"]
 pytestmark = pytest.mark.filterwarnings("ignore::holdfast.ReplayWarning")

@@ -11,7 +11,7 @@ import pytest
 from holdfast import Cancelled, Context, OutcomeUnknown, RetryPolicy, Service, TerminalError, saga
 from holdfast._handler.journal.journal import Journal
 from holdfast.testing import Engine, HandlerFailed
-from tests.sdk.testing.versions.test_replaying import app
+from tests.sdk.testing.recordings import app
 
 REPLAYS = pytest.mark.parametrize("replay", ["always", "never"])
 HOURLY = RetryPolicy(initial_interval="1h", max_interval="1h")

@@ -10,8 +10,8 @@ from holdfast import Context, OutcomeUnknown, RetryPolicy, Service, TerminalErro
 from holdfast._handler.steps.attempt.start_gate import StartGate
 from holdfast.testing import Engine
 from tests.sdk.testing.errors.test_failing_attempts import Flaky, failing_beside
+from tests.sdk.testing.gated_steps import interrupt, lose_frames
 from tests.sdk.testing.step_tools import pass_time
-from tests.sdk.testing.steps.test_detached_steps import interrupt, lose_frames
 from tests.waiting import until
 
 

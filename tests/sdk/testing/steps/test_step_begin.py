@@ -9,8 +9,8 @@ import pytest
 from holdfast import Context, Limit, OutcomeUnknown, RetryableError, RetryPolicy, Service, needs
 from holdfast._handler.steps.attempt.start_gate import StartGate
 from holdfast.testing import Engine, _app
+from tests.sdk.testing.gated_steps import Gate, interrupt, start
 from tests.sdk.testing.step_tools import pass_time, step_records
-from tests.sdk.testing.steps.test_detached_steps import Gate, interrupt, start
 from tests.waiting import until
 
 QUEUES = ["thread", "limit"]

@@ -8,9 +8,9 @@ from holdfast import TerminalError, UsageError, set_step_details
 from holdfast.testing import Engine, HandlerFailed
 from holdfast_cluster.admin.rest.insight import _entry
 from holdfast_cluster.cli.invocations.timeline import show_detail
+from tests.sdk.testing.gated_steps import Gate, interrupt, serving, start
+from tests.sdk.testing.scrambled_codec import Scrambled
 from tests.sdk.testing.step_tools import detail_of
-from tests.sdk.testing.steps.test_detached_steps import Gate, interrupt, serving, start
-from tests.sdk.testing.types.test_codec import Scrambled
 
 
 def details(engine: Engine, handle) -> list[dict[str, str]]:

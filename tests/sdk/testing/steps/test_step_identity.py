@@ -11,8 +11,8 @@ import pytest
 from holdfast import Context
 from holdfast.replaying import replay
 from holdfast.testing import Engine, HandlerFailed
-from tests.sdk.testing.types.test_codec import Scrambled
-from tests.sdk.testing.versions.test_replaying import app, recording
+from tests.sdk.testing.recordings import app, recording
+from tests.sdk.testing.scrambled_codec import Scrambled
 
 paid = []
 

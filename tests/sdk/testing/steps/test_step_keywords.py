@@ -7,8 +7,8 @@ import pytest
 from holdfast import Context, Limit, RetryPolicy, TerminalError, saga
 from holdfast._handler.steps.model import options
 from holdfast.testing import Engine
+from tests.sdk.testing.recordings import app
 from tests.sdk.testing.steps.test_step_identity import run_across
-from tests.sdk.testing.versions.test_replaying import app
 
 calls = []
 

@@ -19,9 +19,9 @@ from holdfast_partition_processor.model.command import Kill
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.admin_pb2 import ResetInvocationRequest
 from tests.agents.journals import restart
+from tests.sdk.testing.gated_steps import Gate, interrupt, serving, start
+from tests.sdk.testing.scrambled_codec import Scrambled
 from tests.sdk.testing.step_tools import detail_of, pass_time, step_records, submit
-from tests.sdk.testing.steps.test_detached_steps import Gate, interrupt, serving, start
-from tests.sdk.testing.types.test_codec import Scrambled
 from tests.waiting import until
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 
 import pytest
@@ -23,22 +22,11 @@ from holdfast import (
 from holdfast.testing import Engine
 from holdfast.testing._driver import EngineConnection
 from holdfast_partition_processor.model import tables as t
+from tests.sdk.testing.scrambled_codec import SECRET, Scrambled
 
-SECRET = "attack at dawn"
 orders = Service("orders")
 book = VirtualObject("book")
 plan = Workflow("plan")
-
-
-class Scrambled:
-    """A codec whose output differs on each call, like a real cipher's."""
-
-    def encode(self, data: bytes) -> bytes:
-        mask = os.urandom(1)[0] | 1  # with 0 it would change nothing
-        return bytes([mask, *(byte ^ mask for byte in data)])
-
-    def decode(self, data: bytes) -> bytes:
-        return bytes(byte ^ data[0] for byte in data[1:])
 
 
 @book.handler

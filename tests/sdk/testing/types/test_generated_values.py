@@ -18,8 +18,8 @@ from holdfast_partition_processor.model.command import RestartInvocation
 from holdfast_proto import admin_pb2
 from holdfast_proto.framing import MessageType
 from holdfast_proto.readings import READINGS_TAG
+from tests.sdk.testing.scrambled_codec import Scrambled
 from tests.sdk.testing.step_tools import detail_of, step_records, submit
-from tests.sdk.testing.types.test_codec import Scrambled
 
 
 class Order(BaseModel):

@@ -12,8 +12,8 @@ from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._handler.sameness.texts import checksums_of
 from holdfast.replaying import replay
 from holdfast.testing import Engine, HandlerFailed
+from tests.sdk.testing.recordings import app, recording
 from tests.sdk.testing.steps.test_step_identity import run_across
-from tests.sdk.testing.versions.test_replaying import app, recording
 
 CHANGED = "shares with the undo"
 refunds = []

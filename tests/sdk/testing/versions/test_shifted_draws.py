@@ -11,8 +11,8 @@ from holdfast._handler.journal.draws import CountingRandom
 from holdfast._handler.journal.journal import Journal
 from holdfast.testing import Engine, HandlerFailed
 from holdfast_proto.protocol_pb2 import IssuedAt
+from tests.sdk.testing.recordings import app
 from tests.sdk.testing.steps.test_step_identity import run_across
-from tests.sdk.testing.versions.test_replaying import app
 
 ledger = []
 

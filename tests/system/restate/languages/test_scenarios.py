@@ -26,7 +26,7 @@ from tests.cluster.real_node import run_cli
 from tests.shared_nodes import shared
 from tests.system import site as sites
 from tests.system.restate.languages.apps import LANGUAGES, programs
-from tests.system.restate.test_official_sdks import AWS, Ingress
+from tests.system.restate.testbed import AWS, Ingress
 from tests.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.discards_work, pytest.mark.timeout(1800)]  # The first test compiles.

@@ -1,0 +1,18 @@
+"""A codec for tests, and a plaintext that must not appear in what is stored."""
+
+from __future__ import annotations
+
+import os
+
+SECRET = "attack at dawn"
+
+
+class Scrambled:
+    """A codec whose output differs on each call, like a real cipher's."""
+
+    def encode(self, data: bytes) -> bytes:
+        mask = os.urandom(1)[0] | 1  # with 0 it would change nothing
+        return bytes([mask, *(byte ^ mask for byte in data)])
+
+    def decode(self, data: bytes) -> bytes:
+        return bytes(byte ^ data[0] for byte in data[1:])

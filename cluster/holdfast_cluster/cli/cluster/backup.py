@@ -49,8 +49,12 @@ def backup() -> None:
 def status(address: str, as_json: bool) -> None:
     """Show which times can be restored, and how far the backup lags.
 
-    The times are those of the archive's record. Exit code 1 if there is no backup, if it is failing, if it has no
-    record yet, or if the cluster started empty beside it.
+    One node continually reads each upload back, and writes a record of the time up to which the archive is complete.
+    The times shown are those of that record, and the lag is the age of the latest. Every ten minutes, the cluster also
+    replaces any missing objects that the latest state needs.
+
+    Exit code 1 if there is no backup, if it is failing, if it has no record yet, or if the cluster started empty beside
+    it.
 
     \b
     Example:

@@ -545,7 +545,9 @@ class FoundingConfig(Section, frozen=True):
         Literal["report", "wait"],
         Meta(
             description="What empty nodes do if backup.url holds an archive of their cluster. report: found a new "
-            "cluster, with an error trouble; wait: found none until an operator restores or accepts the fresh start."
+            "cluster, with an error trouble; wait: found none until an operator restores or accepts the fresh start. "
+            "If the store can't be read, report founds a cluster and checks before the first upload, while wait waits "
+            "with that error. Archives that remain after a restore, a recovery or a repartitioning cause no error."
         ),
     ] = "report"
 

@@ -47,8 +47,8 @@ def replica_options(function: F) -> F:
 def snapshot(partitions: tuple[int, ...], name: str | None, address: str, as_json: bool) -> None:
     """Write the state of partitions to the nodes' disks now.
 
-    Nodes do this automatically, by default every two seconds. The log can then be trimmed up to this point. Exit code 1
-    when it fails on a replica.
+    Nodes do this automatically: every 2 s, or every 20 s while little changes, unless tables.checkpoint_interval is
+    set. The log can then be trimmed up to this point. Exit code 1 when it fails on a replica.
 
     \b
     Examples:

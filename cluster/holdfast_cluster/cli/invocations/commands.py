@@ -124,6 +124,22 @@ def list_invocations(limit: int, address: str, as_json: bool, **filters: object)
 def describe(invocation_id: str, logs: bool, address: str, as_json: bool) -> None:
     """Show one invocation and its journal as a timeline.
 
+    If your token may read payloads, this command and the web UI give the name and size of the first ten blobs in each
+    value. They can't look into what a codec has encoded, or into an entry of more than 64 KiB.
+
+    If a step's subprocess fails or times out, the last 2 KiB of its error output appear above the traceback, also in
+    the web UI and in the app's log. For that, call `subprocess.run` with `capture_output=True`, or with `stdout=PIPE,
+    stderr=STDOUT`. Callers never get the output. An app with a codec neither stores nor logs it, because it may quote
+    your data.
+
+    This command, `why` and the web UI name the worker of a failure. For a terminal error, that is the worker on which
+    the handler raised it. Each partition's leader remembers these names for the last 1,000 invocations that had a
+    failure, until a restart or a change of leader.
+
+    To reset an invocation that was killed after a journal mismatch, find the error's `recorded` operation here, and
+    pass the number in the column `#` to `reset --from`. Don't use the number in "at command 2", which counts the
+    operations without their results.
+
     \b
     Examples:
       holdfast invocations describe inv_1...
@@ -146,6 +162,10 @@ def why(invocation_id: str, address: str, as_json: bool) -> None:
     """Show what an invocation waits for, since when, and what would unblock it.
 
     When that is another invocation, it is explained as well.
+
+    For a deadlock, it prints a `cancel` command. It prefers a call that has not started, whose caller can then undo its
+    work, and never names a saga's undo. For a held invocation, it prints the `holdfast audit` commands that show who
+    paused it.
 
     \b
     Example:
@@ -314,7 +334,8 @@ def signal(
 def cancel(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filters: object) -> None:
     """Cancel invocations: their handlers get a Cancelled error and may clean up.
 
-    Those that have not started end at once.
+    Those that no worker has received end at once. A call that may have begun needs a worker. That includes the calls
+    that were next in the queue when a node restarted or a leader changed.
 
     \b
     Examples:
@@ -335,7 +356,8 @@ def cancel(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filte
 def kill(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filters: object) -> None:
     """End invocations at once, with their unshared calls and sends. Their handlers can't clean up.
 
-    Prefer `cancel`.
+    Prefer `cancel`. After a kill, a failure handler is still called, but nothing is undone: find the finished steps
+    with `describe`, and undo them by hand.
 
     \b
     Examples:
@@ -382,6 +404,13 @@ def pause(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filter
     A running handler may begin steps for 5 s more, and pauses when they have ended, unless it completes. Results that
     it waits for still arrive. Its open calls are not paused; the command names them.
 
+    The calls go on because other callers may share them. The command names those that are open at that moment, at any
+    depth, and does not follow `ctx.send`.
+
+    A step that outlasts the handler's abort_timeout is aborted, and runs again later. A step that the handler has
+    stopped waiting for gets 60 s. Beside any other running step, including one that a saga waits for, the handler goes
+    on until that step ends.
+
     \b
     Examples:
       holdfast invocations pause inv_1...
@@ -408,6 +437,18 @@ def resume(ids: tuple[str, ...], where: str, yes: bool, address: str, as_json: b
     journals. --on auto checks that first, and leaves work where it is if the code differs, or if the work is pinned or
     on a canary. The failure count is reset. Filters select all paused invocations, also those that a person holds,
     unless --status is given.
+
+    For the check, a process of the latest deployment replays each journal without side effects, and retries wait for
+    that. If it finds a difference, deploy code that fits, or reset; if the difference is harmless, pass --on latest.
+    Work also stays where it is if the check gets no answer in three tries, or finds no process for 20 s. It moves
+    unchecked if the app is served over HTTP or has an old SDK. Resets and restarts are never checked.
+
+    A request has 20 s for all its checks, whereas a job takes as long as they need. The command creates a job for
+    filters, and for more than 20 ids.
+
+    The checks' notes go to stderr, or to the member `checks` with --json, and don't change the exit code. A Python
+    client logs them as warnings. For a detached job, `holdfast jobs wait` prints them. Each node remembers its latest
+    20,000 notes until it restarts.
 
     \b
     Examples:
@@ -447,6 +488,9 @@ def restart(
     Their journals must still be retained. State is not rolled back: what the first run wrote stays. Filters select
     failed invocations unless --status is given. To continue from a step under the same ID, use `reset`. A workflow
     needs --keep-through, which resets it.
+
+    If --keep-through keeps a call that was stopped together with the invocation, as by a kill, the new run makes that
+    call again, unless it calls a workflow.
 
     \b
     Examples:

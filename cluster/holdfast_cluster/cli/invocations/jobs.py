@@ -32,6 +32,20 @@ ITEMS_PER_PAGE = 1_000
 def jobs() -> None:
     """Follow and cancel bulk actions, such as `holdfast invocations kill --service NAME`, which run as jobs.
 
+    A job first selects its invocations, and then acts on each at most once. It touches no newer invocations unless you
+    pass --repeat, and stays within the services that your token allows.
+
+    Each invocation gets the result `done`, `failed` if the action was refused, or `skipped` if the action was no longer
+    needed. Without --repeat, the action's command reports skipped invocations as an error too.
+
+    `kill` and `cancel` end queued and delayed invocations first, so that none of them starts because another has ended.
+    `kill` also freezes all selected handlers at the start, even with --rate. If you abandon the kill, they continue
+    within 30 s.
+
+    An action that does not become a job takes up to 400 ids, or 100 in the web UI. A job selects up to 100,000
+    invocations by ids, --where or `search`. It fails if its first selection waits two minutes for a partition's leader.
+    An ended job is kept for jobs.retention, or until 500 newer jobs have ended.
+
     \b
     Examples:
       holdfast jobs list

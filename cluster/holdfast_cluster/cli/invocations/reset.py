@@ -65,6 +65,18 @@ def reset(
     An invocation keeps its ID, its signals and, unless work was undone, its references. The earlier run stays
     visible under another ID. Filters select failed invocations unless --status is given.
 
+    The earlier run is kept for one more journal_retention, and for at least an hour. A failure that the handler has
+    caught is kept if later work depends on it. If the handler only slept and then gave up, the failed step runs again.
+
+    --only-failed, which is a checkbox in the web UI, retries the last group or batch of parallel steps that has
+    failures. The plan names the failures of other batches. It is refused, even with --force, if a successful member of
+    the group began after the first failure, or a step with a failed step's name or line did. That happens with a
+    semaphore or with batches. Do the failed work in a new invocation then.
+
+    A reset that depends on a call that is no longer retained needs --force. If you reset in bulk, or reset a caller
+    further up, Holdfast may notice that only when the handler reaches the call. The handler then pauses. A send is
+    listed as an unconsumed message instead.
+
     \b
     Examples:
       holdfast invocations reset inv_1... --dry-run

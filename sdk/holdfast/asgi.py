@@ -48,6 +48,18 @@ def app(
     ``log_level=None`` leaves logging as it is. The other options are those of `holdfast.serve`.
 
     Raises DefinitionError for services that can't be served and for malformed keys.
+
+    If a request is lost and its retry reaches the same process, the retry reuses the finished results, and waits for
+    ``def`` steps that still run. A running step starts over if it has a named limit, or has meanwhile called
+    `step_cancelled`, `record_progress` or `emit`.
+
+    The thread of a step that has timed out or was killed still counts towards a concurrency limit, provided that your
+    gateway passes on ``POST /threads`` below the app's path. In request-response mode, behind a proxy that buffers
+    responses, a killed step counts for at most 5 more seconds.
+
+    In request-response mode, some steps take an extra request, and start only after the steps of the current request.
+    These are steps with a named limit or ``at_most_once``, a saga's steps, its first undo, and the first step after the
+    saga.
     """
     return Application(
         services,

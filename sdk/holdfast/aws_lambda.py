@@ -50,6 +50,13 @@ def handler(
 
     Warm invocations share one event loop, so resources stay open. A step's result or a command may have 4 MiB. Raises
     DefinitionError for services that can't be served and for malformed keys.
+
+    The node can't stop a running function. It gives up on the function after ``inactivity_timeout`` plus
+    ``abort_timeout``, by default 11 minutes. A killed step gives up its permits at once. A timed-out thread gives them
+    up when the function returns, but continues when Lambda next uses that process.
+
+    Stream items, log lines and attributes arrive when the function returns. ``AWS_LAMBDA_LOG_LEVEL`` overrides
+    ``log_level``.
     """
     root = logging.getLogger()
     if log_level is not None and root.level == logging.WARNING and "AWS_LAMBDA_LOG_LEVEL" not in os.environ:

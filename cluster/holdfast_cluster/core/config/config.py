@@ -608,7 +608,12 @@ class LoggingConfig(Section, frozen=True):
         Literal["debug", "info", "warning", "error"], Meta(description="Minimum level of messages that are written.")
     ] = "info"
     format: Annotated[
-        Literal["text", "json"], Meta(description="text: human-readable lines; json: one JSON object per line.")
+        Literal["text", "json"],
+        Meta(
+            description="text: human-readable lines; the further lines of a long record start with two spaces and a "
+            "vertical bar. json: one JSON object per line, with the fields time, level, logger, node and message, and "
+            "where they apply, partition, term, invocation, trace and exception."
+        ),
     ] = "text"
 
 

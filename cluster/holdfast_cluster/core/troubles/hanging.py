@@ -3,6 +3,11 @@
 Without a timeout, nothing declares how long a step may take, so a handler is compared with its own past. Its attempts
 *hang* on a deployment if several have stood still, since the last call that succeeded there, for much longer than
 nearly all of its earlier attempts took. A handler without a past is not judged: it may be meant to take a day.
+
+A new journal entry or a heartbeat is progress. An attempt that waits for a timer, a call, a signal or a permit does not
+stand still. Nine in ten of the earlier attempts must have taken less than half as long as the stopped ones, which must
+also outnumber the slow earlier ones two to one. After all nodes have restarted, the past consists of the completed
+invocations that are still kept.
 """
 
 from __future__ import annotations

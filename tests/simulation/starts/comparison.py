@@ -1,6 +1,6 @@
 """Compares the starts that the workers saw with the reference queue's.
 
-The tolerances are those of docs/operations/capacity.md#how-exact-the-order-is.
+The tolerances are those of docs/reference/settings.md#tolerances-of-the-queue.
 
 For the pace, the reference runs alone. For the order, it starts a call whenever a worker did. Otherwise a start that
 is a millisecond late, and so misses a worker's departure, would shift all that follows.

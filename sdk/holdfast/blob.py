@@ -48,6 +48,8 @@ class Blob(Typed, Generic[T]):
 
     Only the handle passes through the cluster. ``Blob("uploads/7.wav")`` names a file that is already in the store.
     If a handle has a size or a SHA-256, each read checks them. The methods are for steps and clients.
+
+    A name with ``..``, an empty part or a leading slash raises TerminalError with the code 400.
     """
 
     name: str
@@ -83,6 +85,22 @@ class Blob(Typed, Generic[T]):
 
         Without a ``name`` the blob is temporary, which needs `Context.use_scratch`. A named blob is never deleted.
         If that exists with other content, and ``overwrite`` is not set, this raises TerminalError with the code 409.
+
+        A binary file is stored from its start. If an iterator raises, nothing is stored. A list of bytes is a value, so
+        pass ``iter(chunks)`` to join them. A string that names an existing file is refused. A folder raises
+        IsADirectoryError, which is retried like any OSError: put each file, or an archive.
+
+        In a bucket, a named blob gets a ``Content-Type`` from its last extension, if that is known: ``7.PDF`` is
+        ``application/pdf``, and ``rows.csv.gz`` is ``application/gzip``. HTML, SVG and XML also get
+        ``Content-Disposition: attachment``, so that a link downloads a user's upload instead of running its scripts. To
+        show a page that you trust, override that header in a signed link or in your CDN.
+
+        A process's uploads to a bucket take turns, with at most 128 MiB of large files in flight, and as much of files
+        under 8 MiB. Files up to 256 KiB never wait. Large files go in parts of 8 MiB, and each waiting upload holds one
+        part in memory. A part must arrive within two minutes, so each process needs about 1.2 Mbit/s. Below 1.7 Mbit/s,
+        its first uploads may time out. Waiting uploads raise OSError only if the bucket has stalled, which takes about
+        four minutes to detect. A failed upload is aborted; if that is refused, the abort's error replaces that of the
+        upload. On S3, a named blob of more than 5 GiB needs ``overwrite``.
         """
         access = _access("put")
         if overwrite and name is None:
@@ -107,6 +125,19 @@ class Blob(Typed, Generic[T]):
         """Return the content as ``type``, or as the ``T`` of the annotation ``Blob[T]``, or else as bytes.
 
         A missing named blob raises TerminalError with the code 404. A changed one pauses the invocation.
+
+        A named blob that does not fit the type raises TerminalError with the code 422.
+
+        A pandas table is stored as Arrow if that changes only the form of a value: ``Decimal("1.5")`` may become
+        ``1.50``, and ``NaN`` or ``NaT`` among objects None. A temporary table still comes back cell for cell, with its
+        classes, dtypes, labels and index, because a second file beside it records them. `keep`, `path` and other
+        libraries get only Arrow's forms, and so does a worker that lacks a cell's class, with a warning.
+
+        A column that mixes dates with datetimes would lose its times, so that table gets Holdfast's format, which needs
+        pandas to read. Polars and PyArrow then get timestamps. Time zones of dateutil and pytz may come back as those
+        of the standard library, for the same instant. A ``datetime.time`` keeps only a fixed offset. If Arrow accepts a
+        class that a step could not return, such as a subclass of ``date``, the table is stored as Arrow, with a
+        warning.
         """
         data = b"".join(_access("read").read(self._handle))
         hint = type or _type_of(self)
@@ -128,7 +159,11 @@ class Blob(Typed, Generic[T]):
 
     @contextmanager
     def path(self) -> Generator[Path]:
-        """Download the blob into a new temporary folder, which is removed with all its files when the block ends."""
+        """Download the blob into a new temporary folder, which is removed with all its files when the block ends.
+
+        The folder is under TMPDIR, and the file keeps its extension. When a worker starts, it removes the local copies
+        of processes that have died.
+        """
         access = _access("path")
         with ExitStack() as stack:
             yield self._download(access, _local_folder(stack))

@@ -111,6 +111,11 @@ class Awakeable(Future[T_co]):
 class Promise(ABC, Generic[T]):
     """A named result that belongs to one run of a workflow. Any of the workflow's handlers can resolve or reject it,
     once.
+
+    While the key has no new run, two kinds of answer for its previous run fail with 410. One is a late answer, for
+    which that run waited in vain; Holdfast remembers this for 30 days after the run expires. The other repeats the
+    value that the run got; Holdfast remembers this for seven more retention periods, and at most 30 days. It does not
+    recognise a second answer that has a different value, or whose codec encodes equal values differently.
     """
 
     @abstractmethod
@@ -229,7 +234,21 @@ class StepOptions(ExecutionOptions, total=False):
     message. Without a policy, or with one that sets no limits, the invocation's policy limits the retries.
     """
     limit: Limit | str | None
-    """A limit for the step. It is cluster-wide if it has a name, otherwise per process."""
+    """A limit for the step. It is cluster-wide if it has a name, otherwise per process.
+
+    Under a named limit, the step queues with its invocation's priority and fairness key, and takes turns with calls of
+    the same priority. It needs no second permit if its handler holds one of that limit. A step that leaves a busy or
+    stopping worker stays ahead of later steps. A retry and a handler's next step join the end of the queue, so a step
+    that keeps failing can't take the rate from healthy ones. At most 100 steps of one invocation hold or request a
+    permit at a time.
+
+    A step that has its permit, but must wait for a thread or for the worker's concurrency, asks the rate again before
+    it begins, and keeps its thread meanwhile. Steps in request-response mode, as on Lambda, don't ask again.
+
+    A ``def`` handler whose step waits does not count against ``handler_threads``. Each process keeps up to 1,000 such
+    calls of one handler in threads of their own, or an eighth of the threads that its container allows. All further
+    calls of that handler then wait for a worker, even if their steps have other limits.
+    """
     type: Any
     """The result type or a `Serde`, for functions without a return type hint."""
     identity: Any
@@ -237,10 +256,18 @@ class StepOptions(ExecutionOptions, total=False):
     point with another identity is a journal mismatch.
     """
     pause_limit: bool
-    """Whether a delay from ``retry_after`` or a `RetryableError` holds back all others under the named ``limit``."""
+    """Whether a delay from ``retry_after`` or a `RetryableError` holds back all others under the named ``limit``.
+
+    Running steps continue, and suspended handlers can resume. One failure pauses the limit for ten minutes at most.
+    """
     weight: int | None
     """What each execution counts against the rate of the named ``limit`` instead of 1, such as an estimate of its
     tokens. The step corrects it with `holdfast.settle_weight`.
+
+    A step that fails without settling, or whose app dies, counts with its whole weight. When a node fails, a weight may
+    count twice. A step waits until enough of the rate is free, and lighter steps wait behind it. Steps of a higher
+    priority may pass it, but can't starve it. A step that weighs more than the burst or the rate still runs: one of
+    100,000 under ``"90000/m"`` starts once all 90,000 are free, and the others then wait for a minute.
     """
 
 
@@ -356,6 +383,10 @@ class Context(ABC):
 
         The calls and sends that follow share the folder, and it is kept for as long as any of them is retained. So call
         this first in the outermost handler that needs the blobs. It does nothing if the invocation has a folder.
+
+        Delayed sends share the folder too. So do the workflows that the invocation starts, its failure handler, and the
+        invocation after a checkpoint, a reset or a restart. An update runs with its workflow's folder, not its
+        sender's. A workflow's shared handlers have only the folder of their own caller.
         """
 
     # ---------------------------------------------------------------- values that stay the same on replay
@@ -467,6 +498,15 @@ class Context(ABC):
         The permit is kept across sleeps, calls and retries. It passes on when the block is left in any way, and its
         steps and calls have ended. With ``one_of``, the block gets one of those items instead of the index. Raises
         `PermitTimeout` if no permit is free within ``timeout``.
+
+        With ``timeout=0``, it does not wait. A hold queues with the limit's calls and steps, and counts once against
+        its rate. The steps in the block, and those of the handlers that it calls, need no second permit. Concurrent
+        tasks can each hold their own. There are at most as many holders as ``one_of`` has items. While invocations run,
+        you may append to that list, but must not reorder or shorten it.
+
+        Holdfast breaks a deadlock within about 20 s after all its handlers are suspended: the newest hold or unstarted
+        call fails with 508. It does not do so if a message, sleep or timeout could still wake one of them, or if
+        hundreds are involved.
         """
         raise NotImplementedError
 
@@ -607,6 +647,11 @@ class Context(ABC):
 
         An MCP client shows it to its user. Other callers find it on the invocation's stream, and answer by resolving
         the awakeable. The future raises `Unanswered` if the caller declines, or after ``timeout``.
+
+        The stream's item has the member ``question``, with the fields ``id``, ``message``, ``schema`` and
+        ``expires_at_ms``, among others. The node checks a client's answer for types, required fields, choices, bounds,
+        lengths and dates, and refuses one that does not fit with 400. It can't run validators, check a ``Decimal`` in a
+        string, or read through a codec. An answer that is invalid in those ways raises TerminalError (400) here.
         """
         raise NotImplementedError
 
@@ -641,6 +686,10 @@ class Context(ABC):
 
         It gets the oldest retained event with this key that was published since the invocation was accepted, or since
         ``since``, and that the invocation has not received yet. The future raises `EventTimeout` after ``timeout``.
+
+        If a wait is cancelled, the next wait gets its event. A wait skips the event that has started its own
+        invocation. In a virtual object, it also skips an event that an earlier exclusive call in the key's queue has
+        already waited for and received.
         """
         raise NotImplementedError
 
@@ -741,6 +790,9 @@ class ObjectContext(SharedContext):
             recent = await messages.last(20)
 
         A list that was never appended to is empty. Lists and values have separate names.
+
+        Items don't expire, and can't be edited. A removed item stays on disk until the invocations that have read it
+        end or take a checkpoint.
         """
         raise NotImplementedError
 

@@ -46,6 +46,15 @@ class Limit:
 
     An unnamed limit on a step is per process, and needs no round trip to a node. It counts the steps that get the same
     object. Written inline, as in ``ctx.step(limit=Limit(2))``, it counts the steps that one invocation starts there.
+
+    A call first acquires the limits whose names have the most colons and slashes, and an unnamed limit last. If a call
+    lacks a template's value, a client or ``ctx.call_by_name`` gets 400, and ``ctx.call`` fails the caller's attempt.
+    Such calls that were accepted before the template was deployed share one limit.
+
+    If several places give numbers for one name, an operator's rule decides. Next comes a service or handler that
+    declares the name in its latest deployment, where an exact name beats a template. Then comes the step that last
+    declared the name in a current deployment, whose numbers are remembered for at least 31 days. Last comes a template
+    without a prefix, such as ``{key}``, in any service; it also matches the names of steps' limits.
     """
 
     __slots__ = ("__weakref__", "_created_tick", "_origin", "_steps", "_used_tick", "at_once", "burst", "name", "rate")

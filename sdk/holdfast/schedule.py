@@ -42,12 +42,21 @@ class ScheduleOptions(TypedDict, total=False):
     input: Any
     """The handler's argument; for several, a dict by name."""
     time_zone: str
-    """The time zone of the cron expression, such as ``Europe/Berlin``. Default: UTC. An interval has no time zone."""
+    """The time zone of the cron expression, such as ``Europe/Berlin``. Default: UTC. An interval has no time zone.
+
+    Time zones come from the system's database or the ``tzdata`` package, whichever is newer. Restart the nodes after
+    you upgrade either.
+    """
     overlap: Literal["skip", "queue", "cancel", "parallel"]
     """If the previous run is still active: skip the new one, queue it, cancel the previous one and start after it, or
     run both at once. Default: skip."""
     missed: Literal["once", "all", "none"]
-    """Which runs to catch up when no node could start them in time: the latest, all, or none. Default: once."""
+    """Which runs to catch up when no node could start them in time: the latest, all, or none. Default: once.
+
+    A late run does not displace the next one. If an outage delays the 7:00 run of an hourly job until 7:50, the 8:00
+    run waits for it, even if ``overlap`` is "skip" or "cancel". Only a late run that itself takes about the whole
+    interval counts as overlapping.
+    """
     missed_age: Duration
     """Runs that are later than this are not caught up. It must be above zero. Default: no limit."""
     jitter: Duration

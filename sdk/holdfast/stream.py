@@ -29,7 +29,11 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Rewind:
-    """A step runs again, and its earlier items are retracted: only the first ``keep`` items so far are still valid."""
+    """A step runs again, and its earlier items are retracted: only the first ``keep`` items so far are still valid.
+
+    A reader also gets one, and then the same items again, when a node fails while a step is emitting. The app keeps a
+    step's items for that, beyond 4 MiB in a temporary file. If the step has emitted over 64 MiB, it runs again.
+    """
 
     keep: int
 

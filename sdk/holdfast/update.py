@@ -44,6 +44,9 @@ class Update(Keyed[P, R_co], Generic[V, P, R_co]):
 
         If it raises an error or returns False, the update is not applied. The caller gets a TerminalError as it is, and
         any other error with code 400. A validator only reads, and is not called on replay.
+
+        It runs before the update's interceptors. Holdfast discards a validator's changes to the variables, but notices
+        them only while the variables are smaller than 64 KiB.
         """
         update = self.definition
         if update.validator is not None:

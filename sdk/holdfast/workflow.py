@@ -144,6 +144,15 @@ class Workflow(ServiceBase):
         An error other than `RetryableError` or `UsageError` fails the update, and the run goes on and may keep its
         changes; use `Update.validator` to reject it before any. It fails with code 404 if the key has no run, and with
         409 if the run ends without an answer.
+
+        An update may use steps, calls and sleeps, and ``ctx.headers`` has the headers of its own request. It takes no
+        deadline. Once the run has received an update you can't cancel it, and killing it has an effect only until it
+        begins. If no run has received it, its idempotency key can be used again.
+
+        A replay repeats a failed update to restore its changes, except in two cases. If the update hit a bug, such as a
+        KeyError, before it had recorded anything through ``ctx``, its changes are discarded, and the caller gets 500.
+        It is also skipped if it changed nothing: it did not use ``ctx``, wait or start a task, and the variables are as
+        before. Holdfast can compare only variables that are below 64 KiB and hold no closure, future or lock.
         """
         if unknown := options.keys() - UpdateOptions.__annotations__.keys():
             known = ", ".join(sorted(UpdateOptions.__annotations__))

@@ -71,6 +71,9 @@ def sweep(
     deletes it. It needs an operator's or admin's token that is not limited to some services. It covers one namespace,
     or all if the token allows that and you name none.
 
+    The sweep deletes nothing while the cluster is paused, a partition does not answer, or messages between partitions
+    pile up. A cluster that was wiped has another id, and ignores the old scratch/CLUSTER/.
+
     \b
     Example:
       holdfast blobs sweep s3://media/holdfast

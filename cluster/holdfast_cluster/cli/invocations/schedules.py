@@ -290,6 +290,10 @@ def backfill(name: str, start: str, end: str | None, again: bool, address: str, 
     """Start a run for each time that a schedule was due in a period: sequentially, unless it allows overlapping runs.
     Times that have had a run are left out, even if it failed.
 
+    A schedule remembers its 64 longest periods without runs, and a backfill runs the due times within those periods. So
+    moving a daily run from 7:00 to 8:00 does not make every past 8:00 due. For a period that the schedule has
+    forgotten, pass --again.
+
     \b
     Example:
       holdfast schedules backfill reports/daily --from 2026-12-01 --until 2026-12-07 --dry-run

@@ -92,6 +92,9 @@ def set_limit(
 
     PATTERN is the name of a service, a handler or another limit; a * matches the rest of a name part.
 
+    A rule for tenant:ada beats one for all tenants, and what a rule does not set comes from a wider rule or the code. A
+    call that is already running counts against a new limit only if it started with that limit's name.
+
     \b
     Examples:
       holdfast limits set greeter/greet --at-once 20

@@ -36,7 +36,12 @@ from holdfast.context import Context
 
 
 class Saga(SagaBase):
-    """The context manager that `saga` returns. In a ``def`` handler, use a plain ``with``."""
+    """The context manager that `saga` returns. In a ``def`` handler, use a plain ``with``.
+
+    Before a step in a saga begins, Holdfast writes the journal to disk. So after any crash, the replay registers the
+    undo again. That costs one more disk write for each step. The journal marks a saga's calls with the header
+    ``holdfast-saga``.
+    """
 
 
 def saga(ctx: Context, *, undo_with_outer: bool | None = None) -> Saga:

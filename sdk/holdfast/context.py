@@ -201,6 +201,10 @@ class ExecutionOptions(TypedDict, total=False):
     """The time limit for each execution of the step. An execution that takes longer fails with a TimeoutError and is
     retried like any other failure. An ``async def`` is cancelled; a ``def`` continues in its thread, and its result is
     discarded. The retry waits for that thread, for up to ten times the timeout, kept between 5 s and 5 minutes.
+
+    If the step has a ``max_duration``, that wait takes at most half of what remains. Afterwards both executions run at
+    once, and the app logs a warning. If ``replace_hung_after`` replaces the process, the retry begins when that process
+    has finished its other work and exits, or after five more minutes.
     """
     heartbeat_timeout: Duration | None
     """Like ``timeout``, but the time starts again whenever the step calls `holdfast.heartbeat`,
@@ -209,6 +213,9 @@ class ExecutionOptions(TypedDict, total=False):
     at_most_once: bool
     """Whether the function must never be called twice. Any exception then fails the step, and after a crash or a
     timeout it fails with `OutcomeUnknown`.
+
+    Such a step takes one more round trip to the node. If that node fails, the step keeps running and delivers its
+    result.
     """
     raises: _Raised | Sequence[_Raised] | None
     """The exceptions that are recorded, and raised in the handler with their type and as TerminalErrors: classes, or
@@ -221,6 +228,9 @@ class ExecutionOptions(TypedDict, total=False):
     """Where to find the earliest time of a retry in an exception. True reads the headers ``Retry-After`` and
     ``retry-after-ms`` of its response, or Google's ``retryDelay``. A function returns a delay, a datetime, such a
     header's text, or None.
+
+    True works with the exceptions of httpx, requests, aiohttp, urllib, OpenAI, Anthropic and Gemini. The retry waits
+    for that delay, up to a day, or for the policy's delay if that is longer.
     """
 
 
@@ -250,7 +260,12 @@ class StepOptions(ExecutionOptions, total=False):
     calls of that handler then wait for a worker, even if their steps have other limits.
     """
     type: Any
-    """The result type or a `Serde`, for functions without a return type hint."""
+    """The result type or a `Serde`, for functions without a return type hint.
+
+    It also serves where the hint leaves the type open. For example, LangChain's
+    ``with_structured_output(Invoice).invoke`` is annotated with a type variable, so as a step it returns a dict, with a
+    warning. LangChain's messages, such as ``AIMessage``, keep their classes anyway.
+    """
     identity: Any
     """Plain data that tells this step from others with its name, such as an order's id. A replay that reaches this
     point with another identity is a journal mismatch.
@@ -272,7 +287,39 @@ class StepOptions(ExecutionOptions, total=False):
 
 
 class Step(Protocol):
-    """The return type of `Context.step`: a function like `Context.run` that applies the options."""
+    """The return type of `Context.step`: a function like `Context.run` that applies the options.
+
+    The following rules say which arguments a retry gets. They apply to ``Context.run`` too.
+
+    A failed step that holds mutable data is retried by a replay of its handler, which builds that data again. Lists,
+    dicts, sets, models, plain objects, tables, arrays, files and iterators are mutable data, also in a tuple, a
+    ``partial``, a method's ``self``, a default or a closure. A step without any is retried in place, without a replay.
+    The count of failures and the delays are the same either way.
+
+    Mocks, locks, queues and clients don't count as data. A library's object counts as a client if it can be closed or
+    refers to a client, and your own object if it has ``connect``, ``acquire`` or ``__del__``. One that wraps a binary
+    file, such as a ``ZipFile``, is data.
+
+    To keep a long loop fast, let its steps only read their data. After one replay, such a step gets up to two retries
+    in place. That excludes a step that gets a client or a file which the handler has opened, so make such a client a
+    resource. A handler with a ``limit`` is replayed for every retry, because it gives up its permit meanwhile.
+
+    While other steps run, a failed step is retried beside them if its arguments and its ``self`` are unchanged.
+    Otherwise its retry waits until no step runs, which counts toward a time limit that the handler has put around the
+    step.
+
+    An argument also counts as changed if Holdfast can't compare it. That applies to iterators, to other objects that
+    keep their state in C, such as a Polars table, and to very large data. Lists, dicts, objects, numpy's arrays and
+    pandas' tables of up to a few thousand values are always compared. Of larger ones, each run of the handler compares
+    about 500,000 values or 30 MB of arrays in all. An argument counts again for each step that begins at another time.
+
+    While other steps run, a retry can see changes to data that the step's own tasks or threads go on changing. It can
+    also see a change to a default, as in ``lambda table=table: load(table)``, if a parallel step holds the same object,
+    or if the change is in a part that can't be compared. An iterator always counts as changed. For any other changed
+    default, the retry waits up to a minute for the parallel steps. It then runs with the changed value, and the app
+    logs a warning. The same limit applies to the arguments of a step that began alone, and fails beside the steps of a
+    cancellation's cleanup.
+    """
 
     @overload
     def __call__(
@@ -405,6 +452,12 @@ class Context(ABC):
         must pass the index of an ``item`` in its list, and gets a value that belongs to that item's call.
 
         Inside a step, a UUID without a name belongs to that step, and is the same in each of its executions.
+
+        A named UUID is the same in every task, step and update, and across checkpoints. Those without a name form a
+        sequence, and each task, each update of a workflow and each step has its own. So don't let the order of a step's
+        calls vary between its executions. A step's values, including those of ``random``, change if you rename the
+        step, move it to another asyncio task, or add an earlier step of the same name. If the step needs them in
+        another thread, start that thread with ``asyncio.to_thread``.
         """
 
     @abstractmethod
@@ -443,6 +496,14 @@ class Context(ABC):
         An ``async def`` function runs on the process's event loop, a ``def`` function in a thread. It may run again
         until its result is stored, as after a crash, but no replay repeats it. When it raises, the invocation is
         retried with backoff (see `step` for a per-step policy); a TerminalError is recorded and raised here.
+
+        A keyword that the function declares, such as ``name`` or ``timeout``, is passed to the function. Use ``step``
+        to keep options apart from arguments.
+
+        If the step raises because a subprocess has failed or timed out, the last 2 KiB of its error output appear above
+        the traceback in ``holdfast invocations describe``, in the web UI and in the app's log. For that, call
+        ``subprocess.run`` with ``capture_output=True``, or with ``stdout=PIPE, stderr=STDOUT``. Callers never get the
+        output. An app with a codec neither stores nor logs it, because it may quote your data.
         """
 
     @abstractmethod
@@ -452,6 +513,14 @@ class Context(ABC):
             await ctx.step(name="charge", retry=RetryPolicy(max_attempts=5), timeout=10)(charge, card, cents)
 
         `StepOptions` lists the options.
+
+        A step's count of failures and its backoff survive crashes. While it backs off, timers, signals and other
+        results still reach the handler.
+
+        A step starts when its function, or the generator of one of its resources, is called. Before that, it may wait
+        for a limit, a shared resource or a thread, also while the system refuses new threads. That wait does not count
+        towards the timeout. A crash during the wait uses up no attempt, even of an at-most-once step. A step that is
+        cancelled during the wait never starts.
         """
 
     def emit(self, item: Any, /, *, serde: Serde[Any] | None = None) -> Future[None]:
@@ -482,6 +551,9 @@ class Context(ABC):
 
         A suspended invocation uses no resources of the app. A time in the past means no wait. ``asyncio.sleep`` in a
         handler is equally durable.
+
+        A sleep of ``math.inf`` lasts until it is cancelled, and its journal entry shows the year 9999. A timeout of
+        ``math.inf`` means no timeout, in asyncio and anyio as well as in the operations of the context and the client.
         """
 
     @overload
@@ -756,6 +828,9 @@ class SharedContext(Context):
     def get(self, name: str, type: Any, default: Any = None) -> Future[Any]:
         """Read the value stored under ``name``, or ``default`` if there is none. ``type`` is the value's type, or a
         `Serde`.
+
+        State of the type ``bytes | None`` reads ``b"null"`` as ``None``. To avoid that, read it as ``bytes``, and clear
+        it instead of storing ``None``.
         """
 
     @abstractmethod

@@ -14,6 +14,13 @@ class ExceptionType:
 
     Each keyword names an attribute, and gives its type or a `Serde`. Attributes that are plain JSON need no
     declaration.
+
+    The handler gets a copy of any declared exception from the journal, so that every replay sees the same. A subclass
+    arrives as its nearest declared base class. Classes are matched by name, also in later versions of your code. An
+    exception group counts only if the declared exception is its only member.
+
+    The copy has the message, and the ``args`` and attributes that are plain JSON or declared here. It has no cause or
+    traceback, and its constructor is not called. A codec encodes the attributes, but not the message.
     """
 
     __slots__ = ("attributes", "kind")

@@ -93,5 +93,8 @@ class Interceptor:
     async def step(self, step: StepCall, proceed: Proceed) -> Any:
         """Wrap a step. The method runs on the process's event loop; a plain ``def`` step still runs in its thread.
         Extra parameters may be resources, as in steps: ``db: Pool = needs(database)``.
+
+        It runs once the step has its limit's permit, its shared resources and its thread. The step's timeout covers the
+        interceptors too, and starts again when the function is called.
         """
         return await proceed()

@@ -55,6 +55,10 @@ class Limit:
     declares the name in its latest deployment, where an exact name beats a template. Then comes the step that last
     declared the name in a current deployment, whose numbers are remembered for at least 31 days. Last comes a template
     without a prefix, such as ``{key}``, in any service; it also matches the names of steps' limits.
+
+    To limit steps per host or per customer, put the value into a name, as in ``Limit(1, f"host:{host}")``, or create
+    the limits outside the handler. Inside a handler, ``{host: Limit(1) for host in hosts}`` creates all limits at one
+    place. Those that only one step uses then count as a single limit, and Holdfast logs a warning.
     """
 
     __slots__ = ("__weakref__", "_created_tick", "_origin", "_steps", "_used_tick", "at_once", "burst", "name", "rate")

@@ -113,6 +113,12 @@ def check_journals(
 
     Call it in a plain ``def`` test. Raises AssertionError if the code does not fit a journal, and NotReplayable if
     there is none, or one is damaged or belongs to none of ``services``.
+
+    Like ``holdfast invocations check``, it reports a changed idempotency key that a saga's step shares with its undo.
+    The check recognizes a key that is made from ``ctx.id``, ``ctx.key``, or a UUID from ``ctx.uuid()`` or the input.
+    That value may be part of a short string, if no letter or digit touches it: ``f"pay-{ctx.key}"`` is checked, but
+    ``f"pay{ctx.key}"`` is not. The check skips steps that have an ``identity``, and steps that an earlier SDK has
+    recorded.
     """
     place, services, interceptors = Path(path), list(services), list(interceptors)
     files = [place] if place.is_file() else sorted(place.rglob(f"*{JOURNAL_SUFFIX}"))

@@ -58,7 +58,16 @@ def needs(provider: Provider, /) -> Any:
 
     ``provider`` creates it once, on the process's event loop: it returns the resource, an awaitable of it, or an async
     context manager or a ``@contextmanager``, which is exited when the process stops. If it is a generator, or provides
-    a session of SQLAlchemy, it runs around each execution of the step instead."""
+    a session of SQLAlchemy, it runs around each execution of the step instead.
+
+    ``needs(get_session)`` takes the same function as ``Depends(get_session)``, if that function needs no arguments. A
+    generator gets the step's exception at its ``yield``, and its own errors count as the step's. Around a ``def`` step,
+    a generator that is not ``async`` runs in the step's thread. If opening a resource raises an undeclared exception,
+    even an at-most-once step is retried.
+
+    If ruff objects to ``needs`` as a default value, add ``holdfast.needs`` to
+    ``lint.flake8-bugbear.extend-immutable-calls``.
+    """
     if not callable(provider):
         raise TypeError(f"needs() takes a function that creates the resource, got {provider!r}")
     return Needed(provider)

@@ -67,7 +67,62 @@ _MAY_HOLD_DICTS = (
 
 @runtime_checkable
 class Serde(Protocol[T]):
-    """The interface for serialising values of one type. ``content_type`` is what HTTP callers receive and must send."""
+    """The interface for serialising values of one type. ``content_type`` is what HTTP callers receive and must send.
+
+    Without a Serde of your own, Holdfast chooses the format by the type hint. These rules then apply to special values.
+
+    **Recorded classes.** A step's result that JSON would not restore is recorded with its classes, and has the prefix
+    ``classes:`` in the journal. A replay looks for the class in the function's annotation, among the subclasses of
+    those classes, and in the modules that are already imported. With an annotation, you can move the class to another
+    module. If the class is gone, a replay uses the declared class, provided that it has all recorded fields. Otherwise
+    the invocation waits for code that has the class.
+
+    If the step itself defines a subclass, a replay gets a class with the same name and fields, but without its own
+    methods. Attributes that ``__post_init__`` or a validator derives come back only for the annotation's classes and
+    their subclasses.
+
+    A date in a field of the type ``Any`` or ``dict`` usually comes back as a string. In a result with the prefix
+    ``classes:``, it stays a date in a field that a subclass has added, and in a pydantic model that has a union of
+    several types or an excluded field. A value that JSON can't hold at all, such as a DataFrame, also comes back
+    unchanged.
+
+    **Tables** are recorded as compressed Arrow, and the size limit applies to the compressed form. NumPy arrays, and
+    pandas' columns of the types ``object`` and ``category``, are not compressed.
+
+    **A Stripe object** keeps its data, including a ``client_secret``, and its account and API version. It loses its API
+    key, ``stripe_context`` and ``last_response``, so its methods use ``stripe.api_key``. A list can't fetch further
+    pages, so call ``auto_paging_iter`` inside the step.
+
+    **A SQLModel row** comes back with the declared types of its fields. Its loaded relationships come with it, in the
+    JSON member ``$related``. A relationship whose rows can't be stored, as with a secret, counts as not loaded. HTTP
+    callers, streams, results typed ``Any`` and calls started over HTTP get only the row's fields.
+
+    **Placeholders** replace the parts of a step's result that can't be recorded. A step gets none if it is a
+    transaction step or an agent's, has the option ``type``, or is annotated with ``-> bytes``. It then fails with a
+    TerminalError, and is not retried. If the function's annotation shows that no result could be recorded, as
+    ``-> httpx.Response`` does, the step fails before it acts, unless it is a saga's undo, whose result nobody reads.
+
+    **Pydantic.** A step's result keeps an excluded field if that is only the parsed form of another field's JSON, like
+    Anthropic's ``parsed_output``.
+
+    **Receivers without the model.** A pydantic model's JSON lists its unset fields in the member ``$defaulted``.
+    Holdfast removes ``$defaulted`` and ``$related`` for a parameter such as ``dict`` or ``bytes``, for a service on one
+    of Restate's SDKs, and for a worker on the SDK of 0.4.0. It never changes an HTTP caller's body. For those other
+    SDKs, the node does the removing. It can't if it runs 0.5.0, if a codec has encoded the call, or if the receiver is
+    an ASGI or Lambda app on the SDK of 0.4.0. In these cases, use ``call_by_name`` with
+    ``model.model_dump(mode="json")``.
+
+    **Default factories.** The values that they generate are recorded for pydantic, dataclasses, attrs and msgspec, at
+    any depth. That covers inputs, signals, awakeables, promises, events, updates, results of calls, state and lists. A
+    reset keeps the values. A restart and a failure handler get the values of the input.
+
+    The values go into the journal, through your codec, and the next step waits for that write. The journal may show a
+    marker named ``(generated values)``. Nothing is stored for a constant factory such as ``list``. You can add a
+    factory without a patch.
+
+    **Large values.** The app logs a warning when an input, a result or a value of state exceeds 8 MiB, a quarter of the
+    limit. Each process warns once for each step or handler, and names it.
+    """
 
     @property
     def content_type(self) -> str: ...

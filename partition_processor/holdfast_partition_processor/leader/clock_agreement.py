@@ -10,6 +10,10 @@ node whose time is confirmed or, after a full stop, from the wall clocks of most
 * A confirmed clock is set again only if most confirmed clocks contradict it, as after a virtual machine was frozen.
 
 Clocks are compared by their *offsets* from this node's monotonic clock, which stay valid as time passes.
+
+If only two nodes start after a full stop and their clocks disagree, both report ``clock_skew``. After three seconds
+they use the earlier clock, unless that is behind their stored data. The third node may later show that this clock was
+slow. The time then jumps forward, and timers that were set meanwhile end early by up to that difference.
 """
 
 from __future__ import annotations

@@ -43,7 +43,10 @@ class EngineOptions(TypedDict, total=False):
 
 
 class Engine(Client):
-    """A `Client` that is connected to its own node and app, which run in this process on a virtual clock."""
+    """A `Client` that is connected to its own node and app, which run in this process on a virtual clock.
+
+    A cancelled invocation waits for its steps for only 3 seconds on this engine.
+    """
 
     def __init__(self, services: Iterable[ServiceBase], **options: Unpack[EngineOptions]) -> None:
         """Start the engine, inside a running event loop. Raises DefinitionError for services that can't be served, and

@@ -134,6 +134,16 @@ class SagaBase:
         discarded. So are those of the sagas around this one, unless it has ``undo_with_outer=False``. If a cancellation
         has already reached one of these sagas, or is waiting in the journal, it raises `Cancelled` instead of
         beginning.
+
+        ``asyncio.timeout`` and ``task.cancel()`` wait for a commit too. The task gets the commit's outcome, and is
+        cancelled at its next wait, unless it has left the timeout's block by then. Undos that you register after a
+        commit work as usual. You can replace ``ctx.run`` or ``ctx.call`` by ``steps.commit`` without a patch, if the
+        step keeps its name.
+
+        A saga counts as cancelled once ``Cancelled`` was raised in its block, or in a task that the block has started.
+        If your cleanup needs a commit of its own, put it into an inner saga with ``undo_with_outer=False``. A task that
+        was already under ``asyncio.shield`` can still commit too. Don't retry a refused commit in a loop: the second
+        try raises ``asyncio.CancelledError``.
         """
         work = action_of(self._ctx, action, args, kwargs)
         if work.kind is not ActionKind.WORK:

@@ -49,7 +49,11 @@ def record_progress(value: Any, /, *, serde: Serde[Any] | None = None) -> Awaita
                 await record_progress(page + 1)
 
     Each value replaces the previous one. Awaiting the result waits until the value is durable, unless the node is
-    gone or the app is served in request-response mode. A plain ``def`` step calls it without ``await``, and blocks."""
+    gone or the app is served in request-response mode. A plain ``def`` step calls it without ``await``, and blocks.
+
+    Progress resets neither the step's count of failures nor its ``timeout``. When a step runs again, readers are told
+    to discard the stream items that it has emitted, even if it continues from its progress.
+    """
     invocation, step = running_step("record_progress")
     content = wire.write_value(serde if serde is not None else serde_of(value), value, "the progress of a step")
     if len(content) > PROGRESS_BYTES_MAX:

@@ -115,7 +115,18 @@ nav:
       - reference/performance.md
   - Internals:
       - Architecture: ARCHITECTURE.md
+      - internals/engine.md
+      - internals/replication.md
+      - internals/storage.md
+      - internals/invoker.md
       - internals/endpoint-protocol.md
+      - internals/sdk.md
+      - internals/step-execution.md
+      - internals/cancellation.md
+      - internals/messages-and-limits.md
+      - internals/frameworks.md
+      - internals/administration.md
+      - internals/terms.md
       - source/CONTRIBUTING.md.md
       - internals/recipes.md
       - internals/formats.md

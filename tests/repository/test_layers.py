@@ -17,20 +17,16 @@ MAY_IMPORT = {
     "holdfast": {"holdfast_proto"},
 }
 
+
+def folder_table() -> list[list[str]]:
+    """Return the cells of each row: a package, its folders, and the pure ones among them."""
+    section = (ROOT / "docs/ARCHITECTURE.md").read_text().partition("\n## Folders\n")[2].partition("\n## ")[0]
+    rows = [line.replace("`", "").split("|")[1:-1] for line in section.splitlines() if line.startswith("| `")]
+    return [[cell.strip() for cell in row] for row in rows]
+
+
 # The folders of each package, lowest first. A folder, with its subfolders, imports only the folders before it.
-FOLDERS = {
-    "holdfast_log": "runtime raft health network wal rejoin node public simulation",
-    "holdfast_partition_processor": "model catalog legacy machine tables endpoints invoker leader simulation",
-    "holdfast_cluster": "core admin node programs embedding cli",
-    "holdfast_cluster.core": (
-        "http routing coordination config security metrics troubles "
-        "public_log placement backup recovery tracing ingress"
-    ),
-    "holdfast_cluster.programs": "sources mcp bench blobs",
-    "holdfast": "_values _calls _blobs _handler _transactions _client _serving _embedded _log agents django testing",
-    "holdfast._handler.steps": "results model process reports attempt",
-    "holdfast._serving": "process sessions worker http",
-}
+FOLDERS = {package: folders for package, folders, _ in folder_table()}
 
 HANDLER = "holdfast._handler"
 
@@ -43,14 +39,7 @@ HANDLER_LAYERS = {
 }
 
 # Folders that use no clock, socket, file, thread or random source.
-PURE = {
-    "holdfast_log.raft",
-    "holdfast_log.health",
-    "holdfast_log.rejoin",
-    "holdfast_partition_processor.model",
-    "holdfast_partition_processor.catalog",
-    "holdfast_partition_processor.machine",
-}
+PURE = {f"{package}.{name}" for package, _, pure in folder_table() for name in pure.split()}
 
 CLIENTS = "holdfast_cluster.programs"
 """The programs that run next to the nodes. In the cluster package, only they and their commands may import the SDK."""
@@ -88,6 +77,12 @@ def entries_for(module: Module) -> set[str]:
     return SERVER_ENTRY if module.title.startswith(NODE_OWNERS) else set()
 
 
+def test_the_table_of_folders_is_read():
+    assert PACKAGES.keys() - FOLDERS.keys() == {"holdfast_proto"}
+    assert {"holdfast_log.raft", "holdfast_partition_processor.machine"} <= PURE
+    assert {f"{module.package}.{folder(module)}" for module in modules()} >= PURE
+
+
 def test_a_package_imports_only_those_below_it():
     forbidden = {
         module.title: ours
@@ -117,7 +112,7 @@ def test_a_folder_imports_only_those_below_it(package):
     root = PACKAGES[top(package)].joinpath(*package.split(".")[1:])
     mine = [module for module in modules() if root in module.path.parent.parents]
     folders = {module.title: module.path.relative_to(root).parts[0] for module in mine}
-    assert set(folders.values()) == set(order), "FOLDERS must list every folder"
+    assert set(folders.values()) == set(order), "docs/ARCHITECTURE.md#folders must list every folder"
     upward = [
         f"{module.title} imports {name}"
         for module in mine

@@ -16,7 +16,8 @@ STATIC = PACKAGES["holdfast_cluster"] / "admin/ui/static"
 SUFFIXES = (".py", ".proto", ".js", ".md", ".toml", ".yaml", ".yml", ".json", ".txt", ".tpl", ".service", "Dockerfile")
 MENTION = re.compile(r"(?<![\w-])(?<!\w/)(docs/[\w/-]+\.md|deploy/README\.md)(?:#([\w-]+))?")
 """Matches a page's path from the repository's root, and its anchor."""
-GUIDES_TO_THE_CODE = (ROOT / "docs/ARCHITECTURE.md", ROOT / "CONTRIBUTING.md")
+FIRST_GUIDES = (ROOT / "docs/ARCHITECTURE.md", ROOT / "CONTRIBUTING.md")
+GUIDES_TO_THE_CODE = (*FIRST_GUIDES, *sorted((ROOT / "docs/internals").rglob("*.md")))
 BLANK = "…"
 """Stands for the part of a message that varies."""
 
@@ -56,8 +57,9 @@ def test_the_paths_and_modules_that_a_guide_mentions_exist(guide: Path) -> None:
     files = re.findall(r"[\w./-]+\.(?:md|py|proto|js|toml|ya?ml)\b", text)
     folders = re.findall(r"(?<![\w/])(?:tests|docs|deploy|benchmarks|sdk|proto|_handler)/[\w/-]*\w(?![\w/.-])", text)
     programs = [name.replace(".", "/") for name in re.findall(r"\btests(?:\.\w+)+", text)]
-    assert files
-    assert folders
+    if guide in FIRST_GUIDES:  # These show that the patterns match. Another page may have only links.
+        assert files
+        assert folders
     known = "\n".join(f"{path}/ {path.with_suffix('')}/" for path in tracked_files(""))
     assert [path for path in (*files, *folders, *programs) if f"/{path}/" not in known] == []
 

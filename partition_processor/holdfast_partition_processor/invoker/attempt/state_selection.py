@@ -2,7 +2,7 @@
 
 A *selection* is a part of the state: at first, the values that the handler's last two attempts have both read. If the
 SDK needs others, it hands the attempt back with their names, or asks for all state, and the attempt *restarts*; see
-`holdfast._handler.state_fetching`. One rule decides between a selection and the whole object:
+`holdfast._handler.attempt.state_fetching`. One rule decides between a selection and the whole object:
 
     An attempt gets the whole object if that costs no more than one restart, or than twice its restarts so far.
 

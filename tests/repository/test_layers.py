@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from holdfast_cluster import embedding
-from tests.repository.sources import PACKAGES, Module, imports, modules
+from tests.repository.sources import PACKAGES, ROOT, Module, imports, modules
 
 MAY_IMPORT = {
     "holdfast_proto": set(),

@@ -2,6 +2,8 @@
 
 import asyncio
 import re
+import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -58,6 +60,9 @@ IO_MODULES = {
 }  # fmt: skip
 
 ONE_FILE_ONLY = ("lmdb", "pysyncobj", "prometheus_client")
+
+TEST_FILE_IMPORTERS_MAX = 4
+"""A few neighbours may borrow from a test file. What more files need belongs in a module whose name says what it is."""
 
 
 def top(name):
@@ -120,6 +125,23 @@ def test_a_folder_imports_only_those_below_it(package):
         if order.index(folders[name]) > order.index(folders[module.title])
     ]
     assert not upward
+
+
+@pytest.mark.parametrize(
+    ("lower", "upper"),
+    [
+        (r"invoker/\w+/", ("invoker.invoker", "invoker.submissions")),
+        ("machine/retention/", ("machine.ending", "machine.invocation.lifecycle")),
+    ],
+    ids=["invoker", "retention"],
+)
+def test_a_folder_of_the_processor_does_not_import_the_modules_that_drive_it(lower, upper):
+    package = "holdfast_partition_processor"
+    mine = [module for module in modules() if re.search(f"/{package}/{lower}", module.path.as_posix())]
+    drivers = tuple(f"{package}.{name}" for name in upper)
+    assert mine
+    assert set(drivers) <= {module.title for module in modules()}
+    assert not [f"{m.title} imports {name}" for m in mine for name in imports(m.path) if name.startswith(drivers)]
 
 
 def test_the_values_import_only_the_exceptions_and_the_logger_from_the_rest_of_the_sdk():
@@ -226,6 +248,37 @@ def test_private_names_of_asyncio_stay_in_one_module():
     )
     users = {module.title for module in modules() if private.search(module.path.read_text())}
     assert users == {"holdfast_proto.asyncio_internals"}
+
+
+def imports_of_tests_and_benchmarks(word: str) -> dict[str, frozenset[str]]:
+    """Return the imports of each file that has ``word`` in an import. Parsing all files would take seconds."""
+    mention = re.compile(rf"\n *(from|import) (.*|.*\(\n[^)]*){word}")
+    files = [path for name in ("tests", "benchmarks") for path in (ROOT / name).rglob("*.py")]
+    return {str(path.relative_to(ROOT)): imports(path) for path in files if mention.search(f"\n{path.read_text()}")}
+
+
+def test_only_its_own_test_imports_the_demo():
+    users = {
+        file
+        for file, names in imports_of_tests_and_benchmarks("demo").items()
+        if any(f"{name}.".startswith("examples.demo.") for name in names)
+    }
+    assert users == {"tests/examples/test_demo_audit.py"}, "shared code belongs in benchmarks/harness"
+
+
+def test_the_parts_of_the_harness_that_the_demo_uses_need_no_development_tools():
+    harness = {f"benchmarks.harness.{path.stem}": path for path in (ROOT / "benchmarks/harness").glob("*.py")}
+    used = imports(ROOT / "examples/demo/__main__.py") & harness.keys()
+    needed = {name for title in (*used, "benchmarks.harness.__init__") for name in imports(harness[title])}
+    outside = {top(name) for name in needed if not name.startswith(tuple(used))}
+    assert outside - sys.stdlib_module_names - PACKAGES.keys() == {"grpc"}
+
+
+def test_widely_used_helpers_are_not_in_test_files():
+    importers = Counter(name for names in imports_of_tests_and_benchmarks("test_").values() for name in names)
+    popular = {name for name, count in importers.items() if count > TEST_FILE_IMPORTERS_MAX}
+    assert popular
+    assert not {name for name in popular if ".test_" in name}, "move what they share into a module of its own"
 
 
 def test_every_form_of_import_is_found(tmp_path: Path):

@@ -15,7 +15,7 @@ path is 0. It was never reset. The last step is the second with its name::
 The functions below are those formulas. A `StepOrigin` holds their inputs for one step, and a `StepDraws` counts what
 one execution of that step has drawn.
 
-Invariants, which handler/test_references.py and testing/test_step_references.py in tests/sdk check:
+Invariants, which handler/test_references.py and testing/steps/test_step_references.py in tests/sdk check:
 
 1. The formulas never change, not even by a space. Invocations and backups of every release depend on them.
 2. A reference does not depend on the attempt, or on the order in which tasks proceed, which may differ after a restore.

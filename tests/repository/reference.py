@@ -23,6 +23,7 @@ from holdfast_cluster.cli.common import options as cli_options
 from holdfast_cluster.cli.common.selection import filter_options
 from holdfast_cluster.cli.invocations import bulk_actions
 from holdfast_cluster.cli.main import cli
+from tests.repository.sources import ROOT
 
 API_MODULES = (
     "holdfast",
@@ -37,6 +38,14 @@ API_MODULES = (
     "holdfast.replaying",
     "holdfast.telemetry",
 )
+DESCRIBED_PACKAGES = (
+    "holdfast.agents.langgraph",
+    "holdfast.agents.openai_agents",
+    "holdfast.agents.pydantic_ai",
+    "holdfast.django",
+    "holdfast.django.tasks",
+)
+"""The page shows only the docstrings of these packages, because importing one needs its framework."""
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 NOTE = "<!-- Written by HOLDFAST_WRITE_DOCS=1 pytest tests/repository/test_reference.py: edit the code instead. -->\n"
 
@@ -218,6 +227,9 @@ GUIDES = {
 }
 """The guides whose tested examples the page links to, instead of repeating a docstring's."""
 
+SECTION = re.compile(r"^(.+)\n-{3,}$", re.MULTILINE)
+"""Matches an underlined heading. A package's docstring that has one precedes the package's names on the page."""
+
 Described = dict[tuple[str, str], str]
 """The class under which a member was first described, by the member's name and docstring."""
 
@@ -235,6 +247,8 @@ def api_page() -> str:
     described: Described = {}
     for module in map(importlib.import_module, API_MODULES):
         parts.append(f"## {module.__name__}\n")
+        if SECTION.search(module.__doc__ or ""):
+            parts.append(_description(module.__name__))
         items = [(name, getattr(module, name)) for name in sorted(_names(module.__name__), key=str.lower)]
         for name, item in items:  # The list grows by the classes that its entries need.
             parts += [f"### {name}\n", *_entry(name, item, described)]
@@ -245,7 +259,15 @@ def api_page() -> str:
                         parts += [f"### {needed}\n", _markdown(inspect.getdoc(found) or "")]
                     else:
                         items.append((needed, found))
+    for package in DESCRIBED_PACKAGES:
+        parts += [f"## {package}\n", _description(package)]
     return "\n".join(filter(str.strip, parts))
+
+
+def _description(package: str) -> str:
+    """Return the docstring of one of the SDK's packages as Markdown, without importing the package."""
+    source = ROOT.joinpath("sdk", *package.split("."), "__init__.py").read_text()
+    return SECTION.sub(r"### \1", _markdown(ast.get_docstring(ast.parse(source)) or ""))
 
 
 def _names(module: str) -> list[str]:

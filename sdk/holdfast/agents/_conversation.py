@@ -117,6 +117,30 @@ class Conversation(VirtualObject):
 
     With ``window``, the agent receives only that many of the latest turns; all are stored. ``private`` and
     ``interceptors`` apply to all these handlers, and other options to `say`.
+
+    The handlers are also available over HTTP, as in ``/chat/ada/say``. A page of ``messages`` has 20 turns by default,
+    and at most 200. To read the whole history, pass each page's ``start`` as ``before``, until it is 0. A turn's stream
+    is kept for 10 minutes, unless you set ``stream_retention``.
+
+    Later turns get the history as ``SummarizationMiddleware``, another part of a graph, or Pydantic AI's history
+    processors have changed it. Each turn still reads all stored turns of its window. If the turns that the agent gets
+    exceed 512 MiB, the turn fails with 413.
+
+    If a stopped or failed turn had started a tool, later turns see:
+
+    * its message, with only the names of attached files, because a file may have caused the failure;
+    * its last 100 tool calls, including those of durable sub-agents, but none that was waiting for approval. They share
+      20,000 characters for arguments and 20,000 for results;
+    * the results of finished calls, after Pydantic AI's tool hooks or LangChain's tool middleware. A result that your
+      code may not have redacted yet is hidden in only two cases: the tool has an output guardrail, or your
+      ``before_model`` middleware had not yet seen the result. A hook that raises an exception does not hide it.
+
+    After such a turn, a graph keeps its state, as it would with a checkpointer, so ``ToolCallLimitMiddleware`` still
+    counts the calls. It keeps a summary too, unless that covers the turn's own message. In Pydantic AI, such a turn
+    changes no earlier messages.
+
+    A graph can reject a message. If a node raises a ``TerminalError`` or uses up its attempts before the turn has
+    started a tool, the state and the history stay as they were.
     """
 
     say: Keyed[[str | Sequence[str | File]], Any]

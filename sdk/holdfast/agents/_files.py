@@ -31,7 +31,11 @@ _CHARSET = re.compile(r"""charset\s*=\s*["']?([\w-]+)""", re.IGNORECASE)
 
 
 class File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A picture, a PDF or a text file in a message to a `Conversation`."""
+    """A picture, a PDF or a text file in a message to a `Conversation`.
+
+    Over HTTP, such a message is ``["Is this a dent?", {"data": "BASE64", "name": "door.jpg"}]``. The model also gets
+    the file's name, so the text can refer to the file.
+    """
 
     data: bytes
     """The content, which is base64 in JSON."""

@@ -25,7 +25,12 @@ class ApprovalRequest:
 
 @dataclass(frozen=True)
 class Decision:
-    """A person's response to an `ApprovalRequest`."""
+    """A person's response to an `ApprovalRequest`.
+
+    In Pydantic AI, the person can also edit the call. The decision ``{"approved": True, "value": {"city": "Pisa"}}``
+    runs the tool with that city. If ``value`` is not a dict, the tool does not run, and the model gets the value as the
+    person's answer. The OpenAI Agents SDK treats every ``value`` in that way.
+    """
 
     approved: bool
     reason: str = ""

@@ -40,13 +40,61 @@ def transaction_step(
     may also be ``needs(provider)``, for a provider of such a function. The decorated function gets the connection as
     its first argument. Its commits and rollbacks act on a savepoint. An ``async def`` needs an async connection.
 
-    ``isolation`` is a level such as "serializable"; the default is the connection's own. After a serialization failure,
-    the function is called again in a new transaction.
+    Each step opens and closes its own connection, unless it shares that of its caller. A session is flushed after the
+    function, so a model that you return has its id. Use ``needs`` for a pool that must be opened on the event loop, or
+    replaced in tests. A test can also point a ``sessionmaker`` at its own database with ``configure(bind=...)``.
+
+    ``isolation`` is "read committed", "repeatable read" or "serializable", with every library and with Django. The
+    default is the connection's own level. After a serialization failure, even one that your code has caught, after a
+    deadlock, or if SQLite is locked, the function is called again in a new transaction. Holdfast tries up to 20 times
+    within 10 seconds, and then the step's retry policy applies.
 
     ``identity`` tells apart the calls that one step makes directly, as in a loop. It takes the function's other
     parameters, or some of them by name, and returns plain data: ``identity=lambda account: account.id``. The step then
     commits once for each identity, in any order. Such calls may share their caller's connection or session, which
     stays open. The caller's uncommitted changes are committed with a call that succeeds, and stay pending otherwise.
+
+    **Without an identity**, such calls are matched by their position, and their arguments are compared:
+
+    * plain data, or a query result without a primary key, such as a ``sqlite3.Row`` or a pandas frame, by its values;
+    * a saved row of Django, SQLAlchemy or SQLModel by its table and primary key;
+    * an unsaved row of Django or SQLAlchemy only by its foreign keys, and its columns with ``unique=True``;
+    * another object by its attribute ``id`` or ``pk``, or one like the ``account_id`` of an ``Account``.
+
+    All other objects, such as API clients, count as equal.
+
+    **In a shared session**, the caller's objects stay in the session, but the function's queries read the database, not
+    the rows that the caller has cached. Inside the caller's ``atomic()`` of Django or ``transaction()`` of asyncpg, a
+    transaction step is a savepoint, and is committed with that block. To find out whether ``connect`` opens a
+    connection or returns the caller's, Holdfast calls it a second time. A thread's ``scoped_session`` is removed when
+    the outer step ends. Inside a transaction step, a helper's ``db.session.remove()`` only closes the session, so that
+    later writes stay in the transaction.
+
+    The warning about changes that a failed call has left pending covers a model that you had changed before every call
+    of the function, unless you then set the same attribute again or repeat the same call. It can't tell that you have
+    undone a change with SQL.
+
+    **Helpers that commit** may use:
+
+    * with SQLAlchemy and SQLModel, ``commit()``, ``rollback()``, ``begin()``, ``begin_nested()`` and ``close()`` of the
+      step's session or connection;
+    * with psycopg, ``commit()``, ``rollback()``, ``transaction()`` and ``close()``;
+    * with asyncpg, ``transaction()``;
+    * with aiosqlite, ``commit()``, ``rollback()``, and ``BEGIN`` with its ``COMMIT`` as SQL;
+    * with sqlite3, the same as with aiosqlite, and ``with db:``, ``executescript``, ``close()`` and pandas' ``to_sql``;
+    * with Django, ``atomic()``, also with ``durable=True``, ``set_rollback()``, and ``set_autocommit(False)`` with
+      ``commit()`` and ``rollback()``.
+
+    The step is still one transaction. Other connections see its writes only when the step ends. Locks and ``SET LOCAL``
+    last until then, and deferred constraints are checked then. If the function ends the real transaction, or if its
+    result can't be stored, Holdfast discards the transaction and pauses the invocation.
+
+    **After an error**, Holdfast asks the database whether an attempt has committed. If none has, it keeps all earlier
+    attempts from committing later, even one in a frozen process. If this check fails, the step is retried, even after a
+    ``TerminalError``.
+
+    If a hook of ``on_commit`` or ``after_commit`` raises an exception, the step still succeeds. The error is logged,
+    and sent to Sentry if you use it. Django then skips the later hooks, unless the failed hook has ``robust=True``.
     """
     if not (isinstance(connect, Needed) or callable(connect)) or hasattr(connect, "cursor"):
         raise DefinitionError(

@@ -58,6 +58,18 @@ def prune(database: str, keep: float, address: str, as_json: bool) -> None:
     that an invocation is gone, and a later one deletes its rows. The token must be an operator's or admin's that is not
     limited to some namespaces or services.
 
+    A row is deleted when its note is older than both backup.retention and the oldest backup. The command does not
+    delete the rows of other clusters, or the rows from before this cluster's latest restore, recovery or
+    repartitioning. You may still repeat calls that were lost then, and those calls need their rows. Afterwards, delete
+    the rows yourself. The columns cluster and history identify them.
+
+    In a shared cluster, the cluster's operator prunes each team's database, and one run covers all namespaces. These
+    rights suffice, and don't let the operator read results:
+
+    \b
+    GRANT SELECT (reference, cluster, history, invocation, gone_at_ms),
+    UPDATE (gone_at_ms), DELETE ON holdfast_transactions TO pruner;
+
     \b
     Example:
       holdfast transactions prune postgresql://shop@db.internal/shop

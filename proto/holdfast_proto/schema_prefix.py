@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 PREFIX_BYTES = 5
-"""A zero byte, and the schema's id in four bytes."""
+"""A zero byte, and the schema's id in four bytes. Protobuf's prefix goes on with message indexes, which stay."""
 STRIP_OPTION = "holdfast.strip_schema_prefix"
 
 

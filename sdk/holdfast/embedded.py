@@ -84,6 +84,15 @@ class Embedded:
 
     Entering raises FolderInUse, DefinitionError for services that can't be served, ValueError for a setting, OSError
     if the node can't use the folder, and ImportError without holdfast-server.
+
+    The node is a child process. It ends with your program, even after ``kill -9``. If the node dies first, it is
+    started again.
+
+    If a step has a child process running at Ctrl-C, its result or error is discarded, and no attempt is counted. The
+    step can no longer record progress or commit its transaction. If the script handles the signal and stays in the
+    block, the step runs again after five seconds, once the invocation's other steps have ended. Holdfast sees the
+    children that a step starts through ``subprocess``, ``asyncio``, ``multiprocessing``, and calls such as
+    ``os.system(...)``. A child of a thread that you have started counts for all running steps.
     """
 
     def __init__(

@@ -65,6 +65,15 @@ class CallTimeout(IngressError, TimeoutError):
 class InvocationPaused(IngressError):
     """Under `Embedded`, a failure has paused the awaited invocation, or work that it waits for. The error's cause shows
     the original traceback. The work continues at the program's next start.
+
+    ``call``, ``attach``, ``result`` and streams raise it. Holdfast does not wait for retries if the code can't run the
+    invocation at all. For example, the code may not match the recorded steps, or it may call a service that you did not
+    pass to ``Embedded``.
+
+    The script also gets ``InvocationPaused`` if its handler is stuck behind another paused invocation. For example, a
+    handler that it has called may be paused, or a paused invocation may hold the virtual object or the limit that it
+    needs. Holdfast first lets your handler's other steps and calls finish. It also waits for timers that are due within
+    ten minutes, so that your handler can catch its own timeout.
     """
 
     def __init__(self, message: str, code: int = WORK_PAUSED, invocation_id: str | None = None) -> None:

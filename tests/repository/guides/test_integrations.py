@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import hmac
+import runpy
 from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import pytest
+from google.protobuf.message import DecodeError
+from google.protobuf.wrappers_pb2 import StringValue
 
-from holdfast import TerminalError
-from holdfast.testing import Engine
+from holdfast import Context, Service, TerminalError
+from holdfast.testing import Engine, SyncEngine
+from holdfast_proto.schema_prefix import without_schema_prefix
 from tests.repository.documents import blocks, load
 from tests.repository.sources import ROOT
 
@@ -19,7 +25,8 @@ async def test_kafka(caplog: pytest.LogCaptureFixture) -> None:
     page = load("integrations/kafka.md")
     caplog.set_level("INFO")
     async with Engine([page.account, page.letters]) as engine:
-        await engine.call(page.deposit["ada"], 5, headers={"kafka.offset": "7", "kafka.topic": "payments"})
+        headers = {"kafka.topic": "payments", "kafka.offset": "7"}
+        assert await engine.call(page.deposit["ada"], 500, headers=headers) == 500
         await engine.call(page.dead, b"5", headers={"holdfast.refused": "no key"})
     assert "record 7 of payments" in caplog.text
     assert "rejected b'5': no key" in caplog.text
@@ -46,6 +53,23 @@ async def test_a_step_publishes_to_kafka() -> None:
     assert "id" in dict(record.headers() or [])
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("indexes", [[0], [7], [1, 2]], ids=["first", "later", "nested"])
+async def test_protobuf_is_decoded_with_its_prefix_but_not_stripped(indexes: list[int], tmp_path: Path) -> None:
+    from confluent_kafka.schema_registry.serde import SchemaId
+
+    (shown,) = (block for block in blocks(ROOT / "docs/integrations/kafka.md") if block.argument == "greetings.py")
+    (tmp_path / shown.argument).write_text(shown.text)
+    page = runpy.run_path(str(tmp_path / shown.argument))
+    record = (
+        SchemaId("PROTOBUF", 7, message_indexes=indexes).id_to_bytes() + StringValue(value="Ada").SerializeToString()
+    )
+    async with Engine([page["greetings"]]) as engine:
+        assert await engine.call(page["greet"], record) == "Hello Ada"
+    with pytest.raises(DecodeError):
+        StringValue.FromString(without_schema_prefix(record))
+
+
 async def test_webhooks() -> None:
     page = load("integrations/web-apps.md")
     form = b"user_name=ada&text=deploy&trigger_id=1"
@@ -55,3 +79,48 @@ async def test_webhooks() -> None:
         await engine.call(page.slack, form, headers=headers)
         with pytest.raises(TerminalError, match="signature"):
             await engine.call(page.slack, form + b"&more=1", headers=headers)
+
+
+def test_the_calls_ahead_of_a_job_can_be_counted() -> None:
+    orders = Service("orders")
+
+    @orders.handler(rate="1/h")
+    async def export(ctx: Context) -> None: ...
+
+    with SyncEngine([orders]) as client:
+        for _ in range(4):
+            job = client.send(export)
+            client.advance("1s")
+        [mine] = client.invocations(id=job.id)
+        assert client.status(job.id).created_at == mine.created_at
+        ahead = client.invocations(handler=export, status=["pending", "ready", "backing_off"], until=mine.created_at)
+        assert len(list(ahead)) == 2  # The first of the four has run.
+
+
+async def test_a_client_gathers_many_results() -> None:
+    page = load("integrations/clients.md")
+    async with Engine([page.orders]) as client:
+        results = await asyncio.gather(*(client.call(page.place, cents) for cents in (500, 700)))
+        assert results == ["order for 500 cents", "order for 700 cents"]
+
+
+def test_a_handler_returns_before_the_work_that_it_has_sent() -> None:
+    shop = Service("shop")
+
+    def reserve(sku: str) -> str:
+        return f"reservation for {sku}"
+
+    @shop.handler
+    async def accept(ctx: Context, sku: str) -> str:
+        reservation = await ctx.run(reserve, sku)
+        ctx.send(ship, reservation)
+        return reservation
+
+    @shop.handler(private=True)
+    async def ship(ctx: Context, reservation: str) -> None:
+        await ctx.sleep("2d")  # stands for the slow part
+
+    with SyncEngine([shop]) as client:
+        assert client.call(accept, "shoe") == "reservation for shoe"
+        client.settle()  # only in tests: lets the handlers get as far as they can
+        assert [info.completed for info in client.invocations(handler=ship)] == [False]

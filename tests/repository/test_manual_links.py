@@ -69,6 +69,8 @@ def test_the_names_that_the_guides_put_in_backticks_exist() -> None:
     """Only names with an underscore or in camel case are checked, since any plain word occurs somewhere."""
     files = [*tracked_files(".py"), *tracked_files(".proto"), ROOT / "docs/reference/settings.md"]
     known = {word for file in files for word in re.findall(r"\w+", f"{file} {file.read_text()}")}
+    protocol = (PACKAGES["holdfast_proto"] / "protocol.proto").read_text()
+    known |= set(re.findall(r"message (\w+?)(?:Command)?Message\b", protocol))  # Frames go by these short names.
     quoted = [code for guide in GUIDES_TO_THE_CODE for code in re.findall(r"`([^`\n]+)`", without_link_targets(guide))]
     words = {word for code in quoted for word in re.findall(r"(?<![\w>])\w+(?![\w*])", code)}
     names = {word for word in words if re.search(r"_|[a-z][A-Z]", word)}

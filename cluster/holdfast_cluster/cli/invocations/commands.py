@@ -127,11 +127,6 @@ def describe(invocation_id: str, logs: bool, address: str, as_json: bool) -> Non
     If your token may read payloads, this command and the web UI give the name and size of the first ten blobs in each
     value. They can't look into what a codec has encoded, or into an entry of more than 64 KiB.
 
-    If a step's subprocess fails or times out, the last 2 KiB of its error output appear above the traceback, also in
-    the web UI and in the app's log. For that, call `subprocess.run` with `capture_output=True`, or with `stdout=PIPE,
-    stderr=STDOUT`. Callers never get the output. An app with a codec neither stores nor logs it, because it may quote
-    your data.
-
     This command, `why` and the web UI name the worker of a failure. For a terminal error, that is the worker on which
     the handler raised it. Each partition's leader remembers these names for the last 1,000 invocations that had a
     failure, until a restart or a change of leader.

@@ -423,6 +423,8 @@ class Context(ABC):
 
         Earlier ones remain, and None removes one. An invocation can have up to 32 attributes: strings of up to 1 KiB,
         numbers and booleans. `ask` needs two of them. No codec encodes attributes.
+
+        Use one for a status label: a replay does not compare attributes, so a release may reword it.
         """
 
     def use_scratch(self) -> None:  # noqa: B027 - users' fake contexts lack it, and need no folder

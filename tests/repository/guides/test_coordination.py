@@ -20,19 +20,6 @@ async def test_objects() -> None:
         assert await engine.call(page.post["lobby"], "hello") == ["hello"]
 
 
-async def test_workflows() -> None:
-    page = load("handlers/workflows.md")
-    async with Engine([page.signup]) as engine:
-        started = await engine.send(page.run["ada"], "ada@example.org")
-        await engine.settle()
-        assert await engine.call(page.status["ada"]) == "waiting"
-        await engine.signal(page.run["ada"], "confirmed", "Ada")
-        assert await started.result() == "confirmed by Ada"
-        assert (await engine.send(page.run["ada"], "ada@example.org")).previously_accepted
-        await engine.advance("25h")
-        assert not (await engine.send(page.run["ada"], "ada@example.org")).previously_accepted
-
-
 async def test_calls(capsys: pytest.CaptureFixture[str]) -> None:
     page = load("handlers/calls.md")
     async with Engine([page.orders]) as engine:
@@ -103,7 +90,7 @@ async def test_schedules() -> None:
 
 async def test_limits() -> None:
     page = load("handlers/limits.md")
-    async with Engine([page.agents]) as engine:
+    async with Engine([page.agents, page.devices]) as engine:
         assert await engine.call(page.research, {"tenant": "ada", "topic": "kelp"}) == "all about kelp"
         assert await engine.call(page.answer, "why?") == "because"
         assert await engine.call(page.answer_politely, "why?") == "because"

@@ -88,8 +88,9 @@ def make_jobs(name="jobs", **options):
 def test_the_manuals_site_serves_threads_event_loops_and_forks(tmp_path, request):
     found = list(blocks(ROOT / "docs/handlers/tasks.md"))
     (tmp_path / "jobs.py").write_text(found[0].text)
-    program, script = (each.text for each in found if Path(__file__).name in each.argument)
+    program, script, test = (each.text for each in found if Path(__file__).name in each.argument)
     (tmp_path / "worker.py").write_text(program)
+    (tmp_path / "test_jobs.py").write_text(test)
     export, *commands = script.splitlines()
     worker = Process("site", [sys.executable, "worker.py"], tmp_path / "site.log", cwd=tmp_path)
     request.addfinalizer(worker.stop)
@@ -106,6 +107,8 @@ def test_the_manuals_site_serves_threads_event_loops_and_forks(tmp_path, request
     shown = shell(*commands)
     assert "exports/7.csv" in shown.stdout, shown.stderr
     assert "jobs/export" in shown.stdout, shown.stderr
+    tested = shell("python -m pytest")
+    assert "1 passed" in tested.stdout, tested.stdout
     web = shell('python -W ignore::DeprecationWarning -c "$PROGRAM"', program=WEB_APP)
     assert (web.returncode, web.stderr) == (0, "")
     assert web.stdout.split() == [f"exports/{user}.csv" for user in range(1, 7)]

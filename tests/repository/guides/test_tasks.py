@@ -1,0 +1,27 @@
+"""What the page on tasks says without a complete example."""
+
+from unittest import mock
+
+from holdfast.testing import SyncEngine
+from tests.repository.documents import load
+
+
+def test_a_send_goes_to_a_mock_or_to_the_engine() -> None:
+    page = load("handlers/tasks.md")
+    with mock.patch.object(page.export, "send") as send:  # Or mock.patch("jobs.export.send").
+        page.export.send(7)
+    send.assert_called_once_with(7)
+
+    with SyncEngine([page.jobs]) as engine:
+        job = page.export.options(delay="1h").send(7)
+        engine.advance("1h")
+        assert job.status().status == "succeeded"
+
+
+def test_a_task_runs_on_a_schedule() -> None:
+    page = load("handlers/tasks.md")
+    page.jobs.schedule(page.export, "0 3 * * *", time_zone="Europe/Berlin", input=7)
+
+    with SyncEngine([page.jobs]) as engine:
+        engine.advance("25h")
+        assert list(engine.invocations(handler=page.export, status="succeeded"))

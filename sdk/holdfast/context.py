@@ -425,6 +425,7 @@ class Context(ABC):
         numbers and booleans. `ask` needs two of them. No codec encodes attributes.
 
         Use one for a status label: a replay does not compare attributes, so a release may reword it.
+        Adding or removing this call needs `patched`.
         """
 
     def use_scratch(self) -> None:  # noqa: B027 - users' fake contexts lack it, and need no folder

@@ -51,7 +51,9 @@ def test_a_run_shows_its_stage_and_keeps_its_key_for_a_day() -> None:
 
 def confirm_after_a_release(before: str, after: str) -> str:
     """Change the line that sets the label while a run waits, and return the run's result."""
-    old, new = (load_signup('ctx.set_attributes(stage="waiting")', line) for line in (before, after))
+    label = 'ctx.set_attributes(stage="waiting")'
+    # The sleep follows the label in the journal, whose end would accept any new operation.
+    old, new = (load_signup(label, f"{line}; await ctx.sleep(1)") for line in (before, after))
     with SyncEngine([old.signup]) as client:
         started = client.send(old.run["ada"], "ada@example.org")
         client.advance("1h")
@@ -60,22 +62,23 @@ def confirm_after_a_release(before: str, after: str) -> str:
         return started.result()
 
 
+def test_a_waiting_run_survives_a_reworded_attribute() -> None:
+    result = confirm_after_a_release('ctx.set_attributes(stage="waiting")', 'ctx.set_attributes(stage="sent")')
+    assert result == "confirmed by Ada"
+
+
 @pytest.mark.parametrize(
     ("before", "after"),
     [
-        ('ctx.set_attributes(stage="waiting")', 'ctx.set_attributes(stage="sent")'),
+        ('ctx.set("stage", "waiting")', 'ctx.set("stage", "sent")'),
         ("pass", 'ctx.set_attributes(stage="waiting")'),
         ('ctx.set_attributes(stage="waiting")', "pass"),
     ],
-    ids=["reworded", "added", "removed"],
+    ids=["reworded state", "added attribute", "removed attribute"],
 )
-def test_a_waiting_run_survives_a_changed_attribute(before: str, after: str) -> None:
-    assert confirm_after_a_release(before, after) == "confirmed by Ada"
-
-
-def test_reworded_state_does_not_fit_a_waiting_run() -> None:
+def test_other_changes_of_a_label_do_not_fit_a_waiting_run(before: str, after: str) -> None:
     with pytest.raises(HandlerFailed, match="does not match the journal"):
-        confirm_after_a_release('ctx.set("stage", "waiting")', 'ctx.set("stage", "sent")')
+        confirm_after_a_release(before, after)
 
 
 def test_no_codec_encodes_an_attribute() -> None:

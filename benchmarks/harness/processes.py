@@ -90,20 +90,20 @@ def free_ports(count: int) -> int:
     """Return the first of ``count`` consecutive free ports.
 
     Probing is not enough: before the node starts, or while it restarts, another test or benchmark may find the same
-    ports free. So a block of ports is claimed, and it lies outside the range from which the kernel picks ports.
+    ports free. So blocks of ports are claimed, and they lie outside the range from which the kernel picks ports.
     """
-    assert count <= PORTS_PER_BLOCK, f"{count} ports in a row are more than a block"
     low, high = map(int, EPHEMERAL_RANGE.read_text().split()) if EPHEMERAL_RANGE.exists() else (49_152, 65_535)
-    blocks = [first for first in BLOCKS if first + PORTS_PER_BLOCK <= low or first > high] or BLOCKS
+    blocks = [first for first in BLOCKS if first + max(count, PORTS_PER_BLOCK) <= low or first > high] or BLOCKS
     for first in random.SystemRandom().sample(blocks, len(blocks)):
-        if (claim := _claim(first)) is None:
-            continue
-        if all(_is_free(port) for port in range(first, first + count)):
-            _claims.append(claim)
-            if len(_claims) > CLAIMS_MAX:  # Older blocks are bound or unused by now.
+        needed = range(first, first + count, PORTS_PER_BLOCK)
+        claims = [claim for block in needed if (claim := _claim(block)) is not None]
+        if len(claims) == len(needed) and all(_is_free(port) for port in range(first, first + count)):
+            _claims.extend(claims)
+            while len(_claims) > CLAIMS_MAX:  # Older blocks are bound or unused by now.
                 _claims.pop(0).close()
             return first
-        claim.close()
+        for claim in claims:
+            claim.close()
     raise RuntimeError("no free ports on 127.0.0.1")
 
 

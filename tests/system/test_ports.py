@@ -64,3 +64,10 @@ def test_ports_that_the_kernel_hands_to_other_programs_are_avoided(monkeypatch: 
     assert max(free_ports(1) for _ in range(10)) + PORTS_PER_BLOCK <= 16010
     (tmp_path / "range").write_text("1024\t65535\n")
     assert free_ports(1) in processes.BLOCKS, "where none can be avoided, any will do"
+
+
+def test_more_ports_than_a_block_claim_the_next_block_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    first = free_ports(PORTS_PER_BLOCK + 1)
+    monkeypatch.setattr(processes, "BLOCKS", [first + PORTS_PER_BLOCK])
+    with pytest.raises(RuntimeError, match="no free ports"):
+        free_ports(1)

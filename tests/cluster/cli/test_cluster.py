@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow(40)
 
 class LocalCluster:
     def __init__(self, directory: Path) -> None:
-        self.port = free_ports(20)
+        self.port = free_ports(30)
         self.log, self.data = directory / "up.log", directory / "data"
         arguments = ["cluster", "up", "--data-dir", str(self.data), "--port-base", str(self.port)]
         with self.log.open("w") as log:

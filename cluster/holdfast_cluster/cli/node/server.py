@@ -27,6 +27,13 @@ def server(
     `holdfast config` lists the settings, and where they can be given. Exit codes: 0 stopped on request, 1 failed while
     running, 2 did not start.
 
+    With --processes, commands, /ready and /metrics cover the whole server, but limits such as ingress.connections_max
+    apply to each process. The servers of a cluster may have different numbers of processes.
+
+    The server restarts a process that crashes, or that hangs for a minute. The partitions of that process are
+    unavailable meanwhile, unless other machines have replicas. If a process fails five times without a healthy minute
+    in between, the whole server exits.
+
     \b
     Examples:
       holdfast server --data-dir /var/lib/holdfast

@@ -5,6 +5,8 @@ Two nodes are in *contact* while both their connections are up: the one for Raft
 * *returning* from a break until the contact has lasted for a while. Rebalancing gives it no leadership meanwhile;
 * *flapping* if, in addition, a connection to the same process of it has broken several times.
 
+A returning node can still lead if another node fails, stops or is drained, or if an operator chooses it.
+
 Both ends see a connection break. So a node blames itself only if most of the cluster's servers seem to flap.
 """
 

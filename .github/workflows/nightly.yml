@@ -13,13 +13,40 @@ concurrency:
 
 jobs:
   test:
-    name: make ${{ matrix.target }}
+    name: ${{ matrix.target }} ${{ matrix.part }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 240
+    timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
-        target: [test-long, oldest, newest-frameworks]
+        target: [test-long]
+        part:  # A test compares this list with tests/tiers.py.
+          - core
+          - histories
+          - sdk
+          - programs
+          - crashes
+          - sagas
+          - simulation
+          - starts
+          - system
+          - faults
+          - effects
+          - network
+          - shop
+          - blobs
+          - benchmarks
+          - languages
+          - kafka
+          - queue
+          - keycloak
+          - drill
+          - kubernetes
+          - runbook
+          - troubles
+        include:
+          - target: oldest
+          - target: newest-frameworks
     steps:
       - uses: actions/checkout@v6
         with:
@@ -39,4 +66,4 @@ jobs:
       - name: Allow user namespaces, in which the tests of deploy/ run their pods
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       # With CI=true, which the runner sets, a test that is skipped for a missing tool fails.
-      - run: make ${{ matrix.target }} </dev/null
+      - run: make ${{ matrix.target }} PART="${{ matrix.part }}" </dev/null

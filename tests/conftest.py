@@ -14,7 +14,15 @@ from hypothesis.internal.conjecture import providers
 from tests.agents.offline import OFFLINE
 from tests.durations import longest_first
 
-pytest_plugins = ["tests.disk_space", "tests.seeds", "tests.shared_nodes", "tests.skips", "tests.tiers", "tests.tools"]
+pytest_plugins = [
+    "tests.cpu_usage",
+    "tests.disk_space",
+    "tests.seeds",
+    "tests.shared_nodes",
+    "tests.skips",
+    "tests.tiers",
+    "tests.tools",
+]
 pytest.register_assert_rewrite("tests.agents.differential.differences")
 
 SLOW_TIMEOUT_SECONDS = 600

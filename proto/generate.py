@@ -22,7 +22,8 @@ def generate(into: Path) -> list[Path]:
     sources = sorted(str(p.relative_to(PROTO_ROOT)) for p in (PROTO_ROOT / PACKAGE).glob("*.proto"))
     command = [
         sys.executable, "-m", "grpc_tools.protoc", f"-I{PROTO_ROOT}",
-        f"--python_out={into}", f"--grpc_python_out={into}", f"--mypy_out={into}", f"--mypy_grpc_out={into}",
+        f"--python_out={into}", f"--grpc_python_out={into}",
+        f"--mypy_out=quiet:{into}", f"--mypy_grpc_out=quiet:{into}",
         *sources,
     ]  # fmt: skip
     # protoc looks for its mypy plugins on the PATH; they lie beside the interpreter that has them installed.

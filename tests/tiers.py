@@ -1,8 +1,8 @@
 """A pytest plugin that puts each test into exactly one tier, and into one part of that tier.
 
-* ``quick`` is `make test`: five minutes on two cores, with no program but Python and make.
+* ``quick`` is `make test`: it needs no program but Python and make, and only the extra ``quick-tests``.
 * ``lint`` is in `make lint`: the checks of style and types that take long, or need another program.
-* ``slow`` is `make test-slow`: the folders below, and the tests that are marked ``slow`` or ``needs``.
+* ``slow`` is `make test-slow`: the folders and files below, and the tests that are marked ``slow`` or ``needs``.
 * ``long`` is `make test-long`: the tests that are marked ``long``, and the cases that ``sampled`` leaves out.
 
 ``--tier NAME`` runs one tier, and ``--part NAME`` one of its parts, which takes about ten minutes on two cores.
@@ -31,11 +31,40 @@ SLOW_FOLDERS = (
     "tests/cluster/workers",
     "tests/examples",
     "tests/installation",
+    "tests/repository/guides",
     "tests/sdk/client",
+    "tests/sdk/transactions",
     "tests/system",
     "tests/ui",
 )
 """Their tests start processes or whole nodes, or import large frameworks."""
+SLOW_FILES = (
+    "tests/cluster/bench/test_search.py",
+    "tests/cluster/coordination/test_coordination.py",
+    "tests/cluster/ingress/test_bad_input.py",
+    "tests/cluster/ingress/test_real_grpc.py",
+    "tests/cluster/ingress/test_real_http.py",
+    "tests/cluster/ingress/test_sent_bodies.py",
+    "tests/cluster/metrics/test_metrics.py",
+    "tests/cluster/rest/test_admin_openapi.py",
+    "tests/log/node/test_narrow_links.py",
+    "tests/repository/test_documents.py",
+    "tests/sdk/handler/test_mutable_data.py",
+    "tests/sdk/testing/basics/test_application_tools.py",
+    "tests/sdk/testing/steps/test_wait_table.py",
+    "tests/sdk/values/test_arrays.py",
+    "tests/sdk/values/test_every_place.py",
+    "tests/sdk/values/test_library_models.py",
+    "tests/sdk/values/test_nested_bytes.py",
+    "tests/sdk/values/test_placeholders.py",
+    "tests/sdk/values/test_result_parts.py",
+    "tests/sdk/values/test_results_with_classes.py",
+    "tests/sdk/values/test_stripe_objects.py",
+    "tests/simulation/test_command.py",
+    "tests/simulation/test_upgrade.py",
+)
+"""These take several seconds, or import large libraries. A mark would not spare `make test` their imports."""
+_SLOW_PREFIXES = tuple(f"{path}/" for path in (*SLOW_FOLDERS, *SLOW_FILES))
 
 PARTS: dict[str, dict[str, tuple[str, ...]]] = {
     "slow": {
@@ -79,7 +108,7 @@ def tier_of(item: pytest.Item) -> str:
         return "long"
     if item.path.is_relative_to(item.config.rootpath / LINT_FOLDER):
         return "lint"
-    return "slow" if marks & {"slow", "needs"} or _is_in_slow_folder(item.path, item.config) else "quick"
+    return "slow" if marks & {"slow", "needs"} or _is_slow_path(item.path, item.config) else "quick"
 
 
 def part_of(file: Path, tier: str) -> str:
@@ -88,8 +117,8 @@ def part_of(file: Path, tier: str) -> str:
     return next(parts[path] for path in (file, *file.parents) if path in parts)
 
 
-def _is_in_slow_folder(path: Path, config: pytest.Config) -> bool:
-    return f"{path}/".startswith(tuple(f"{config.rootpath}/{folder}/" for folder in SLOW_FOLDERS))
+def _is_slow_path(path: Path, config: pytest.Config) -> bool:
+    return f"{path}/".removeprefix(f"{config.rootpath}/").startswith(_SLOW_PREFIXES)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -112,7 +141,7 @@ def _is_in_other_part(file: Path, config: pytest.Config) -> bool:
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Skip the imports of files that have no selected test, which take each worker up to 20 s."""
     if config.getoption("tier") == "quick":
-        return _is_in_slow_folder(collection_path, config) or None
+        return _is_slow_path(collection_path, config) or None
     return (collection_path.match("test_*.py") and _is_in_other_part(collection_path, config)) or None
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import json
 import os
 import random
@@ -119,6 +120,12 @@ def _claim(first: int) -> socket.socket | None:
         claim.close()
         return None
     return claim
+
+
+@atexit.register
+def _release_claims() -> None:
+    for claim in _claims:
+        claim.close()
 
 
 def _is_free(port: int) -> bool:

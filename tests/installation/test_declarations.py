@@ -47,7 +47,7 @@ def test_the_manual_lists_every_extra():
     listed = re.findall(
         r"^\| `([\w-]+)` \| (?:server|both|SDK)", (ROOT / "docs/start/installation.md").read_text(), re.M
     )
-    assert set(listed) == SERVER_EXTRAS - {"dev"}
+    assert set(listed) == SERVER_EXTRAS - {"dev", "quick-tests"}
 
 
 def test_everything_that_the_image_installs_is_pinned():

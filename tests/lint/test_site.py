@@ -28,9 +28,9 @@ console.log(JSON.stringify(Object.fromEntries(queries.map(query => [query, ask(2
 
 @pytest.fixture(scope="module")
 def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """`make docs` reports broken links, so this build is not strict."""
+    """The build is strict, so a broken link or anchor fails it."""
     site = tmp_path_factory.mktemp("site")
-    command = [sys.executable, "-m", "mkdocs", "build", "--quiet", "--no-strict", "--site-dir", str(site)]
+    command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(site)]
     subprocess.run(command, cwd=ROOT, check=True, timeout=300)
     return site
 

@@ -1,25 +1,16 @@
-"""Checks the repository's conventions: file sizes, unfinished code, typing markers, docstrings and links."""
+"""Checks the repository's conventions: unfinished code, typing markers, docstrings and links."""
 
 from __future__ import annotations
 
 import ast
 import re
 import tomllib
-import warnings
 
 import pytest
 
 from tests.repository.sources import PACKAGES, ROOT, modules, tracked_files
 
-LINES_MAX = 800
 LEFTOVERS = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b|except Exception:\s*pass|except:\s")
-
-
-def test_long_files_cause_a_warning():
-    """This is not a failure, since a file with a single job may need the space."""
-    for path in tracked_files(".py"):
-        if "_pb2" not in path.name and (lines := len(path.read_text().splitlines())) > LINES_MAX:
-            warnings.warn(f"{path.relative_to(ROOT)} has {lines} lines; consider splitting it", stacklevel=1)
 
 
 def test_the_product_has_no_todo_and_no_swallowed_exception() -> None:

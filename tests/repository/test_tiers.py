@@ -9,9 +9,10 @@ import sys
 from pathlib import Path
 
 import pytest
+import yaml
 
 from tests.repository.sources import ROOT
-from tests.tiers import PARTS, SLOW_FOLDERS, TIERS, part_of
+from tests.tiers import PARTS, SLOW_FILES, SLOW_FOLDERS, TIERS, part_of
 
 TESTS = """
 import pytest
@@ -87,6 +88,15 @@ def test_the_slow_folders_exist() -> None:
     assert [folder for folder in SLOW_FOLDERS if not (ROOT / folder).is_dir()] == []
 
 
+def test_the_slow_files_exist() -> None:
+    assert [file for file in SLOW_FILES if not (ROOT / file).is_file()] == []
+
+
+def test_the_nightly_workflow_has_a_job_for_each_long_part() -> None:
+    job = yaml.safe_load((ROOT / ".github/workflows/nightly.yml").read_text())["jobs"]["test"]
+    assert job["strategy"]["matrix"]["part"] == list(PARTS["long"])
+
+
 @pytest.mark.parametrize("tier", PARTS)
 def test_the_parts_of_a_tier_cover_every_file_and_are_documented(tier: str) -> None:
     files = [file.relative_to(ROOT) for file in (ROOT / "tests").rglob("test_*.py")]
@@ -105,12 +115,12 @@ def commands_of(*targets: str) -> str:
 
 def test_ci_and_test_all_run_each_check_once_before_the_whole_slow_tier() -> None:
     in_ci = re.findall(r"^make (\S+)", (ROOT / ".ci" / "run").read_text(), re.MULTILINE)
-    assert in_ci[1:4] == ["toolbox", "install", "test"]
+    assert in_ci[1:3] == ["toolbox", "test"]
     for targets in (in_ci, ["test-all"]):
         commands = commands_of(*targets)
-        assert re.findall(r"^.venv/bin/python .*--tier (\w+)", commands, re.MULTILINE) == ["quick", "lint", "slow"]
+        assert re.findall(r"\.venv/bin/python .*--tier (\w+)", commands) == ["quick", "lint", "slow"]
         before, after = commands.split('--tier slow --part="" ')
-        for check in ("bin/mypy", "ruff check", "ruff format", "mkdocs build", "--tier lint"):
+        for check in ("bin/mypy", "ruff check", "ruff format", "--tier lint"):
             assert (before.count(check), after.count(check), commands_of("lint").count(check)) == (1, 0, 1), check
 
 
@@ -119,3 +129,7 @@ def test_only_make_tools_installs_programs() -> None:
     assert f"{installer} \n" in commands_of("tools")
     assert f"{installer} --long" in commands_of("tools-long")
     assert installer not in commands_of("test-all", "test-long", "test-newest", "newest-frameworks", "screenshots")
+
+
+def test_make_test_installs_only_the_extra_of_the_quick_tests() -> None:
+    assert set(re.findall(r"--editable (\S+)", commands_of("test"))) == {"'.[quick-tests]'"}

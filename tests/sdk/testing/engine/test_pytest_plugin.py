@@ -31,6 +31,7 @@ async def test_an_unknown_option_is_refused_by_name(holdfast_engine: EngineFacto
 
 
 def test_engines_end_with_their_test(pytester: pytest.Pytester) -> None:
+    pytester.makeini("[pytest]\nasyncio_default_fixture_loop_scope = function")
     pytester.makeconftest('pytest_plugins = ["holdfast.testing.pytest_plugin"]')
     pytester.makepyfile(
         """

@@ -136,6 +136,7 @@ async def test_only_a_text_with_a_value_of_the_invocation_is_a_reference(text, i
             await run.result()
 
 
+@pytest.mark.filterwarnings("ignore:uuid.uuid4.. in handler:holdfast.ReplayWarning")
 async def test_a_random_reference_gets_a_warning_in_a_test_that_undoes_nothing(caplog):
     async def code(ctx: Context) -> None:
         async with saga(ctx) as steps:

@@ -406,9 +406,15 @@ def _attribute_items(attributes: dict[str, str]) -> Iterator[str]:
     """Yield a list item for each attribute with a docstring, and one for each run of those without."""
     for is_described, run in groupby(attributes.items(), key=lambda attribute: bool(attribute[1])):
         if is_described:
-            yield from (f"* `{shown}`: {_markdown(_one_line(text)).rstrip()}" for shown, text in run)
+            yield from (_attribute_item(shown, text) for shown, text in run)
         else:
             yield "* " + ", ".join(f"`{shown}`" for shown, _ in run)
+
+
+def _attribute_item(shown: str, text: str) -> str:
+    """Return an attribute's list item, with each further paragraph of its docstring as a nested item."""
+    paragraphs = (_markdown(_one_line(each)).rstrip() for each in re.split(r"(?<!::)\n\n", text))
+    return f"* `{shown}`: " + "\n    * ".join(paragraphs)
 
 
 def _fields(body: list[ast.stmt], module: ModuleType) -> dict[str, str]:
@@ -421,7 +427,7 @@ def _fields(body: list[ast.stmt], module: ModuleType) -> dict[str, str]:
             hint = ast.unparse(part.annotation)
             hint = hint.removesuffix(" | None") if default == " = None" else hint  # As in signatures.
             declaration = f"{ast.unparse(part.target)}: {hint}{default}"
-            fields[declaration] = _one_line(str(words.value)) if isinstance(words, ast.Constant) else ""
+            fields[declaration] = inspect.cleandoc(str(words.value)) if isinstance(words, ast.Constant) else ""
     return fields
 
 

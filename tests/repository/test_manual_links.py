@@ -34,6 +34,7 @@ def test_messages_docstrings_alerts_and_deployment_files_name_sections_that_exis
     files = [file for suffix in SUFFIXES for file in tracked_files(suffix) if "node_modules" not in file.parts]
     links = {(file, *link) for file in files for link in MENTION.findall(file.read_text(errors="replace"))}
     assert (ROOT / "deploy/prometheus/alerts.yml", "docs/operations/runbook.md", "any-trouble") in links
+    assert any(file.name == "released_links.txt" for file, _, _ in links)
     broken = [f"{file}: {page}#{anchor}" for file, page, anchor in links if not leads_somewhere(ROOT / page, anchor)]
     assert not broken, "\n".join(sorted(broken))
 

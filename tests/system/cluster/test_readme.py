@@ -18,7 +18,7 @@ from tests.waiting import eventually
 
 @pytest.mark.slow(20)
 def test_the_benchmark_reaches_the_registered_app_through_the_cluster(tmp_path, request):
-    port = free_ports(20)
+    port = free_ports(30)
     node, bind = f"127.0.0.1:{port + 1}", f"127.0.0.1:{port + 5}"
     [script] = [block.text for block in blocks(ROOT / "README.md") if "holdfast cluster up" in block.text]
     assert "127.0.0.1:9080" in script
@@ -32,7 +32,7 @@ def test_the_benchmark_reaches_the_registered_app_through_the_cluster(tmp_path, 
         process.start()
         return process
 
-    cluster = start(*up, "--port-base", str(port), "--nodes", "2", cwd=tmp_path)  # A block of ports fits two nodes.
+    cluster = start(*up, "--port-base", str(port), cwd=tmp_path)
     app = start(*serve, environment={"HOLDFAST_BIND": bind})
     wait_until_healthy(cluster, port)
     [ui_port] = re.findall(r"http://localhost:(\d+)/ui/", script)

@@ -95,12 +95,11 @@ class Blob(Typed, Generic[T]):
         ``Content-Disposition: attachment``, so that a link downloads a user's upload instead of running its scripts. To
         show a page that you trust, override that header in a signed link or in your CDN.
 
-        A process's uploads to a bucket take turns, with at most 128 MiB of large files in flight, and as much of files
-        under 8 MiB. Files up to 256 KiB never wait. Large files go in parts of 8 MiB, and each waiting upload holds one
-        part in memory. A part must arrive within two minutes, so each process needs about 1.2 Mbit/s. Below 1.7 Mbit/s,
-        its first uploads may time out. Waiting uploads raise OSError only if the bucket has stalled, which takes about
-        four minutes to detect. A failed upload is aborted; if that is refused, the abort's error replaces that of the
-        upload. On S3, a named blob of more than 5 GiB needs ``overwrite``.
+        A process's uploads to a bucket take turns, and each waiting upload holds a part of 8 MiB in memory. Each
+        process needs about 1.2 Mbit/s. Below 1.7 Mbit/s, its first uploads may time out. Waiting uploads raise OSError
+        only if the bucket has stalled, which takes about four minutes to detect. A failed upload is aborted; if that is
+        refused, the abort's error replaces that of the upload. On S3, a named blob of more than 5 GiB needs
+        ``overwrite``.
         """
         access = _access("put")
         if overwrite and name is None:

@@ -38,9 +38,7 @@ from holdfast.context import Context
 class Saga(SagaBase):
     """The context manager that `saga` returns. In a ``def`` handler, use a plain ``with``.
 
-    Before a step in a saga begins, Holdfast writes the journal to disk. So after any crash, the replay registers the
-    undo again. That costs one more disk write for each step. The journal marks a saga's calls with the header
-    ``holdfast-saga``.
+    Each step in a saga costs one more disk write, so that no crash can lose its undo.
     """
 
 

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from holdfast import TerminalError
+from holdfast import Context, TerminalError
 from holdfast.testing import Engine
 from tests.repository.documents import load
 
@@ -22,10 +22,15 @@ async def test_objects() -> None:
 
 async def test_calls(capsys: pytest.CaptureFixture[str]) -> None:
     page = load("handlers/calls.md")
+
+    @page.orders.handler
+    async def hurry(ctx: Context) -> None:
+        await ctx.options(deadline="10m").call(page.notify, "urgent")
+
     async with Engine([page.orders]) as engine:
         await engine.call(page.place)
         await engine.advance("8d")
-        await engine.call(page.hurry)
+        await engine.call(hurry)
     assert capsys.readouterr().out.splitlines() == ["confirmed", "shipped", "how was it?", "urgent"]
 
 
@@ -90,10 +95,15 @@ async def test_schedules() -> None:
 
 async def test_limits() -> None:
     page = load("handlers/limits.md")
+
+    @page.agents.handler
+    async def answer_politely(ctx: Context, question: str) -> str:
+        return await ctx.step(limit=page.model, retry_after=True, pause_limit=True)(page.ask, question)
+
     async with Engine([page.agents, page.devices]) as engine:
         assert await engine.call(page.research, {"tenant": "ada", "topic": "kelp"}) == "all about kelp"
         assert await engine.call(page.answer, "why?") == "because"
-        assert await engine.call(page.answer_politely, "why?") == "because"
+        assert await engine.call(answer_politely, "why?") == "because"
         started = engine.now
         flashing = [await engine.send(page.flash, image) for image in "abcd"]
         assert {await each.result() for each in flashing} == {f"tested on bench {bench}" for bench in range(3)}

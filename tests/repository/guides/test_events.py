@@ -51,3 +51,12 @@ def test_an_event_cancels_the_order() -> None:
         client.publish(page.withdrawn["o-17"])
         with pytest.raises(TerminalError, match="cancelled"):
             order.result()  # The saga has released the goods.
+
+
+def test_the_first_of_two_events_ends_the_wait() -> None:
+    page = load("handlers/events.md")
+    with SyncEngine([page.emails]) as client:
+        waiting = client.send(page.outcome, "o-17")
+        client.publish(page.withdrawn["o-17"])
+        assert waiting.result() == "withdrawn"
+        assert client.call(page.outcome, "o-18") is None

@@ -1,5 +1,7 @@
 """The examples and rules of docs/handlers/interceptors.md hold on the test engine."""
 
+import asyncio
+
 import pytest
 
 from holdfast import Context, TerminalError
@@ -47,3 +49,12 @@ def test_hooks_see_a_failure_and_the_success() -> None:
         assert engine.call(page.count, headers={"x-tenant": "acme"}) == 7
 
     assert page.notes == ["ask failed", "count succeeded"]
+
+
+def test_an_adapter_works_inside_and_outside_a_handler() -> None:
+    page = load(PAGE)
+    with SyncEngine([page.agents]) as engine:
+        assert engine.call(page.answer, " why? ") == "because"
+
+    assert page.prompts == ["why?"]
+    assert asyncio.run(page.framework("how?", send=page.durable_request)) == "because"  # outside a handler

@@ -110,3 +110,29 @@ def test_an_old_handle_of_a_singleton_reads_and_cancels_the_current_run() -> Non
         old.cancel()
         client.settle()
         assert current.status().error.code == 409
+
+
+def test_a_call_beyond_the_rate_waits() -> None:
+    page = load("handlers/limits.md")
+    with SyncEngine([page.mail]) as client:
+        sent = [client.send(page.deliver, name) for name in ("ada", "bob", "eve")]
+        client.advance("30s")
+        assert sum(each.status().completed for each in sent) == 2
+        client.advance("1m")
+        assert sum(each.status().completed for each in sent) == 3
+
+
+def test_the_runs_of_a_singleton_share_one_id() -> None:
+    page = load("handlers/limits.md")
+
+    @page.mail.handler(idempotency_retention=0)
+    async def sync_contacts(ctx: Context) -> None:
+        await ctx.sleep("10m")
+
+    with SyncEngine([page.mail]) as client:
+        first = client.send(sync_contacts, idempotency_key="all")
+        assert client.send(sync_contacts, idempotency_key="all").previously_accepted
+        client.advance("11m")
+        second = client.send(sync_contacts, idempotency_key="all")
+        assert not second.previously_accepted
+        assert second.id == first.id

@@ -43,3 +43,14 @@ def test_a_signal_resets_a_timer() -> None:
         assert not visit.status().completed
         client.advance("20m")
         assert visit.output() == "expired"
+
+
+def test_reminders_repeat_until_the_signal() -> None:
+    page = load("handlers/signals.md")
+    with SyncEngine([page.orders]) as client:
+        contract = client.send(page.get_signature)
+        client.advance("36h")
+        client.signal(contract.id, "signed", "Ada")
+        assert contract.result() == "Ada"
+
+    assert len(page.mails) == 2

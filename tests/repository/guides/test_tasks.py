@@ -2,6 +2,9 @@
 
 from unittest import mock
 
+import pytest
+
+from holdfast import Service, TerminalError
 from holdfast.testing import SyncEngine
 from tests.repository.documents import load
 
@@ -25,3 +28,24 @@ def test_a_task_runs_on_a_schedule() -> None:
     with SyncEngine([page.jobs]) as engine:
         engine.advance("25h")
         assert list(engine.invocations(handler=page.export, status="succeeded"))
+
+
+def test_a_task_that_gives_up_calls_its_failure_handler() -> None:
+    page = load("handlers/tasks.md")
+    with SyncEngine([page.jobs]) as engine:
+        with pytest.raises(TerminalError, match="the mail server is down"):
+            page.welcome.send("ada@example.org").result()
+        engine.settle()
+
+    assert page.undelivered == ["ada@example.org"]
+
+
+def test_a_task_returns_its_result_to_the_sender() -> None:
+    mails = Service("mails")
+
+    @mails.task
+    def welcome(address: str) -> str:
+        return f"sent to {address}"
+
+    with SyncEngine([mails]):  # In production, a worker serves the tasks.
+        assert welcome.send("ada@example.org").result() == "sent to ada@example.org"

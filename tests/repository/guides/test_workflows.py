@@ -113,3 +113,21 @@ def test_the_validator_rejects_an_update() -> None:
         assert client.call(page.add["cart-7"], "tea") == 1
         with pytest.raises(TerminalError, match="in the cart already"):
             client.call(page.add["cart-7"], "tea")
+
+
+def test_a_query_reads_a_running_and_a_completed_run() -> None:
+    page = load("handlers/workflows.md")
+    with SyncEngine([page.delivery]) as client:
+        client.send(page.deliver["d-1"], "12 Kelp Road")
+        client.advance("1d")
+        assert client.call(page.destination["d-1"]) == "12 Kelp Road"
+        client.attach(page.deliver["d-1"])
+        assert client.call(page.destination["d-1"]) == "12 Kelp Road"  # The run has ended.
+
+
+def test_an_update_with_start_starts_the_run() -> None:
+    page = load("handlers/workflows.md")
+    with SyncEngine([page.shopping]) as client:
+        assert client.call(page.add["cart-7"].or_start(page.shop, "Ada"), "tea") == 1
+        client.call(page.check_out["cart-7"])
+        assert client.attach(page.shop["cart-7"]) == "Ada buys tea"

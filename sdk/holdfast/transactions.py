@@ -41,8 +41,8 @@ def transaction_step(
     its first argument. Its commits and rollbacks act on a savepoint. An ``async def`` needs an async connection.
 
     Each step opens and closes its own connection, unless it shares that of its caller. A session is flushed after the
-    function, so a model that you return has its id. Use ``needs`` for a pool that must be opened on the event loop, or
-    replaced in tests. A test can also point a ``sessionmaker`` at its own database with ``configure(bind=...)``.
+    function, so a model that you return has its id. A test can point a ``sessionmaker`` at its own database with
+    ``configure(bind=...)``.
 
     ``isolation`` is "read committed", "repeatable read" or "serializable", with every library and with Django. The
     default is the connection's own level. After a serialization failure, even one that your code has caught, after a
@@ -64,15 +64,9 @@ def transaction_step(
     All other objects, such as API clients, count as equal.
 
     **In a shared session**, the caller's objects stay in the session, but the function's queries read the database, not
-    the rows that the caller has cached. Inside the caller's ``atomic()`` of Django or ``transaction()`` of asyncpg, a
-    transaction step is a savepoint, and is committed with that block. To find out whether ``connect`` opens a
-    connection or returns the caller's, Holdfast calls it a second time. A thread's ``scoped_session`` is removed when
-    the outer step ends. Inside a transaction step, a helper's ``db.session.remove()`` only closes the session, so that
-    later writes stay in the transaction.
-
-    The warning about changes that a failed call has left pending covers a model that you had changed before every call
-    of the function, unless you then set the same attribute again or repeat the same call. It can't tell that you have
-    undone a change with SQL.
+    the rows that the caller has cached. ``connect`` may be called twice for one step. A thread's ``scoped_session`` is
+    removed when the outer step ends. Inside a transaction step, a helper's ``db.session.remove()`` only closes the
+    session, so that later writes stay in the transaction.
 
     **Helpers that commit** may use:
 
@@ -92,9 +86,6 @@ def transaction_step(
     **After an error**, Holdfast asks the database whether an attempt has committed. If none has, it keeps all earlier
     attempts from committing later, even one in a frozen process. If this check fails, the step is retried, even after a
     ``TerminalError``.
-
-    If a hook of ``on_commit`` or ``after_commit`` raises an exception, the step still succeeds. The error is logged,
-    and sent to Sentry if you use it. Django then skips the later hooks, unless the failed hook has ``robust=True``.
     """
     if not (isinstance(connect, Needed) or callable(connect)) or hasattr(connect, "cursor"):
         raise DefinitionError(

@@ -1,5 +1,6 @@
 """Agents do what docs/integrations/agents.md says."""
 
+import asyncio
 import runpy
 from dataclasses import dataclass
 from pathlib import Path
@@ -129,3 +130,15 @@ async def test_a_message_has_a_picture() -> None:
         (turn,) = (await client.call(chat.messages["ada"], limit=1)).turns
     assert turn.status == "answered"
     assert "[door.jpg]" in turn.message
+
+
+async def test_the_streamed_text_is_the_answer(tmp_path: Path) -> None:
+    page = run_example("travel.py", tmp_path)
+    read_text = run_example("tokens.py", tmp_path)["read_text"]
+    async with Engine([page["travel"]]) as client:
+        handle = await client.send(page["ask"], "Book Rome.")
+        text = asyncio.create_task(read_text(handle))
+        async for item in handle.stream(AgentItem):
+            if isinstance(item, ApprovalPending):
+                await client.resolve_awakeable(item.id, True)
+        assert await text == await handle.result()

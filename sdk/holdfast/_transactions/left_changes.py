@@ -3,6 +3,9 @@
 Only the caller knows what a change was meant for. A loop that marks a row *before* each call needs both or neither. A
 loop that marks a row *after* each call is correct, although that mark is pending in the next call too. The first call
 tells them apart. So only a model that had changes at every call of a function counts as prepared for that function.
+
+There is no warning if the caller then sets the same attribute again, or repeats the same call. A change that it has
+undone with SQL still counts as pending.
 """
 
 from __future__ import annotations

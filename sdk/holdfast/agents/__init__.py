@@ -50,7 +50,7 @@ If the model reaches its limit of output tokens, the last tool call may have onl
 only if a stream has shown the end of the arguments. Without a stream it never runs, because some servers make half of
 the arguments look complete. Holdfast does not repeat the request, which would reach the same limit. Your framework
 treats the call as invalid: it ends the run, fails the run, or tells the model. LangGraph may end with an empty answer,
-so the app logs a warning. Raise the model's limit of output tokens.
+so the app logs a warning.
 
 Results of tools
 ----------------
@@ -60,9 +60,9 @@ replay. In LangGraph, this applies to the tool's artifact. A tool may return wha
 accepts that too. That includes dataclasses, Pydantic models, database rows, Stripe's objects, NumPy's arrays, and the
 tables of pandas, Polars and Arrow.
 
-Define your classes at module level. Any other object, such as a cursor, fails the run after the tool has run once. It
-does not become a placeholder as in a plain step, because the framework reads the result at once. Pydantic AI first
-falls back to JSON, so its hooks and messages may get such a result without its classes.
+An object that can't be recorded does not become a placeholder as in a plain step, because the framework reads the
+result at once. Pydantic AI first falls back to JSON, so its hooks and messages may get such a result without its
+classes.
 
 Pydantic AI sends results to the model as JSON. So a table, an array or a database row fails the run at once, unless a
 hook converts it. To pass such a value to your own code, put it into the ``metadata`` of a ``ToolReturn``.
@@ -79,11 +79,10 @@ Shared objects in deps and context
 ----------------------------------
 
 Holdfast records a tool's changes to collections, dataclasses, models, database rows and the attributes of ordinary
-objects. If the framework passes the tool's error to the model, the step has not failed, and the changes stay.
+objects.
 
 Parallel tools see each other's changes. If one of them is a plain ``def``, Holdfast can't always tell which tool made a
-change, and keeps the change if any of those tools succeeds. So a tool or graph node that is retried may find its own
-earlier change.
+change, and keeps the change if any of those tools succeeds. The same holds for graph nodes.
 
 Tools get the original of whatever looks like a resource rather than data, and Holdfast does not record it:
 

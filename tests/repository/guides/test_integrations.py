@@ -14,7 +14,7 @@ import pytest
 from google.protobuf.message import DecodeError
 from google.protobuf.wrappers_pb2 import StringValue
 
-from holdfast import Context, Service, TerminalError
+from holdfast import Context, IngressError, Service, TerminalError
 from holdfast.testing import Engine, SyncEngine
 from holdfast_proto.schema_prefix import without_schema_prefix
 from tests.repository.documents import blocks, load
@@ -124,3 +124,26 @@ def test_a_handler_returns_before_the_work_that_it_has_sent() -> None:
         assert client.call(accept, "shoe") == "reservation for shoe"
         client.settle()  # only in tests: lets the handlers get as far as they can
         assert [info.completed for info in client.invocations(handler=ship)] == [False]
+
+
+def test_a_status_is_known_until_the_invocation_is_deleted() -> None:
+    page = load("integrations/clients.md")
+    with SyncEngine([page.orders]) as client:
+        order = client.send(page.place, 700, delay="1h").id
+        client.advance("1m")
+        assert client.status(order).status == "scheduled"
+        client.advance("2h")
+        assert client.status(order).status == "succeeded"
+        client.advance("2d")
+        with pytest.raises(IngressError) as unknown:
+            client.status(order)
+        assert unknown.value.code == 404
+
+
+async def test_sends_with_one_idempotency_key_share_their_result() -> None:
+    page = load("integrations/clients.md")
+    async with Engine([page.orders]) as client:
+        first = await client.send(page.place, 700, idempotency_key="order-7")
+        second = await client.send(page.place, 700, idempotency_key="order-7")
+        assert second.id == first.id
+        assert await client.attach(page.place, idempotency_key="order-7") == "order for 700 cents"

@@ -79,20 +79,9 @@ def kafka(config_file: str | None, address: str, metrics: str | None, log_level:
     Runs until it is stopped. Several such processes share the partitions of a topic. Subscriptions come from the file,
     or are created on the cluster's admin port, see docs/integrations/kafka.md.
 
-    In an edit through the admin API, options that you leave out stay as they are, null removes one, and the source
-    can't change. Nodes refuse an unknown option of Holdfast's own. A reader that refuses another option names it in
-    holdfast status, and keeps its position until you correct it.
-
-    After an edit of the service or of the keys' prefix, records that a reader may have sent already are delivered with
-    the earlier settings. If the reader was killed, those are all records that were written until the next reader
-    started. If the earlier service is gone, the edit applies at once, with a warning.
-
     In another Kafka cluster, a group without offsets continues after the last record that Holdfast has read, if that
     record has the same offset there. Otherwise it starts at the oldest record, if all records are newer than that one
     or auto.offset.reset is earliest. In any other case the reader waits until you set the offsets.
-
-    The reader notices a truncated partition even if it has grown again, because it compares the last record that it has
-    read. If all remaining records are newer than that one, reading continues at the oldest record.
 
     \b
     Examples:

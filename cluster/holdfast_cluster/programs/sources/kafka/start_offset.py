@@ -9,6 +9,9 @@ while each offset still means the same record, and it must be reused then, or re
   with the topic, or when the group has been empty for `offsets.retention.minutes`. After a restore of the
   cluster it takes precedence, since the group's offset counts records whose invocations are lost.
 
+A truncated partition is noticed even if it has grown again, because the last record that was read is compared. If all
+remaining records are newer than that one, reading continues at the oldest record.
+
 Where the evidence does not show which records are new, the partition is blocked until an operator sets its offset.
 """
 

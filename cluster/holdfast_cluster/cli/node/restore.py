@@ -103,9 +103,6 @@ def restore(
     --partitions multiplies the number of partitions; all data and all ids are kept. For a cluster that you can stop,
     `holdfast cluster recover --partitions` does the same without a backup.
 
-    A partition may stop slightly before the requested time, so that no call between two partitions exists on one side
-    only. Public logs are restored independently, to within about 0.1 s unless the command prints INEXACT.
-
     If you run the command as root, the restored files get the owner of the data directory. On a new machine, the
     command creates that directory, and systemd hands it to the node's user at the first start.
 

@@ -104,31 +104,10 @@ def bench(
     A placeholder that appears twice in one call has the same value both times. For the literal text {name}, write
     {{name}}. No codec is applied to INPUT.
 
-    The workload `greet` is a handler without a step, and `job` has one step. `counter` reads and writes the state of
-    one of 1,000 keys. `checkout` is a workflow with four steps of 5 to 20 ms, state, and a call to an object. If you
-    end these with `kill -9`, delete the namespace `bench-...` yourself.
+    The workload `greet` has no step, and `job` has one. `counter` reads and writes the state of one of 1,000 keys.
+    `checkout` is a workflow with four steps of 5 to 20 ms, state, and a call to an object.
 
-    The command never repeats a call. At the end, it waits up to 30 s for late responses, and leaves that wait out of
-    the throughput. It reports the remaining calls as unanswered, and they keep running. If the throughput is below
-    --rate, calls have failed or queued, or the test was shorter than its calls.
-
-    All calls enter at the one node that --address reaches. To spread them, run the command once for each node. A token
-    with the role `ingress` can run the load, but its report shows no waits and no nodes.
-
-    With --p99, the trials start at one call a second, and each waits for its queued calls. The command first prints the
-    longest that they can take on stderr, also with --json. A trial is "met" if completions were within 2 % of the rate,
-    and the p99 was within your limit. It "fell behind" if later calls waited longer and longer, and it "missed" if the
-    p99 was too high. Failed calls count as too slow. It is "undecided" if it had too few calls, or their latencies
-    varied too much; a longer trial follows if the answer depends on that rate.
-
-    A short trial can pass on a burst: a rate limit of 300/m lets 60 calls a second through for five seconds. So the
-    command lowers the rate until a trial of at least two minutes passes. If the trial before did not pass, it first
-    pauses for a minute, so that the limit recovers. Once a limit has stopped all calls of a short trial, only long
-    trials follow. Under a rate limit, expect 10 to 20 minutes, and more if it allows only a few calls a minute.
-
-    --duration fixes the length of every trial, and no rate passes a trial that is shorter than one call. The report
-    warns if a trial was too short to be sure, or if the answer was held for less than two minutes. With --json,
-    `confirmed` is false for such an answer.
+    To choose a load and read the report, see docs/operations/capacity.md.
 
     \b
     Examples:

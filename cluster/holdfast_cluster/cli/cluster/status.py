@@ -37,9 +37,7 @@ def status(address: str, as_json: bool) -> None:
     A token that is limited to some services or namespaces sees no troubles of nodes. It sees `cluster_unavailable` when
     such a trouble stops work. `holdfast cluster status`, the web UI and GET /troubles show the same list.
 
-    On a terminal, each trouble is a numbered line with its severity, subject, cause, number of calls and age, and its
-    remedy follows under the same number. Errors come first. What a person has stopped on purpose is marked as a hold;
-    pipes, JSON and alerts call it a warning.
+    What a person has stopped on purpose is marked as a hold on a terminal; pipes, JSON and alerts call it a warning.
 
     \b
     Example:

@@ -127,9 +127,7 @@ def describe(invocation_id: str, logs: bool, address: str, as_json: bool) -> Non
     If your token may read payloads, this command and the web UI give the name and size of the first ten blobs in each
     value. They can't look into what a codec has encoded, or into an entry of more than 64 KiB.
 
-    This command, `why` and the web UI name the worker of a failure. For a terminal error, that is the worker on which
-    the handler raised it. Each partition's leader remembers these names for the last 1,000 invocations that had a
-    failure, until a restart or a change of leader.
+    This command, `why` and the web UI name the worker of a recent failure, until a restart or a change of leader.
 
     To reset an invocation that was killed after a journal mismatch, find the error's `recorded` operation here, and
     pass the number in the column `#` to `reset --from`. Don't use the number in "at command 2", which counts the
@@ -158,9 +156,7 @@ def why(invocation_id: str, address: str, as_json: bool) -> None:
 
     When that is another invocation, it is explained as well.
 
-    For a deadlock, it prints a `cancel` command. It prefers a call that has not started, whose caller can then undo its
-    work, and never names a saga's undo. For a held invocation, it prints the `holdfast audit` commands that show who
-    paused it.
+    For a deadlock, it prints a `cancel` command, and for a held invocation the commands that show who paused it.
 
     \b
     Example:
@@ -397,10 +393,8 @@ def pause(ids: tuple[str, ...], yes: bool, address: str, as_json: bool, **filter
     """Pause invocations that have started, until they are resumed.
 
     A running handler may begin steps for 5 s more, and pauses when they have ended, unless it completes. Results that
-    it waits for still arrive. Its open calls are not paused; the command names them.
-
-    The calls go on because other callers may share them. The command names those that are open at that moment, at any
-    depth, and does not follow `ctx.send`.
+    it waits for still arrive. Its open calls are not paused, because other callers may share them. The command names
+    them at any depth, but does not follow `ctx.send`.
 
     A step that outlasts the handler's abort_timeout is aborted, and runs again later. A step that the handler has
     stopped waiting for gets 60 s. Beside any other running step, including one that a saga waits for, the handler goes
@@ -433,17 +427,11 @@ def resume(ids: tuple[str, ...], where: str, yes: bool, address: str, as_json: b
     on a canary. The failure count is reset. Filters select all paused invocations, also those that a person holds,
     unless --status is given.
 
-    For the check, a process of the latest deployment replays each journal without side effects, and retries wait for
-    that. If it finds a difference, deploy code that fits, or reset; if the difference is harmless, pass --on latest.
-    Work also stays where it is if the check gets no answer in three tries, or finds no process for 20 s. It moves
-    unchecked if the app is served over HTTP or has an old SDK. Resets and restarts are never checked.
-
-    A request has 20 s for all its checks, whereas a job takes as long as they need. The command creates a job for
-    filters, and for more than 20 ids.
+    If the check finds a difference, deploy code that fits, or reset. Work also stays where it is if the check gets no
+    answer. It moves unchecked if the app is served over HTTP or has an old SDK. A check of over 20 ids runs as a job.
 
     The checks' notes go to stderr, or to the member `checks` with --json, and don't change the exit code. A Python
-    client logs them as warnings. For a detached job, `holdfast jobs wait` prints them. Each node remembers its latest
-    20,000 notes until it restarts.
+    client logs them as warnings. For a detached job, `holdfast jobs wait` prints them.
 
     \b
     Examples:

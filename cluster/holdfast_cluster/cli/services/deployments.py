@@ -226,20 +226,9 @@ def remove(deployment_id: str | None, drained: bool, force: bool, yes: bool, add
 
     Refused while it has a service's latest revision or invocations are pinned to it, unless --force is given.
 
-    A deployment is unused if it has no unfinished invocation, and takes no calls. While the previous version has
-    workers, it also stays in use in these cases:
-
-    1. It is a fallback, which takes the calls that a new release can't run. That lasts for 10 s after its latest such
-    call. If a handler of the release keeps failing, it lasts until that handler succeeds, or has not failed for 15
-    minutes. `holdfast workers list` marks a fallback. Removing one by its id succeeds, with a warning.
-
-    2. A trouble advises rolling back to it, as when the release hangs.
-
-    3. A call takes far longer than usual, and its handler has not yet succeeded on the release. That lasts for at most
-    twice invoker.stuck_after, so that the trouble has time to appear.
-
-    4. A handler that has never succeeded on the release has failed three times, even with terminal errors. That lasts
-    for 15 minutes.
+    A deployment is unused if it has no unfinished invocation, and takes no calls. The previous version can stay in use
+    while it has workers and a new release is full, failing or hanging, and for up to 15 minutes afterwards. Removing
+    such a fallback by its id succeeds, with a warning.
 
     \b
     Examples:

@@ -29,28 +29,8 @@ def workers() -> None:
     are one deployment. By default, new invocations go to the newest version that has workers, so a deployment or a
     rollback needs no command.
 
-    An older version with workers is on standby, and finishes its own invocations. A version is vacant if it has had no
-    worker for workers.grace, or if it was replaced and its last worker is stopping. Its work then goes to a version
-    that has workers.
-
     A replaced version without invocations is removed after workers.remove_after, unless it has fields or inputs that
     its successor lacks. It returns if you start its workers again.
-
-    Three rules make a worker fail `python -m holdfast health --ready`, which stops a bad rollout:
-
-    1. A handler, even a new one, keeps failing, and the latest earlier version with workers does not fail it. That
-    lasts until the handler succeeds, or the earlier version fails it too or has no workers.
-
-    2. Its version has crashed three times within a minute, and that earlier version has not. That lasts until the
-    crashes are a minute old, or the earlier version has no workers.
-
-    3. It has failed three invocations of a handler and completed none, while other workers of its version succeed. That
-    lasts until the handler succeeds in that process, or the other workers fail too or stop. This rule catches a release
-    that changes only settings, and so keeps its version.
-
-    A handler that gets as far as suspending counts as a success. If you stop all workers of a version, it is judged
-    anew when they start. The liveness probe and `Endpoint.is_ready` ignore failing handlers, so a web app that contains
-    a worker keeps its traffic.
 
     \b
     Examples:
@@ -74,9 +54,9 @@ def list_workers(address: str, as_json: bool) -> None:
     "Failures in a row" names the handler that has failed most often on a worker since it last succeeded there. If the
     output is piped, these streaks are notes on stderr.
 
-    A streak counts up to 100 failed attempts and steps since an attempt of the handler last returned or suspended on
-    that worker. Terminal errors with the codes 400, 404, 409, 410 and 422 don't count, and a worker that reconnects
-    starts again. The web UI shows the streaks too, and --json has them as `failure_streaks`.
+    The web UI shows the streaks too, and --json has them as `failure_streaks`. A streak counts up to 100, and ends
+    when the handler returns or suspends on that worker, or the worker reconnects. Terminal errors with the codes 400,
+    404, 409, 410 and 422 don't count.
 
     \b
     Example:

@@ -1,7 +1,8 @@
 """Confirms the rate that a search has found with a long trial, and lowers the rate until such a trial passes.
 
 A short trial can live on a reserve: under a limit of 300 calls a minute, 60 a second pass for five seconds. So once a
-long trial has failed, the short trials prove nothing, and only long trials follow.
+long trial has failed, the short trials prove nothing, and only long trials follow. After a trial that did not pass,
+the next one waits for a minute, so that the limit recovers.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The search for the highest rate with which completions keep up, and whose 99th percentile stays within a limit.
 
-It climbs from a low rate until a trial fails, because a slow handler would need minutes for the calls of one fast
-trial. Then it narrows the rate. Only from then on does it repeat an undecided trial for longer, so it spends its time
-near the answer. The module `confirmation` then checks that answer.
+It climbs from a low rate, by default one call a second, until a trial fails. Each trial waits for its queued calls, so
+a slow handler would need minutes for one fast trial. Then the search narrows the rate. Only from then on does it repeat
+an undecided trial for longer, so it spends its time near the answer. The module `confirmation` then checks that answer.
 
 Under a rate limit, short trials measure only the burst, and each costs minutes of waiting. So the first trial that a
 limit has held up ends them, and `confirmation` narrows the rate.

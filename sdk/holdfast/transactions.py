@@ -68,6 +68,9 @@ def transaction_step(
     removed when the outer step ends. Inside a transaction step, a helper's ``db.session.remove()`` only closes the
     session, so that later writes stay in the transaction.
 
+    The warning about changes that a failed call has left pending covers a model that you had changed before every call,
+    unless you then set the same attribute again or repeat the same call. It can't tell that SQL has undone a change.
+
     **Helpers that commit** may use:
 
     * with SQLAlchemy and SQLModel, ``commit()``, ``rollback()``, ``begin()``, ``begin_nested()`` and ``close()`` of the

@@ -89,13 +89,23 @@ def test_the_search_finds_the_page_that_answers_a_query(built: Path) -> None:
         "ContinueAsNew": "handlers/workflows",
         "a context was used outside of its handler": "help/troubleshooting",
     }
+    sections = {
+        "call a workflow from inside an activity": "help/troubleshooting.html#nested-steps",
+        "pagerduty notification when workflow fails": "operations/monitoring.html#email-or-pagerduty",
+        "child workflow parent close policy": "handlers/calls.html#child-workflows",
+        "how big should a step be": "handlers/steps.html#what-can-go-wrong",
+        "set a timeout for a scheduled run": "handlers/schedules.html#what-can-go-wrong",
+    }
     markup = "<script> &lt; &gt; div constructor"
     (worker,) = re.findall(r'"search": "([^"]+)"', (built / "index.html").read_text())
-    command = [tool("node"), "-e", RUN_WORKER, worker, "search/search_index.json", *answers, markup, "call", ""]
+    queries = [*answers, *sections, markup, "call", ""]
+    command = [tool("node"), "-e", RUN_WORKER, worker, "search/search_index.json", *queries]
     results = json.loads(subprocess.check_output(command, cwd=built, timeout=120))
 
     for query, answer in answers.items():
         assert f"{answer}.html" in [item["location"] for page in results[query][:2] for item in page], query
+    for query, section in sections.items():
+        assert any(page[0]["location"].startswith(section) for page in results[query][:3]), query
     assert results[""] == []
     highlighted = {word for page in results["call"] for item in page for word in item["terms"]}
     assert "calls" in highlighted

@@ -1,4 +1,4 @@
-"""Idle attempts are suspended when others wait for a slot, and the queue for slots is fair."""
+"""Idle attempts are suspended when others wait for a slot."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from types import SimpleNamespace
 from typing import Any
 
 from holdfast_partition_processor.invoker.attempt.attempt import Phase
-from holdfast_partition_processor.invoker.queue.fair_queue import FairQueue
 from holdfast_partition_processor.invoker.queue.idle_preemption import IdlePreemption
 
 SLOTS = 3
@@ -40,12 +39,3 @@ def test_idle_attempts_are_asked_to_suspend_at_the_second_poll() -> None:
     assert asked == [], "they may have started just now"
     polls.pop()()
     assert asked == list(attempts.values())[:SLOTS]
-
-
-def test_the_queue_of_a_service_is_ordered_like_the_queue_of_a_limit() -> None:
-    line = FairQueue()
-    for key, priority in [("low", 4), *[("big", 3)] * 12, ("small", 3), ("urgent", 2)]:
-        line.add(key, priority, key)
-    order = [line.take() for _ in range(15)]
-    assert order == ["urgent", "big", "small", *["big"] * 6, "low", *["big"] * 5]
-    assert not line

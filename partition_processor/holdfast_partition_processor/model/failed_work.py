@@ -7,7 +7,8 @@ from enum import StrEnum
 import msgspec
 
 DEFAULT_RETENTION_MS = 86_400_000
-"""Each retention of an invocation, unless code, an operator or the node's configuration sets another."""
+"""Each retention of an invocation, unless code, an operator or the node's configuration sets another.
+`apply` compares retentions with it, so another value needs a new data format."""
 FAILURE_RETENTION_MS = 30 * 86_400_000
 """How long failed work is kept, unless such a setting is shorter. It covers a weekend, a holiday and a monthly run."""
 

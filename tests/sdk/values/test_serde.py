@@ -621,3 +621,7 @@ def test_value_that_would_change_in_transit_is_refused(type_hint: Any, value: An
 def test_bytes_for_a_str_are_sent_as_base64_with_a_warning() -> None:
     with pytest.warns(UserWarning, match="got bytes"):
         assert serde_for(str).serialize(b"abc") == b'"YWJj"'
+
+
+def test_a_decimal_is_written_as_text_with_all_its_digits() -> None:
+    assert serde_for(Decimal).serialize(Decimal("10.10")) == b'"10.10"'

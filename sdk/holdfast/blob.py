@@ -48,11 +48,10 @@ class Blob(Typed, Generic[T]):
 
     Only the handle passes through the cluster. ``Blob("uploads/7.wav")`` names a file that is already in the store.
     If a handle has a size or a SHA-256, each read checks them. The methods are for steps and clients.
-
-    A name with ``..``, an empty part or a leading slash raises TerminalError with the code 400.
     """
 
     name: str
+    """A name with ``..``, an empty part or a leading slash raises TerminalError with the code 400."""
     size: int | None = None
     sha256: str | None = None
 

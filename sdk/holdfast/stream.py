@@ -29,13 +29,13 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Rewind:
-    """A step runs again, and its earlier items are retracted: only the first ``keep`` items so far are still valid.
-
-    A reader also gets one, and then the same items again, when a node fails while a step is emitting. The app keeps a
-    step's items for that, beyond 4 MiB in a temporary file. If the step has emitted over 64 MiB, it runs again.
-    """
+    """A step runs again, and its earlier items are retracted: only the first ``keep`` items so far are still valid."""
 
     keep: int
+    """The number of items that stay valid. A reader also gets a Rewind, and then the same items again, when a node
+    fails while a step is emitting. The app keeps a step's items for that, beyond 4 MiB in a temporary file. If the step
+    has emitted over 64 MiB, it runs again.
+    """
 
 
 class ItemStream(AsyncIterator[T | Rewind], Generic[T]):

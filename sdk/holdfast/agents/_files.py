@@ -31,19 +31,18 @@ _CHARSET = re.compile(r"""charset\s*=\s*["']?([\w-]+)""", re.IGNORECASE)
 
 
 class File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A picture, a PDF or a text file in a message to a `Conversation`.
-
-    Over HTTP, such a message is ``["Is this a dent?", {"data": "BASE64", "name": "door.jpg"}]``. The model also gets
-    the file's name, so the text can refer to the file.
-    """
+    """A picture, a PDF or a text file in a message to a `Conversation`."""
 
     data: bytes
-    """The content, which is base64 in JSON."""
+    """The content, which is base64 in JSON. Over HTTP, a message with a file is
+    ``["Is this a dent?", {"data": "BASE64", "name": "door.jpg"}]``.
+    """
     media_type: str = ""
     """JPEG, PNG, GIF, WebP, PDF and UTF-8 are recognised without it. Other text needs its charset, as in
     ``text/csv; charset=cp1252``.
     """
     name: str = ""
+    """The model also gets the name, so the text can refer to the file."""
 
 
 Message: TypeAlias = str | Sequence[str | File]

@@ -25,18 +25,17 @@ class ApprovalRequest:
 
 @dataclass(frozen=True)
 class Decision:
-    """A person's response to an `ApprovalRequest`.
-
-    In Pydantic AI, the person can also edit the call. The decision ``{"approved": True, "value": {"city": "Pisa"}}``
-    runs the tool with that city. If ``value`` is not a dict, the tool does not run, and the model gets the value as the
-    person's answer. The OpenAI Agents SDK treats every ``value`` in that way.
-    """
+    """A person's response to an `ApprovalRequest`."""
 
     approved: bool
     reason: str = ""
     """An explanation of a refusal, which the model receives."""
     value: Any = None
-    """The answer, as a JSON value, to a question that needs more than yes or no."""
+    """The answer, as a JSON value, to a question that needs more than yes or no. In Pydantic AI, the person can also
+    edit the call. The decision ``{"approved": True, "value": {"city": "Pisa"}}`` runs the tool with that city. If
+    ``value`` is not a dict, the tool does not run, and the model gets the value as the person's answer. The OpenAI
+    Agents SDK treats every ``value`` in that way.
+    """
 
 
 Approver: TypeAlias = Callable[[ApprovalRequest], Awaitable[Decision]]

@@ -24,7 +24,7 @@ from tests.shared_nodes import shared
 from tests.tools import tool
 from tests.waiting import until
 
-pytestmark = pytest.mark.slow(15)
+pytestmark = pytest.mark.slow  # Without a duration, the tests are scheduled together and share their cluster.
 _numbers = count()
 IDLE_SECONDS = 2
 """Stands for the proxies' default timeouts, which are 60 s for nginx and 50 s in Debian's HAProxy. nginx also

@@ -80,10 +80,11 @@ def test_state_journal_and_a_join_of_both(real, key):
     assert (state["key"], state["value_utf8"], state["value"]) == ("value", "5", "35")
     names = rows(
         real,
-        "select j.index, j.entry_type from sys_invocation i join sys_journal j on j.id = i.id "
+        "select j.index, j.entry_type, i.journal_size from sys_invocation i join sys_journal j on j.id = i.id "
         f"where i.target = 'counter/{key}/add' order by j.index",
     )
     assert [row["entry_type"] for row in names][:2] == ["Command: Input", "Command: GetEagerState"]
+    assert {row["journal_size"] for row in names} == {len(names)}
 
 
 def test_the_lock_holder_and_queue_of_an_object_are_listed(real, key):

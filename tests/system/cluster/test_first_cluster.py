@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 import urllib.request
@@ -11,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.processes import Process, free_ports
+from benchmarks.harness.processes import Process, free_ports, wait_until_healthy
 from holdfast_cluster.cli.cluster.local import PORTS_PER_NODE
 from tests.repository.documents import blocks
 from tests.tools import ROOT
@@ -44,9 +45,11 @@ def test_three_nodes_register_an_app_answer_a_call_and_take_a_benchmark(tmp_path
 
     with ExitStack() as running:
         cluster = start("cluster", f"{up.text} --port-base {port}")
+        wait_until_healthy(cluster, port)
+        [promised] = re.findall(r"When the worker has logged `(.+?)`", PAGE.read_text())
         worker = start("worker", serve.text.replace(":8081", f":{port + 1}"))
         eventually(
-            lambda: "connected to the cluster" in worker.log.read_text(),
+            lambda: promised in worker.log.read_text(),
             "a worker",
             seconds=SECONDS_MAX,
             process=cluster,

@@ -21,9 +21,7 @@ import copy
 import itertools
 import json
 import math
-import os
 import subprocess
-import sys
 from base64 import b64decode
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -35,6 +33,7 @@ from typing import Any
 import yaml
 
 from holdfast import Credentials
+from tests.cluster.real_node import run_cli
 from tests.skips import needs_privileges
 from tests.system.bad_disk import BadDisk
 from tests.system.production import image
@@ -86,7 +85,8 @@ class ProductionShape:
         self._has_bad_disks = bad_disks
         self._links: dict[tuple[int, int], str] = {}  # The address at which one node dials another, if it can be cut.
         self._cut: set[int] = set()
-        self._images: dict[str | None, Image] = {}
+        self.images: dict[str | None, Image] = {}
+        """The image of each release that has been needed. Pods only read them, so another shape can use them too."""
         self._numbers = itertools.count()
         self._ports: dict[str, int] = {}
         if manifests is None:
@@ -258,11 +258,9 @@ class ProductionShape:
 
     def cli(self, *arguments: str, may_fail: bool = False) -> Any:
         """Run a command of `holdfast` as the administrator, and return its JSON output."""
-        command = [Path(sys.executable).with_name("holdfast"), *arguments, "--json"]
-        environment = os.environ | self.client_environment()
-        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120, check=False)
-        assert may_fail or done.returncode == 0, done.stdout + done.stderr
-        return json.loads(done.stdout or "{}")
+        done = run_cli(*arguments, "--json", environment=self.client_environment())
+        assert may_fail or done.code == 0, done.out + done.err
+        return json.loads(done.out or "{}")
 
     # ---------------------------------------------------------------- pods
 
@@ -339,9 +337,9 @@ class ProductionShape:
             self._ports[port["name"]] = self._network.forward("127.0.0.1", 0, behind)
 
     def _image(self, release: str | None) -> Image:
-        if release not in self._images:
-            self._images[release] = image.build(self.directory / "images" / str(len(self._images)), release)
-        return self._images[release]
+        if release not in self.images:
+            self.images[release] = image.build(self.directory / "images" / str(len(self.images)), release)
+        return self.images[release]
 
     def _all(self, kind: str) -> list[Manifest]:
         return [each for each in self._manifests if each["kind"] == kind]

@@ -360,6 +360,7 @@ def test_a_default_installation_runs_and_is_restored_from_nothing_but_its_backup
     assert (kept["name"], kept.get("deletionTimestamp")) == ("data-holdfast-0", None)
 
     with stored_shape(api, tmp_path / "new") as shape:
+        shape.images = lost.images
         shutil.copytree(lost.shared / "backup", shape.shared / "backup")
         assert "the earliest time" in shape.run_job(too_early).log.read_text()
         assert shape.run_job(job).exit_codes == [0]

@@ -48,6 +48,7 @@ SLOW_FILES = (
     "tests/cluster/metrics/test_metrics.py",
     "tests/cluster/rest/test_admin_openapi.py",
     "tests/log/node/test_narrow_links.py",
+    "tests/repository/test_deploy.py",
     "tests/repository/test_documents.py",
     "tests/sdk/handler/test_mutable_data.py",
     "tests/sdk/testing/basics/test_application_tools.py",

@@ -11,18 +11,18 @@ from langchain_openai import ChatOpenAI
 from langgraph.func import entrypoint, task
 from langgraph.graph import START, StateGraph
 from langgraph.types import interrupt
-from openai import AsyncOpenAI
 
 from holdfast import TerminalError
 from holdfast.agents.langgraph import durable
 from holdfast.agents.scripted import Reply
+from tests.agents.providers.clients import access_to, openai_client
 from tests.agents.runs import complete, turn_model
 
 
 @pytest.fixture
 async def server():
     with turn_model() as model:
-        async with AsyncOpenAI(base_url=model.url, api_key="none", max_retries=0) as client:
+        async with openai_client(access_to(model)) as client:
             clients = {"root_async_client": client, "async_client": client.chat.completions}
             model.chat, model.paid = ChatOpenAI(model="scripted", api_key="none", **clients), []
             yield model

@@ -6,7 +6,6 @@ import pytest
 from langchain.agents import create_agent
 from langchain.tools import tool
 from langchain_openai import ChatOpenAI
-from openai import AsyncOpenAI
 from pydantic_ai.models.openai import OpenAIChatModel
 from pydantic_ai.providers.openai import OpenAIProvider
 
@@ -15,6 +14,7 @@ from holdfast.adapters import current_context
 from holdfast.agents import langgraph, openai_agents
 from holdfast.agents.pydantic_ai import durable
 from holdfast.agents.scripted import Reply
+from tests.agents.providers.clients import access_to, openai_client
 from tests.agents.runs import complete, turn_model
 
 ONCE = {"tools": {"charge": {"at_most_once": True}}}
@@ -37,7 +37,7 @@ async def server(request):
         return lambda prompt: graph.ainvoke({"messages": [("user", prompt)]})
 
     with turn_model() as model:
-        async with AsyncOpenAI(base_url=model.url, api_key="none", max_retries=0) as client:
+        async with openai_client(access_to(model)) as client:
             model.agent, model.framework, model.charges = agent, request.param, []
             model.replies = {
                 "go": [Reply(calls=[("ask_billing", {})])],

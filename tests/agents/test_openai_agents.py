@@ -13,7 +13,6 @@ from agents import Agent, GuardrailFunctionOutput, RunConfig, RunContextWrapper,
 from agents.mcp import MCPServerStdio
 from agents.run import get_default_agent_runner, set_default_agent_runner
 from agents.tool_context import ToolContext
-from openai import AsyncOpenAI
 from openai.types import responses
 from pydantic import BaseModel
 
@@ -24,6 +23,7 @@ from holdfast.agents.openai_agents import durable
 from holdfast.agents.scripted import Hold, Reply
 from holdfast.testing import HandlerFailed
 from tests.agents.journals import journal
+from tests.agents.providers.clients import access_to, openai_client
 from tests.agents.runs import CANCEL, calling, complete, started, turn_model
 
 both_apis = pytest.mark.parametrize("server", ["responses", "chat"], indirect=True)
@@ -33,7 +33,7 @@ both_apis = pytest.mark.parametrize("server", ["responses", "chat"], indirect=Tr
 async def server(request):
     runner = get_default_agent_runner()
     with turn_model() as model:
-        async with AsyncOpenAI(base_url=model.url, api_key="none", max_retries=0) as model.client:
+        async with openai_client(access_to(model)) as model.client:
             is_chat = getattr(request, "param", "") == "chat"
             kind = agents.OpenAIChatCompletionsModel if is_chat else agents.OpenAIResponsesModel
             model.agent = lambda name="travel", **options: Agent(name, model=kind("scripted", model.client), **options)

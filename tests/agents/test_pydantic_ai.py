@@ -10,7 +10,6 @@ from datetime import timedelta
 
 import pytest
 from fastmcp import FastMCP
-from openai import AsyncOpenAI
 from pydantic import BaseModel
 from pydantic_ai import (
     Agent,
@@ -50,6 +49,7 @@ from holdfast.agents.pydantic_ai._capability import Durability
 from holdfast.agents.scripted import Hold, Reply, ScriptedModel
 from holdfast.testing import Engine, HandlerFailed
 from tests.agents.journals import journal, step_names
+from tests.agents.providers.clients import access_to, openai_client
 from tests.waiting import until
 
 pytestmark = pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
@@ -60,7 +60,7 @@ class Provider:
 
     def __init__(self, server):
         self.requests = server.requests
-        self.client = AsyncOpenAI(base_url=server.url, api_key="none", max_retries=0)
+        self.client = openai_client(access_to(server))
 
     def model(self, name="scripted"):
         return OpenAIChatModel(name, provider=OpenAIProvider(openai_client=self.client))

@@ -15,7 +15,6 @@ import attrs
 import msgspec
 import pydantic_ai
 import pytest
-from openai import AsyncOpenAI
 from pydantic import BaseModel, Field, SecretStr
 from pydantic_ai.capabilities import Hooks
 from pydantic_ai.models.openai import OpenAIChatModel
@@ -33,6 +32,7 @@ from holdfast_proto.protocol_pb2 import IssuedAt
 from tests.agents.differential.typed import PROGRAMS, Order
 from tests.agents.differential.typed_runs import run_durably, service_of, serving
 from tests.agents.offline import OFFLINE
+from tests.agents.providers.clients import access_to, openai_client
 from tests.agents.runs import complete
 from tests.repository.sources import ROOT
 from tests.system.releases import FIFTH, FOURTH, code_of
@@ -77,7 +77,7 @@ async def ask():
             return Reply(" ".join(request.results)) if request.step else Reply(calls=[(tool.__name__, given)])
 
         with ScriptedModel(script) as server:
-            async with AsyncOpenAI(base_url=server.url, api_key="none", max_retries=0) as client:
+            async with openai_client(access_to(server)) as client:
                 tools = [tool] if tool else []
                 if framework == "pydantic_ai":
                     model = OpenAIChatModel("scripted", provider=OpenAIProvider(openai_client=client))
@@ -116,7 +116,7 @@ async def test_a_tool_that_is_retried_gets_the_same_generated_id(ask, framework)
 
 async def test_the_partial_answers_of_a_stream_are_the_same_in_a_replay():
     with ScriptedModel(lambda _: Reply('{"cents": 1 }')) as server:
-        async with AsyncOpenAI(base_url=server.url, api_key="none", max_retries=0) as client:
+        async with openai_client(access_to(server)) as client:
             model = OpenAIChatModel("scripted", provider=OpenAIProvider(openai_client=client))
             agent = pydantic_adapter.durable(pydantic_ai.Agent(model, output_type=pydantic_ai.NativeOutput(Order)))
 

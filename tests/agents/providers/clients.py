@@ -18,7 +18,11 @@ HTTP = {"verify": ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), "trust_env": False}
 
 def model_of(framework, provider, **options):
     build = {"pydantic_ai": pydantic_model, "langgraph": langchain_model, "openai_agents": agents_model}[framework]
-    return build(provider.api, {"base_url": provider.url, "api_key": "none", "max_retries": 0}, **options)
+    return build(provider.api, access_to(provider), **options)
+
+
+def access_to(server):
+    return {"base_url": server.url, "api_key": "none", "max_retries": 0}
 
 
 def openai_client(access):

@@ -29,6 +29,8 @@ SLOW_TIMEOUT_SECONDS = 600
 """Timeout of a slow test that sets none itself. On a busy machine, starting three nodes can take a minute."""
 OPEN_FILES = 10_240
 """A user's shell allows 1,024 or fewer, which is too few for a worker that runs nodes and many clients."""
+GC_THRESHOLD = 50_000
+"""With Python's default, the garbage collector takes up to a tenth of the CPU time of a worker's tests."""
 
 _soft, _hard = resource.getrlimit(resource.RLIMIT_NOFILE)
 if 0 <= _soft < OPEN_FILES:  # On Linux, -1 means unlimited.
@@ -60,7 +62,13 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.collect()
         gc.freeze()
+        gc.set_threshold(GC_THRESHOLD)
         gc.enable()
+
+
+def pytest_runtest_logfinish() -> None:
+    """Collect a test's recent garbage, so that its finalizers don't log errors or close files during a later test."""
+    gc.collect(1)
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

@@ -93,6 +93,7 @@ async def by_http(node: Node, headers: dict[str, str], path: str = "/bench/greet
 async def test_the_fast_path_resumes_after_a_change_of_the_catalog(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    gc.collect()  # The garbage of earlier tests may contain requests.
     parsed: list[bytes] = []
     handle = IngressHttp._handle
     monkeypatch.setattr(

@@ -39,11 +39,14 @@ def longest_first(items: list[pytest.Item], workers: int) -> list[pytest.Item]:
 
 
 def _slow_groups(items: list[pytest.Item]) -> list[list[pytest.Item]]:
-    """Return each slow test that states its duration alone, and the others by file, since they may share fixtures."""
+    """Return each slow test that states its duration alone, and the others by package or else by file.
+
+    The tests of a group may share fixtures."""
     groups: dict[object, list[pytest.Item]] = {}
     for item in items:
         if (marker := item.get_closest_marker("slow")) is not None:
-            groups.setdefault(item.nodeid if marker.args else item.path, []).append(item)
+            scope = item.getparent(pytest.Package) or item.path
+            groups.setdefault(item.nodeid if marker.args else scope, []).append(item)
     return list(groups.values())
 
 

@@ -19,20 +19,15 @@ from benchmarks.harness.processes import Process
 from tests.cluster.real_node import RealNode, start_node
 from tests.cluster.workers.helpers import listed
 from tests.shared_nodes import shared
-from tests.tools import tool
+from tests.ui.chromium import run_chromium
 from tests.ui.hostile import HOSTILE
 from tests.waiting import SECONDS_MAX, eventually
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="package")
 def browser() -> Iterator[Any]:
-    """The scope is one module, because no test with its own event loop can run while Playwright is active."""
-    sync_api = pytest.importorskip("playwright.sync_api", reason="playwright is missing: `make install` brings it")
-    path = tool("chromium")
-    with sync_api.sync_playwright() as playwright:
-        launched = playwright.chromium.launch(executable_path=path)
-        yield launched
-        launched.close()
+    """Don't import this elsewhere: outside a package, it would stay active for all later tests."""
+    yield from run_chromium()
 
 
 @pytest.fixture
@@ -52,7 +47,7 @@ def page(browser: Any) -> Iterator[Any]:
     assert not errors
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def shop() -> Iterator[RealNode]:
     with TemporaryDirectory(prefix="holdfast-ui-", ignore_cleanup_errors=True) as name:
         node = start_node(Path(name))

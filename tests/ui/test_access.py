@@ -22,7 +22,7 @@ from tests.shared_nodes import shared
 from tests.tools import tool
 from tests.waiting import SECONDS_MAX, eventually
 
-pytestmark = pytest.mark.slow(10)
+pytestmark = pytest.mark.slow
 
 HOST = "ops.example.test"
 """Over plain HTTP, browsers send this name no Sec-Fetch-Site, unlike localhost. The browser resolves it to loopback."""

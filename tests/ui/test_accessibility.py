@@ -6,7 +6,7 @@ import pytest
 
 from tests.ui.conftest import open_page, send, wait_for_status, wait_until_closed
 
-pytestmark = pytest.mark.slow(20)
+pytestmark = pytest.mark.slow
 
 PHONE = {"width": 390, "height": 800}
 

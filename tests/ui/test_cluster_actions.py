@@ -55,7 +55,6 @@ def test_the_backup_is_shown_and_flushed(node, page):
     assert page.locator("tbody tr").count() == 3
 
 
-@pytest.mark.slow(25)
 def test_a_source_shows_its_lag_and_is_forgotten_after_its_process_died(node, page, tmp_path):
     path = tmp_path / "<img src=x onerror=hacked=1>'\"&.db"
     with closing(sqlite3.connect(path)) as database:

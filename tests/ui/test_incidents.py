@@ -184,7 +184,6 @@ def test_a_backlog_names_the_full_workers_and_ends_with_another_one(node, page, 
     eventually(lambda: len(unfinished(node, "videos")) <= 1, "only the slow worker's call is left")
 
 
-@pytest.mark.slow(20)
 def test_a_lost_quorum_names_the_nodes_and_ends_when_one_returns(cluster, node, page):
     def get(route):
         # The limit is below the 30 s for which a request waits for an election.

@@ -11,6 +11,8 @@ import pytest
 from examples.live_chat.model import SENTENCES
 from tests.system.site import create
 
+pytestmark = pytest.mark.slow
+
 PAGE = Path(__file__).parents[2] / "examples" / "live_chat" / "page.html"
 WHOLE = " ".join(SENTENCES)
 
@@ -20,7 +22,6 @@ def shown(page: Any) -> str:
     return text
 
 
-@pytest.mark.slow
 def test_the_page_resumes_the_stream_after_the_server_is_killed(tmp_path: Path, page: Any) -> None:
     with create(tmp_path) as site:
         site.start_node()

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from holdfast_cluster.admin.ui import manual
 from tests.ui.conftest import open_page, wait_for_text
+
+pytestmark = pytest.mark.slow
 
 HARMLESS_TAGS = {
     *("h1", "h2", "h3", "h4", "h5", "p", "ul", "ol", "li", "a", "em", "strong", "code", "pre", "blockquote"),

@@ -13,10 +13,11 @@ from holdfast_cluster.cli.main import cli
 from tests.cluster.real_node import start_node
 from tests.ui.conftest import open_page, press, wait_for_text
 
+pytestmark = pytest.mark.slow
+
 NAMESPACES = {"root": (), "one": ("staging",), "two": ("staging", "default")}
 
 
-@pytest.mark.slow
 def test_the_switch_offers_the_namespaces_of_the_token_and_links_keep_the_choice(page):
     with ExitStack() as stack:
         directory = Path(stack.enter_context(TemporaryDirectory(prefix="holdfast-", ignore_cleanup_errors=True)))

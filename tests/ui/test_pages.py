@@ -22,6 +22,8 @@ from tests.ui.conftest import open_dialog, open_page, open_trouble, press, send,
 from tests.ui.hostile import HOSTILE
 from tests.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 STATIC = Path(__file__).parents[2] / "cluster" / "holdfast_cluster" / "admin" / "ui" / "static"
 
 
@@ -398,7 +400,6 @@ def test_a_journal_of_ten_thousand_entries_opens_with_its_first_part(shop: RealN
     page.locator(".journal tbody tr").first.wait_for()
 
 
-@pytest.mark.slow
 def test_a_page_shows_stale_data_while_its_node_is_down_and_then_recovers(browser: Any, tmp_path: Path) -> None:
     options = ("--set", "log.public_logs=0", "--port-base", str(free_ports(PORTS_PER_NODE)))
     node = start_node(tmp_path, *options)

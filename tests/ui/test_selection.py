@@ -10,6 +10,8 @@ from tests.cluster.selection.site import FILTERS, parameters_of, populate, runni
 from tests.shared_nodes import shared
 from tests.ui.conftest import open_page
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def site():
@@ -17,7 +19,6 @@ def site():
         yield shared(running, running.node.address)
 
 
-@pytest.mark.slow
 @pytest.mark.discards_work
 def test_the_list_shows_what_the_command_line_selects(site, page):
     labels = populate(site)

@@ -15,6 +15,8 @@ from tests.cluster.real_node import RealNode, start_node
 from tests.shared_nodes import shared
 from tests.ui.conftest import open_page
 
+pytestmark = pytest.mark.slow
+
 
 def http_request(port: int, method: str, path: str, body: bytes = b"", **headers: str) -> tuple[int, bytes, str]:
     """Send a request and return the status, the body and the Set-Cookie header."""

@@ -30,7 +30,7 @@ from tests.tools import tool
 from tests.ui.conftest import press
 from tests.waiting import SECONDS_MAX, eventually
 
-pytestmark = [pytest.mark.slow(10), pytest.mark.needs("node", "oidc-provider")]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("node", "oidc-provider")]
 SIGN_ON = "Continue with single sign-on"
 
 

@@ -21,7 +21,7 @@ from tests.cluster.security.tenants import FOREIGN, FOREIGN_KEY, SECONDS, SECRET
 from tests.shared_nodes import shared
 from tests.waiting import eventually
 
-pytestmark = pytest.mark.slow(15)
+pytestmark = pytest.mark.slow
 
 UNKNOWN = encode_invocation_id(bytes(range(24)))
 

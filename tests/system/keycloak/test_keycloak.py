@@ -30,7 +30,8 @@ from tests.cluster.security.token_files import entry
 from tests.repository.documents import blocks
 from tests.system.keycloak.server import PASSWORD, create_realm, running_keycloak
 from tests.tools import ROOT, tool
-from tests.ui.conftest import browser, press  # noqa: F401 - a fixture
+from tests.ui.chromium import browser  # noqa: F401 - a fixture
+from tests.ui.conftest import press
 from tests.ui.test_sign_on import SIGN_ON
 from tests.waiting import SECONDS_MAX, eventually
 

@@ -37,7 +37,8 @@ from tests.system.log.small_disk import NoMounts, mounted
 from tests.system.production.shape import ProductionShape
 from tests.system.production.test_shape import fetch, start_prometheus
 from tests.tools import tool
-from tests.ui.conftest import browser, open_dialog, open_trouble, press  # noqa: F401 - a fixture
+from tests.ui.chromium import browser  # noqa: F401 - a fixture
+from tests.ui.conftest import open_dialog, open_trouble, press
 from tests.waiting import eventually
 from tests.webhook_receiver import SECRET, receiving
 

@@ -1,0 +1,1 @@
+"""Browser tests. They form a package, so that they run one after another and share one browser."""

@@ -35,6 +35,13 @@ class ApiServer:
         tls, headers = client_context(self.authority), {"Authorization": f"Bearer {self.token}"}
         return httpx.Client(base_url=self.url, verify=tls, headers=headers, timeout=SECONDS_MAX, trust_env=False)
 
+    def is_ready(self) -> bool:
+        try:
+            with self.client() as client:
+                return client.get("/readyz").is_success
+        except httpx.TransportError:
+            return False
+
     def attempt(
         self, program: str, *arguments: str | Path, input: str = "", seconds_max: float = SECONDS_MAX
     ) -> subprocess.CompletedProcess[str]:
@@ -90,8 +97,7 @@ def api_server(directory: Path) -> Iterator[ApiServer]:
     try:
         for process in processes:
             process.start()
-        is_ready = ("kubectl", "get", "--raw", "/readyz")
-        eventually(lambda: api.attempt(*is_ready).returncode == 0, "the API server is ready", SECONDS_MAX, processes[1])
+        eventually(api.is_ready, "the API server is ready", SECONDS_MAX, processes[1])
         yield api
     finally:
         for process in reversed(processes):

@@ -3,7 +3,8 @@
 The tiers are limited by CPU, so this shows what makes them slow. A test's duration does not: it includes waits, and
 depends on what the other workers run. ``--cpu-report FILE`` writes a row for each test file, and prints the costliest.
 
-A process that has left its parent, as a daemon does, is not counted. Outside Linux, a process counts when it has ended.
+A process that leaves its parent, as a daemon does, takes its time with it. Chromium's renderers do so when the browser
+closes, so the last file that uses a browser shows too little. Outside Linux, a process counts when it has ended.
 """
 
 from __future__ import annotations

@@ -47,6 +47,14 @@ def test_a_schedule_is_created_run_paused_resumed_and_deleted(real: RealNode, na
 
 
 @pytest.mark.discards_work
+def test_a_listing_shows_the_target_recurrence_and_runs_of_a_schedule(real: RealNode, name: str) -> None:
+    real.done("schedules", "pause", name)
+    header, *rows = (" ".join(line.split()) for line in real.done("schedules", "list").splitlines())
+    assert header == "name target when next runs last run"
+    assert f"{name} greeter/greet 0 0 29 2 * UTC paused 0" in rows
+
+
+@pytest.mark.discards_work
 def test_a_listing_for_a_service_has_only_its_schedules(real: RealNode, name: str) -> None:
     assert [name in real.done("schedules", "list", "--service", each) for each in ("greeter", "counter")] == [
         True,

@@ -1,4 +1,4 @@
-"""What a handler, the log and operators see when retries are used up."""
+"""What a handler, the log and operators see when retries are used up, and when a heartbeat timeout fires."""
 
 from __future__ import annotations
 

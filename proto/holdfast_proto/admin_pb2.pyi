@@ -5830,7 +5830,7 @@ Global___ClusterStatus: _TypeAlias = ClusterStatus  # noqa: Y015
 
 @_typing.final
 class UpgradeStatus(_message.Message):
-    """Whether the cluster can go back to the previous release."""
+    """Whether the cluster can go back to the previous release, which here means the last one with an earlier data format."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -5843,25 +5843,25 @@ class UpgradeStatus(_message.Message):
         UNKNOWN: UpgradeStatus._Phase.ValueType  # 0
         """The leader of partition 0 does not respond."""
         ROLLING: UpgradeStatus._Phase.ValueType  # 1
-        """Some node has yet to connect on this release."""
+        """Some node has yet to connect on a later release."""
         REVERSIBLE: UpgradeStatus._Phase.ValueType  # 2
         """All nodes were upgraded, and the previous release can still open the data."""
         FINISHING: UpgradeStatus._Phase.ValueType  # 3
         """The finish is being recorded."""
         FINISHED: UpgradeStatus._Phase.ValueType  # 4
-        """Also in a cluster that this release has founded."""
+        """Also in a cluster that was founded with this format."""
 
     class Phase(_Phase, metaclass=_PhaseEnumTypeWrapper): ...
     UNKNOWN: UpgradeStatus.Phase.ValueType  # 0
     """The leader of partition 0 does not respond."""
     ROLLING: UpgradeStatus.Phase.ValueType  # 1
-    """Some node has yet to connect on this release."""
+    """Some node has yet to connect on a later release."""
     REVERSIBLE: UpgradeStatus.Phase.ValueType  # 2
     """All nodes were upgraded, and the previous release can still open the data."""
     FINISHING: UpgradeStatus.Phase.ValueType  # 3
     """The finish is being recorded."""
     FINISHED: UpgradeStatus.Phase.ValueType  # 4
-    """Also in a cluster that this release has founded."""
+    """Also in a cluster that was founded with this format."""
 
     PHASE_FIELD_NUMBER: _builtins.int
     SUMMARY_FIELD_NUMBER: _builtins.int

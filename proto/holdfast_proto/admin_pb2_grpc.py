@@ -918,8 +918,8 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def FinishUpgrade(self, request, context):
-        """Lets the cluster write this release's data format, which the previous release can't open. It fails with
-        FAILED_PRECONDITION, and names the missing nodes, unless every node is connected and runs this release.
+        """Lets the cluster write this release's data format, which releases with an earlier format can't open. It fails with
+        FAILED_PRECONDITION, and names the missing nodes, unless every node is connected and knows the new format.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

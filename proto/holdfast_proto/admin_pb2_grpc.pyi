@@ -163,8 +163,8 @@ class AdminStub:
     ResumeCluster: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ClusterPauseRequest, _admin_pb2.ClusterPauseResponse]
     """Ends the pause of all partitions, also that of a restored or recovered cluster. It fails like PauseCluster."""
     FinishUpgrade: _grpc.UnaryUnaryMultiCallable[_admin_pb2.FinishUpgradeRequest, _admin_pb2.FinishUpgradeResponse]
-    """Lets the cluster write this release's data format, which the previous release can't open. It fails with
-    FAILED_PRECONDITION, and names the missing nodes, unless every node is connected and runs this release.
+    """Lets the cluster write this release's data format, which releases with an earlier format can't open. It fails with
+    FAILED_PRECONDITION, and names the missing nodes, unless every node is connected and knows the new format.
     """
     PlacePartition: _grpc.UnaryUnaryMultiCallable[_admin_pb2.PlacePartitionRequest, _admin_pb2.Partition]
     """Sets which nodes should hold and lead a partition; its leader applies that step by step."""
@@ -320,8 +320,8 @@ class AdminAsyncStub(AdminStub):
     ResumeCluster: _aio.UnaryUnaryMultiCallable[_admin_pb2.ClusterPauseRequest, _admin_pb2.ClusterPauseResponse]  # type: ignore[assignment]
     """Ends the pause of all partitions, also that of a restored or recovered cluster. It fails like PauseCluster."""
     FinishUpgrade: _aio.UnaryUnaryMultiCallable[_admin_pb2.FinishUpgradeRequest, _admin_pb2.FinishUpgradeResponse]  # type: ignore[assignment]
-    """Lets the cluster write this release's data format, which the previous release can't open. It fails with
-    FAILED_PRECONDITION, and names the missing nodes, unless every node is connected and runs this release.
+    """Lets the cluster write this release's data format, which releases with an earlier format can't open. It fails with
+    FAILED_PRECONDITION, and names the missing nodes, unless every node is connected and knows the new format.
     """
     PlacePartition: _aio.UnaryUnaryMultiCallable[_admin_pb2.PlacePartitionRequest, _admin_pb2.Partition]  # type: ignore[assignment]
     """Sets which nodes should hold and lead a partition; its leader applies that step by step."""
@@ -900,8 +900,8 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.FinishUpgradeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.FinishUpgradeResponse, _abc.Awaitable[_admin_pb2.FinishUpgradeResponse]]:
-        """Lets the cluster write this release's data format, which the previous release can't open. It fails with
-        FAILED_PRECONDITION, and names the missing nodes, unless every node is connected and runs this release.
+        """Lets the cluster write this release's data format, which releases with an earlier format can't open. It fails with
+        FAILED_PRECONDITION, and names the missing nodes, unless every node is connected and knows the new format.
         """
 
     @_abc_1.abstractmethod

@@ -2,6 +2,6 @@
 
 VERSION = "0.8.0"
 PREVIOUS_VERSION = "0.6.0"
-"""The release to which a cluster and its apps can go back until their upgrade is finished."""
+"""The last release with an earlier data format. A cluster can go back to it until its upgrade is finished."""
 FINISH_UPGRADE = "`holdfast cluster finish-upgrade`"
 """The command that a message names if a feature waits for that."""

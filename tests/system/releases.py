@@ -29,7 +29,7 @@ SIXTH = "d6391448"
 SEVENTH = "b24fb76d"
 """Version 0.7.0. It writes the same format as this code, so no test of a format upgrade starts from it."""
 PREVIOUS = SIXTH
-"""The only release whose nodes can share a cluster with this one's."""
+"""The only release of an earlier format whose nodes can share a cluster with this one's."""
 RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH)
 PACKAGES = ("proto", "log", "partition_processor", "cluster", "sdk")
 EXTRACTED = ROOT / ".venv" / "releases"

@@ -632,7 +632,7 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
 
     @operation(ADMINISTER, rest="POST /cluster/finish-upgrade")
     async def FinishUpgrade(self, request: pb.FinishUpgradeRequest, caller: Caller) -> pb.FinishUpgradeResponse:
-        """Let the cluster use this release's data format, which the previous release can't open."""
+        """Let the cluster use this release's data format, which releases with an earlier format can't open."""
         _check_no_namespace(caller, "the upgrade")
         return await self._upgrade.finish(request)
 

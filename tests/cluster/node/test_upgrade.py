@@ -1,17 +1,21 @@
 """Which nodes the finish of an upgrade waits for, and how they learn of it."""
 
+import re
 from types import SimpleNamespace
 
 import pytest
 
 from holdfast_cluster.admin.cluster.upgrade import UNKNOWN_MEMBERS, other_members
+from holdfast_cluster.admin.cluster.upgrade_wording import describe, missing_members
 from holdfast_cluster.core.coordination.metadata import Addresses, ClusterView, NodeRow, NodeState
 from holdfast_cluster.core.routing.messages import Deployed
+from holdfast_partition_processor.leader.upgrade_keeper import UpgradeState
 from holdfast_partition_processor.machine.deployments import read_catalog_rows
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import FORMAT_VERSION, PEER_FORMAT_MIN
-from holdfast_partition_processor.model.upgrade import offline_format
+from holdfast_partition_processor.model.upgrade import Laggards, UpgradePhase, offline_format
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
+from holdfast_proto.version import PREVIOUS_VERSION
 from tests.cluster.node.local_nodes import LocalNodes
 from tests.waiting import until
 
@@ -37,6 +41,14 @@ def test_the_finish_waits_for_each_server_that_may_hold_data(view, replicas, con
         metadata=SimpleNamespace(view=view),
     )
     assert other_members(node) == members
+
+
+def test_messages_about_the_finish_name_only_the_release_that_it_locks_out():
+    """The finish accepts any release with the new format, so it must not claim that the nodes run this one."""
+    laggards = Laggards(older=("a",), absent=("b",))
+    states = [None, *(UpgradeState(phase, laggards) for phase in UpgradePhase)]
+    messages = [missing_members(laggards), *(describe(state, 1_000).summary for state in states)]
+    assert set(re.findall(r"\d+\.\d+\.\d+", " ".join(messages))) == {PREVIOUS_VERSION}
 
 
 def tables(format):

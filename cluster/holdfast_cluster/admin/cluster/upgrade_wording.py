@@ -9,20 +9,22 @@ from holdfast_partition_processor.model.release import WAITING_CHANGES
 from holdfast_partition_processor.model.upgrade import Laggards, UpgradePhase
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.quantity import format_duration
-from holdfast_proto.version import FINISH_UPGRADE, PREVIOUS_VERSION, VERSION
+from holdfast_proto.version import FINISH_UPGRADE, PREVIOUS_VERSION
+
+_UPGRADE = f"upgrade to data format {FORMAT_VERSION}"
+"""Several releases write one format, so the finish says nothing about which of them the nodes run."""
 
 
 def describe(state: UpgradeState | None, finish_after_ms: int) -> pb.UpgradeStatus:
     """``state`` is None if the leader of partition 0 has not told it."""
     if state is None:
         return pb.UpgradeStatus(
-            summary=f"Only the leader of partition 0 knows whether the upgrade to {VERSION} is finished, and it does "
-            "not respond."
+            summary=f"Only the leader of partition 0 knows whether the {_UPGRADE} is finished, and it does not respond."
         )
     status = pb.UpgradeStatus(phase=pb.UpgradeStatus.Phase.Value(state.phase.name))
     if state.phase in (UpgradePhase.FINISHING, UpgradePhase.FINISHED):
         done = "finished" if state.phase is UpgradePhase.FINISHED else "being finished"
-        status.summary = f"The upgrade to {VERSION} is {done}, so release {PREVIOUS_VERSION} can't open the data."
+        status.summary = f"The {_UPGRADE} is {done}, so release {PREVIOUS_VERSION} can't open the data."
         status.data_format = FORMAT_VERSION
         return status
     status.data_format, status.previous_release = PEER_FORMAT_MIN, PREVIOUS_VERSION
@@ -44,7 +46,10 @@ def describe(state: UpgradeState | None, finish_after_ms: int) -> pb.UpgradeStat
 
 def missing_members(laggards: Laggards) -> str:
     """Return the refusal of a finish."""
-    return f"finishing the upgrade needs every node connected on {VERSION}, but {_list_laggards(laggards)}"
+    return (
+        f"finishing the upgrade needs every node connected on a release after {PREVIOUS_VERSION}, "
+        f"but {_list_laggards(laggards)}"
+    )
 
 
 def _list_laggards(laggards: Laggards) -> str:

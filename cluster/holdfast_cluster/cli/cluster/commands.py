@@ -60,8 +60,8 @@ cluster.add_command(verify)
 def status(address: str, as_json: bool) -> None:
     """Show whether the cluster is healthy, what is wrong, and what it is doing to recover.
 
-    It lists the same troubles as `holdfast status`, and exits with 1 while one is an error. After an upgrade, it
-    says until when the previous release can open the data.
+    It lists the same troubles as `holdfast status`, and exits with 1 while one is an error. After an upgrade to a
+    new data format, it says until when the earlier release can open the data.
 
     \b
     Example:

@@ -11,22 +11,23 @@ from holdfast_cluster.cli.common.connection import connect
 from holdfast_cluster.cli.common.dry_run import print_dry_run
 from holdfast_cluster.cli.common.options import client_options, dry_run_option, is_dry_run
 from holdfast_cluster.cli.common.output import advice, print_json, printable
+from holdfast_proto.version import PREVIOUS_VERSION
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2 as pb
 
 
-@click.command("finish-upgrade", short_help="Give up the way back to the previous release.")
+@click.command("finish-upgrade", short_help="Give up the way back to the previous data format.")
 @dry_run_option
 @client_options
 def finish_upgrade(address: str, as_json: bool) -> None:
     """Let an upgraded cluster use this release's data format. This can't be undone.
 
-    Until then, nodes and workers can go back to the previous release, and the changes that `holdfast cluster status`
-    lists wait. An upgrade also finishes by itself, after the time that upgrade.finish_after sets.
+    Until then, nodes and workers can go back to the release that `holdfast cluster status` names, and the changes that
+    it lists wait. An upgrade also finishes by itself, after the time that upgrade.finish_after sets.
 
-    Every node must be connected and on this release; otherwise the command names the others, and changes nothing.
-    --dry-run makes only this check. Repeating the command is safe.
+    Every node must be connected and on a later release; otherwise the command names the others, and changes nothing.
+    --dry-run makes only this check. Repeating the command is safe. An upgrade that keeps the format needs no finish.
 
     For scripts, `holdfast cluster status --json` has the member `upgrade`. Its `phase` is `rolling` until all nodes are
     upgraded, `reversible` during the rollback period, and then `finishing` and `finished`. It is `unknown` while
@@ -47,7 +48,7 @@ def finish_upgrade(address: str, as_json: bool) -> None:
     elif as_json:
         print_json(document_of(response))
     elif response.changed:
-        click.echo("the upgrade is finished; the previous release can no longer open the data")
+        click.echo(f"the upgrade is finished; release {PREVIOUS_VERSION} can no longer open the data")
     else:
         click.echo("the cluster already uses this release's data format")
 

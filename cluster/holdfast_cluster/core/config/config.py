@@ -560,8 +560,8 @@ class UpgradeConfig(Section, frozen=True):
         Meta(
             ge=0,
             le=DECADE,
-            description="How long the previous release can still open the data after the last node was upgraded. Give "
-            "all nodes the same value, as a variable: release 0.6.0 refuses this setting in a file or an option.",
+            description="How long release 0.6.0 can still open the data after the last node was upgraded. Give "
+            "all nodes the same value, as a variable: that release refuses this setting in a file or an option.",
         ),
     ] = 7 * DAY
 

@@ -33,7 +33,7 @@ export function finishUpgrade({ previous_release: previous }) {
 		explanation: `Afterwards neither nodes nor workers can go back to release ${previous}. This can't be undone.`,
 		async preview() {
 			const { changed } = await api.controlCluster("finish-upgrade", { dry_run: true });
-			return h("p", changed ? "Every node is connected and runs this release." : "The upgrade is finished already.");
+			return h("p", changed ? `Every node is connected and runs a release after ${previous}.` : "The upgrade is finished already.");
 		},
 		confirm: "Finish",
 		danger: true,

@@ -302,7 +302,8 @@ class Step(Protocol):
 
     To keep a long loop fast, let its steps only read their data. After one replay, such a step gets up to two retries
     in place. That excludes a step that gets a client or a file which the handler has opened, so make such a client a
-    resource. A handler with a ``limit`` is replayed for every retry, because it gives up its permit meanwhile.
+    resource. It also excludes a step's last attempt, so allow at least three. A handler with a ``limit`` is replayed
+    for every retry, because it gives up its permit meanwhile.
 
     While other steps run, a failed step is retried beside them if its arguments and its ``self`` are unchanged.
     Otherwise its retry waits until no step runs, which counts toward a time limit that the handler has put around the

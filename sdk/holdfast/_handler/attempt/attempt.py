@@ -1271,6 +1271,10 @@ class Attempt:
     def describe_failure(self, error: BaseException, step: Step | None, retry_ms: int | None) -> pb.ErrorMessage:
         return self._failure_reports.describe(error, step, retry_ms)
 
+    @property
+    def max_attempts(self) -> int:
+        return 0 if self._opening is None else self._opening.max_attempts
+
     def is_last_failure(self, message: pb.ErrorMessage, step: Step) -> bool:
         return self._failure_reports.ending(message, step) is not None
 

@@ -63,9 +63,9 @@ class Passing(Interceptor):
         return await proceed()
 
 
-async def run_loop(step, width=1, **options):
+async def run_loop(step, width=1, attempts=None, **options):
     """Return the distinct results, and how often the handler has started."""
-    service, starts = Service("rows", retry=RetryPolicy(initial_interval=0.01)), []
+    service, starts = Service("rows", retry=RetryPolicy(initial_interval=0.01, max_attempts=attempts)), []
     EXECUTIONS.clear()
 
     @service.handler
@@ -190,8 +190,18 @@ async def test_a_step_that_changes_its_data_when_it_succeeds_is_no_reader():
     assert await run_loop(lambda ctx, row: ctx.run(mark, row)) == ({2500}, 1 + len(FAILING))
 
 
-@pytest.mark.parametrize("attempts", [3, None])
-async def test_a_reader_that_keeps_failing_gets_a_replay(attempts):
+@pytest.mark.parametrize(
+    ("policy", "attempts_of_handler"),
+    [
+        (RetryPolicy(0.01, max_attempts=2), None),
+        (RetryPolicy(0.01, max_attempts=3, max_duration=1), None),
+        (RetryPolicy(0.01, max_duration=1), None),
+        (RetryPolicy(0.01, max_duration=0.01), None),
+        (None, 2),
+        (None, 3),
+    ],
+)
+async def test_a_reader_that_keeps_failing_gets_a_replay(policy, attempts_of_handler):
     files = set()
 
     def upload(row):
@@ -200,8 +210,8 @@ async def test_a_reader_that_keeps_failing_gets_a_replay(attempts):
 
     def step(ctx, row):
         files.add(row["n"])
-        return ctx.step(retry=RetryPolicy(0.01, max_attempts=attempts, max_duration=1))(upload, row)
+        return ctx.step(retry=policy)(upload, row)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(globals(), "FILES", files)
-        assert await run_loop(step) == ({2500}, 1 + len(FAILING))
+        assert await run_loop(step, attempts=attempts_of_handler) == ({2500}, 1 + len(FAILING))

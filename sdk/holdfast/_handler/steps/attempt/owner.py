@@ -42,6 +42,11 @@ class StepOwner(ActiveAttempt, AttachedAttempt, Protocol):
         """Whether a thread that outlives the attempt may keep the permit or the slot that the next attempt needs."""
         ...
 
+    @property
+    def max_attempts(self) -> int:
+        """The limit of the handler's retry policy; 0 if the node has sent none."""
+        ...
+
     def advance(self) -> None: ...
 
     def release_retry(self, step: int) -> None:

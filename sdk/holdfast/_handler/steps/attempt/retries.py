@@ -25,7 +25,6 @@ from holdfast._handler.steps.attempt.time_limit import TimeLimit
 from holdfast._handler.steps.model.step import CANCELLED, Step
 from holdfast._handler.steps.model.wait_table import UNLIMITED, Event
 from holdfast._handler.steps.process.executor import StepExecutor
-from holdfast._handler.steps.process.isolation import is_last_execution
 from holdfast._handler.steps.process.retry_rules import own_delay_ms
 from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import RetryableError
@@ -131,7 +130,7 @@ class Retries:
             return
         retry, arguments = _Retry(step), self._steps.arguments
         if arguments.has_mutable_data(step):
-            is_reader = not self._keeps_failing(step) and arguments.has_only_read(step)
+            is_reader = not self._is_running_out(step) and arguments.has_only_read(step)
             retry.phase = IF_UNTOUCHED if is_reader else AFTER_REPLAY
         message = self._owner.describe_failure(error, step, own_delay_ms(step, self._elapsed_ms(step)))
         if step.phase is CANCELLED:
@@ -143,12 +142,15 @@ class Retries:
         self._report_failure(step)
         self._owner.end_if_idle()
 
-    def _keeps_failing(self, step: Step) -> bool:
+    def _is_running_out(self, step: Step) -> bool:
         """Return whether a reader should have a replay after all, before its attempts are used up. It may have broken
         something that no snapshot shows, such as a file that the handler has written."""
-        if step.failures == 1:
-            return False
-        return step.failures > READER_RETRIES_MAX or is_last_execution(step) or not self._steps.allows_retry(step)
+        if step.failures > READER_RETRIES_MAX:
+            return True
+        if step.retry is not None and step.retry.ends:
+            elapsed_ms = self._elapsed_ms(step)
+            return step.retry.exhausted(step.failures + 1, elapsed_ms + (own_delay_ms(step, elapsed_ms) or 0))
+        return 0 < self._owner.max_attempts <= step.failures + 1
 
     def continue_back_offs(self, issued: list[Step], recorded: Sequence[ep.StepReport]) -> list[Step]:
         """Resume the back-offs that an earlier attempt started. Return the other issued steps."""

@@ -316,10 +316,13 @@ class Step(Protocol):
 
     While other steps run, a retry can see changes to data that the step's own tasks or threads go on changing. It can
     also see a change to a default, as in ``lambda table=table: load(table)``, if a parallel step holds the same object,
-    or if the change is in a part that can't be compared. An iterator always counts as changed. For any other changed
-    default, the retry waits up to a minute for the parallel steps. It then runs with the changed value, and the app
-    logs a warning. The same limit applies to the arguments of a step that began alone, and fails beside the steps of a
-    cancellation's cleanup.
+    or if the change is in a part that can't be compared. For any other changed default, the retry waits up to a minute
+    for the parallel steps. It then runs with the changed value, and the app logs a warning. The same limit applies to
+    the arguments of a step that began alone, and fails beside the steps of a cancellation's cleanup.
+
+    A default that is an iterator counts as changed, except for a generator that has not begun. If the step has only
+    read a default that is a ``BytesIO``, a ``StringIO`` or a file in mode ``"rb"``, Holdfast restores its position
+    instead of waiting, unless the step has timed out.
     """
 
     @overload

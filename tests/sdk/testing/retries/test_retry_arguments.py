@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
+from io import BytesIO, StringIO
 from pathlib import Path
 from typing import Any
 
@@ -260,6 +261,72 @@ def test_a_default_that_is_read_in_part_holds_a_retry_if_that_has_changed(house,
 
         async def load(amounts: list[int] = sale) -> None:
             await house.load(amounts, divisor)
+
+        await asyncio.gather(ctx.run(load), ctx.run(house.work, 20))
+
+    assert house.run(body)[-1] == (second, 250)
+
+
+@pytest.mark.parametrize(
+    ("kind", "action", "second"),
+    [
+        ("bytes", "reads", 1),
+        ("text", "reads", 1),
+        ("rb", "reads", 1),
+        ("bytes", "writes", 20),
+        ("r+b", "writes", 20),
+        ("bytes", "closes", 20),
+        ("rb", "closes", 20),
+        ("bytes", "times out", 20),
+    ],
+)
+def test_a_default_file_that_was_only_read_does_not_hold_a_retry(house, tmp_path, kind, action, second) -> None:
+    async def body(ctx: Context) -> None:
+        (path := tmp_path / "amount").write_text("#250")
+        with {"bytes": BytesIO(b"#250"), "text": StringIO("#250")}.get(kind) or path.open(kind) as opened:
+            opened.read(1)
+
+            async def upload(file: Any = opened) -> None:
+                amount = int(file.read())
+                if action == "writes":
+                    file.write(b"0")
+                elif action == "closes":
+                    file.close()
+                elif action == "times out" and house.failures:
+                    house.failures = 0
+                    raise TimeoutError
+                await house.load([amount], 1)
+
+            await asyncio.gather(ctx.run(upload), ctx.run(house.work, 20))
+
+    assert house.run(body)[-1] == (second, 250)
+
+
+@pytest.mark.parametrize("holder", ["neighbour", "module"])
+def test_a_default_file_that_others_hold_keeps_its_position(house, monkeypatch, holder) -> None:
+    async def body(ctx: Context) -> None:
+        digits = BytesIO(b"12")
+        if holder == "module":
+            monkeypatch.setitem(globals(), "DIGITS", digits)
+
+        async def load(file: BytesIO = digits) -> None:
+            await house.load([int(file.read(1))], 1)
+
+        async def work(_: object) -> None:
+            await house.work(20)
+
+        await asyncio.gather(ctx.run(load), ctx.run(work, digits if holder == "neighbour" else None))
+
+    assert house.run(body)[-1] == (1, 2)
+
+
+@pytest.mark.parametrize(("begins", "second"), [(False, 1), (True, 20)])
+def test_a_default_generator_holds_a_retry_only_once_it_has_begun(house, begins, second) -> None:
+    async def body(ctx: Context) -> None:
+        rows = (each for each in (250, 0))
+
+        async def load(rows: Any = rows) -> None:
+            await house.load([next(rows) if begins or not house.failures else 0], 1)
 
         await asyncio.gather(ctx.run(load), ctx.run(house.work, 20))
 

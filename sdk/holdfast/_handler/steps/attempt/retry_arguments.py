@@ -40,6 +40,7 @@ from holdfast._handler.sameness.fingerprint import (
     explicit_arguments,
     may_have_changed,
     name_of,
+    rewind_if_only_read,
 )
 from holdfast._handler.sameness.mutable_data import SCALARS, bound_members, holds_mutable_data
 from holdfast._handler.sameness.snapshot import Snapshot
@@ -146,11 +147,16 @@ class RetryArguments:
         """Return the name of an explicit argument that may have changed and that a replay would renew, or else ""."""
         return "" if step.watched is None else self._first_changed(step, step.watched.explicit)
 
+    def rewind_defaults(self, step: Step) -> None:
+        """Spare a retry the wait for a file that it has only read, which could outlast the handler's time limit."""
+        for default in () if step.watched is None else step.watched.own_defaults:
+            if not self._outlives_replay(default.value):
+                rewind_if_only_read(default)
+
     def doubtful_argument(self, step: Step) -> str:
         """Like `changed_argument`, for the defaults that no other step shares, and for a step without fingerprints."""
         if (watched := step.watched) is not None:
-            own = [each for each in watched.defaults if not watched.uses[id(each.value)].is_shared]
-            return self._first_changed(step, own)
+            return self._first_changed(step, watched.own_defaults)
         explicit = explicit_arguments(step.function, step.args, step.kwargs)
         own = [each for each in bound_defaults(step.function, explicit) if id(each.value) not in self._uses]
         unread = (each for each in explicit + own if type(each.value) is not FunctionType)

@@ -234,6 +234,7 @@ def test_a_site_that_follows_the_warning_about_its_blobs_survives_a_restore(star
     eventually(lambda: "drafted" in names_in("ledger"), "the blob is stored", process=site)
     for command in (["backup", "now"], ["backup", "status"], ["backup", "verify"], ["status"]):
         assert warning in run(*command), command
+        assert run_cli(*command, "--json", "--address", ADDRESS).err == "", command
     site.end(signal.SIGTERM, seconds=60)
 
     Path("data/blobs").rename("files")

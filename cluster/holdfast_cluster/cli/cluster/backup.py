@@ -200,7 +200,8 @@ def _verify(url: str | None, address: str, timeout_s: float, *, every_object: bo
         found = _status(address)
         if found.fresh_start:
             click.echo(printable(f"warning: {found.fresh_start}; to verify that backup, pass its URL"), err=True)
-        _warn_of_blobs(found)
+        if not as_json:  # Scripts parse stderr as one document.
+            _warn_of_blobs(found)
         live = list(found.groups)
         found, problems = _await_record(found, address, timeout_s)
         url = found.url

@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from holdfast_cluster.admin.invocations.resuming import resume
+from holdfast_cluster.admin.invocations.steering import run_in_portions
 from holdfast_cluster.admin.jobs import code_checks
 from holdfast_cluster.cli.invocations.code_checks import IDS_SHOWN_MAX, report_checks
 from holdfast_cluster.core.routing.admin_error import Refused
@@ -257,6 +258,18 @@ async def test_work_that_wakes_during_its_check_is_not_refused():
         f.answer_after(1)
         f.processor.submit(c.ResumeInvocation(ID))
         assert await f.resume() == ("UNANSWERED", "dp_old")
+
+
+@pytest.mark.parametrize(
+    ("check_seconds", "fit", "seconds_max"), [(0.01, "FITS", 1), (2, "FITS", 151), (3_600, "UNANSWERED", 35)]
+)
+@on_virtual_time
+async def test_a_batch_gives_each_check_its_time_and_shares_the_wait_for_a_silent_app(check_seconds, fit, seconds_max):
+    async with resuming() as f, asyncio.timeout(seconds_max):
+        f.answer_after(check_seconds)
+        target = f.catalog.deployments["dp_new"]
+        verdicts = await run_in_portions(["id"] * 300, lambda _: f.mover.checks.verdict(f.row, target))
+        assert [each.fit.name for each in verdicts] == [fit] * 300
 
 
 def test_the_advice_for_many_invocations_can_be_run(capsys):

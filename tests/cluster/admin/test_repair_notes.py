@@ -140,6 +140,43 @@ async def test_only_work_that_fits_moves_to_a_new_endpoint(shop, form):
     assert (misfit in said, "screen 2" in said, fit in said) == (True, True, False)
 
 
+async def test_resuming_many_ids_needs_no_job_and_audits_each(shop):
+    ids = [await shop.send(f"order {number}") for number in range(25)]
+    for number in range(3):
+        await shop.send(f"other {number}", "limited")
+    await shop.run("namespaces", "quota", "default", "--jobs", "1")
+    await shop.run("invocations", "pause", "--handler", "limited", *BY_ERROR, "--rate", "1/h", "--detach")
+    await shop.deploy(2)
+    shop.is_down = False
+    assert (await shop.run(*RESUME, *ids, "--json")).json == {"done": ids, "appended": [], "failed": []}
+    await shop.reach(COMPLETED=25)
+    assert set(shop.paid.values()) == {2}
+    assert ids[-1] in (await shop.run("audit", "--operation", "ResumeInvocation", "--json")).out
+
+
+@pytest.mark.parametrize("form", ["ids", "REST"])
+async def test_the_time_of_a_check_does_not_run_while_the_first_ones_are_made(shop, monkeypatch, form):
+    begun, begun_at_ends, verdict = [], [], move_checks.MoveChecks.verdict
+
+    async def counted(checks, row, target):
+        begun.append(row.id)
+        found = await verdict(checks, row, target)
+        begun_at_ends.append(len(begun))
+        return found
+
+    monkeypatch.setattr(move_checks.MoveChecks, "verdict", counted)
+    ids = [await shop.send(f"order {number}") for number in range(15)]
+    await shop.deploy(2)
+    shop.is_down = False
+    if form == "REST":
+        body = {"invocation_ids": ids, "deployment": "auto"}
+        assert (await shop.live.ok("POST", "/internal/invocations_batch_operations/resume", body))["succeeded"] == ids
+    else:
+        await shop.run(*RESUME, *ids)
+    await shop.reach(COMPLETED=15)
+    assert (begun_at_ends[0], set(shop.paid.values())) == (move_checks.CHECKS_AT_ONCE_MAX, {2})
+
+
 async def test_the_advised_command_moves_work_in_spite_of_the_difference(shop):
     misfit, bystander = await shop.send("misfit"), await shop.send("misfit")
     await shop.deploy(2)

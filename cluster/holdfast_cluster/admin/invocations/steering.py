@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from holdfast_cluster.admin.audit import Audited, AuditLog
 from holdfast_cluster.admin.commands import submit_command, submit_commands
+from holdfast_cluster.admin.invocations import checked_portions
 from holdfast_cluster.admin.invocations.waves import ENDING_METHODS, later_waves
 from holdfast_cluster.admin.jobs.actions import NEW_IDENTITY
 from holdfast_cluster.admin.leader_requests import STATUSES
@@ -286,6 +287,16 @@ async def run_in_batches(ids: Sequence[str], steer_one: Callable[[str], Coroutin
             started += [tasks.create_task(steer_one(each)) for each in ids[start : start + BATCH_SIZE]]
             await asyncio.wait(started[start:], timeout=BATCH_WAIT_SECONDS)
     return [task.result() for task in started]
+
+
+async def run_in_portions(ids: Sequence[str], steer_one: Callable[[str], Coroutine[Any, Any, T]]) -> list[T]:
+    """Like `run_in_batches`, but at the pace of the checks of a resume on `AUTO`."""
+    started: list[asyncio.Task[list[T]]] = []
+    async with asyncio.TaskGroup() as tasks:
+        for portion in checked_portions.divide(ids, asyncio.get_running_loop().time, rest_max=len(ids)):
+            started.append(tasks.create_task(run_in_batches(portion, steer_one)))
+            await asyncio.wait(started[-1:], timeout=checked_portions.WAIT_SECONDS_MAX)
+    return [result for task in started for result in task.result()]
 
 
 def decode_id(text: str) -> bytes:

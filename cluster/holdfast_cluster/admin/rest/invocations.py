@@ -12,7 +12,12 @@ from typing import Annotated, NotRequired, TypedDict
 
 import msgspec
 
-from holdfast_cluster.admin.invocations.steering import ALREADY_RUNNING_STATUS, names_deployment, run_in_batches
+from holdfast_cluster.admin.invocations.steering import (
+    ALREADY_RUNNING_STATUS,
+    names_deployment,
+    run_in_batches,
+    run_in_portions,
+)
 from holdfast_cluster.admin.invocations.waves import ENDING_METHODS
 from holdfast_cluster.admin.rest.deployments import check_id
 from holdfast_cluster.admin.rest.insight import Rows, query_reply
@@ -22,6 +27,7 @@ from holdfast_cluster.core.routing.admin_error import AdminError, InvalidRequest
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.framing import MessageType, is_command
 from holdfast_proto.invocation_filter import PARAMETERS, REPEATABLE, InvalidFilter, InvocationFilter
+from holdfast_proto.remedy import AUTO
 from holdfast_proto.wall_clock import wall_clock_ms
 
 ROUTES = Routes()
@@ -209,7 +215,8 @@ async def steer_invocations(request: RestRequest, verb: str, body: Batch) -> Rep
     if verb in _OPERATIONS and _OPERATIONS[verb].name in ENDING_METHODS:
         results = await _end_many(request, _OPERATIONS[verb].name, ids)
     else:
-        results = await run_in_batches(ids, lambda each: _steer_in_batch(request, verb, each, body.deployment))
+        run = run_in_portions if (verb, body.deployment) == ("resume", AUTO) else run_in_batches
+        results = await run(ids, lambda each: _steer_in_batch(request, verb, each, body.deployment))
     batch = BatchResults(succeeded=[], failed=[])
     for invocation_id, result in zip(ids, results, strict=True):
         if isinstance(result, AdminError):

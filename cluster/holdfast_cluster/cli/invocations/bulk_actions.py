@@ -9,8 +9,10 @@ which needs only their own partitions.
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 from uuid import uuid4
@@ -45,8 +47,6 @@ if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
 
 BATCH_SIZE = 400
-CHECKED_IDS_MAX = 20
-"""`resume --on auto` creates a job for more ids, since their checks may take longer than a request has."""
 OUTSTANDING_MAX = 2
 """Maximum number of concurrent requests, each with up to `BATCH_SIZE` invocations."""
 REQUEST_SECONDS_MAX = RPC_SECONDS_MAX + 10.0
@@ -157,8 +157,8 @@ def run(
             return
         if selected is None and options["detach"]:
             check_names(node, selection)  # Nobody will see that the job has selected nothing.
-        job, ids_max = None, CHECKED_IDS_MAX if _checks_code(operation) else BATCH_SIZE
-        if selected != [] and (not ids or needs_job or (len(ids) > ids_max and _are_valid_for_job(ids))):
+        job = None
+        if selected != [] and (not ids or needs_job or (len(ids) > BATCH_SIZE and _are_valid_for_job(ids))):
             request = _job_request(operation, options, selected, previewed_ms, is_filtered=not ids)
             job = _create_job(node, request, is_required=needs_job)
         if job is not None and options["detach"]:
@@ -465,15 +465,25 @@ def _run_waves(node: Connection, operation: Operation, ids: list[str]) -> Tally:
 def _run_wave(
     node: Connection, operation: Operation, tally: Tally, ids: list[str], wave: int, progress: Progress
 ) -> None:
+    import grpc
+
+    from holdfast_cluster.admin.invocations import checked_portions
     from holdfast_proto import admin_pb2
 
+    if is_checked := _checks_code(operation):
+        batches = checked_portions.divide(ids, time.monotonic, rest_max=BATCH_SIZE)
+    else:
+        batches = (ids[start : start + BATCH_SIZE] for start in range(0, len(ids), BATCH_SIZE))
     outstanding: deque[tuple[list[str], Any]] = deque()
-    for start in range(0, len(ids), BATCH_SIZE):
+    for batch in batches:
         if len(outstanding) == OUTSTANDING_MAX:
             _collect(node, operation, tally, *outstanding.popleft())
-        batch = ids[start : start + BATCH_SIZE]
         request = admin_pb2.SteerInvocationsRequest(method=operation.rpc, ids=batch, wave=wave, **operation.fields)
-        outstanding.append((batch, node.admin.SteerInvocations.future(request, timeout=REQUEST_SECONDS_MAX)))
+        future = node.admin.SteerInvocations.future(request, timeout=REQUEST_SECONDS_MAX)
+        outstanding.append((batch, future))
+        if is_checked:
+            with suppress(grpc.FutureTimeoutError):  # `_collect` waits for the result, and records an error.
+                future.exception(timeout=checked_portions.WAIT_SECONDS_MAX)
         progress.show(f"{operation.done} {len(tally.done) + len(tally.appended):,}")
     while outstanding:
         _collect(node, operation, tally, *outstanding.popleft())

@@ -428,7 +428,7 @@ def resume(ids: tuple[str, ...], where: str, yes: bool, address: str, as_json: b
     unless --status is given.
 
     If the check finds a difference, deploy code that fits, or reset. Work also stays where it is if the check gets no
-    answer. It moves unchecked if the app is served over HTTP or has an old SDK. A check of over 20 ids runs as a job.
+    answer. It moves unchecked if the app is served over HTTP or has an old SDK.
 
     The checks' notes go to stderr, or to the member `checks` with --json, and don't change the exit code. A Python
     client logs them as warnings. For a detached job, `holdfast jobs wait` prints them.

@@ -13,29 +13,30 @@ import socket
 import sys
 import time
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from threading import Thread
 
 READ_BYTES_MAX = 256 * 1024
 
 
-def relay(listener: socket.socket, port: int, seconds: float) -> None:
+def relay(listener: socket.socket, port: int, delay: Callable[[], float]) -> None:
     while True:
         near, _ = listener.accept()
-        Thread(target=_connect, args=(near, port, seconds)).start()
+        Thread(target=_connect, args=(near, port, delay)).start()
 
 
-def _connect(near: socket.socket, port: int, seconds: float) -> None:
+def _connect(near: socket.socket, port: int, delay: Callable[[], float]) -> None:
     # A node that does not listen yet is dialled again.
     with near, suppress(ConnectionError), socket.create_connection(("127.0.0.1", port)) as far:
-        back = Thread(target=_copy, args=(far, near, seconds))
+        back = Thread(target=_copy, args=(far, near, delay))
         back.start()
-        _copy(near, far, seconds)
+        _copy(near, far, delay)
         back.join()
 
 
-def _copy(source: socket.socket, target: socket.socket, seconds: float) -> None:
-    """Pass on what arrives, ``seconds`` later, until either side closes."""
+def _copy(source: socket.socket, target: socket.socket, delay: Callable[[], float]) -> None:
+    """Pass on what arrives, ``delay()`` seconds later, until either side closes."""
     under_way = deque[tuple[float, bytes]]()
     with suppress(OSError):  # The other direction then ends too.
         target.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -48,16 +49,16 @@ def _copy(source: socket.socket, target: socket.socket, seconds: float) -> None:
             elif under_way and not under_way[-1][1]:
                 time.sleep(wait or 0)
             elif select.select([source], [], [], wait)[0]:
-                under_way.append((time.monotonic() + seconds, source.recv(READ_BYTES_MAX)))
+                under_way.append((delay() + time.monotonic(), source.recv(READ_BYTES_MAX)))
     with suppress(OSError):
         target.shutdown(socket.SHUT_RDWR)
 
 
 if __name__ == "__main__":
-    threads = []
+    threads, seconds = [], float(sys.argv[1]) / 1000
     for pair in sys.argv[2:]:
         from_port, to_port = map(int, pair.split(":"))
-        arguments = (socket.create_server(("127.0.0.1", from_port)), to_port, float(sys.argv[1]) / 1000)
+        arguments = (socket.create_server(("127.0.0.1", from_port)), to_port, lambda: seconds)
         threads.append(Thread(target=relay, args=arguments))
         threads[-1].start()
     for thread in threads:

@@ -198,6 +198,16 @@ def test_unequal_disks_prints_its_row() -> None:
     assert row["saturated_per_s"] > 0
 
 
+@pytest.mark.needs("cc")
+def test_hops_delays_every_link_and_sync() -> None:
+    """A busy machine can only raise a count. A lower one means that something has bypassed the delays."""
+    rows, _ = run_benchmark("hops --repeats 1 --only no-step forwarded-client relayed-worker")
+    assert [row["call"] for row in rows] == ["no-step", "forwarded-client", "relayed-worker"]
+    for row, hops in zip(rows, (8, 10, 10), strict=True):
+        assert row["syncs"] >= 2
+        assert row["hops"] >= hops
+
+
 @pytest.mark.needs("tc")
 def test_rebuild_prints_its_row() -> None:
     if os.geteuid():

@@ -148,7 +148,7 @@ for path in sorted(root.rglob("*.py")):
             importlib.import_module(".".join(("holdfast", *parts)).removesuffix(".__init__"))
         except ImportError as error:
             print("/".join(parts), error)
-for name in holdfast.__all__:
+for name in holdfast._MODULE_OF:
     getattr(holdfast, name)
 """
     errors = dict(line.split(" ", 1) for line in sdk.execute(program).stdout.splitlines())

@@ -271,7 +271,13 @@ def _description(package: str) -> str:
 
 
 def _names(module: str) -> list[str]:
-    return getattr(importlib.import_module(module), "__all__", None) or _own_names(module)
+    return _exports_of(module) or _own_names(module)
+
+
+def _exports_of(module: str) -> list[str]:
+    """The package `holdfast` also exports names that ``import *`` leaves out."""
+    members = vars(importlib.import_module(module))
+    return list(members.get("_MODULE_OF", members.get("__all__", ())))
 
 
 def _needed_names(name: str, item: object) -> set[str]:
@@ -560,7 +566,7 @@ def _public(node: ast.ClassDef | Function) -> bool:
 
 
 def _exported() -> set[str]:
-    return {name for module in API_MODULES for name in getattr(importlib.import_module(module), "__all__", ())}
+    return {name for module in API_MODULES for name in _exports_of(module)}
 
 
 @lru_cache

@@ -92,16 +92,22 @@ def test_type_checkers_see_the_names_that_a_program_gets() -> None:
     [block] = [each for each in ast.parse(Path(holdfast.__file__).read_text()).body if isinstance(each, ast.If)]
     declared = {alias.name: each.module for each in block.body for alias in each.names}
     assert declared == holdfast._MODULE_OF
-    assert set(declared) == set(holdfast.__all__) <= set(dir(holdfast))
+    assert set(declared) == {*holdfast.__all__, "AsyncTask", "Task"} <= set(dir(holdfast))
 
 
 def test_each_name_can_be_imported_and_pickled() -> None:
     names: dict[str, object] = {}
-    exec("from holdfast import *", names)  # noqa: S102
-    for name in holdfast.__all__:
+    exec("from holdfast import *; from holdfast import AsyncTask, Task", names)  # noqa: S102
+    for name in holdfast._MODULE_OF:
         assert pickle.loads(pickle.dumps(names[name])) is names[name] is vars(holdfast)[name]  # noqa: S301
     with pytest.raises(AttributeError, match="Servise"):
         holdfast.Servise  # noqa: B018
+
+
+def test_importing_all_names_keeps_the_programs_own_task_classes() -> None:
+    names: dict[str, object] = {"Task": "own", "AsyncTask": "own"}
+    exec("from holdfast import *", names)  # noqa: S102
+    assert names["Task"] == names["AsyncTask"] == "own"
 
 
 def test_a_mock_does_not_outlast_its_patch(monkeypatch: pytest.MonkeyPatch) -> None:

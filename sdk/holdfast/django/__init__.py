@@ -12,8 +12,8 @@ installed apps outside ``site-packages``.
 All steps see the language and the time zone that the handler has activated.
 
 While a SQLite database lacks the option ``transaction_mode`` or ``timeout``, the worker warns at its start, and
-``manage.py check`` reports ``holdfast.I001``. To keep your settings and silence both, add that id to
-``SILENCED_SYSTEM_CHECKS``.
+``manage.py check`` reports ``holdfast.I001``, which fails at no ``--fail-level``. To keep your settings and silence
+both, add that id to ``SILENCED_SYSTEM_CHECKS``.
 """
 
 from importlib.util import find_spec

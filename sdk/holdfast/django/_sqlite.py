@@ -23,9 +23,16 @@ _PROBLEM = "Tasks and steps that write to SQLite at the same time can fail, beca
 _SQLITE_BUSY = 5
 
 
+class _Advice(checks.Info):
+    """A message that fails ``check`` at no ``--fail-level``, because a site can be correct without the options."""
+
+    def is_serious(self, level: int = checks.ERROR) -> bool:
+        return False
+
+
 def check_options(**arguments: Any) -> list[Any]:
-    """The system check. Its level is Info, so that ``check --fail-level WARNING`` passes."""
-    return [checks.Info(_PROBLEM, hint=advice, id=CHECK_ID)] if (advice := _advice()) else []
+    """The system check."""
+    return [_Advice(_PROBLEM, hint=advice, id=CHECK_ID)] if (advice := _advice()) else []
 
 
 def warn_of_options() -> None:

@@ -769,8 +769,9 @@ def test_the_check_and_each_worker_name_missing_sqlite_options(archive, monkeypa
 
     databases = {"default": {}, "other": {"ENGINE": "django.db.backends.sqlite3", "NAME": Path("site.db"), **entry}}
     monkeypatch.setattr(_sqlite, "connections", ConnectionHandler(databases))
-    call_command("check", fail_level="WARNING", stderr=(output := StringIO()))
-    assert ('DATABASES["other"]' in output.getvalue()) == is_advised
+    for level in ("WARNING", "INFO", "DEBUG"):
+        call_command("check", fail_level=level, stderr=(output := StringIO()))
+        assert ('DATABASES["other"]' in output.getvalue()) == is_advised
     for start in (DatabaseConnections, EmbeddedConnections, archive.services):
         _sqlite._warn_once.cache_clear()
         caplog.clear()

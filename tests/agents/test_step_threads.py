@@ -1,6 +1,8 @@
 """An agent's plain functions run in step threads, which don't keep a process from exiting."""
 
 import asyncio
+import subprocess
+import sys
 import threading
 
 import pytest
@@ -61,7 +63,8 @@ def langchain_tool_in_hooks(client, tool):
 
 
 def is_in_step_thread() -> bool:
-    return threading.current_thread().daemon and "step" in threading.current_thread().name
+    """Return whether this is a step thread, and the exit would wait for a thread that it starts."""
+    return "step" in threading.current_thread().name and not threading.Thread().daemon
 
 
 @pytest.mark.slow
@@ -89,3 +92,45 @@ async def test_plain_functions_run_in_parallel_step_threads_and_know_their_attem
             run = build(client, weather)
             await asyncio.gather(engine.call(ask), engine.call(ask))
     assert sorted(seen) == [(1, True), (1, True), (2, True), (2, True)]
+
+
+HUNG_NODE = """
+import asyncio, threading
+from langgraph.graph import START, MessagesState, StateGraph
+from holdfast import Context, Service
+from holdfast._handler.steps.process.exit_wait import EXIT_WAIT
+from holdfast.agents.langgraph import durable
+from holdfast.testing import Engine
+
+service, started = Service("desk"), threading.Event()
+
+def audit():
+    threading.main_thread().join()
+    print("daemon" if threading.current_thread().daemon else "audited")
+
+def node(state):
+    threading.Thread(target=audit).start()
+    started.set()
+    threading.Event().wait()
+
+graph = durable(StateGraph(MessagesState).add_node(node).add_edge(START, "node").compile())
+
+@service.handler
+async def ask(ctx: Context) -> None:
+    await graph.ainvoke({"messages": []})
+
+async def main():
+    async with Engine([service]) as engine:
+        call = asyncio.create_task(engine.call(ask))
+        await asyncio.to_thread(started.wait)
+        call.cancel()
+    EXIT_WAIT.limit(0)
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.slow
+def test_the_exit_waits_for_a_thread_that_a_node_has_started_but_not_for_the_hung_node():
+    done = subprocess.run([sys.executable, "-c", HUNG_NODE], capture_output=True, text=True, timeout=100, check=False)
+    assert (done.returncode, done.stdout) == (0, "audited\n"), done.stderr

@@ -31,7 +31,8 @@ Plain ``def`` tools and nodes run in the worker's step threads. If one hangs, it
 still exit, but the thread stays taken. The function can poll ``holdfast.step_cancelled()``, or ``replace_hung_after``
 can replace the process. At least ``step_threads`` of these functions can run at once, beside the ``def`` steps. The
 wait for a free thread counts towards a call's timeout. If your application sets the event loop's default executor,
-LangGraph and the OpenAI Agents SDK use that instead.
+LangGraph and the OpenAI Agents SDK use that instead. A worker's exit does wait for a thread that your function has
+started, unless that has ``daemon=True``.
 
 Incomplete answers
 ------------------

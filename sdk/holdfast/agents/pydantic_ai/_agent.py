@@ -31,7 +31,8 @@ from pydantic_ai.toolsets import FunctionToolset
 from pydantic_core import to_json
 
 from holdfast import Context, DefinitionError, UsageError
-from holdfast.adapters import StepThreads, current_context, draw_id, inline_executor, is_in_step
+from holdfast.adapters import current_context, draw_id, inline_executor, is_in_step
+from holdfast.agents._activity import AgentThreads
 from holdfast.agents._errors import as_terminal, terminal_errors
 from holdfast.agents._files import File, Message
 from holdfast.agents._mcp.scopes import Scope
@@ -51,7 +52,7 @@ from holdfast.agents.pydantic_ai._timestamps import stabilize
 TOOL_THREADS_MIN = 64
 """How many plain ``def`` tools can run at once in a process, however low its ``step_threads`` is."""
 
-_THREADS = StepThreads("tools", TOOL_THREADS_MIN)
+_THREADS = AgentThreads("tools", TOOL_THREADS_MIN)
 """Without an executor, Pydantic AI starts threads through anyio, which a handler refuses. With one it asks the event
 loop, which calls instructions and hooks inline in a handler, and gives a tool a thread in a step."""
 

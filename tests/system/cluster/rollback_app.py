@@ -1,4 +1,4 @@
-"""The worker of `test_rollback`, which runs on this release's SDK and on the previous one.
+"""The worker of `rollback_shop`, which runs on this release's SDK and on those of 0.6.0 and 0.7.0.
 
 Each effect appends a line to the file LEDGER. A change that stores something new adds a use of it to `order`.
 """
@@ -6,10 +6,12 @@ Each effect appends a line to the file LEDGER. A change that stores something ne
 import asyncio
 import os
 import threading
+import time
 from pathlib import Path
 
 from holdfast import (
     Context,
+    Limit,
     ObjectContext,
     Service,
     TerminalError,
@@ -20,10 +22,12 @@ from holdfast import (
     saga,
     serve,
 )
+from holdfast_proto.version import VERSION
 
 jobs = Service("jobs")
 orders = Workflow("orders")
 dock = VirtualObject("dock")
+parcels = Workflow("parcels")
 
 
 def act(effect: str, key: str) -> None:
@@ -60,7 +64,7 @@ async def reminder(ctx: Context, key: str) -> str:
 
 @jobs.handler
 async def with_scratch(ctx: Context, key: str) -> str:
-    """Only this release's SDK can run it."""
+    """The SDK of 0.6.0 can't run it."""
     ctx.use_scratch()
     await ctx.call(queued, key)
     return key
@@ -105,5 +109,39 @@ async def line_up(ctx: ObjectContext, key: str) -> int:
     return position
 
 
+def pack(key: str, contents: str) -> list[str]:
+    """Fail the first time."""
+    act("pack", key)
+    if Path(os.environ["LEDGER"]).read_text().splitlines().count(f"pack {key}") == 1:
+        raise ConnectionError("the tape has torn")
+    return [VERSION, contents]
+
+
+def carry(key: str) -> None:
+    """Run until a file with the key as its name appears beside the ledger."""
+    act("carry", key)
+    while not Path(os.environ["LEDGER"]).with_name(key).exists():
+        time.sleep(0.05)
+
+
+def deliver(key: str) -> str:
+    act("deliver", key)
+    return VERSION
+
+
+@parcels.main
+async def parcel(ctx: WorkflowContext, contents: str) -> list[str]:
+    """Return the releases of the SDKs that have run the first and the last step, and the recorded contents."""
+    packed_by, packed = await ctx.run(pack, ctx.key, contents)
+    await ctx.step(limit=Limit(name="freight", rate="1000/s"), weight=3)(carry, ctx.key)
+    await ctx.promise("accepted", bool)
+    return [packed_by, await ctx.run(deliver, ctx.key), packed]
+
+
+@parcels.handler
+async def accept(ctx: WorkflowSharedContext) -> None:
+    await ctx.promise("accepted", bool).resolve(True)
+
+
 if __name__ == "__main__":
-    serve([jobs, orders, dock])
+    serve([jobs, orders, dock, parcels])

@@ -1,4 +1,4 @@
-"""Real clusters are upgraded: node by node from the previous release, and with a full stop from older ones."""
+"""Real clusters are upgraded: node by node from 0.6.0 and 0.7.0, and with a full stop from older ones."""
 
 from __future__ import annotations
 
@@ -22,8 +22,17 @@ from holdfast_partition_processor.model.command import PEER_FORMAT_MIN
 from tests.cluster.real_node import run_cli
 from tests.system.cluster.upgrade_load import SECONDS_MAX, Load
 from tests.system.cluster.upgrading import ask, upgrade_status
-from tests.system.cluster.verification import verify
-from tests.system.releases import FIFTH, FIRST, FOURTH, PREVIOUS, SECOND, THIRD, environment_of, unexpected_tracebacks
+from tests.system.cluster.verification import check_replicas
+from tests.system.releases import (
+    FIFTH,
+    FIRST,
+    FOURTH,
+    PREVIOUS,
+    SECOND,
+    SEVENTH,
+    THIRD,
+    environment_of,
+)
 from tests.system.tracing.collector import collecting
 from tests.waiting import eventually
 
@@ -107,19 +116,12 @@ def stored_tally(cluster: Cluster, app: str) -> dict[str, int]:
     return {row["service_key"]: int(row["value_utf8"]) for row in rows}
 
 
-def check_replicas(cluster: Cluster) -> None:
-    code, partitions = verify(cluster)
-    assert code == 0, partitions
-    for node in cluster.nodes:
-        node.check_alive()
-        assert not unexpected_tracebacks(node), node.log
-
-
 @pytest.mark.slow(40)
 @pytest.mark.timeout(SECONDS_MAX + 60)
 @pytest.mark.long
-def test_a_rolling_upgrade_loses_and_doubles_nothing(cluster: Cluster, tmp_path: Path) -> None:
-    previous = environment_of(PREVIOUS, tmp_path)
+@pytest.mark.parametrize("commit", [PREVIOUS, SEVENTH])
+def test_a_rolling_upgrade_loses_and_doubles_nothing(cluster: Cluster, tmp_path: Path, commit: str) -> None:
+    previous = environment_of(commit, tmp_path)
     start(cluster, [previous] * 3)
     loads = {name: Load(cluster.http, name) for name in ("old", "new")}
 
@@ -154,8 +156,9 @@ def test_a_rolling_upgrade_loses_and_doubles_nothing(cluster: Cluster, tmp_path:
 
 @pytest.mark.slow(20)
 @pytest.mark.timeout(SECONDS_MAX + 60)
-def test_both_releases_install_each_others_snapshots(cluster: Cluster, tmp_path: Path) -> None:
-    previous = environment_of(PREVIOUS, tmp_path)
+@pytest.mark.parametrize("commit", [PREVIOUS, pytest.param(SEVENTH, marks=pytest.mark.long)])
+def test_both_releases_install_each_others_snapshots(cluster: Cluster, tmp_path: Path, commit: str) -> None:
+    previous = environment_of(commit, tmp_path)
     start(cluster, [previous] * 3)
     load = Load(cluster.http, "new")
     with ExitStack() as stack:

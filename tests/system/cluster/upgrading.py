@@ -1,6 +1,7 @@
 """What an operator does while a cluster changes its release."""
 
 import os
+import signal
 import subprocess
 from collections.abc import Mapping
 from typing import Any
@@ -27,9 +28,9 @@ def ask(address: str, *arguments: str) -> Any:
     return results[-1].json
 
 
-def install(cluster: Cluster, number: int, release: Mapping[str, str]) -> None:
+def install(cluster: Cluster, number: int, release: Mapping[str, str], how: signal.Signals = signal.SIGTERM) -> None:
     node = cluster.nodes[number]
-    node.stop()
+    node.end(how)
     node.environment = release
     node.start()
     cluster.wait_until_ready(range(len(cluster.nodes)))

@@ -7,6 +7,7 @@ import time
 
 from benchmarks.harness.cluster import Cluster
 from tests.cluster.real_node import run_cli
+from tests.system.releases import unexpected_tracebacks
 
 RETRY_SECONDS_MAX = 60.0
 
@@ -28,3 +29,12 @@ def verify(cluster: Cluster) -> tuple[int, dict[int, list[dict[str, str]]]]:
     for row in rows:
         partitions.setdefault(row["partition"], []).append(row)
     return done.code, partitions
+
+
+def check_replicas(cluster: Cluster) -> None:
+    """Check that the replicas are equal, and that no node has ended or logged a traceback."""
+    code, partitions = verify(cluster)
+    assert code == 0, partitions
+    for node in cluster.nodes:
+        node.check_alive()
+        assert not unexpected_tracebacks(node), node.log

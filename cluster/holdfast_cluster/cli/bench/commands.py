@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -137,7 +138,7 @@ def bench(
                 not_checked = check_dry_run(node, templates[target])
             else:
                 check_target(node, templates[target])
-    if plan.goal is not None:
+    if plan.goal is not None and (not as_json or sys.stderr.isatty()):  # Scripts parse stderr as one document.
         click.echo(f"note: {duration_note(plan.goal, len(templates))}", err=True)
     if is_dry_run():
         where = "" if namespace is None else ", with a worker of its own in a new namespace"

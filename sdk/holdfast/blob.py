@@ -90,9 +90,9 @@ class Blob(Typed, Generic[T]):
         IsADirectoryError, which is retried like any OSError: put each file, or an archive.
 
         In a bucket, a named blob gets a ``Content-Type`` from its last extension, if that is known: ``7.PDF`` is
-        ``application/pdf``, and ``rows.csv.gz`` is ``application/gzip``. HTML, SVG and XML also get
-        ``Content-Disposition: attachment``, so that a link downloads a user's upload instead of running its scripts. To
-        show a page that you trust, override that header in a signed link or in your CDN.
+        ``application/pdf``, and ``rows.csv.gz`` is ``application/gzip``. HTML, SVG and XML get no type, since a browser
+        would run the scripts in a user's upload. To show a page that you trust, set its type in a signed link or in
+        your CDN. Some stores, such as SeaweedFS, guess the type themselves; link to uploads there as attachments.
 
         A process's uploads to a bucket take turns, and each waiting upload holds a part of 8 MiB in memory. Each
         process needs about 1.2 Mbit/s. Below 1.7 Mbit/s, its first uploads may time out. Waiting uploads raise OSError

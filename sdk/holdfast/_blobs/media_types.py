@@ -48,14 +48,14 @@ _TYPES = {
 }
 """Common types that some supported version of Python lacks, or names differently."""
 _ACTIVE_ENDINGS = ("/html", "/xml", "+xml", "/rfc822")
-"""A browser opens these types as pages, whose scripts would run on the bucket's origin. A user may upload one."""
+"""A browser opens these types as pages, whose scripts would run on the bucket's origin. A user may upload one.
+A Content-Disposition would prevent that too, but it would also download a page whose signed link sets the type."""
 
 
 def headers_for(name: str) -> dict[str, str]:
     """Only the last extension counts: with a Content-Encoding, clients would unpack ``.csv.gz`` as they read it."""
-    if (kind := _types().get(splitext(name)[1].lower())) is None:
-        return {}
-    return {"Content-Type": kind} | ({"Content-Disposition": "attachment"} if kind.endswith(_ACTIVE_ENDINGS) else {})
+    kind = _types().get(splitext(name)[1].lower())
+    return {} if kind is None or kind.endswith(_ACTIVE_ENDINGS) else {"Content-Type": kind}
 
 
 @cache

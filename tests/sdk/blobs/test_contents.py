@@ -205,4 +205,4 @@ def test_headers_follow_the_last_extension():
     assert headers_for("a.html.PARQUET") == {"Content-Type": "application/vnd.apache.parquet"}
     assert headers_for("#1?.xlsx")["Content-Type"].endswith("spreadsheetml.sheet")
     for name in ("a.htm", "a.svg", "a.xml", "a.xhtml", "a.mht"):
-        assert headers_for(name)["Content-Disposition"] == "attachment"
+        assert headers_for(name) == {}

@@ -61,7 +61,9 @@ def test_a_named_blob_is_served_with_the_type_of_its_name(url, size):
     Blob.put(bytes(size), "page.HTML").keep("rows.csv.gz", overwrite=True)
     client = new_client(url, checksums=False)
     page, rows = (obstore.get(client, name).attributes for name in ("page.HTML", "rows.csv.gz"))
-    assert (page["Content-Type"], page["Content-Disposition"]) == ("text/html", "attachment")
+    obstore.put(client, "untyped.HTML", bytes(size))
+    assert page["Content-Type"] == obstore.get(client, "untyped.HTML").attributes["Content-Type"]
+    assert "attachment" not in page.get("Content-Disposition", "")  # A link that sets the type must show the page.
     assert (rows["Content-Type"], rows.get("Content-Encoding")) == ("application/gzip", None)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
@@ -52,7 +53,10 @@ async def _first_socket(addresses: Sequence[tuple[str, int]]) -> socket.socket:
     try:
         return await first_connection(offered(), connect, close)
     except OSError:  # The system lists unusable addresses last, and their errors say least.
-        raise failures[addresses[0]] from None
+        error = failures[addresses[0]]
+        if error.errno and not isinstance(error, socket.gaierror):
+            error = OSError(error.errno, os.strerror(error.errno))  # The text of `sock_connect` omits the cause.
+        raise error from None
 
 
 async def _connected_socket(address: str, port: int) -> socket.socket:

@@ -7,6 +7,7 @@ import ssl
 from unittest.mock import Mock, patch
 
 import pytest
+import uvloop
 
 from holdfast import Client, Context, Service, Unavailable
 from holdfast._client.channels import Channels
@@ -87,11 +88,12 @@ def test_a_look_up_of_half_a_minute_is_followed_by_a_connection(dial, name_serve
         runner.run(run())
 
 
-async def test_a_replaced_getaddrinfo_sees_the_port_and_may_change_it(monkeypatch):
+def test_a_replaced_getaddrinfo_sees_the_port_and_may_change_it(monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as server:
         system, routes = socket.getaddrinfo, {("node.test", 1): server.getsockname()}
-        monkeypatch.setattr(socket, "getaddrinfo", lambda *place, **options: system(*routes[place], **options))
-        await worker("node.test:1")
+        monkeypatch.setattr(socket, "getaddrinfo", lambda host, port, *rest: system(*routes[host, port], *rest))
+        with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+            runner.run(worker("node.test:1"))
         server.settimeout(30)
         with server.accept()[0] as accepted:
             assert accepted.getsockname() == server.getsockname()
@@ -114,4 +116,42 @@ def test_a_client_that_finds_no_node_mentions_only_a_slow_look_up(seconds, endin
     monkeypatch.setattr("holdfast._client.links.wait_for_names", look_up)
     monkeypatch.setattr("holdfast._client.ingress.CONNECT_SECONDS_MAX", 0)
     with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner, pytest.raises(Unavailable, match=ending):
+        runner.run(run())
+
+
+def only_ipv4(*arguments, system=socket.getaddrinfo):
+    return [row for row in system(*arguments) if row[0] == socket.AF_INET]
+
+
+def no_local_names(*_, **__):
+    raise socket.gaierror(socket.EAI_NONAME, "the name is unknown")
+
+
+@pytest.mark.parametrize(
+    ("dial", "new_loop", "replacement"),
+    [
+        (worker, asyncio.SelectorEventLoop, only_ipv4),
+        (worker, uvloop.new_event_loop, only_ipv4),
+        (worker, uvloop.new_event_loop, no_local_names),
+        (grpc_node, uvloop.new_event_loop, no_local_names),
+    ],
+)
+def test_a_name_is_reached_if_the_loop_or_grpc_can_resolve_it(dial, new_loop, replacement, monkeypatch):
+    async def run():
+        reached = asyncio.Event()
+
+        def accept(_, writer):
+            reached.set()
+            writer.close()
+
+        async with await asyncio.start_server(accept, "127.0.0.1", 0) as server:
+            monkeypatch.setattr(socket, "getaddrinfo", replacement)
+            outcomes = await asyncio.gather(
+                dial(f"localhost:{server.sockets[0].getsockname()[1]}"),
+                asyncio.wait_for(reached.wait(), 10),
+                return_exceptions=True,  # The server is no node, so a handshake fails.
+            )
+            assert reached.is_set(), outcomes
+
+    with asyncio.Runner(loop_factory=new_loop) as runner:
         runner.run(run())

@@ -96,3 +96,10 @@ async def test_the_end_of_an_overdue_look_up_leaves_its_successor_shared(names, 
     assert resolver._look_up("node.test", 80) is successor
     threads[1]()
     assert await successor.outcome == [FIRST]
+
+
+async def test_the_error_for_several_addresses_names_its_cause():
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        port = server.getsockname()[1]
+    with pytest.raises(ConnectionRefusedError, match="Connection refused"):
+        await dialling.create_connection(asyncio.Protocol, [("127.0.0.1", port), ("::1", port)])

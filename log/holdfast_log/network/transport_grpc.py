@@ -97,8 +97,8 @@ async def _resolved_target(address: str) -> str:
     host, _, port = address.rpartition(":")
     try:
         found = [each for each, _ in await resolve(host.strip("[]"), int(port), redials=True)]
-    except (OSError, UnicodeError) as error:
-        raise ConnectionError(str(error)) from error
+    except (OSError, UnicodeError):
+        return address  # gRPC's own resolver knows further names, such as node-1.localhost, and reports a failure.
     if not any(":" in each for each in found):
         return "ipv4:" + ",".join(f"{each}:{port}" for each in found)
     # A list has one family, so IPv4 addresses are mapped.

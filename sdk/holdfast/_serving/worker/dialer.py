@@ -91,7 +91,7 @@ class Dialer:
         path = _socket_path(target)
         host, _, port = ("localhost:0" if path else target).rpartition(":")
         try:
-            addresses = [] if path else await resolve(host.strip("[]"), int(port), redials=True)
+            addresses = [] if path else await resolve(host.strip("[]"), int(port), redials=True, as_loop=True)
             async with asyncio.timeout(seconds_max):
                 return await http2.connect(
                     host.strip("[]"),

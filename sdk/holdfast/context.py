@@ -320,9 +320,8 @@ class Step(Protocol):
     for the parallel steps. It then runs with the changed value, and the app logs a warning. The same limit applies to
     the arguments of a step that began alone, and fails beside the steps of a cancellation's cleanup.
 
-    A default that is an iterator counts as changed, except for a generator that has not begun. If the step has only
-    read a default that is a ``BytesIO``, a ``StringIO`` or a file in mode ``"rb"``, Holdfast restores its position
-    instead of waiting, unless the step has timed out.
+    A default that is an iterator counts as changed, except for a generator that has not begun. So does a file whose
+    position has moved; to avoid the wait, pass bytes or a path, and let the step open it.
     """
 
     @overload

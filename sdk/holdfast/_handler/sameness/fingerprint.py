@@ -10,11 +10,10 @@ Pickling would be faster, but runs the application's code, which may query a dat
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import suppress
 from functools import partial
 from hashlib import sha256
 from inspect import GEN_CREATED, Parameter, getgeneratorstate
-from io import BufferedReader, BytesIO, IOBase, StringIO
+from io import BytesIO, IOBase, StringIO
 from itertools import chain, groupby, islice
 from types import BuiltinMethodType, FunctionType, GeneratorType, MethodType, MethodWrapperType
 from typing import Any, NamedTuple
@@ -135,17 +134,6 @@ def are_equal(before: list[Any], now: Fingerprint, app: str) -> bool:
     if now is None or len(before) != len(now):
         return False
     return all(old is new or _are_equal_constants(old, new, app) for old, new in zip(before, now, strict=True))
-
-
-def rewind_if_only_read(argument: Argument) -> None:
-    """Return a file to the position in its fingerprint, if nothing else about it can have changed."""
-    file: Any = argument.value
-    if class_of(file) not in (BytesIO, StringIO, BufferedReader) or argument.fingerprint is None:
-        return
-    _, position, *content = argument.fingerprint
-    with suppress(OSError, ValueError):  # A closed or broken file still counts as changed.
-        if not content or content == [file.getvalue()]:
-            file.seek(position)
 
 
 def is_file(value: object) -> bool:

@@ -267,39 +267,37 @@ def test_a_default_that_is_read_in_part_holds_a_retry_if_that_has_changed(house,
     assert house.run(body)[-1] == (second, 250)
 
 
-@pytest.mark.parametrize(
-    ("kind", "action", "second"),
-    [
-        ("bytes", "reads", 1),
-        ("text", "reads", 1),
-        ("rb", "reads", 1),
-        ("bytes", "writes", 20),
-        ("r+b", "writes", 20),
-        ("bytes", "closes", 20),
-        ("rb", "closes", 20),
-        ("bytes", "times out", 20),
-    ],
-)
-def test_a_default_file_that_was_only_read_does_not_hold_a_retry(house, tmp_path, kind, action, second) -> None:
+@pytest.mark.parametrize("kind", ["bytes", "text", "rb"])
+@pytest.mark.parametrize(("seconds", "second"), [(20, 20), (100, 61)], ids=["replayed", "continued"])
+def test_a_retry_collects_each_part_of_a_default_file_once(house, tmp_path, kind, seconds, second) -> None:
     async def body(ctx: Context) -> None:
-        (path := tmp_path / "amount").write_text("#250")
-        with {"bytes": BytesIO(b"#250"), "text": StringIO("#250")}.get(kind) or path.open(kind) as opened:
-            opened.read(1)
+        (path := tmp_path / "amounts").write_text("200 50")
+        amounts: list[int] = []
+        with {"bytes": BytesIO(b"200 50"), "text": StringIO("200 50")}.get(kind) or path.open(kind) as opened:
 
             async def upload(file: Any = opened) -> None:
-                amount = int(file.read())
-                if action == "writes":
-                    file.write(b"0")
-                elif action == "closes":
-                    file.close()
-                elif action == "times out" and house.failures:
-                    house.failures = 0
-                    raise TimeoutError
-                await house.load([amount], 1)
+                amounts.extend(map(int, file.read().split()))
+                await house.load([sum(amounts)], 1)
 
-            await asyncio.gather(ctx.run(upload), ctx.run(house.work, 20))
+            await asyncio.gather(ctx.run(upload), ctx.run(house.work, seconds))
 
-    assert house.run(body)[-1] == (second, 250)
+    assert house.run(body, seconds=200)[-1] == (second, 250)
+
+
+def test_a_retry_does_not_move_a_file_that_a_neighbour_reads(house) -> None:
+    async def body(ctx: Context) -> None:
+        digits = BytesIO(b"12")
+
+        async def announce(file: BytesIO = digits) -> None:
+            await house.load([len(file.getvalue())], 1)
+
+        async def work(job: dict[str, BytesIO]) -> None:
+            while job["file"].read(1):
+                await house.work(10)
+
+        await asyncio.gather(ctx.run(announce), ctx.run(work, {"file": digits}))
+
+    assert [second for second, entry in house.run(body) if entry == "work"] == [0, 10]
 
 
 @pytest.mark.parametrize("holder", ["neighbour", "module"])

@@ -63,7 +63,6 @@ class _Retry:
     phase: _Phase = IN_PLACE
     argument: str = ""  # in HELD: the reason why it does not run beside the other steps
     doubt: TimeLimit | None = None  # in HELD, if that argument is only doubtful
-    has_timed_out: bool = False  # Then a thread of the failed execution may still be reading its files.
 
 
 class Retries:
@@ -129,7 +128,7 @@ class Retries:
         if step.is_settled:  # A replay would not start it again either.
             self._steps.drop(step)
             return
-        retry, arguments = _Retry(step, has_timed_out=isinstance(error, TimeoutError)), self._steps.arguments
+        retry, arguments = _Retry(step), self._steps.arguments
         if arguments.has_mutable_data(step):
             is_reader = not self._is_running_out(step) and arguments.has_only_read(step)
             retry.phase = IF_UNTOUCHED if is_reader else AFTER_REPLAY
@@ -245,8 +244,6 @@ class Retries:
         """Return the name of a doubtful argument, and limit the wait for it. Each step waits in vain only once."""
         if retry.step.completion_id in self._past_doubt:
             return ""
-        if not retry.has_timed_out:
-            self._steps.arguments.rewind_defaults(retry.step)
         if argument := self._steps.arguments.doubtful_argument(retry.step):
             self._time_doubt(retry)
         return argument

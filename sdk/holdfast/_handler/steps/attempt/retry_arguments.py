@@ -11,6 +11,7 @@
 
 A replay must wait for the other steps, which may in turn wait for this one. So the last row does without it. Parallel
 steps often collect their results in a closure's variable or in a default that they share, so those are not compared.
+A file is never rewound in place: what was collected from it would stay, and another step may be reading it.
 
 Only a step beside which others run or can begin gets fingerprints. One that is all that its handler waits for pays
 nothing, and gains a neighbour only if a cancellation starts a cleanup.
@@ -40,7 +41,6 @@ from holdfast._handler.sameness.fingerprint import (
     explicit_arguments,
     may_have_changed,
     name_of,
-    rewind_if_only_read,
 )
 from holdfast._handler.sameness.mutable_data import SCALARS, bound_members, holds_mutable_data
 from holdfast._handler.sameness.snapshot import Snapshot
@@ -147,16 +147,11 @@ class RetryArguments:
         """Return the name of an explicit argument that may have changed and that a replay would renew, or else ""."""
         return "" if step.watched is None else self._first_changed(step, step.watched.explicit)
 
-    def rewind_defaults(self, step: Step) -> None:
-        """Spare a retry the wait for a file that it has only read, which could outlast the handler's time limit."""
-        for default in () if step.watched is None else step.watched.own_defaults:
-            if not self._outlives_replay(default.value):
-                rewind_if_only_read(default)
-
     def doubtful_argument(self, step: Step) -> str:
         """Like `changed_argument`, for the defaults that no other step shares, and for a step without fingerprints."""
         if (watched := step.watched) is not None:
-            return self._first_changed(step, watched.own_defaults)
+            own = [each for each in watched.defaults if not watched.uses[id(each.value)].is_shared]
+            return self._first_changed(step, own)
         explicit = explicit_arguments(step.function, step.args, step.kwargs)
         own = [each for each in bound_defaults(step.function, explicit) if id(each.value) not in self._uses]
         unread = (each for each in explicit + own if type(each.value) is not FunctionType)

@@ -21,8 +21,3 @@ class Watched(NamedTuple):
     explicit: Sequence[Argument]
     defaults: Sequence[Argument]  # those of functions that the handler has defined
     uses: Mapping[int, Use]  # by the ids of those values, and of the variables of its closure
-
-    @property
-    def own_defaults(self) -> list[Argument]:
-        """Those that no other step shares."""
-        return [each for each in self.defaults if not self.uses[id(each.value)].is_shared]

@@ -8,6 +8,7 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
+from holdfast_cluster.admin.invocations.checked_portions import divide
 from holdfast_cluster.admin.invocations.resuming import resume
 from holdfast_cluster.admin.invocations.steering import run_in_portions
 from holdfast_cluster.admin.jobs import code_checks
@@ -270,6 +271,14 @@ async def test_a_batch_gives_each_check_its_time_and_shares_the_wait_for_a_silen
         target = f.catalog.deployments["dp_new"]
         verdicts = await run_in_portions(["id"] * 300, lambda _: f.mover.checks.verdict(f.row, target))
         assert [each.fit.name for each in verdicts] == [fit] * 300
+
+
+def test_portions_grow_to_a_limit_and_shrink_after_slow_checks():
+    ids, durations, portions = [f"inv_{number}" for number in range(200)], [0, 0, 0, 0, 2, 13, 0, 0], []
+    for portion in divide(ids, lambda: sum(durations[: len(portions)]), rest_max=100):
+        portions.append(portion)
+    assert [len(each) for each in portions] == [4, 8, 16, 32, 32, 4, 100, 4]
+    assert [each for portion in portions for each in portion] == ids
 
 
 def test_the_advice_for_many_invocations_can_be_run(capsys):

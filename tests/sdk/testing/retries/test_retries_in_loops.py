@@ -13,6 +13,7 @@ import httpx
 import pytest
 
 from holdfast import Context, Interceptor, RetryPolicy, Service
+from holdfast._handler.attempt.attempt import Attempt
 from holdfast.testing import Engine
 
 ROWS = 12
@@ -99,6 +100,11 @@ READERS = {
 async def test_a_step_that_only_reads_is_retried_in_place_after_one_replay(reader, width):
     results, starts = await run_loop(READERS[reader], width)
     assert (results, starts, EXECUTIONS.total()) == ({2500}, 2, ROWS + len(FAILING))
+
+
+async def test_a_node_that_sends_no_limit_on_attempts_causes_no_further_replay(monkeypatch):
+    monkeypatch.setattr(Attempt, "max_attempts", 0)
+    assert await run_loop(READERS["def"]) == ({2500}, 2)
 
 
 async def test_an_interceptor_causes_no_further_replay():
@@ -197,6 +203,7 @@ async def test_a_step_that_changes_its_data_when_it_succeeds_is_no_reader():
         (RetryPolicy(0.01, max_attempts=3, max_duration=1), None),
         (RetryPolicy(0.01, max_duration=1), None),
         (RetryPolicy(0.01, max_duration=0.01), None),
+        (RetryPolicy(0.01), 2),
         (None, 2),
         (None, 3),
     ],
@@ -205,6 +212,7 @@ async def test_a_reader_that_keeps_failing_gets_a_replay(policy, attempts_of_han
     files = set()
 
     def upload(row):
+        EXECUTIONS["upload", row["n"]] += 1
         files.remove(row["n"])
         return push(row)
 
@@ -215,3 +223,4 @@ async def test_a_reader_that_keeps_failing_gets_a_replay(policy, attempts_of_han
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(globals(), "FILES", files)
         assert await run_loop(step, attempts=attempts_of_handler) == ({2500}, 1 + len(FAILING))
+    assert max(EXECUTIONS.values()) <= 4, "at most two retries in place come before the replay"

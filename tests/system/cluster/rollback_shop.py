@@ -83,6 +83,7 @@ class Shop:
     def end(self, key):
         """Return the values of the order's features."""
         self.request(f"/orders/{key}/decide", ships(key), key)
+        eventually(lambda: last_effect(key) in self.effects(), f"{key} is shipped or refunded", SECONDS_MAX / 4)
         return set(self.request(f"/restate/workflow/orders/{key}/attach", method="GET").values())
 
     def leave_sleeping(self, stage):

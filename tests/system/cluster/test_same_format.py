@@ -148,6 +148,7 @@ class Roll:
     def _check_change(self, keys, *, packed_by):
         for number, key in zip(NODES, keys, strict=True):
             self.shop.request(f"/parcels/{key}/accept", key=key)
+            eventually(lambda key=key: f"deliver {key}" in self.shop.effects(), f"{key} is delivered")
             *sdks, contents = self.shop.request(f"/restate/workflow/parcels/{key}/attach", method="GET")
             assert (sdks, contents == CONTENTS) == ([packed_by, self._sdk], True)
             if number in self.cluster.led_by(number):

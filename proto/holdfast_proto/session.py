@@ -790,6 +790,8 @@ class Session(Flow):
                     drain = ep.Drain.FromString(body)
                     self.drain_stays, self.is_last_worker = drain.stays, drain.is_last
                     self.on_capacity()
+                elif code == MessageType.HALF_CLOSE and self.peer_is_draining:
+                    continue  # A stopping worker drains all its sessions, also those that it has replaced.
                 elif code == MessageType.INVITE and self.on_invite is not None:
                     self.on_invite(ep.Invite.FromString(body))
                 elif code == MessageType.WAITING and self.on_waiting is not None:

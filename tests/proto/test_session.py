@@ -437,3 +437,11 @@ def test_a_flush_leaves_early_when_it_has_a_piece_for_half_of_the_streams(stream
     for _, stream in [open_stream(mux) for _ in range(streams)]:
         stream.send(encode_frame(M.END, b""))
     assert flushed == [pieces] * (streams // pieces)
+
+
+def test_a_session_that_was_replaced_is_drained_again_without_a_warning_when_its_worker_stops(caplog):
+    node = mux_of()
+    node.on_drain = drains = Counter()
+    for stays in (False, True):
+        node.receive(flush((0, encode_frame(M.HALF_CLOSE, ep.Drain(stays=stays).SerializeToString()))))
+    assert (drains.calls, node.drain_stays, caplog.text) == (1, False, "")

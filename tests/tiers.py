@@ -85,6 +85,7 @@ PARTS: dict[str, dict[str, tuple[str, ...]]] = {
         "starts": ("tests/simulation/starts",),
         "system": ("tests/system",),
         "faults": ("tests/system/cluster", "tests/system/log"),
+        "upgrades": ("tests/system/cluster/test_same_format.py", "tests/system/cluster/test_rolling_upgrade.py"),
         "effects": ("tests/system/backup", "tests/system/effects"),
         "network": ("tests/system/network",),
         "shop": ("tests/system/shop", "tests/system/workers"),

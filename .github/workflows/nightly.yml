@@ -31,6 +31,7 @@ jobs:
           - starts
           - system
           - faults
+          - upgrades
           - effects
           - network
           - shop

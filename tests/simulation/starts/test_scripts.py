@@ -44,3 +44,24 @@ def test_a_low_priority_gets_its_share_of_a_rate_that_the_workers_cannot_use_up(
     arrivals = calls(130, at=0, partitions=(0,), priority=HIGH, seconds=0.3)
     arrivals += calls(15, at=0.3, partitions=(0,), priority=LOW, seconds=0.3)
     assert not violations(Scenario(seed, arrivals, Rules(rate=8, burst=1), workers=(2,)))
+
+
+RESERVED_PERIOD = pytest.mark.xfail(
+    strict=True,
+    raises=AssertionError,
+    reason="`apply` renews a queued call's grant ahead of waiters that should go first; a change needs a new format",
+)
+
+
+@pytest.mark.parametrize("latecomer", [{"priority": HIGH}, {"tenant": "small"}], ids=["priority", "fairness"])
+@pytest.mark.parametrize(
+    "rules",
+    [
+        pytest.param(Rules(rate=40, period=10, burst=1), id="burst"),
+        pytest.param(Rules(limit=2, rate=40, period=10), id="concurrency"),
+        pytest.param(Rules(rate=40, period=10), id="neither", marks=RESERVED_PERIOD),
+    ],
+)
+def test_latecomers_pass_a_flood_that_could_reserve_a_whole_period_of_a_rate(seed, rules, latecomer):
+    arrivals = calls(40, at=0, partitions=(0,)) + calls(15, at=0.5, partitions=(0,), **latecomer)
+    assert not violations(Scenario(seed, arrivals, rules, workers=(2,)))

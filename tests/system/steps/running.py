@@ -27,6 +27,8 @@ SILENCE_SECONDS_MAX = 100.0
 """A program is stuck if its ledger stands still for this long. The product's longest wait is 60 s."""
 TROUBLE_SECONDS = 75.0
 """A trouble counts as a program's outcome only after this much silence, since some retries go on after 60 s."""
+STUCK_AFTER_SECONDS = 10
+"""A standstill begins after the wait of 60 s. The default of 30 s and two polls of 5 s would leave no margin."""
 THREADS_PER_PROGRAM = 8
 CONFLICT = 409
 
@@ -129,7 +131,7 @@ def run_programs(
                 time.sleep(POLL_SECONDS)
             assert all(ledger.find("outcome") for ledger in ledgers), app.log.read_text()[-4000:]
         else:
-            site = create(directory)
+            site = create(directory, "--set", f"invoker.stuck_after={STUCK_AFTER_SECONDS}s")
             stack.callback(site.close)
             site.start_node()
             site.endpoints.append(app)

@@ -46,7 +46,7 @@ def test_nothing_is_lost_or_duplicated_when_processes_are_killed(
 def kill_repeatedly(site: Site, rng: random.Random, clients: Clients, kills: int) -> None:
     """Kill the node, mostly under load and sometimes during its recovery. Every few rounds, kill the app instead."""
     for number in range(kills):
-        assert clients.are_running(), clients.history.operations[-1]
+        assert clients.are_running(), clients.unanswered()
         during_recovery = rng.random() < 0.2 and number > 0
         if not during_recovery:
             site.wait_until_healthy()

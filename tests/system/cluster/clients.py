@@ -17,7 +17,7 @@ from typing import Any
 
 from benchmarks.harness.client import Answer, Client
 from tests.system.cluster.checker import Effect, FinalState, check
-from tests.system.cluster.history import History, Kind, Operation
+from tests.system.cluster.history import NEVER, History, Kind, Operation
 
 KEYS = 12
 REPEATABLE_OPERATIONS_MAX = 50
@@ -57,11 +57,15 @@ class Clients(AbstractContextManager["Clients"]):
         """Return whether all clients still run. A client ends early after a refusal or a timeout."""
         return all(thread.is_alive() for thread in self._threads)
 
+    def unanswered(self) -> list[Operation]:
+        """Return the operations at which clients have ended. Those without a refusal have timed out."""
+        return [each for each in self.history.operations if each.answered_at == NEVER]
+
     def wait_for_responses(self, count: int, seconds: float = PROGRESS_SECONDS_MAX) -> None:
         """Wait until this many more operations have completed."""
         wanted, deadline = len(self.history.operations) + count, time.monotonic() + seconds
         while len(self.history.operations) < wanted:
-            assert self.are_running(), f"a client was refused: {self.history.operations[-1]}"
+            assert self.are_running(), self.unanswered()
             assert time.monotonic() < deadline, f"fewer than {count} responses within {seconds:.0f} s"
             time.sleep(0.02)
 

@@ -46,7 +46,7 @@ def set_state(cluster: Cluster, number: int, name: str, state: pb.ClusterNode.St
 def wait_for(cluster: Cluster, clients: Clients, condition: Callable[[], bool], what: str) -> None:
     deadline = time.monotonic() + SECONDS_MAX
     while not condition():
-        assert clients.are_running(), f"a client was refused: {clients.history.operations[-1]}"
+        assert clients.are_running(), clients.unanswered()
         assert time.monotonic() < deadline, f"not within {SECONDS_MAX:.0f} s: {what}\n{cluster.logs()}"
         time.sleep(0.2)
 

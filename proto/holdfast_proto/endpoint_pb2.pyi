@@ -1879,21 +1879,30 @@ class WatchThreads(_message.Message):
     INVOCATION_ID_FIELD_NUMBER: _builtins.int
     STEP_FIELD_NUMBER: _builtins.int
     STOP_CREATED_AT_MS_FIELD_NUMBER: _builtins.int
+    LOG_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
     invocation_id: _builtins.str
     step: _builtins.int
     """completion id; 0: all steps"""
     stop_created_at_ms: _builtins.int
     """If set, the invocation that was accepted at this time was killed or runs elsewhere: first cancel its detached steps."""
+    log: _builtins.int
+    """As in FindSteps, if the invocation runs elsewhere: a replaced leader must not stop the steps of its successor.
+    Releases before 0.8.0 neither send nor read them.
+    """
+    term: _builtins.int
     def __init__(
         self,
         *,
         invocation_id: _builtins.str = ...,
         step: _builtins.int = ...,
         stop_created_at_ms: _builtins.int | None = ...,
+        log: _builtins.int = ...,
+        term: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_stop_created_at_ms", b"_stop_created_at_ms", "stop_created_at_ms", b"stop_created_at_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_stop_created_at_ms", b"_stop_created_at_ms", "invocation_id", b"invocation_id", "step", b"step", "stop_created_at_ms", b"stop_created_at_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_stop_created_at_ms", b"_stop_created_at_ms", "invocation_id", b"invocation_id", "log", b"log", "step", b"step", "stop_created_at_ms", b"stop_created_at_ms", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__stop_created_at_ms: _TypeAlias = _typing.Literal["stop_created_at_ms"]  # noqa: Y015
     _WhichOneofArgType__stop_created_at_ms: _TypeAlias = _typing.Literal["_stop_created_at_ms", b"_stop_created_at_ms"]  # noqa: Y015

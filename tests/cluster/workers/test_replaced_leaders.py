@@ -97,16 +97,17 @@ async def lead(monkeypatch):
         await leader.sessions.close()
 
 
-async def test_a_late_worker_drops_the_result_of_a_step_that_the_log_never_had(lead):
+@pytest.mark.parametrize("terms", [(0, 0), (1, 2)])
+async def test_a_late_worker_drops_the_result_of_a_step_that_the_log_never_had(lead, terms):
     """Otherwise it would wait for an adoption until its shutdown_deadline."""
     late, other = Worker("late"), Worker("other")
-    old = lead(LeaderTerm(), late)
+    old = lead(LeaderTerm(number=terms[0]), late)
     old.start(old.row())
     await until(lambda: old.host.submitted)
     late.sessions.pop().close()
     assert late.steps.detached.awaits_adoption
 
-    new = lead(LeaderTerm(), other)
+    new = lead(LeaderTerm(number=terms[1]), other)
     new.inherit()
     await until(lambda: other.begun)
     new.connect(late)
@@ -121,6 +122,19 @@ async def test_no_worker_begins_a_step_for_a_leader_that_has_been_replaced(lead)
     for _ in both:
         await old.commands(old.start(old.row()))
     assert sum(len(worker.begun) for worker in both) == 1
+
+
+async def test_a_leader_that_has_been_replaced_cannot_stop_the_steps_of_its_successor(lead):
+    """The old leader resumes the invocation on another worker, and tells all others to drop its steps."""
+    running, other = Worker("running"), Worker("other")
+    new, old = lead(LeaderTerm(number=2), running), lead(LeaderTerm(number=1), other)
+    await new.commands(new.inherit())
+    await until(lambda: running.begun)
+    await old.commands(old.inherit())
+    held = running.steps.detached.held()
+    old.connect(running)
+    await until(lambda: running.sessions[1].last_id and not running.sessions[1].streams)
+    assert (running.sessions[0].calls, running.steps.detached.held()) == (1, held)
 
 
 @pytest.mark.parametrize("position", [0, 1])

@@ -11,6 +11,8 @@ from functools import partial
 
 from holdfast_partition_processor.endpoints.http.thread_poll import AppProcess, ThreadPoll, UnansweredRequest
 from holdfast_partition_processor.invoker.attempt.host import Sessions
+from holdfast_partition_processor.invoker.attempt.leader_term import LeaderTerm
+from holdfast_partition_processor.model.command import Deployment
 from holdfast_partition_processor.model.flow import ALL_STEPS
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto import endpoint_pb2 as ep
@@ -44,7 +46,7 @@ class ThreadWatches:
         elif isinstance(process, AppProcess):
             self._poll(process, invocation.id, invocation.created_ms, step)
         elif process is not None and process.peer.watches_threads and process.has_capacity:
-            watch = _Watch(invocation.id, step, self._ended)
+            watch = _Watch(invocation.id, _request(invocation.id, step), self._ended)
             self._open[watch] = None
             process.open(watch)
         else:
@@ -69,7 +71,7 @@ class ThreadWatches:
             # The app can't tell a kill from a lost request, and may not have noticed either yet. So the poll stops the
             # steps, unless a reset has started the invocation again meanwhile.
             stops = step == ALL_STEPS and not self._has_attempt(invocation_id)
-            return _request(invocation_id, step, created_ms if stops else None)
+            return _request(invocation_id, step, created_ms if stops else None).SerializeToString()
 
         def ended(is_confirmed: bool) -> None:
             self._polls.remove(poll)
@@ -80,7 +82,7 @@ class ThreadWatches:
 
     def _ended(self, watch: _Watch) -> None:
         del self._open[watch]
-        self._on_ended(watch.invocation_id, watch.step, not watch.is_answered)
+        self._on_ended(watch.invocation_id, watch.request.step, not watch.is_answered)
 
 
 class DetachedStops:
@@ -89,8 +91,9 @@ class DetachedStops:
     A process that is not connected gets the request when it returns, for as long as it would let the steps run.
     """
 
-    def __init__(self, sessions: Sessions, slots: int) -> None:
+    def __init__(self, sessions: Sessions, term: LeaderTerm, slots: int) -> None:
         self._sessions = sessions
+        self._term = term
         self._unrecorded_left = slots
         """The previous leader may have opened attempts of which the log shows nothing. They were at the head of its
         queue and held its slots, so the rest of a long queue needs no requests."""
@@ -98,22 +101,24 @@ class DetachedStops:
         self._resumed: dict[bytes, asyncio.TimerHandle] = {}  # By invocation, the expiry of its `resumed` request.
 
     def ended(self, address: str, invocation: Invocation) -> None:
-        """Stop the invocation's steps in all processes."""
+        """Stop the invocation's steps in all processes. The reason is committed, so it holds under any leader."""
         self._sessions.broadcast(address, partial(_stop, invocation), STOP_SECONDS_MAX, skip=None)
 
     def resumed(
         self,
-        address: str,
+        deployment: Deployment,
         invocation: Invocation,
         session: Session,
         has_none: Callable[[Session], bool] = lambda other: False,
     ) -> None:
         """Stop its steps in all processes but the one behind ``session``, where an attempt has just been opened.
-        ``has_none`` tells which are known to have no steps."""
+        ``has_none`` tells which are known to have no steps.
+
+        The request names the term, because a successor of this leader may have chosen another process."""
 
         def stop(other: Session) -> None:
             if self._resumed.get(invocation.id) is expiry and not has_none(other):
-                _stop(invocation, other)
+                _stop(invocation, other, log=self._term.log_at(deployment.id), term=self._term.number)
 
         self.forget(invocation.id)
         if not invocation.has_reached_app:
@@ -121,7 +126,7 @@ class DetachedStops:
                 return
             self._unrecorded_left -= 1
         expiry = self._resumed[invocation.id] = self._loop.call_later(STOP_SECONDS_MAX, self.forget, invocation.id)
-        self._sessions.broadcast(address, stop, STOP_SECONDS_MAX, session)
+        self._sessions.broadcast(deployment.address, stop, STOP_SECONDS_MAX, session)
 
     def forget(self, invocation_id: bytes) -> None:
         """Withdraw the request of `resumed`. After another loss, it could reach the steps that are to be adopted."""
@@ -134,33 +139,31 @@ class DetachedStops:
             self.forget(invocation_id)
 
 
-def _stop(invocation: Invocation, session: Session) -> None:
+def _stop(invocation: Invocation, session: Session, *, log: int = 0, term: int = 0) -> None:
     if session.peer.watches_threads and session.has_capacity:
-        session.open(_Watch(invocation.id, ALL_STEPS, lambda watch: None, invocation.created_ms))
+        request = _request(invocation.id, ALL_STEPS, invocation.created_ms)
+        request.log, request.term = log, term
+        session.open(_Watch(invocation.id, request, lambda watch: None))
 
 
-def _request(invocation_id: bytes, step: int, stop_created_ms: int | None) -> bytes:
+def _request(invocation_id: bytes, step: int, stop_created_ms: int | None = None) -> ep.WatchThreads:
     text = encode_invocation_id(invocation_id)
-    return ep.WatchThreads(invocation_id=text, step=step, stop_created_at_ms=stop_created_ms).SerializeToString()
+    return ep.WatchThreads(invocation_id=text, step=step, stop_created_at_ms=stop_created_ms)
 
 
 class _Watch:
     """Implements `StreamUser`. Any frame from the app ends the watch, and so does the loss of the session."""
 
-    def __init__(
-        self, invocation_id: bytes, step: int, on_ended: Callable[[_Watch], None], stop_created_ms: int | None = None
-    ) -> None:
-        self._stop_created_ms = stop_created_ms
+    def __init__(self, invocation_id: bytes, request: ep.WatchThreads, on_ended: Callable[[_Watch], None]) -> None:
         self.invocation_id = invocation_id
-        self.step = step
+        self.request = request
         self.is_answered = False
         self.stream: SessionStream
         self._on_ended = on_ended
 
     def opened(self, stream: SessionStream) -> None:
         self.stream = stream
-        request = _request(self.invocation_id, self.step, self._stop_created_ms)
-        stream.send(encode_frame(MessageType.WATCH_THREADS, request))
+        stream.send(encode_frame(MessageType.WATCH_THREADS, self.request.SerializeToString()))
 
     def received(self, data: bytes) -> None:
         self.is_answered = True

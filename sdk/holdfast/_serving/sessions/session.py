@@ -344,7 +344,10 @@ class AttemptStream:
                 self._stream.finish(b"", encode_frame(MessageType.END, b""))
 
         self._opened = self.watches_threads = True
-        watch_threads(request, self._session.environment, ended)
+        if request.term and not self._session.observe_term(request.log, request.term):
+            self._stream.reset(LEADER_CHANGED, NOT_THE_LEADER)
+        else:
+            watch_threads(request, self._session.environment, ended)
 
     def _find_steps(self, request: ep.FindSteps) -> None:
         self._opened = True

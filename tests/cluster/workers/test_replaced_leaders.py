@@ -6,6 +6,7 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from holdfast import Context, Service
 from holdfast._handler.attempt.environment import AttemptEnvironment
@@ -19,6 +20,7 @@ from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSession
 from holdfast_partition_processor.invoker.attempt.leader_term import LeaderTerm
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.model.action import StartAttempt
+from holdfast_partition_processor.model.flow import Flow
 from holdfast_proto.workers import address_of_version
 from tests.partition_processor.invoker.conftest import Bench, deployment
 from tests.waiting import until
@@ -173,3 +175,19 @@ async def test_the_terms_of_other_logs_are_unrelated(lead, term, deployment_id):
     second.row()  # Its invocations have other ids.
     await second.commands(second.start(second.row()))
     assert len(worker.begun) == 2
+
+
+async def test_an_expiry_that_is_never_committed_stops_no_steps(lead):
+    """The successor has begun the call in time. The old leader finds it overdue before the worker is back."""
+    running, other = Worker("running"), Worker("other")
+    new, old = lead(LeaderTerm(number=2), running), lead(LeaderTerm(number=1), other)
+    new.start(row := replace(new.row(), created_ms=1))
+    await until(lambda: running.begun)
+    old.host.rows[row.id] = overdue = replace(row, flow=Flow(expires_ms=1))
+    old.invoker.start(StartAttempt(overdue, is_inherited=True))
+    assert [each.failure.code for each in await old.commands(row.id)] == [408]
+    held = running.steps.detached.held()
+    old.invoker.close()
+    old.connect(running)
+    await until(lambda: all(each.ready and not each.streams for each in old.sessions.connected(ADDRESS)[0]))
+    assert (running.sessions[0].calls, running.steps.detached.held()) == (1, held)

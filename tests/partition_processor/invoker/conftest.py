@@ -46,6 +46,7 @@ class RecordingHost:
     """Records submitted commands. While `refuse` is set, `submit` raises it instead."""
 
     submitted: list[Effects | AttemptFailed] = field(default_factory=list)
+    on_applied: list[Callable[[], None]] = field(default_factory=list)
     rows: dict[bytes, Invocation] = field(default_factory=dict)
     journals: dict[bytes, bytes] = field(default_factory=dict)
     state: dict[tuple[str, str], list[tuple[bytes, bytes]]] = field(default_factory=dict)
@@ -62,6 +63,8 @@ class RecordingHost:
             self.refused += 1
             raise self.refuse
         self.submitted.append(decode_batch(join_batch(0, [encode_command(command)[0]])).commands[0])
+        if applied is not None:
+            self.on_applied.append(applied)
         self.changed.set()
 
     def is_stopped(self, invocation: Invocation) -> bool:

@@ -195,6 +195,8 @@ async def test_an_overdue_call_expires_only_if_no_process_holds_it(site, is_held
     row = replace(site.row(), flow=Flow(expires_ms=1), created_ms=1)
     sent = await site.inherit([row], Process(), Process(*[row] * is_held))
     assert (sent, endings(site.host.submitted)) == (([[], [row.id]], []) if is_held else ([[], []], EXPIRED))
+    for applied in site.host.on_applied:
+        applied()
     site.connect(late := Process(row))
     await opened(site)
     assert M.WATCH_THREADS in late.requests

@@ -191,3 +191,27 @@ async def test_an_expiry_that_is_never_committed_stops_no_steps(lead):
     old.connect(running)
     await until(lambda: all(each.ready and not each.streams for each in old.sessions.connected(ADDRESS)[0]))
     assert (running.sessions[0].calls, running.steps.detached.held()) == (1, held)
+
+
+async def test_the_request_to_stop_steps_spares_the_worker_of_a_later_attempt_but_not_a_late_one(lead):
+    """A worker opens a second session when it changes from a relay to the direct route."""
+    late, first, second = Worker("late"), Worker("first"), Worker("second")
+    old = lead(LeaderTerm(number=1), late)
+    await old.commands(old.start(old.row()))
+    await until(lambda: late.begun)
+    late.sessions.pop().close()
+    assert late.steps.detached.awaits_adoption
+
+    new = lead(LeaderTerm(number=2), first)
+    await new.commands(call := new.inherit())
+    new.connect(second)
+    first.sessions[0].on_drain = lambda: None
+    first.sessions[0].send_drain()
+    await until(lambda: first.sessions[0].peer_is_draining)
+    new.start(replace(new.host.rows[call], attempt=2))
+    await until(lambda: second.begun)
+
+    new.connect(second)
+    new.connect(late)
+    await until(lambda: not late.steps.detached.awaits_adoption, seconds=5)
+    assert second.sessions[0].calls == 1

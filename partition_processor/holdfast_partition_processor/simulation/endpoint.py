@@ -103,6 +103,9 @@ class EndpointSessions:
             PROBE_SECONDS, call if self._endpoint.is_up else lambda: self.when_up(deployment, call)
         )
 
+    def is_same_process(self, address: str, one: object, other: object) -> bool:
+        return one is other
+
     def broadcast(self, address: str, call: object, seconds: float, skip: object) -> None:
         """Do nothing: the simulated endpoint has no detached steps, because its steps end with their attempt."""
 

@@ -221,6 +221,9 @@ class EngineApp:
     def connected(self, address: str) -> tuple[list[NodeSession], bool]:
         return [self._served[address].node], False
 
+    def is_same_process(self, address: str, one: object, other: object) -> bool:
+        return one is other
+
     def broadcast(self, address: str, call: Callable[[NodeSession], None], seconds: float, skip: object) -> None:
         if skip is None:
             call(self._served[address].node)

@@ -21,6 +21,7 @@ from holdfast_partition_processor.invoker.attempt.leader_term import LeaderTerm
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.model.action import StartAttempt
 from holdfast_partition_processor.model.flow import Flow
+from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto.workers import address_of_version
 from tests.partition_processor.invoker.conftest import Bench, deployment
 from tests.waiting import until
@@ -60,7 +61,7 @@ class Leader(Bench):
     def make_invoker(self, options=None):
         return Invoker(self.host, self.sessions, lambda: self.catalog, term=self.term)
 
-    def connect(self, worker: Worker) -> None:
+    def connect(self, worker: Worker, version: str = "v1") -> None:
         def exchange() -> None:
             while (message := app.take()) is not None:
                 node.receive(message)
@@ -72,7 +73,7 @@ class Leader(Bench):
 
         app = Session(worker.handlers, worker.environment, "sdk", wake, worker.sessions)
         worker.sessions.append(app)
-        node = self.sessions.workers_of("v1").accept(worker.name, "", wake)
+        node = self.sessions.workers_of(version).accept(worker.name, "", wake)
         exchange()
 
     def inherit(self) -> bytes:
@@ -215,3 +216,48 @@ async def test_the_request_to_stop_steps_spares_the_worker_of_a_later_attempt_bu
     new.connect(late)
     await until(lambda: not late.steps.detached.awaits_adoption, seconds=5)
     assert second.sessions[0].calls == 1
+
+
+async def resume_without(lead, late: Worker) -> tuple[Leader, Invocation]:
+    """Return a new leader, and an invocation that it has resumed on another worker while ``late`` holds its step."""
+    old = lead(LeaderTerm(number=1), late)
+    await old.commands(old.start(row := old.row()))
+    await until(lambda: late.begun)
+    late.sessions.pop().close()
+    assert late.steps.detached.awaits_adoption
+    new = lead(LeaderTerm(number=2), Worker("first"))
+    await new.commands(new.inherit())
+    return new, row
+
+
+async def continue_on(leader: Leader, worker: Worker, row: Invocation, version: str = "v1") -> None:
+    """Open an attempt on ``worker``, which replaces all other workers of the version."""
+    leader.invoker.abort(row.id)
+    leader.sessions.workers_of(version).close("the workers are replaced")
+    leader.connect(worker, version)
+    leader.start(row)
+    await until(lambda: worker.begun)
+
+
+async def test_a_late_worker_drops_its_step_after_the_invocation_has_moved_to_another_version(lead):
+    new, row = await resume_without(lead, late := Worker("late"))
+    new.catalog = Catalog.of([deployment(address_of_version("v2"), deployment_id="dp_2")])
+    await continue_on(new, Worker("second"), replace(row, attempt=2), "v2")
+    new.connect(late)
+    await until(lambda: not late.steps.detached.awaits_adoption, seconds=5)
+
+
+async def test_a_late_worker_drops_the_step_of_a_run_that_was_cancelled_and_reset(lead):
+    new, row = await resume_without(lead, late := Worker("late"))
+    await continue_on(new, Worker("second"), replace(row, created_ms=row.created_ms + 1))
+    new.connect(late)
+    await until(lambda: not late.steps.detached.awaits_adoption, seconds=5)
+
+
+async def test_a_late_worker_drops_its_step_however_often_the_invocation_has_changed_workers(lead, monkeypatch):
+    monkeypatch.setattr(workers, "BROADCASTS_MAX", 3)
+    new, row = await resume_without(lead, late := Worker("late"))
+    for attempt in range(2, 6):
+        await continue_on(new, Worker(f"worker {attempt}"), replace(row, attempt=attempt))
+    new.connect(late)
+    await until(lambda: not late.steps.detached.awaits_adoption, seconds=5)

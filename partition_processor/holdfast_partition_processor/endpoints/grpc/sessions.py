@@ -362,6 +362,12 @@ class EndpointSessions:
         assert not self._closed, "attempts end before the sessions are closed"
         self._endpoint(address).open(user)
 
+    def is_same_process(self, address: str, one: Session, other: Session) -> bool:
+        """Return whether both sessions are up and lead to the same process at ``address``."""
+        pool = self.worker_pools.get(address)  # Only a worker has several sessions at a time.
+        names = {} if pool is None else {each.mux: each.name for each in pool.sessions}
+        return one is other or (one in names and names[one] == names.get(other))
+
     def broadcast(self, address: str, call: Callable[[Session], None], seconds: float, skip: Session | None) -> None:
         """Call ``call`` with the session of each process at ``address`` that can be reached within ``seconds``, except
         for the process at the other end of ``skip``."""

@@ -64,5 +64,8 @@ class Sessions(Protocol):
     def connected(self, address: str) -> tuple[list[Session], bool]:
         """Return the sessions among which `open` chooses, and whether other processes are about to connect."""
 
+    def is_same_process(self, address: str, one: Session, other: Session) -> bool:
+        """Return whether both sessions are up and lead to the same process at ``address``."""
+
     def broadcast(self, address: str, call: Callable[[Session], None], seconds: float, skip: Session | None) -> None:
         """Call ``call`` with each session of the app at ``address`` except ``skip``, trying for up to ``seconds``."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
 
 from holdfast_partition_processor.endpoints.http.thread_poll import AppProcess, ThreadPoll, UnansweredRequest
 from holdfast_partition_processor.invoker.attempt.host import Sessions
@@ -86,15 +85,6 @@ class ThreadWatches:
         self._on_ended(watch.invocation_id, watch.request.step, not watch.is_answered)
 
 
-class _Resumption(NamedTuple):
-    """A request of `DetachedStops.resumed` that each new session at the address still gets."""
-
-    address: str
-    session: Session  # Its process is spared.
-    until: float
-    expiry: asyncio.TimerHandle
-
-
 class DetachedStops:
     """Tells the processes of an app to cancel the detached steps that no attempt will adopt.
 
@@ -108,7 +98,8 @@ class DetachedStops:
         """The previous leader may have opened attempts of which the log shows nothing. They were at the head of its
         queue and held its slots, so the rest of a long queue needs no requests."""
         self._loop = asyncio.get_running_loop()
-        self._resumed: dict[bytes, _Resumption] = {}  # By invocation.
+        self._resumed: dict[bytes, asyncio.TimerHandle] = {}  # By invocation, the expiry of its `resumed` request.
+        self._continued: dict[bytes, Session] = {}  # For some of those, the session of the latest attempt since.
 
     def ended(self, address: str, invocation: Invocation) -> None:
         """Stop the invocation's steps in all processes. The reason is committed, so it holds under any leader."""
@@ -125,43 +116,32 @@ class DetachedStops:
         ``has_none`` tells which are known to have no steps.
 
         The request names the term, because a successor of this leader may have chosen another process."""
+
+        def stop(other: Session) -> None:
+            if self._resumed.get(invocation.id) is not expiry or has_none(other):
+                return
+            latest = self._continued.get(invocation.id)
+            if latest is None or not self._sessions.is_same_process(deployment.address, latest, other):
+                _stop(invocation, other, log=self._term.log_at(deployment.id), term=self._term.number)
+
         self.forget(invocation.id)
         if not invocation.has_reached_app:
             if not self._unrecorded_left:
                 return
             self._unrecorded_left -= 1
-        self._stop_elsewhere(deployment, invocation, session, has_none, STOP_SECONDS_MAX)
+        expiry = self._resumed[invocation.id] = self._loop.call_later(STOP_SECONDS_MAX, self.forget, invocation.id)
+        self._sessions.broadcast(deployment.address, stop, STOP_SECONDS_MAX, session)
 
-    def continued(self, deployment: Deployment, invocation: Invocation, session: Session) -> None:
+    def continued(self, invocation_id: bytes, session: Session) -> None:
         """Let the request of `resumed` spare the process of a later attempt, which would get it on a new session."""
-        earlier = self._resumed.get(invocation.id)
-        if earlier is None or earlier.session is session or earlier.address != deployment.address:
-            return
-        earlier.expiry.cancel()
-        informed, seconds = self._sessions.connected(deployment.address)[0], earlier.until - self._loop.time()
-        self._stop_elsewhere(deployment, invocation, session, set(informed).__contains__, max(seconds, 0))
-
-    def _stop_elsewhere(
-        self,
-        deployment: Deployment,
-        invocation: Invocation,
-        session: Session,
-        has_none: Callable[[Session], bool],
-        seconds: float,
-    ) -> None:
-        def stop(other: Session) -> None:
-            if self._resumed.get(invocation.id) is resumption and not has_none(other):
-                _stop(invocation, other, log=self._term.log_at(deployment.id), term=self._term.number)
-
-        expiry = self._loop.call_later(seconds, self.forget, invocation.id)
-        resumption = _Resumption(deployment.address, session, self._loop.time() + seconds, expiry)
-        self._resumed[invocation.id] = resumption
-        self._sessions.broadcast(deployment.address, stop, seconds, session)
+        if invocation_id in self._resumed:
+            self._continued[invocation_id] = session
 
     def forget(self, invocation_id: bytes) -> None:
         """Withdraw the request of `resumed`. After another loss, it could reach the steps that are to be adopted."""
-        if (resumption := self._resumed.pop(invocation_id, None)) is not None:
-            resumption.expiry.cancel()
+        self._continued.pop(invocation_id, None)
+        if (expiry := self._resumed.pop(invocation_id, None)) is not None:
+            expiry.cancel()
 
     def close(self) -> None:
         """Leave it to the next leader where the invocations continue."""

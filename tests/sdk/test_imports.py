@@ -8,6 +8,7 @@ import pickle
 import subprocess
 import sys
 from pathlib import Path
+from typing import get_type_hints
 from unittest import mock
 
 import pytest
@@ -108,6 +109,12 @@ def test_importing_all_names_keeps_the_programs_own_task_classes() -> None:
     names: dict[str, object] = {"Task": "own", "AsyncTask": "own"}
     exec("from holdfast import *", names)  # noqa: S102
     assert names["Task"] == names["AsyncTask"] == "own"
+
+
+@pytest.mark.parametrize("kind", [holdfast.Service, holdfast.VirtualObject, holdfast.Workflow])
+def test_the_annotations_of_a_constructor_resolve_at_run_time(kind: type) -> None:
+    """Dependency injectors and run-time type checkers read them."""
+    assert get_type_hints(kind.__init__)["name"] is str
 
 
 def test_a_mock_does_not_outlast_its_patch(monkeypatch: pytest.MonkeyPatch) -> None:

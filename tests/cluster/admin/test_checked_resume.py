@@ -269,7 +269,8 @@ async def test_a_batch_gives_each_check_its_time_and_shares_the_wait_for_a_silen
     async with resuming() as f, asyncio.timeout(seconds_max):
         f.answer_after(check_seconds)
         target = f.catalog.deployments["dp_new"]
-        verdicts = await run_in_portions(["id"] * 300, lambda _: f.mover.checks.verdict(f.row, target))
+        ids = [f"inv_{number}" for number in range(300)]
+        verdicts = await run_in_portions(ids, lambda _: f.mover.checks.verdict(f.row, target))
         assert [each.fit.name for each in verdicts] == [fit] * 300
 
 

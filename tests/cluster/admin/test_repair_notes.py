@@ -177,6 +177,16 @@ async def test_the_time_of_a_check_does_not_run_while_the_first_ones_are_made(sh
     assert (begun_at_ends[0], set(shop.paid.values())) == (move_checks.CHECKS_AT_ONCE_MAX, {2})
 
 
+async def test_an_id_that_a_batch_repeats_succeeds_each_time(shop):
+    ids = [await shop.send(f"order {number}") for number in range(30)]
+    await shop.deploy(2)
+    shop.is_down = False
+    body = {"invocation_ids": [*ids, ids[0]], "deployment": "auto"}
+    answer = await shop.live.ok("POST", "/internal/invocations_batch_operations/resume", body)
+    assert answer == {"succeeded": [*ids, ids[0]], "failed": []}
+    await shop.reach(COMPLETED=30)
+
+
 async def test_the_advised_command_moves_work_in_spite_of_the_difference(shop):
     misfit, bystander = await shop.send("misfit"), await shop.send("misfit")
     await shop.deploy(2)

@@ -290,13 +290,18 @@ async def run_in_batches(ids: Sequence[str], steer_one: Callable[[str], Coroutin
 
 
 async def run_in_portions(ids: Sequence[str], steer_one: Callable[[str], Coroutine[Any, Any, T]]) -> list[T]:
-    """Like `run_in_batches`, but at the pace of the checks of a resume on `AUTO`."""
+    """Like `run_in_batches`, but at the pace of the checks of a resume on `AUTO`.
+
+    A repeated id runs once, since its invocation may have completed by the time of a later portion.
+    """
+    distinct = list(dict.fromkeys(ids))
     started: list[asyncio.Task[list[T]]] = []
     async with asyncio.TaskGroup() as tasks:
-        for portion in checked_portions.divide(ids, asyncio.get_running_loop().time, rest_max=len(ids)):
+        for portion in checked_portions.divide(distinct, asyncio.get_running_loop().time, rest_max=len(ids)):
             started.append(tasks.create_task(run_in_batches(portion, steer_one)))
             await asyncio.wait(started[-1:], timeout=checked_portions.WAIT_SECONDS_MAX)
-    return [result for task in started for result in task.result()]
+    results = dict(zip(distinct, (result for task in started for result in task.result()), strict=True))
+    return [results[each] for each in ids]
 
 
 def decode_id(text: str) -> bytes:

@@ -760,6 +760,7 @@ class Hello(_message.Message):
     READS_OUTCOMES_FIELD_NUMBER: _builtins.int
     RULES_FIELD_NUMBER: _builtins.int
     FRAGMENTS_FIELD_NUMBER: _builtins.int
+    SESSION_ID_FIELD_NUMBER: _builtins.int
     INVITATIONS_FIELD_NUMBER: _builtins.int
     CONCURRENCY_FIELD_NUMBER: _builtins.int
     session_version: _builtins.int
@@ -799,6 +800,8 @@ class Hello(_message.Message):
     """endpoint only: the newest rules that it can replay; see Open.rules"""
     fragments: _builtins.bool
     """it understands SessionFlush.fragment and SessionFlush.receipts"""
+    session_id: _builtins.int
+    """endpoint only: a random number for SessionEnded; 0 if it does not understand that"""
     invitations: _builtins.bool
     """it understands Waiting, Invite and Capacity"""
     concurrency: _builtins.int
@@ -827,12 +830,13 @@ class Hello(_message.Message):
         reads_outcomes: _builtins.bool = ...,
         rules: _builtins.int = ...,
         fragments: _builtins.bool = ...,
+        session_id: _builtins.int = ...,
         invitations: _builtins.bool = ...,
         concurrency: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "checks_journals", b"checks_journals", "concurrency", b"concurrency", "fetches_state", b"fetches_state", "finds_steps", b"finds_steps", "fragments", b"fragments", "frame_bytes_max", b"frame_bytes_max", "heartbeats", b"heartbeats", "invitations", b"invitations", "isolates_suspects", b"isolates_suspects", "lists_held", b"lists_held", "log_level", b"log_level", "peer", b"peer", "pipelines", b"pipelines", "reads_outcomes", b"reads_outcomes", "rules", b"rules", "session_credit_bytes", b"session_credit_bytes", "session_version", b"session_version", "stream_credit_bytes", b"stream_credit_bytes", "streams_max", b"streams_max", "watches_threads", b"watches_threads"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "checks_journals", b"checks_journals", "concurrency", b"concurrency", "fetches_state", b"fetches_state", "finds_steps", b"finds_steps", "fragments", b"fragments", "frame_bytes_max", b"frame_bytes_max", "heartbeats", b"heartbeats", "invitations", b"invitations", "isolates_suspects", b"isolates_suspects", "lists_held", b"lists_held", "log_level", b"log_level", "peer", b"peer", "pipelines", b"pipelines", "reads_outcomes", b"reads_outcomes", "rules", b"rules", "session_credit_bytes", b"session_credit_bytes", "session_id", b"session_id", "session_version", b"session_version", "stream_credit_bytes", b"stream_credit_bytes", "streams_max", b"streams_max", "watches_threads", b"watches_threads"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2291,6 +2295,29 @@ class Capacity(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Capacity: _TypeAlias = Capacity  # noqa: Y015
+
+@_typing.final
+class SessionEnded(_message.Message):
+    """0xFC55, node to worker, on stream 0: the node has ended another session of this worker, and retries its attempts. The
+    worker must start no attempt and no new step for the frames that still arrive on that session.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SESSION_ID_FIELD_NUMBER: _builtins.int
+    session_id: _builtins.int
+    def __init__(
+        self,
+        *,
+        session_id: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["session_id", b"session_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SessionEnded: _TypeAlias = SessionEnded  # noqa: Y015
 
 @_typing.final
 class OutcomeReport(_message.Message):

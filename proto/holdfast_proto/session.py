@@ -112,6 +112,7 @@ class Limits(msgspec.Struct, frozen=True):
     heartbeats: bool = False  # Whether a node sends its worker a message in each heartbeat interval.
     rules: int = 0  # The newest rules that an app can replay; 0 if it does not say.
     fragments: bool = False  # Whether it understands fragments and receipts.
+    session_id: int = 0  # How SessionEnded names this session to an app; 0 if the app does not understand that.
 
 
 class StreamUser(Protocol):
@@ -371,6 +372,8 @@ class Session(Flow):
         """Likewise for Waiting."""
         self.on_outcomes: Callable[[ep.OutcomeReport], None] | None = None
         """Likewise for OutcomeReport."""
+        self.on_session_ended: Callable[[ep.SessionEnded], None] | None = None
+        """Likewise for SessionEnded."""
         self.take_call_times: Callable[[], list[ep.CallTime] | None] | None = None
         """At a worker: returns the `SessionFlush.call_times` of the next message."""
         self.on_call_times: Callable[[Iterable[ep.CallTime]], None] | None = None
@@ -427,6 +430,7 @@ class Session(Flow):
             heartbeats=own.heartbeats,
             rules=own.rules,
             fragments=own.fragments,
+            session_id=own.session_id,
         )
         self.common_rules = 0
         """The newest rules that all workers of the peer's version can replay; 0 unless the peer is a worker."""
@@ -753,6 +757,7 @@ class Session(Flow):
             heartbeats=hello.heartbeats,
             rules=hello.rules,
             fragments=hello.fragments,
+            session_id=hello.session_id,
         )
         self.is_paced = self.own.fragments and hello.fragments
         self.peer_name = hello.peer
@@ -798,6 +803,8 @@ class Session(Flow):
                     self.on_waiting(ep.Waiting.FromString(body))
                 elif code == MessageType.OUTCOME_REPORT and self.on_outcomes is not None:
                     self.on_outcomes(ep.OutcomeReport.FromString(body))
+                elif code == MessageType.SESSION_ENDED and self.on_session_ended is not None:
+                    self.on_session_ended(ep.SessionEnded.FromString(body))
                 elif code == MessageType.CAPACITY:
                     self.peer_capacity = ep.Capacity.FromString(body)
                     self.peer_is_full = not self.peer_capacity.free

@@ -1,4 +1,4 @@
-"""What a process does with its steps when a partition's leader changes: real invokers and workers, in memory."""
+"""What a process does with its steps when a leader or a session is replaced: real invokers and workers, in memory."""
 
 from __future__ import annotations
 
@@ -22,6 +22,9 @@ from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.model.action import StartAttempt
 from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.framing import MessageType, encode_frame
 from holdfast_proto.workers import address_of_version
 from tests.partition_processor.invoker.conftest import Bench, deployment
 from tests.waiting import until
@@ -47,7 +50,12 @@ class Worker:
         async def greet(ctx: Context) -> None:
             await ctx.run(work, ctx.id)
 
-        self.handlers = {("greeter", "greet"): service.handlers["greet"]}
+        @service.handler
+        async def twice(ctx: Context) -> None:
+            await ctx.run(work, "first")
+            await ctx.run(work, "second")
+
+        self.handlers = {("greeter", name): definition for name, definition in service.handlers.items()}
 
 
 class Leader(Bench):
@@ -261,3 +269,89 @@ async def test_a_late_worker_drops_its_step_however_often_the_invocation_has_cha
         await continue_on(new, Worker(f"worker {attempt}"), replace(row, attempt=attempt))
     new.connect(late)
     await until(lambda: not late.steps.detached.awaits_adoption, seconds=5)
+
+
+@pytest.mark.parametrize("reconnects", ["before the end", "after the end"])
+@pytest.mark.parametrize("is_given_up", [False, True])
+async def test_a_call_that_arrives_on_an_ended_session_does_not_run(lead, reconnects, is_given_up):
+    worker, in_transit = Worker("a"), []
+    leader = lead(LeaderTerm(number=1), worker)
+    [at_worker], [at_node] = worker.sessions, leader.sessions.workers_of("v1").sessions
+    deliver, at_worker.receive = at_worker.receive, in_transit.append
+    leader.start(leader.row())
+    await until(lambda: in_transit)
+    late = in_transit.copy()
+    if is_given_up:
+        at_node.mux.is_stalled = True
+        at_node.mux.fail(500, "the attempt has timed out")
+    if reconnects == "before the end":
+        leader.connect(worker)
+    at_node.end("it is silent")
+    if reconnects == "after the end":
+        leader.connect(worker)
+    await leader.commands(leader.start(leader.row()))
+    for message in late:
+        asyncio.get_running_loop().call_soon(deliver, message)
+    await leader.commands(leader.start(leader.row()))
+    assert (at_worker.calls, len(worker.begun)) == (0, 2)
+
+
+async def test_a_kill_that_arrives_on_an_ended_session_stops_its_steps(lead):
+    worker, in_transit = Worker("a"), []
+    leader = lead(LeaderTerm(number=1), worker)
+    [at_worker], [at_node] = worker.sessions, leader.sessions.workers_of("v1").sessions
+    await leader.commands(call := leader.start(leader.row()))
+    await until(lambda: worker.begun)
+    deliver, at_worker.receive = at_worker.receive, in_transit.append
+    leader.invoker.abort(call)
+    await until(lambda: in_transit)
+    at_node.mux.is_stalled = True
+    at_node.end("it is silent")
+    leader.connect(worker)
+    assert worker.steps.detached.held()
+    for message in in_transit:
+        deliver(message)
+    assert not worker.steps.detached.held()
+
+
+@pytest.mark.parametrize(("has_ended", "begun"), [(False, ["first", "second"]), (True, ["first"])])
+async def test_an_acknowledgement_on_an_ended_session_releases_its_result_but_starts_no_step(lead, has_ended, begun):
+    worker = Worker("a")
+    leader = lead(LeaderTerm(number=1), worker)
+    [at_worker], [at_node] = worker.sessions, leader.sessions.workers_of("v1").sessions
+    at_worker.handlers = {("greeter", "greet"): worker.handlers["greeter", "twice"]}
+    await leader.commands(leader.start(leader.row()))
+    await until(lambda: worker.begun)
+    if has_ended:
+        at_node.end("it is silent")
+    leader.connect(worker)
+    body = pb.ProposeRunCompletionAckMessage(completion_id=1).SerializeToString()
+    late = ep.SessionFlush(stream_ids=[1], frames=[encode_frame(MessageType.PROPOSE_RUN_COMPLETION_ACK, body)])
+    asyncio.get_running_loop().call_soon(at_worker.receive, late.SerializeToString())
+    await leader.commands(leader.start(leader.row()))
+    at_worker.close()
+    assert [each for each in worker.begun if each in ("first", "second")] == begun
+    assert worker.steps.detached.awaits_adoption != has_ended
+
+
+async def test_the_end_of_a_session_leaves_those_of_other_nodes_alone(lead):
+    worker = Worker("a")
+    leader, bystander = lead(LeaderTerm(number=1), worker), lead(LeaderTerm(1, 0, 1), worker)
+    await leader.commands(leader.start(leader.row()))
+    leader.sessions.workers_of("v1").sessions[0].end("it is silent")
+    leader.connect(worker)
+    bystander.row()  # Its invocations have other ids.
+    await bystander.commands(bystander.start(bystander.row()))
+    await until(lambda: len(worker.begun) == 2)
+
+
+async def test_an_earlier_sdk_is_not_told_of_an_ended_session(lead, monkeypatch):
+    monkeypatch.setattr("holdfast._serving.sessions.session.randbits", lambda bits: 0)
+    worker, told = Worker("a"), []
+    leader = lead(LeaderTerm(number=1), worker)
+    await leader.commands(leader.start(leader.row()))
+    leader.connect(worker)
+    worker.sessions[1].on_session_ended = told.append
+    leader.sessions.workers_of("v1").sessions[0].end("it is silent")
+    await leader.commands(leader.start(leader.row()))
+    assert not told

@@ -390,7 +390,21 @@ class WorkerPool:
         has_left = session.is_stalled or (session.mux.peer_is_draining and not session.mux.drain_stays)
         if not (has_left or any(other.name == session.name and other.mux.ready for other in self.sessions)):
             self._expect(session.name, RECONNECT_SECONDS if session.relay else RETURN_SECONDS)
+        if session.mux.peer.session_id and (session.mux.streams or session.is_stalled):
+            self._announce_end(session.name, session.mux.peer.session_id)
         self.on_draining(session)
+
+    def _announce_end(self, worker: str, session_id: int) -> None:
+        """Tell the worker on its other sessions, ahead of any retry, and for as long as it may keep a silent session.
+
+        After an outage, TCP still delivers what was sent on the ended one. That would run a completed step again."""
+        frame = encode_frame(MessageType.SESSION_ENDED, ep.SessionEnded(session_id=session_id).SerializeToString())
+
+        def announce(other: Session) -> None:
+            if other.worker_name == worker:
+                other.put(0, frame)
+
+        self.broadcast(announce, LOST_TICKS * HEARTBEAT_SECONDS, skip=None)
 
     def on_call_times(self, times: Iterable[ep.CallTime]) -> None:
         namespace = namespace_of(self.version)

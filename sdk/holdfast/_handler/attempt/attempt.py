@@ -368,6 +368,10 @@ class Attempt:
         if self._steps is not None:
             self._steps.withhold_unbegun()
 
+    def withhold_new_steps(self) -> None:
+        """Leave further steps and retries to the next attempt, since this one can't get their results recorded."""
+        self._create_steps().withhold_new()
+
     def advance(self) -> None:
         """Run the handler on the frames received so far."""
         self.advance_all((self,), self._environment.loop)
@@ -1067,7 +1071,7 @@ class Attempt:
 
     def _break(self, error: CodecFailed) -> None:
         self.phase = BROKEN
-        self._create_steps().withhold_new()
+        self.withhold_new_steps()
         self._environment.loop.call_soon(self._end_if_broken)
         self._failure = self.describe_failure(with_advice(error), None, None)
 

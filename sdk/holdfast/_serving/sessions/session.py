@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import lru_cache
+from secrets import randbits
 from time import monotonic
 from typing import cast
 
@@ -99,7 +100,11 @@ class Session(sessions.Session):
         """``siblings`` is a live view of the process's sessions."""
         capacity = environment.capacity
         concurrency = 0 if capacity is None or capacity.slots is None else capacity.slots.size
-        super().__init__(replace(LIMITS, invitations=capacity is not None, concurrency=concurrency), sdk, wake)
+        own = replace(LIMITS, invitations=capacity is not None, concurrency=concurrency, session_id=randbits(64))
+        super().__init__(own, sdk, wake)
+        self.on_session_ended = self._fence_sibling
+        self.is_fenced = False
+        """Whether its node has ended it. Late frames, such as a kill, still count, but start no attempt or step."""
         self._reported: tuple[int, int] | None = None
         self.handlers = handlers
         self.environment = environment.for_node()
@@ -137,6 +142,13 @@ class Session(sessions.Session):
                         self.environment.capacity.shed(attempt)
         if self.pipelines.ready:
             self.pipelines.start_ready()
+
+    def _fence_sibling(self, ended: ep.SessionEnded) -> None:
+        for other in self._siblings:
+            if other.own.session_id == ended.session_id:
+                other.is_fenced = True
+                for attempt in other:
+                    attempt.withhold_new_steps()
 
     def observe_term(self, log: int, term: int) -> bool:
         """Return whether this session's node may still lead ``log``. If so, end the attempts of earlier leaders.
@@ -391,7 +403,9 @@ class AttemptStream:
         self._handler = (opening.service, opening.handler)
         definition = session.handlers.get(self._handler)
         self.log = log = opening.log
-        if session.terms.get(log, 0) != opening.term and not session.observe_term(log, opening.term):
+        if session.is_fenced:
+            self.refuse(503, "the node has ended this session")
+        elif session.terms.get(log, 0) != opening.term and not session.observe_term(log, opening.term):
             self.refuse(LEADER_CHANGED, NOT_THE_LEADER)
         elif session.draining and (definition is None or opening.predecessor):
             self.refuse(503, SHUTTING_DOWN)

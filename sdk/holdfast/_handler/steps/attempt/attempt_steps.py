@@ -120,7 +120,7 @@ class AttemptSteps:
         self.gate: StartGate | None = None
         self.issued_index = 0
         """The index of a command that reaches the node ahead of any further frame."""
-        self._late_proposals: set[int] | None = None  # completion ids; None until the attempt is failing
+        self._late_proposals: set[int] | None = None  # completion ids; None until `withhold_new`
         self._grace: TimeLimit | None = None  # of the wait for the steps that the handler has given up
         self.barrier: Barrier | None = None
         self.has_withheld = False

@@ -55,6 +55,11 @@ class Worker:
             await ctx.run(work, "first")
             await ctx.run(work, "second")
 
+        @service.handler
+        async def later(ctx: Context) -> None:
+            await ctx.sleep(1)
+            await ctx.run(work, "later")
+
         self.handlers = {("greeter", name): definition for name, definition in service.handlers.items()}
 
 
@@ -332,6 +337,40 @@ async def test_an_acknowledgement_on_an_ended_session_releases_its_result_but_st
     at_worker.close()
     assert [each for each in worker.begun if each in ("first", "second")] == begun
     assert worker.steps.detached.awaits_adoption != has_ended
+
+
+async def test_a_late_timer_on_an_ended_session_starts_no_first_step(lead):
+    worker = Worker("a")
+    leader = lead(LeaderTerm(number=1), worker)
+    [at_worker], [at_node] = worker.sessions, leader.sessions.workers_of("v1").sessions
+    at_worker.handlers = {("greeter", "greet"): worker.handlers["greeter", "later"]}
+    await leader.commands(leader.start(leader.row()))
+    at_node.end("it is silent")
+    leader.connect(worker)
+    body = pb.Notification(completion_id=1, void={}).SerializeToString()
+    late = ep.SessionFlush(stream_ids=[1], frames=[encode_frame(MessageType.SLEEP_COMPLETION, body)])
+    asyncio.get_running_loop().call_soon(at_worker.receive, late.SerializeToString())
+    await leader.commands(leader.start(leader.row()))
+    await until(lambda: worker.begun)
+    assert "later" not in worker.begun
+
+
+async def test_a_retry_keeps_its_steps_when_the_session_of_an_earlier_attempt_ends(lead):
+    worker = Worker("a")
+    leader = lead(LeaderTerm(number=1), worker)
+    [at_worker], [at_node] = worker.sessions, leader.sessions.workers_of("v1").sessions
+    at_worker.handlers = {("greeter", "greet"): worker.handlers["greeter", "later"]}
+    await leader.commands(leader.start(row := leader.row()))
+    at_worker.receive = lambda lost: None
+    at_node.mux.is_stalled = True
+    at_node.mux.fail(500, "the attempt has timed out")
+    leader.connect(worker)
+    leader.start(replace(row, attempt=row.attempt + 1))
+    await until(lambda: worker.begun)
+    at_node.end("it is silent")
+    await until(lambda: at_worker.is_fenced)
+    at_worker.close()
+    assert [invocation for invocation, _ in worker.steps.detached.held()] == worker.begun
 
 
 async def test_the_end_of_a_session_leaves_those_of_other_nodes_alone(lead):

@@ -368,9 +368,14 @@ class Attempt:
         if self._steps is not None:
             self._steps.withhold_unbegun()
 
-    def withhold_new_steps(self) -> None:
-        """Leave further steps and retries to the next attempt, since this one can't get their results recorded."""
-        self._create_steps().withhold_new()
+    def fence(self, session: object) -> None:
+        """Leave further steps and retries to the next attempt, as the node behind ``session`` asks.
+
+        An attempt that has had no step ends. Otherwise it would later claim the steps of a retry in this process."""
+        if self._steps is not None:
+            self._steps.withhold_new()
+        elif self.phase is not ENDED:
+            self.supersede(session)
 
     def advance(self) -> None:
         """Run the handler on the frames received so far."""
@@ -1071,7 +1076,7 @@ class Attempt:
 
     def _break(self, error: CodecFailed) -> None:
         self.phase = BROKEN
-        self.withhold_new_steps()
+        self._create_steps().withhold_new()
         self._environment.loop.call_soon(self._end_if_broken)
         self._failure = self.describe_failure(with_advice(error), None, None)
 

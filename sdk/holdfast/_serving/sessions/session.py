@@ -148,7 +148,7 @@ class Session(sessions.Session):
             if other.own.session_id == ended.session_id:
                 other.is_fenced = True
                 for attempt in other:
-                    attempt.withhold_new_steps()
+                    attempt.fence(self.environment)
 
     def observe_term(self, log: int, term: int) -> bool:
         """Return whether this session's node may still lead ``log``. If so, end the attempts of earlier leaders.

@@ -13,7 +13,7 @@ from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._handler.capacity.capacity import Capacity
 from holdfast._handler.capacity.threads import WorkerThreads
 from holdfast._handler.steps.process.executor import StepExecutor
-from holdfast._serving.sessions.session import Session
+from holdfast._serving.sessions.session import ABORTED, PROTOCOL_VERSION, Session
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.grpc import workers
 from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
@@ -316,6 +316,27 @@ async def test_a_kill_that_arrives_on_an_ended_session_stops_its_steps(lead):
     assert worker.steps.detached.held()
     for message in in_transit:
         deliver(message)
+    assert not worker.steps.detached.held()
+
+
+async def test_a_kill_on_an_ended_session_stops_the_steps_that_its_attempt_has_yet_to_adopt(lead):
+    def deliver(code, message):
+        flush = ep.SessionFlush(stream_ids=[1], frames=[encode_frame(code, message.SerializeToString())])
+        worker.sessions[1].receive(flush.SerializeToString())
+
+    worker = Worker("a")
+    old, new = lead(LeaderTerm(number=1), worker), lead(LeaderTerm(number=2), worker)
+    await old.commands(old.start(old.row()))
+    await until(lambda: worker.begun)
+    worker.sessions[0].close()
+    [(call, created_ms)] = worker.steps.detached.held()
+    opening = ep.Open(service="greeter", handler="greet", invocation_id=call, created_at_ms=created_ms, term=2)
+    opening.protocol_version = PROTOCOL_VERSION
+    deliver(MessageType.OPEN, opening)  # Its journal is held up.
+    new.connect(worker)
+    worker.sessions[2].on_session_ended(ep.SessionEnded(session_id=worker.sessions[1].own.session_id))
+    assert worker.steps.detached.awaits_adoption
+    deliver(MessageType.RESET, ep.Reset(code=ABORTED))
     assert not worker.steps.detached.held()
 
 

@@ -371,10 +371,10 @@ class Attempt:
     def fence(self, session: object) -> None:
         """Leave further steps and retries to the next attempt, as the node behind ``session`` asks.
 
-        An attempt that has had no step ends. Otherwise it would later claim the steps of a retry in this process."""
-        if self._steps is not None:
-            self._steps.withhold_new()
-        elif self.phase is not ENDED:
+        If that attempt already owns the steps, this one ends. Otherwise it stays, so that a late kill stops them."""
+        if self._environment.steps.detached.owners.get(self._invocation.id, self) is self:
+            self._create_steps().withhold_new()
+        else:
             self.supersede(session)
 
     def advance(self) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -133,3 +134,19 @@ def test_only_make_tools_installs_programs() -> None:
 
 def test_make_test_installs_only_the_extra_of_the_quick_tests() -> None:
     assert set(re.findall(r"--editable (\S+)", commands_of("test"))) == {"'.[quick-tests]'"}
+
+
+@pytest.mark.parametrize("target", ["quick-tier", "test-slow", "test-long"])
+def test_a_tier_runs_again_beside_the_report_of_its_last_run(target: str, tmp_path: Path) -> None:
+    """Before pytest knows an option, it takes a value that names a file for a test, and skips `tests/conftest.py`."""
+    arguments = shlex.split(commands_of(target).partition(" -m pytest ")[2].splitlines()[0])
+    (tmp_path / "pytest.ini").write_text("[pytest]\ntestpaths = tests\n")
+    (tmp_path / "tests").mkdir()
+    (tmp_path / "tests" / "conftest.py").write_text("raise SystemExit(42)")
+    report = tmp_path / arguments[-1].rpartition("=")[2]
+    report.parent.mkdir()
+    report.touch()
+    environment = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    command = [sys.executable, "-m", "pytest", *arguments]
+    result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    assert result.returncode == 42, result.stderr

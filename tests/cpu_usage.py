@@ -1,7 +1,7 @@
 """A pytest plugin that records the CPU time of each test file, including that of the processes that its tests start.
 
 The tiers are limited by CPU, so this shows what makes them slow. A test's duration does not: it includes waits, and
-depends on what the other workers run. ``--cpu-report FILE`` writes a row for each test file, and prints the costliest.
+depends on what the other workers run. ``--cpu-report=FILE`` writes a row for each test file, and prints the costliest.
 
 A process that leaves its parent, as a daemon does, takes its time with it. Chromium's renderers do so when the browser
 closes, so the last file that uses a browser shows too little. Outside Linux, a process counts when it has ended.

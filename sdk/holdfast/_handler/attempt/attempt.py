@@ -29,6 +29,7 @@ from enum import Enum, auto
 from threading import Lock
 from typing import ClassVar, Protocol
 
+from holdfast._calls.task_definition import TaskDefinition
 from holdfast._handler.attempt.core import Core
 from holdfast._handler.attempt.emitter import Emitter
 from holdfast._handler.attempt.environment import AttemptEnvironment
@@ -223,7 +224,7 @@ class Attempt:
             log_level = 0  # Log lines could reveal values that the codec hides.
         self._invocation = Invocation(
             definition.service, definition.name, opening.key, invocation_id, opening.attempt, journal,
-            opening.created_at_ms, log_level, self._payloads is not None,
+            opening.created_at_ms, log_level, self._payloads is not None, type(definition) is TaskDefinition,
         )  # fmt: skip
         self._known: KnownEntries | None = KnownEntries(opening, self._invocation, journal, environment.telemetry)
         self._replayed = 0  # notifications that had been replayed at the last heartbeat

@@ -17,6 +17,7 @@ from holdfast._handler.attempt.newer_fields import DroppedField, ForeignValue, c
 from holdfast._handler.attempt.node_features import NAMED_REFERENCE_FEATURES
 from holdfast._handler.attempt.received import OtherShape, read_arguments, stable
 from holdfast._handler.diagnostics.failure import final_cause, raised_at
+from holdfast._handler.diagnostics.job_errors import report_failed_job
 from holdfast._handler.diagnostics.subprocess_output import error_output
 from holdfast._handler.journal import commands
 from holdfast._handler.journal.rules import TASK_RULES, VALUE_RULES
@@ -167,6 +168,8 @@ def issue_output(core: Core, outcome: Outcome) -> str | BaseException | None:
         else:
             return error
     except TerminalError as problem:  # The result can't be serialised, or the output is too large.
+        if core.invocation.is_job and error is None and not journal.commands_left:
+            report_failed_job(core.invocation, problem)
         try:
             message = _issue_failure(core, problem, problem)
         except TerminalError as too_large:

@@ -90,6 +90,8 @@ class Invocation(msgspec.Struct, eq=False):
     log_level: int
     """The lowest level of the log lines that are sent to the node; 0 sends none."""
     has_codec: bool = False
+    is_job: bool = False
+    """Whether its handler stands for a task."""
     logged: deque[ep.LogLine] | None = None
     """Log lines that wait to be sent to the node; None until the first one."""
     emitted: dict[int, EmittedItems] | None = None

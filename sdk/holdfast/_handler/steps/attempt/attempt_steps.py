@@ -565,7 +565,7 @@ class AttemptSteps:
                 self.drop(step)
                 return
             if type(error) is at_most_once.StartRefused:
-                self._propose_failure(step, at_most_once.unknown_outcome(step, "an earlier attempt has started it"))
+                self._propose_failure(step, final_failures.unknown_outcome(step, "an earlier attempt has started it"))
                 return
             error = self._report_execution(step, error)
         if (error is not None or step.around is not None) and step.thread_runs:  # Nothing waits for it any more.

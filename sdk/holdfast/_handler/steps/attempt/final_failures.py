@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from holdfast._calls import wire
 from holdfast._handler.diagnostics.failure import stored_traceback
+from holdfast._handler.diagnostics.job_errors import report_failed_job
 from holdfast._handler.diagnostics.subprocess_output import error_output
 from holdfast._handler.steps.attempt.owner import StepOwner
 from holdfast._handler.steps.model import at_most_once
@@ -31,7 +32,7 @@ def unless_retried(
     step.count_failure()
     if not step.is_last_attempt:
         if is_final(step, error):
-            return _expected(step, _failed_with(step, error), error)
+            return _declared(step, error, owner)
         if not owner.uses_up_attempts(step, ep.FAIL, step.failures) and may_retry(
             step, step.total_elapsed_ms(now_ms())
         ):
@@ -43,12 +44,31 @@ def unless_retried(
 def after_only_execution(step: Step, error: BaseException, owner: StepOwner) -> FinalFailure:
     """Return the failure of a step that runs at most once and has begun, whatever the error."""
     if step.execution is not None and step.execution.has_timed_out:
-        return FinalFailure(at_most_once.unknown_outcome(step, f"it {step.execution.timeout_reason}"))
-    terminal = wire.terminal_cause(error)
-    failure = terminal or _failed_with(step, error)
-    if terminal is not None or (step.policy.raises is not None and error in step.policy.raises):
-        return _expected(step, failure, error)
-    return _give_up(step, failure, error, owner)
+        return FinalFailure(unknown_outcome(step, f"it {step.execution.timeout_reason}", error))
+    if (terminal := wire.terminal_cause(error)) is not None:
+        return _expected(step, terminal, error)
+    if step.policy.raises is not None and error in step.policy.raises:
+        return _declared(step, error, owner)
+    return _give_up(step, _failed_with(step, error), error, owner)
+
+
+def unknown_outcome(step: Step, reason: str, cause: BaseException | None = None) -> TerminalError:
+    """Return the failure of a step that runs at most once and may have acted. Log it if it ends a job."""
+    failure = at_most_once.unknown_outcome(step, reason)
+    if step.invocation.is_job:
+        report_failed_job(step.invocation, failure, cause)
+    return failure
+
+
+def _declared(step: Step, raised: BaseException, owner: StepOwner) -> FinalFailure:
+    """Return the failure for an exception that ``raises`` covers.
+
+    A task declares `Exception` or `TimeoutError` only to prevent retries, so it has not foreseen such a failure."""
+    assert step.policy.raises is not None, "it covers the exception"
+    is_timeout = step.has_timed_out or type(raised) is TimeoutError
+    if step.invocation.is_job and (is_timeout or not step.policy.raises.is_specific_to(raised)):
+        return _give_up(step, _failed_with(step, raised), raised, owner)
+    return _expected(step, _failed_with(step, raised), raised)
 
 
 def _expected(step: Step, failure: TerminalError, raised: BaseException) -> FinalFailure:

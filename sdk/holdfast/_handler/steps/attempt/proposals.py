@@ -6,6 +6,7 @@ from typing import Any
 
 from holdfast._calls import wire
 from holdfast._handler.capacity.threads import describe
+from holdfast._handler.diagnostics.job_errors import report_failed_job
 from holdfast._handler.journal.rules import PLACEHOLDER_RULES
 from holdfast._handler.steps.model.step import Step
 from holdfast._handler.steps.results.exceptions import exception_metadata
@@ -102,6 +103,9 @@ def report_unstorable(step: Step, error: Exception) -> TerminalError:
     else:
         failure = wire.unserialisable(what, error)
         remedy = " Fix the codec." if isinstance(error, CodecFailed) else _REMEDY
+    if step.invocation.is_job:
+        report_failed_job(step.invocation, failure, error)
+        return failure
     logger.error(
         "%s (%s): %s.%s The function has run and is not retried; the handler gets a TerminalError",
         step.invocation.path,

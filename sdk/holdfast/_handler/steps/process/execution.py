@@ -34,6 +34,7 @@ from typing import Any, Protocol
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.capacity.pool import Pool
 from holdfast._handler.capacity.threads import HARD_LIMIT_ADVICE, Job, WorkerThreads, exit_forked_child
+from holdfast._handler.diagnostics.job_errors import report_late_finish
 from holdfast._handler.steps.model.interruption import STEP_CHILDREN
 from holdfast._handler.steps.model.references import STEP_DRAWS
 from holdfast._handler.steps.model.resources import (
@@ -72,7 +73,7 @@ STEP_ATTEMPT: ContextVar[int] = ContextVar("holdfast_step_attempt", default=1)
 _NEVER_AWAITABLE = PLAIN | {Placeholder}
 
 _thread_state = local()
-"""Holds the ``step`` and ``job`` that the current thread is running."""
+"""Holds the ``step`` and ``call`` that the current thread is running."""
 _cleanups: dict[Job, set[Callable[[], None]]] = {}
 
 
@@ -99,19 +100,22 @@ def step_cancelled() -> bool:
         return is_call_abandoned()
     if step.is_in_doubt or step.is_settled:
         step.tell_to_stop()
-    return bool(_thread_state.job.abandoned or step.is_told_to_stop)
+    call: _ThreadCall = _thread_state.call
+    if is_cancelled := call.job.abandoned or step.is_told_to_stop:
+        call.is_cut_short = True
+    return is_cancelled
 
 
 def is_thread_abandoned() -> bool:
     """Return whether this thread runs an execution whose outcome will be dropped, as after its timeout."""
-    job: Job | None = getattr(_thread_state, "job", None)
-    return job is not None and job.abandoned
+    call: _ThreadCall | None = getattr(_thread_state, "call", None)
+    return call is not None and call.job.abandoned
 
 
 def clean_up_after_step(cleanup: Callable[[], None]) -> None:
     """If this thread runs a step, call ``cleanup`` in it once when that ends, before another step gets the thread."""
-    if (job := getattr(_thread_state, "job", None)) is not None:
-        _cleanups.setdefault(job, set()).add(cleanup)
+    if (call := getattr(_thread_state, "call", None)) is not None:
+        _cleanups.setdefault(call.job, set()).add(cleanup)
 
 
 def _run_cleanups(job: Job) -> None:
@@ -157,7 +161,7 @@ class Facilities(Protocol):
 class _ThreadCall:
     """One call of a plain ``def``. The thread and the event loop race to begin it or to withdraw it."""
 
-    __slots__ = ("_is_opening", "_ticket", "error", "has_returned", "is_withdrawn", "job", "value")
+    __slots__ = ("_is_opening", "_ticket", "error", "has_returned", "is_cut_short", "is_withdrawn", "job", "value")
 
     def __init__(self, job: Job) -> None:
         self.job = job
@@ -165,6 +169,7 @@ class _ThreadCall:
         self._is_opening = False  # The thread has got as far as the resources, but not to the function.
         self.is_withdrawn = False
         self.has_returned = False
+        self.is_cut_short = False  # The function has raised, or `step_cancelled` has told it to stop.
         self.value: Any = None
         self.error: BaseException | None = None
 
@@ -198,6 +203,12 @@ class _ThreadCall:
         if (error := self.take_error()) is not None:
             clear_ended_frames(error)
 
+    def when_ended(self, callback: Callable[[], None]) -> None:
+        if self.job.has_ended:
+            callback()
+        else:
+            self.job.on_end.append(callback)
+
     def withdraw(self) -> None:
         """Keep the function from being called, unless the thread has been faster."""
         try:
@@ -215,7 +226,7 @@ class _ThreadCall:
             return
         if on_begin is not None:
             on_begin()
-        _thread_state.step, _thread_state.job = step, job
+        _thread_state.step, _thread_state.call = step, self
         process = getpid()
         try:
             if THREAD_SCOPE in context or (kwargs and has_unshared(kwargs)):
@@ -232,8 +243,9 @@ class _ThreadCall:
                 self.value = context.run(step.function, *step.args, **kwargs)
         except BaseException as problem:  # noqa: BLE001 - it becomes the step's outcome
             self.error = _explain_bad_arguments(step, kwargs, problem)
+            self.is_cut_short = True
         finally:
-            _thread_state.step = _thread_state.job = None
+            _thread_state.step = _thread_state.call = None
             if _cleanups and getpid() == process:
                 _run_cleanups(job)
         self.has_returned = True
@@ -356,10 +368,7 @@ class Execution:
         if (call := self._call) is not None:
             call.withdraw()
             call.job.abandon()
-            if call.job.has_ended:
-                call.drop_error()
-            else:
-                call.job.on_end.append(call.drop_error)
+            call.when_ended(call.drop_error)
             self._facilities.abandoned.add(self._step, call.job)
 
     async def _call_async(self, kwargs: Mapping[str, Any], queued_at: float | None = None) -> Any:
@@ -529,7 +538,7 @@ class GuardedExecution(Execution):
                 facilities.hard_limit.begin(step)
             return await self._within_timeout(proceed)
         except TimeoutError as error:
-            await self._wait_for_thread(error)
+            await self._prepare_retry(error)
             raise
         except (SystemExit, KeyboardInterrupt) as error:
             raise _wrap_exit(error) from error
@@ -537,13 +546,21 @@ class GuardedExecution(Execution):
             facilities.stalls.forget(self)
             self._release_thread()
 
-    async def _wait_for_thread(self, error: TimeoutError) -> None:
-        """Keep the retry from running beside the thread that has timed out."""
+    async def _prepare_retry(self, error: TimeoutError) -> None:
+        """If a retry will follow, wait for the thread that has timed out, and report a task that still finishes."""
         step, facilities, call = self._step, self._facilities, self._call
-        if call is None or call.job.has_ended or self._thread_wait is not None:
+        if call is None or (call.job.has_ended and not call.job.abandoned) or self._thread_wait is not None:
             return
         if not (seconds := thread_wait_seconds(step, error, facilities.now_ms(), facilities.hard_limit_seconds)):
             return
+        if not call.job.has_ended:
+            await self._wait_for_thread(call, seconds)
+        if step.invocation.is_job and self.has_timed_out and not step.is_settled:
+            call.when_ended(partial(_report_if_finished, call, step.invocation, self._reason))
+
+    async def _wait_for_thread(self, call: _ThreadCall, seconds: float) -> None:
+        """Keep the retry from running beside the thread that has timed out."""
+        step, facilities = self._step, self._facilities
         what = f"step {step.name} of {step.invocation.path} ({step.invocation.id})"
         has_waited_in_vain = step.failures and facilities.abandoned.count(step.invocation.id, step.completion_id) > 1
         if not has_waited_in_vain:
@@ -658,6 +675,11 @@ class GuardedExecution(Execution):
         if (error := call.take_error()) is not None:
             raise error
         return await call.value if call.has_awaitable else call.value
+
+
+def _report_if_finished(call: _ThreadCall, invocation: Invocation, reason: str) -> None:
+    if call.has_returned and not (call.is_cut_short or call.has_awaitable):
+        report_late_finish(invocation, reason)
 
 
 async def _raise(error: Exception) -> Any:

@@ -72,6 +72,10 @@ class DeclaredExceptions:
     def __contains__(self, error: BaseException) -> bool:
         return any(kind in self._types for kind in type(error).__mro__)
 
+    def is_specific_to(self, error: BaseException) -> bool:
+        """Return whether the error is declared by a narrower class than `Exception`."""
+        return any(kind in self._types and kind is not Exception for kind in type(error).__mro__)
+
     def unpack(self, error: BaseException) -> BaseException:
         """Return the only exception in a group if it is declared, and otherwise ``error``. A task group wraps even a
         single exception, and clients that are built on anyio use task groups."""

@@ -47,6 +47,7 @@ from holdfast._handler.steps.model.resources import (
 from holdfast._handler.steps.model.step import CANCELLED, Step, StepDone
 from holdfast._handler.steps.process.abandoned_threads import AbandonedThreads
 from holdfast._handler.steps.process.awaited_threads import is_call_abandoned
+from holdfast._handler.steps.process.collector import COLLECTOR
 from holdfast._handler.steps.process.hard_limit import HardLimit
 from holdfast._handler.steps.process.local_limits import LocalLimit, LocalLimits
 from holdfast._handler.steps.process.retry_rules import thread_wait_seconds
@@ -251,6 +252,7 @@ class _ThreadCall:
         self.has_returned = True
         if getpid() != process:
             exit_forked_child(self.error)
+        COLLECTOR.after_step_in_thread()  # The call has returned, so finalizers don't count towards its timeout.
 
 
 class Execution:
@@ -417,6 +419,8 @@ class Execution:
             self._done(self._step, task.result() if error is None else None, error)
         elif error is not None:
             clear_ended_frames(error)
+        if self._is_called:
+            COLLECTOR.after_step_on_loop()
 
 
 class GuardedExecution(Execution):

@@ -333,7 +333,7 @@ class InvokeBatchResponse(_message.Message):
     partition_key: _builtins.bytes
     """see CallIdentity"""
     is_stopping: _builtins.bool
-    """the node answers the calls that it has, and refuses further ones: open another stream"""
+    """the node answers the calls that it has, and may refuse others: open another stream"""
     accepts_sends: _builtins.bool
     """see StreamedSend"""
     requests_max: _builtins.int

@@ -22,13 +22,12 @@ from holdfast_cluster.core.http.message import HttpLimits
 from holdfast_cluster.core.http.server import HttpServer
 from holdfast_cluster.core.ingress.browsers import AllowedOrigins, SignedStreams
 from holdfast_cluster.core.ingress.grpc_api import GrpcIngress
-from holdfast_cluster.core.ingress.http_api import IngressHttp
+from holdfast_cluster.core.ingress.http_api import IngressHttp, ingress_permission
 from holdfast_cluster.core.ingress.ingress import Ingress
 from holdfast_cluster.core.ingress.stream_urls import Signer, StreamUrls
 from holdfast_cluster.core.public_log.public_logs import PublicLogs
 from holdfast_cluster.core.routing.catalog_cache import CatalogCache
 from holdfast_cluster.core.security.guards import guard_http
-from holdfast_cluster.core.security.permissions import Permission
 from holdfast_cluster.core.security.sessions import Sessions
 from holdfast_cluster.node.administration import Administration
 from holdfast_cluster.node.descriptors import Shares, open_files_max, within_share
@@ -99,7 +98,7 @@ class Listeners:
         ui_calls = calls if tokens is None else AuditedIngress(calls, ingress, audit)
         pages = Pages(
             guard_http(AdminHttp(status, rest, siblings), tokens, rest.permission, *PROBES, checks_services=True),
-            guard_http(ui_calls, tokens, Permission.CALL, checks_services=True),
+            guard_http(ui_calls, tokens, ingress_permission, checks_services=True),
             _sign_in(base, core.deployments, sessions),
         )
         self.admin = HttpServer("admin", pages, within_share(ADMIN_LIMITS, Shares.of(open_files_max()).admin))
@@ -143,7 +142,7 @@ class Listeners:
 
 def _ingress_server(base: Foundation, calls: IngressHttp) -> HttpServer:
     tokens = base.security.tokens
-    guarded = guard_http(calls, tokens, Permission.CALL, checks_services=True)
+    guarded = guard_http(calls, tokens, ingress_permission, checks_services=True)
     handler = guarded if tokens is None else SignedStreams(guarded, calls)
     if (origins := parse_origins(base.config.ingress.allowed_origins)) is not None:
         handler = AllowedOrigins(handler, origins)

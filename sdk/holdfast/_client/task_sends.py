@@ -68,8 +68,9 @@ class Route:
         except IngressError as error:
             if error.code == FORBIDDEN and running_invocation_id() is not None:
                 error.message += (
-                    f". To send {task.definition.path} from a worker, give its service a client whose token may call "
-                    "it; see docs/handlers/tasks.md#addresses-tokens-and-codecs"
+                    f". To send {task.definition.path}, a worker needs a token that names {task.definition.service}, "
+                    "and nodes of 0.9.0 or newer. Otherwise, give its service a client whose token may send to it; "
+                    "see docs/handlers/tasks.md#addresses-tokens-and-codecs"
                 )
                 error.args = (error.message,)
             raise

@@ -199,6 +199,8 @@ def _rpcs(channel: grpc.Channel) -> Iterator[Endpoint]:
         for service in module.DESCRIPTOR.services_by_name.values():
             for method in service.methods:
                 yield Endpoint(f"{service.name}/{method.name}", partial(_send_rpc, channel, method, ()))
+    stream = ingress_pb2.DESCRIPTOR.services_by_name["Ingress"].methods_by_name["InvokeStream"]
+    yield Endpoint("Ingress/InvokeStream for sends", partial(_send_rpc, channel, stream, (), as_send=True))
     for name in ("Attach", "Signal"):
         method = ingress_pb2.DESCRIPTOR.services_by_name["Ingress"].methods_by_name[name]
         yield Endpoint(
@@ -265,8 +267,12 @@ def _fields(method: Any, data: Data) -> dict[str, Any]:
     return {} if is_health else {name: by_name[name] for name in by_name if name in method.input_type.fields_by_name}
 
 
-def _send_rpc(channel: grpc.Channel, method: Any, metadata: tuple, token: str | None, data: Data) -> Outcome:
+def _send_rpc(
+    channel: grpc.Channel, method: Any, metadata: tuple, token: str | None, data: Data, as_send: bool = False
+) -> Outcome:
     request = GetMessageClass(method.input_type)(**_fields(method, data))
+    if as_send:
+        request.requests[0].send.SetInParent()
     kind = "_".join("stream" if each else "unary" for each in (method.client_streaming, method.server_streaming))
     stub = getattr(channel, kind)(
         f"/{method.containing_service.full_name}/{method.name}",

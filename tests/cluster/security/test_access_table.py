@@ -59,7 +59,7 @@ def documented_rules() -> dict[str, Rule]:
 def expanded(cell: str) -> list[str]:
     """Return the names in a cell. After ``Admin/One`` or ``ingress one``, a bare name has the same prefix."""
     names, prefix = [], ""
-    for name, remark in re.findall(r"`([^`]+)`( as an operator)?", cell):
+    for name, remark in re.findall(r"`([^`]+)`( as an operator| for sends)?", cell):
         if qualified := re.match(r"\w+/|ingress |[A-Z]+ (?=/)", name):
             prefix, name = qualified[0], name[qualified.end() :]
         names.append(prefix + name + remark)

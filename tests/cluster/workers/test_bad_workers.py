@@ -83,7 +83,7 @@ def guarded(tmp_path_factory, node_and_app):
 
 
 @pytest.mark.discards_work
-async def test_a_worker_token_serves_its_own_services_and_permits_nothing_else(guarded):
+async def test_a_worker_token_serves_its_own_services_and_neither_reads_nor_calls(guarded):
     node, services = guarded.node, (labelled("shop", "a"), labelled("shop.cart", "a"))
     async with worker(node, "shop", *services, credentials=guarded.shop):
         assert await call(node, "shop.cart/who") == "a"
@@ -98,6 +98,7 @@ async def test_a_worker_token_serves_its_own_services_and_permits_nothing_else(g
     try:
         assert "does not allow" in node.cli("workers", "list").err
         assert "does not allow" in node.cli("call", "shop/who").err
+        assert "does not allow" in node.cli("bench", "shop/who", "--dry-run").err
     finally:
         node.environment = admin
 

@@ -171,8 +171,13 @@ def test_a_worker_sends_with_its_own_settings_unless_the_service_has_a_client(tm
         assert asyncio.run(forward_in("jobs1", admin)) == 6
         assert b'"secret"' in codec.encoded
         assert asyncio.run(forward_in("jobs4", admin, namespace="shop")) == 6
-        with pytest.raises(TerminalError, match="give its service a client"):
+        with pytest.raises(TerminalError, match=r"roles admin, operator, ingress$"):  # It sends, but gets no result.
             asyncio.run(forward_in("jobs2", worker))
+        with (
+            SyncClient(site.address, credentials=worker) as client,
+            pytest.raises(TerminalError, match="a token that names other"),
+        ):
+            asyncio.run(forward_in("other", admin, client=client))
         with SyncClient(site.address, credentials=ingress) as client:
             assert asyncio.run(forward_in("jobs3", worker, client=client)) == 6
         asyncio.run(with_async_client())

@@ -55,6 +55,11 @@ def _check_may_call(node: Connection) -> None:
         list(node.ingress.InvokeStream(iter(()), timeout=RPC_SECONDS_MAX))
     except grpc.RpcError as error:
         raise failure_of(error, node.address) from error
+    try:  # A token that may only send can open the stream too, but can't ask for a result.
+        node.ingress.GetOutput(ingress_pb2.AttachRequest(), timeout=RPC_SECONDS_MAX)
+    except grpc.RpcError as error:
+        if error.code() is not grpc.StatusCode.INVALID_ARGUMENT:  # The request names no invocation.
+            raise failure_of(error, node.address) from error
 
 
 def _check_input(declared: endpoint_pb2.Payload, request: ingress_pb2.InvokeRequest) -> dict[str, str]:

@@ -59,7 +59,7 @@ def token(
       status-only  read status and metrics, but no inputs, results or state
       read-only    read everything but public logs
       ingress      call services, use public logs
-      worker       serve the services that --service names, and nothing else
+      worker       serve the services that --service names, and send to them
       operator     all of these, and manage invocations and deployments
       admin        everything
 

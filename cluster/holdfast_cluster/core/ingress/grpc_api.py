@@ -270,6 +270,7 @@ class _InvokeStream:
         self._has_capacity = asyncio.Event()
         self._ended = False  # no more requests are started
         self._is_stopping = False  # the node has ended the stream, and the client may still send requests
+        self._is_retired = False  # the client is asked to open another stream, but this one still serves it
         self._is_token_checked = False  # for the sends of the batch that is being read
         self._suggests_keys = False  # the client identifies its calls
         self._failure: BaseException | None = None  # an internal error of the reader; some requests stay unanswered
@@ -292,6 +293,8 @@ class _InvokeStream:
             hold_seconds=error.hold_seconds,
             reason=error.reason,
         )
+        if error.code == 403 and isinstance(call, StreamCall) and self._caller.for_calls() is None:
+            self._is_retired = True  # A stream keeps its token, so it would still refuse calls after a better one came.
         if call.is_identified:
             refusal.partition_key = _suggested_key(self.ingress, error)
         known = "" if error.invocation_id is None else encode_invocation_id(error.invocation_id)
@@ -305,7 +308,8 @@ class _InvokeStream:
                 await self._wake.wait()
                 self._wake.clear()
                 while self._answers:
-                    batch = pb.InvokeBatchResponse(responses=self._take_answers(), is_stopping=self._is_stopping)
+                    batch = pb.InvokeBatchResponse(responses=self._take_answers())
+                    batch.is_stopping = self._is_stopping or self._is_retired
                     batch.accepts_sends, batch.requests_max = True, self.ingress.options.stream_requests_max
                     if self._suggests_keys:
                         batch.partition_key = self.ingress.suggested_key()
@@ -585,7 +589,7 @@ async def _abort(context: Context, error: IngressError, partition_key: bytes = b
 
 def _start_call(ingress: Ingress, call: CallRequest, request: pb.InvokeRequest, caller: Caller) -> None:
     """Start the call that ``request`` describes. Raises IngressError."""
-    callee = _callee(ingress, request, caller)
+    callee = _callee(ingress, request, caller, is_call=True)
     headers, content_type, key = _details(request, callee)
     ingress.call(
         call, callee, headers, content_type, request.body, key, request.sorted_digest, _identity(request, callee)
@@ -597,7 +601,7 @@ def _start_send(
     caller: Caller,
 ) -> None:  # fmt: skip
     """Start the send that ``request`` describes. Raises IngressError."""
-    callee = _callee(ingress, request, caller)
+    callee = _callee(ingress, request, caller, is_call=False)
     headers, content_type, key = _details(request, callee)
     ingress.send(
         sent, callee, headers, content_type, request.body, key, when.delay_ms, request.sorted_digest,
@@ -623,7 +627,7 @@ def _identity(request: pb.InvokeRequest, callee: Callee) -> Identity | None:
     return identity_of(request.identity, callee.call.target) if request.HasField("identity") else None
 
 
-def _callee(ingress: Ingress, request: pb.InvokeRequest, caller: Caller) -> Callee:
+def _callee(ingress: Ingress, request: pb.InvokeRequest, caller: Caller, *, is_call: bool) -> Callee:
     target = request.target
     service = target.service
     if request.HasField("identity"):
@@ -636,6 +640,8 @@ def _callee(ingress: Ingress, request: pb.InvokeRequest, caller: Caller) -> Call
     if caller is ANYONE:
         callee = ingress.callee(qualify(DEFAULT, service), target.handler, key)
     else:
+        if is_call:
+            caller = ingress.admit_call(caller, qualify(caller.namespace, service))
         callee = ingress.callee(ingress.service_for(caller, service), target.handler, key).for_caller(caller)
     return callee.with_shape(accepted_shape(callee.resolved.shape, request.shape)) if request.shape else callee
 

@@ -54,6 +54,7 @@ from holdfast_cluster.core.routing.ingress_error import IngressError, Unregister
 from holdfast_cluster.core.routing.messages import Accepted, Answer, Want
 from holdfast_cluster.core.security.caller import Caller
 from holdfast_cluster.core.security.guards import http_caller
+from holdfast_cluster.core.security.permissions import Permission
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.flow_rules import LIMIT_KEY_HEADER, SCOPE_HEADER
 from holdfast_partition_processor.model import scope
@@ -102,6 +103,20 @@ def _supersedes(callee: Callee) -> bool:
     if flow is None or flow.gather is None:
         return False
     return not flow.gather.batch and not callee.resolved.settings.ingress_private  # The latter is refused anyway.
+
+
+def ingress_permission(request: Request) -> Permission:
+    """Return the permission that the guard requires of a request.
+
+    ``/a/b/send`` is a call if ``a`` has keys, which this node may learn only later. So `IngressHttp` checks each call.
+    """
+    if b"send" not in request.target:
+        return Permission.CALL
+    try:
+        route = routes.parse_route(request.method, request.target, is_keyed=lambda _: False)
+    except routes.RouteError:
+        return Permission.SEND  # The handler explains the mistake, such as a malformed delay.
+    return Permission.SEND if isinstance(route, routes.CallRoute) and route.send else Permission.CALL
 
 
 class RepeatedCall:
@@ -282,8 +297,12 @@ class IngressHttp:
     def _start(self, plan: Plan, request: Request, responder: Responder) -> None:
         """Start the call or send that ``plan`` describes. Raises IngressError."""
         headers, body = request.headers, request.body
-        if request.caller is not None and (callee := plan.callee.for_caller(http_caller(request))) is not plan.callee:
-            plan = msgspec.structs.replace(plan, callee=callee)
+        if request.caller is not None:
+            caller = http_caller(request)
+            if not plan.send:
+                caller = self._ingress.admit_call(caller, plan.callee.call.target.service)
+            if (callee := plan.callee.for_caller(caller)) is not plan.callee:
+                plan = msgspec.structs.replace(plan, callee=callee)
         limit_key = plan.limit_key
         if b"x-restate-limit-key" in headers:
             limit_key = _utf8(headers[b"x-restate-limit-key"], "x-restate-limit-key")

@@ -64,6 +64,8 @@ from holdfast_cluster.core.routing.messages import (
 from holdfast_cluster.core.routing.router import Router
 from holdfast_cluster.core.security.caller import ANONYMOUS, Caller
 from holdfast_cluster.core.security.denials import Denial
+from holdfast_cluster.core.security.permissions import Permission
+from holdfast_cluster.core.security.tokens import Refusal
 from holdfast_log.runtime.latency import LatencyCounts
 from holdfast_partition_processor.catalog.catalog import (
     Catalog,
@@ -243,6 +245,14 @@ class Ingress:
         """Report a request that its token does not allow, and return the error for it."""
         self._deny(Denial(caller, "Ingress", reason, service))
         return IngressError(403, reason)
+
+    def admit_call(self, caller: Caller, service: str) -> Caller:
+        """Return the caller of a call on a route that only needs the permission to send. Raises IngressError."""
+        if (calling := caller.for_calls()) is None:
+            raise self.forbid(caller, Refusal.FORBIDDEN.message(Permission.CALL), service)
+        if calling is not caller:
+            self.check_service(service, calling)
+        return calling
 
     def check_service(self, service: str, caller: Caller) -> None:
         """Raise IngressError 403 or 404 if the caller is limited to services, and ``service`` is not one of them.

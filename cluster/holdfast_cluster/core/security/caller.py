@@ -73,6 +73,8 @@ class Caller(msgspec.Struct, frozen=True):
     """Set for a user with several grants, whose other fields hold only in ``namespace``."""
     payload_part: Caller | None = None
     """Set if ``payloads`` is false, but some of the user's grants show them; see `with_payloads`."""
+    callable_services: tuple[str, ...] | None = None
+    """The part of ``services`` that the caller may call, if it may only send to the others; see `for_calls`."""
 
     def choose(self, named: str | None) -> Caller:
         """Return the caller of a request that has this namespace header. Raises BadNamespace or ForbiddenNamespace."""
@@ -106,6 +108,12 @@ class Caller(msgspec.Struct, frozen=True):
             return self if self.payloads else None
         part = self.payload_part
         return msgspec.structs.replace(part, namespace=self.namespace, is_namespace_named=self.is_namespace_named)
+
+    def for_calls(self) -> Caller | None:
+        """Return a caller that was admitted to send as far as it may also call, or None if it may call nothing."""
+        if self.callable_services is None:
+            return self
+        return msgspec.structs.replace(self, services=self.callable_services) if self.callable_services else None
 
     @property
     def audit_name(self) -> str:

@@ -298,7 +298,7 @@ class GrpcGuard(grpc.aio.ServerInterceptor):
         named = [str(value) for name, value in metadata if name == NAMESPACE_HEADER]
         if self._tokens is None and not named:
             return handler
-        if needed is Permission.CALL and any(name == OPERATOR_METADATA for name, _ in metadata):
+        if needed in (Permission.CALL, Permission.SEND) and any(name == OPERATOR_METADATA for name, _ in metadata):
             needed = Permission.OPERATE
         given = next((value for name, value in metadata if name == "authorization" and isinstance(value, str)), None)
         namespace = ",".join(named) if named else None

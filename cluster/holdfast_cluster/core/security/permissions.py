@@ -16,6 +16,8 @@ if TYPE_CHECKING:
 class Permission(Enum):
     CALL = auto()
     """Call services, complete awakeables, send signals, read and append to public logs."""
+    SEND = auto()
+    """Start invocations without learning their results. A route that also takes calls uses `Caller.for_calls`."""
     READ = auto()
     """View services, invocations and metrics; for most roles also inputs, results and state."""
     OPERATE = auto()
@@ -31,12 +33,12 @@ class Permission(Enum):
 ROLES: dict[str, frozenset[Permission]] = {
     "admin": frozenset(Permission),
     "operator": frozenset(
-        {Permission.CALL, Permission.READ, Permission.OPERATE, Permission.SERVE, Permission.DESCRIBE}
+        {Permission.CALL, Permission.SEND, Permission.READ, Permission.OPERATE, Permission.SERVE, Permission.DESCRIBE}
     ),
-    "ingress": frozenset({Permission.CALL, Permission.DESCRIBE}),
+    "ingress": frozenset({Permission.CALL, Permission.SEND, Permission.DESCRIBE}),
     "read-only": frozenset({Permission.READ, Permission.DESCRIBE}),
     "status-only": frozenset({Permission.READ, Permission.DESCRIBE}),
-    "worker": frozenset({Permission.SERVE}),
+    "worker": frozenset({Permission.SERVE, Permission.SEND}),
 }
 ROLES_THAT_NAME_SERVICES = frozenset({"worker"})
 """The roles whose tokens must list their services. For the other roles, the list is optional."""
@@ -44,8 +46,8 @@ ROLES_WITHOUT_PAYLOADS = frozenset({"status-only"})
 
 INGRESS_PERMISSIONS: Mapping[str, Permission] = {
     "Invoke": Permission.CALL,
-    "InvokeStream": Permission.CALL,
-    "Send": Permission.CALL,
+    "InvokeStream": Permission.SEND,
+    "Send": Permission.SEND,
     "Ingest": Permission.CALL,
     "Attach": Permission.CALL,
     "GetOutput": Permission.CALL,

@@ -104,8 +104,10 @@ def _union(callers: Sequence[Caller]) -> Caller:
     """Return a caller with the services of all these, which reaches the cluster only if one of them does."""
     unlimited = [each for each in callers if each.services is None]
     widest = unlimited or callers  # A grant for some services must not lend its namespaces to one for all services.
+    calling = [each for each in callers if each.callable_services is None]
     return replace(
         widest[0],
+        callable_services=None if len(calling) == len(callers) else _joined(each.services for each in calling),
         services=_joined(each.services for each in widest),
         namespaces=_joined(each.namespaces for each in widest),
         is_tenant=all(each.is_tenant for each in widest),

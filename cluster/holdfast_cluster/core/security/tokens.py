@@ -143,6 +143,8 @@ def caller_with(name: str, role: str, services: Sequence[str] | None, namespaces
     """
     patterns = None if services is None or "*" in services else tuple(services)
     caller = Caller(name, patterns, payloads=role not in ROLES_WITHOUT_PAYLOADS)
+    if role in roles_with(Permission.SEND) and role not in roles_with(Permission.CALL):
+        caller = replace(caller, callable_services=())
     if namespaces is None:
         return caller if role == "admin" and patterns is None else replace(caller, namespaces=(DEFAULT,))
     if "*" in namespaces:

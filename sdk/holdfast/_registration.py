@@ -29,6 +29,7 @@ from holdfast.interceptor import Interceptor
 from holdfast.retry_policy import Duration, to_ms
 from holdfast.schedule import ScheduleDefinition, ScheduleOptions
 from holdfast.serde import Serde
+from holdfast_proto.passed_headers import PRIORITY_HEADER
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -154,6 +155,9 @@ class ServiceBase:
         definition.on_max_attempts = options.get("on_max_attempts") or self.options.get("on_max_attempts") or "pause"
         definition.cancel_abandoned = options.get("cancel_abandoned", self.options.get("cancel_abandoned"))
         definition.passed_headers += checked_names(self.options.get("pass_headers", ()))
+        priority = options.get("priority", self.options.get("priority"))
+        if priority is not None and PRIORITY_HEADER in definition.passed_headers:
+            definition.passed_priority = str(priority)
         try:
             gather_options({**self.options, **options})  # The service's expiry or deadline may contradict them.
         except ValueError as error:

@@ -16,7 +16,7 @@ from functools import lru_cache
 
 from holdfast_partition_processor.catalog.catalog import Catalog, FlowRefused
 from holdfast_partition_processor.catalog.flow_declarations import declarations_of, stored_declared
-from holdfast_partition_processor.catalog.flow_rules import FAIR_HEADER, PRIORITY_HEADER, SCOPE_HEADER
+from holdfast_partition_processor.catalog.flow_rules import FAIR_HEADER, SCOPE_HEADER
 from holdfast_partition_processor.catalog.flow_syntax import BadFlow, format_limit
 from holdfast_partition_processor.catalog.flow_templates import Template
 from holdfast_partition_processor.catalog.rule_book import matches
@@ -24,6 +24,7 @@ from holdfast_partition_processor.model.command import Deployment, ResolvedCall,
 from holdfast_partition_processor.model.flow import SCOPE, Flow
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.namespaces import local_name, namespace_of, qualify, split
+from holdfast_proto.passed_headers import PRIORITY_HEADER
 from holdfast_proto.workers import covers
 
 TOKEN_METADATA = "holdfast.token_services"

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from typing import cast
 
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.passed_headers import PASSED_HEADER
+from holdfast_proto.passed_headers import PASSED_HEADER, PRIORITY_HEADER
 
 NAMES_MAX = 32
 _NAME = re.compile(r"[a-z0-9!#$%&'+.^_`|~-]+")
@@ -35,7 +35,8 @@ def checked_names(given: object) -> tuple[str, ...]:
     for name in names:
         if not _NAME.fullmatch(name):
             raise ValueError(f"pass_headers: {name!r} is not the name of one header")
-        if reason := "it has a meaning to nodes" if name.startswith(_OWN_PREFIXES) else _REFUSED.get(name):
+        is_reserved = name.startswith(_OWN_PREFIXES) and name != PRIORITY_HEADER
+        if reason := "it has a meaning to nodes" if is_reserved else _REFUSED.get(name):
             raise ValueError(f"pass_headers can't include {name!r}: {reason}")
     return names
 
@@ -48,10 +49,15 @@ def named_in(headers: Iterable[pb.Header]) -> list[str]:
     return []
 
 
-def passed_on(chosen: Sequence[str], received: Sequence[pb.Header]) -> dict[str, str]:
-    """Return the headers for the calls of an invocation: those ``chosen`` by its handler or by a caller."""
+def passed_on(chosen: Sequence[str], received: Sequence[pb.Header], priority: str | None) -> dict[str, str]:
+    """Return the headers for the calls of an invocation: those ``chosen`` by its handler or by a caller.
+
+    ``priority`` is passed unless the invocation has received one.
+    """
     names = {*chosen, *named_in(received)}
     if not names:
         return {}
     found = {header.key.lower(): header.value for header in received if header.key.lower() in names}
+    if priority is not None:
+        found.setdefault(PRIORITY_HEADER, priority)
     return {**found, PASSED_HEADER: ",".join(sorted(names))}

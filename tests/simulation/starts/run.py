@@ -16,10 +16,11 @@ from unittest.mock import patch
 from holdfast import Context, Limit, Service
 from holdfast_log.runtime.virtual_time import VirtualTime
 from holdfast_log.types import NotLeader
-from holdfast_partition_processor.catalog.flow_rules import FAIR_HEADER, PRIORITY_HEADER
+from holdfast_partition_processor.catalog.flow_rules import FAIR_HEADER
 from holdfast_partition_processor.catalog.flow_templates import CallFlowOptions
 from holdfast_partition_processor.model.command import HandlerType, Invoke, Target
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.passed_headers import PRIORITY_HEADER
 from tests.simulation.starts.processes import NAMES, Cluster
 from tests.simulation.starts.scenario import LIMIT_NAME, NODES, NORMAL, Call, Disturbance, Scenario
 

@@ -214,7 +214,8 @@ class Calls(msgspec.Struct, eq=False):
     def headers(self, headers: Mapping[str, str] | None) -> list[pb.Header] | None:
         passed, trace = self._passed, self._invocation.trace
         if passed is None:
-            passed = self._passed = passed_on(self._definition.passed_headers, self._invocation.raw_headers)
+            own = self._definition
+            passed = self._passed = passed_on(own.passed_headers, self._invocation.raw_headers, own.passed_priority)
         if (update := CURRENT_UPDATE.get()) is not None:
             passed = self._passed_in(update)
         if passed:
@@ -226,8 +227,9 @@ class Calls(msgspec.Struct, eq=False):
 
     def _passed_in(self, update: pb.UpdateRequest) -> dict[str, str]:
         """An update passes on its own values, and none of those of whoever started the run."""
-        chosen = (*self._definition.passed_headers, *named_in(self._invocation.raw_headers))
-        return passed_on((*chosen, *self._definition.updates[update.handler].passed_headers), update.headers)
+        run = self._definition
+        chosen = (*run.passed_headers, *named_in(self._invocation.raw_headers))
+        return passed_on((*chosen, *run.updates[update.handler].passed_headers), update.headers, run.passed_priority)
 
     def _target(
         self, handler: Handler[..., Any], idempotency_key: str | None, headers: Mapping[str, str] | None

@@ -21,6 +21,7 @@ from holdfast.django.tasks.options import parse_options
 from holdfast.django.tasks.origin import Origin, accepts, project_id, store_id
 from holdfast.service import Service
 from holdfast_proto.django_tasks import ID_ATTRIBUTE, PATH_ATTRIBUTE, RUN_HANDLER
+from holdfast_proto.passed_headers import PRIORITY_HEADER
 
 TASK_ATTRIBUTE_CHARACTERS_MAX = 200
 
@@ -69,7 +70,7 @@ class Backend(BaseTaskBackend):
         headers = {
             **Origin(project_id(self.alias, database), accepts(task, args, kwargs)).headers(),
             QUEUE_HEADER: task.queue_name,
-            "x-holdfast-priority": str(priority_level(task.priority)),
+            PRIORITY_HEADER: str(priority_level(task.priority)),
             "x-holdfast-attributes": urlencode(attributes),
         }
         service = self._options.service_of(self._options.group_of_queue.get(task.queue_name))

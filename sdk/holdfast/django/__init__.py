@@ -7,7 +7,8 @@ With ``--data-dir``, the worker reads the outboxes of the default database and o
 ALIAS`` adds another. ``manage.py flush`` and ``TransactionTestCase`` empty the outbox, and ``dumpdata`` leaves it out.
 
 By default, a worker's version is computed from its code. With Django, that includes the importable ``.py`` files of all
-installed apps outside ``site-packages``.
+installed apps outside ``site-packages``. ``--group`` and ``--service`` append their names to the version, also to one
+from ``HOLDFAST_VERSION``, as in ``1.4+gpu`` and ``1.4:mail+video``.
 
 All steps see the language and the time zone that the handler has activated.
 

@@ -31,6 +31,12 @@ for number in range(50):
     sync.enqueue(f"user {number}")
 print([sync.enqueue(name, needs="repaired").id for name in "abc"][0])
 """
+OWN_TASKS = """
+from shop.services import clear_sessions, deactivate
+clear_sessions.send().result()
+deactivate.send(1).result()
+print(User.objects.get(pk=1).is_active)
+"""
 LISTS = """
 import json
 from django.test import RequestFactory
@@ -49,7 +55,7 @@ def test_the_recipe_runs_handlers_and_tasks(request, tmp_path):
     shown = [
         block.text for block in blocks(ROOT / "docs/integrations/django.md") if Path(__file__).name in block.argument
     ]
-    create, services, start, send, backend, tasks, enqueue, models, views, reset, periodic, tests = shown
+    create, services, start, send, own_tasks, backend, tasks, enqueue, models, views, reset, periodic, tests = shown
     folder = tmp_path / "project"
     folder.mkdir()
     environment = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
@@ -60,7 +66,7 @@ def test_the_recipe_runs_handlers_and_tasks(request, tmp_path):
         )
 
     run(create)
-    (folder / "shop/services.py").write_text(services + periodic)
+    (folder / "shop/services.py").write_text(services + own_tasks + periodic)
     with (folder / "mysite/settings.py").open("a") as settings:
         settings.write(backend)
     package = "django.tasks" if django.VERSION >= (6,) else "django_tasks"
@@ -104,4 +110,5 @@ def test_the_recipe_runs_handlers_and_tasks(request, tmp_path):
     reach(SUCCESSFUL=54)
     run(f"{address}; holdfast schedules run-now accounts/nightly")
     reach(SUCCESSFUL=55)
+    assert run(f"{address}; python manage.py shell -v 0 -c {shlex.quote(OWN_TASKS)}") == b"False\n"
     assert run(f"python manage.py shell -v 0 -c {shlex.quote(LISTS)}").split() == [b"1", b"1", b"2", b"0"]

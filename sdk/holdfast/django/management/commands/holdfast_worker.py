@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 from argparse import ArgumentParser
 from typing import Any
@@ -10,9 +11,12 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError
 from django.db import connections
 
+from holdfast._registration import ServiceBase
+from holdfast._serving.worker.version import VERSION_DIGITS
 from holdfast.discovery import check_services
 from holdfast.django._outbox_addresses import outbox_addresses
 from holdfast.django._settings import configured_codec, configured_interceptors
+from holdfast.django._unimported_tasks import warn_of_unimported_tasks
 from holdfast.django.connections import DatabaseConnections
 from holdfast.django.discovery import MODULE, find_services, project_version
 from holdfast.endpoint import HANDLER_THREADS_MAX, SHUTDOWN_SECONDS, STEP_THREADS_MAX, serve
@@ -21,6 +25,8 @@ from holdfast.retry_policy import to_ms
 from holdfast_proto.text import strip_input
 
 DEFAULT_NODE = "127.0.0.1:8081"
+LISTED_CHARACTERS_MAX = 40
+"""A longer list of services appears in the version as a hash, because the length of a version is limited."""
 
 
 class Command(BaseCommand):
@@ -43,6 +49,13 @@ class Command(BaseCommand):
             action="append",
             default=[],
             help="with --data-dir, also read the outbox of this entry of DATABASES; may be repeated",
+        )
+        parser.add_argument(
+            "--service",
+            metavar="NAME",
+            action="append",
+            default=[],
+            help="serve only this service; may be repeated (default: all services of the installed apps)",
         )
         parser.add_argument(
             "--group",
@@ -90,20 +103,11 @@ class Command(BaseCommand):
         if options["connect"]:
             os.environ["HOLDFAST_CONNECT"] = options["connect"]  # The variable overrides the argument of `serve`.
         try:
-            group = options["group"]
-            found = find_services(group, with_stores=True)
-            if not found and group is not None:
-                raise CommandError(f"no backend in TASKS has the group {group!r} in its OPTIONS['WORKER_GROUPS']")
-            if not found:
-                raise CommandError(
-                    f"there is nothing to serve: define a service in {MODULE}.py of an installed app, or set a "
-                    "BACKEND in TASKS to 'holdfast.django.tasks.Backend'"
-                )
-            services = check_services(found)
+            group, names = options["group"], sorted(set(options["service"]))
+            services = _services(group, names)
             version = strip_input(os.environ.get("HOLDFAST_VERSION", "")) or project_version(services)
-            if group is not None:
-                # A version has one set of services. Child processes inherit the variable with its suffix.
-                version = os.environ["HOLDFAST_VERSION"] = f"{version.removesuffix(f'+{group}')}+{group}"
+            if suffix := _version_suffix(group, names):  # Child processes inherit the variable with its suffix.
+                version = os.environ["HOLDFAST_VERSION"] = version.removesuffix(suffix) + suffix
             connections.close_all()  # Checks and imports may have opened one in this thread, which runs no steps.
             serve(
                 services,
@@ -124,6 +128,41 @@ class Command(BaseCommand):
             )
         except (DefinitionError, FolderInUse, ImproperlyConfigured) as error:
             raise CommandError(str(error)) from error
+
+
+def _services(group: str | None, names: list[str]) -> list[ServiceBase]:
+    """Return the checked services that the options select. Raises CommandError or DefinitionError."""
+    found = find_services(group, with_stores=True)
+    if not found and group is not None:
+        raise CommandError(f"no backend in TASKS has the group {group!r} in its OPTIONS['WORKER_GROUPS']")
+    if not found:
+        raise CommandError(
+            f"there is nothing to serve: define a service in {MODULE}.py of an installed app, or set a "
+            "BACKEND in TASKS to 'holdfast.django.tasks.Backend'"
+        )
+    chosen = _named(found, names) if names else found
+    warn_of_unimported_tasks(chosen)  # This comes first, because it may explain why a service has no handlers.
+    # The others are checked too, since a failure handler takes ``pass_headers`` from the handlers that name it.
+    check_services([each for each in found if each.handlers or each in chosen])
+    return chosen
+
+
+def _named(services: list[ServiceBase], names: list[str]) -> list[ServiceBase]:
+    """Return the services with these names. That of a task backend brings its FORMER_SERVICES. Raises CommandError."""
+    known = sorted(each.name for each in services)
+    for name in names:
+        if name not in known:
+            raise CommandError(f"--service {name!r} is not one of this worker's services: {', '.join(known)}")
+    stores = {each.store_id for each in services if each.name in names and each.store_id}
+    return [each for each in services if each.name in names or each.store_id in stores]
+
+
+def _version_suffix(group: str | None, names: list[str]) -> str:
+    """Return what tells this kind of worker from the others of its release, since a version has one set of services."""
+    listed = "+".join(names)
+    if len(listed) > LISTED_CHARACTERS_MAX:
+        listed = hashlib.sha256(listed.encode()).hexdigest()[:VERSION_DIGITS]
+    return ("" if group is None else f"+{group}") + (f":{listed}" if listed else "")
 
 
 def duration(text: str) -> float:

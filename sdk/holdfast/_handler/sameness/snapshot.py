@@ -5,7 +5,8 @@ that the handler has opened, since a replay would replace a broken one.
 
 A failed execution may also have left a task or a thread behind, which changes the data later. Neither asyncio nor a
 thread pool records who started its work, but such work must refer to the data. So the references to each part are
-counted. A surplus for any other reason only costs a replay.
+counted. A surplus for any other reason only costs a replay. A reference that ends would hide a new one, so a snapshot
+keeps those of the steps that start with its own.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ _UNBREAKABLE_PACKAGES = ("holdfast", "logging")
 class Snapshot:
     """All that a step holds before its first execution."""
 
-    __slots__ = ("_app", "_call", "_counts", "_found", "_lasting", "_parts", "members")
+    __slots__ = ("_app", "_call", "_counts", "_found", "_lasting", "_neighbours", "_parts", "members")
 
     def __init__(self, call: Sequence[Any], app: str, lasting: Container[int], members_max: int) -> None:
         """``call`` is the function and its arguments. ``lasting`` has the ids of values that outlive a replay."""
@@ -45,11 +46,18 @@ class Snapshot:
         # The traceback of an error still refers to the function after its frames are cleared.
         self._parts = [] if self._found is None else [each for each in reader.parts if each is not call[0]]
         self._counts: list[int] = []
+        self._neighbours: object = None
         self.members = members_max - reader.members_left
         """How much was read."""
 
-    def count_references(self) -> None:
-        """Call this just before the step starts, when the snapshots of its neighbours exist too."""
+    @property
+    def references(self) -> object:
+        """The objects through which it refers to the data. Snapshots that kept each other would form a cycle."""
+        return self._call, self._found, self._parts
+
+    def count_references(self, neighbours: object) -> None:
+        """Call this just before the step starts. ``neighbours`` has the references of the steps that start with it."""
+        self._neighbours = neighbours
         self._counts = [*map(getrefcount, self._parts)]
 
     def is_unchanged(self) -> bool:
@@ -86,6 +94,8 @@ class _WholeReader(Reader):
             return []
         self.parts += values
         members = super()._members_of_all(values)
+        if kind is not dict and dict in kind.__mro__:  # The ``values`` of a MultiDict show one value of each key.
+            members += (member for each in values for member in dict[Any, Any].values(each))
         if nature == "container" and kind.__dictoffset__:
             members += map(vars, values)
         return members

@@ -4,6 +4,7 @@ import asyncio
 import sqlite3
 import tempfile
 import threading
+import weakref
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -224,3 +225,91 @@ async def test_a_reader_that_keeps_failing_gets_a_replay(policy, attempts_of_han
         patch.setitem(globals(), "FILES", files)
         assert await run_loop(step, attempts=attempts_of_handler) == ({2500}, 1 + len(FAILING))
     assert max(EXECUTIONS.values()) <= 4, "at most two retries in place come before the replay"
+
+
+async def audit(*_, **__):
+    pass
+
+
+def audit_with_closure(ctx, row):
+    async def closure():
+        return len(row)
+
+    return ctx.run(closure)
+
+
+def audit_with_default(ctx, row):
+    async def default(row=row):
+        pass
+
+    return ctx.run(default)
+
+
+NEIGHBOURS = {
+    "argument": lambda ctx, row: ctx.run(audit, row),
+    "keyword and timeout": lambda ctx, row: ctx.step(timeout="1h")(audit, row=row),
+    "at most once": lambda ctx, row: ctx.step(at_most_once=True)(audit, row),
+    "in a list": lambda ctx, row: ctx.run(audit, [row]),
+    "partial": lambda ctx, row: ctx.run(partial(audit, row)),
+    "closure": audit_with_closure,
+    "default": audit_with_default,
+}
+LEFT = []
+
+
+async def convert_later(row, may_go_on):
+    await may_go_on.wait()
+    row["cents"] //= 100
+
+
+async def book_with_leftover(rows):
+    [row] = rows
+    if row["n"] == 8 and not EXECUTIONS[8]:
+        may_go_on = asyncio.Event()
+        LEFT.append((may_go_on, asyncio.create_task(convert_later(row, may_go_on))))
+    elif row["n"] == 8:
+        may_go_on, task = LEFT.pop()
+        may_go_on.set()
+        await task
+    return push(row)
+
+
+@pytest.mark.parametrize("neighbour", NEIGHBOURS)
+async def test_a_finished_neighbour_hides_no_leftover_task_and_causes_no_other_replay(neighbour):
+    async def step(ctx, row):
+        return (await asyncio.gather(NEIGHBOURS[neighbour](ctx, row), ctx.run(book_with_leftover, [row])))[1]
+
+    assert await run_loop(step) == ({2500}, 3)
+
+
+async def test_the_data_of_neighbours_is_freed_with_their_round():
+    rows, alive = [], []
+
+    async def step(ctx, row):
+        if row["n"] == 0:
+            rows.clear()
+        alive.append(sum(each() is not None for each in rows))
+        rows.append(weakref.ref(row := Row(row)))
+        return (await asyncio.gather(ctx.run(push_async, row), ctx.run(audit, row)))[0]
+
+    await run_loop(step)
+    assert max(alive) <= 2
+
+
+class MultiDict(dict):
+    """Like Werkzeug's, it stores a list for each key, and shows the first member."""
+
+    def values(self):
+        return [each[0] for each in super().values()]
+
+
+async def test_a_value_that_was_added_to_a_multi_dict_does_not_reach_the_retry():
+    def step(ctx, row):
+        def post_form(form):
+            if row["n"] == 8:
+                form["fee"].append(1)
+            return push(row) + sum(form["fee"])
+
+        return ctx.run(post_form, MultiDict(fee=[0]))
+
+    assert await run_loop(step) == ({2500, 2501}, 3)

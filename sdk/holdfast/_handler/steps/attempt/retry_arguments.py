@@ -91,7 +91,7 @@ class RetryArguments:
         uses: dict[int, Use] = {}
         for value in values:
             if type(value) not in SCALARS and id(value) not in uses:
-                new = Use(value)
+                new = Use((value,))
                 use = uses[id(value)] = self._uses.setdefault(id(value), new)
                 use.is_shared = use is not new
         return uses
@@ -111,9 +111,10 @@ class RetryArguments:
                 members_left -= snapshot.members
                 if snapshot.members > SMALL_MEMBERS_MAX:
                     self._large_members_left -= snapshot.members
-        for step in steps:
-            if step.snapshot is not None:
-                step.snapshot.count_references()
+        if snapshots := [step.snapshot for step in steps if step.snapshot is not None]:
+            references = [*map(_references_of, steps)]
+            for snapshot in snapshots:
+                snapshot.count_references(references)
 
     @cached_property
     def _lasting(self) -> dict[int, object]:
@@ -170,6 +171,12 @@ def _holds_only_scalars(step: Step) -> bool:
     if type(function) is not FunctionType or step.kwargs or "<locals>" in function.__qualname__:
         return False
     return SCALARS.issuperset(map(type, step.args))
+
+
+def _references_of(step: Step) -> object:
+    """Return the objects through which a step refers to its data until it ends."""
+    records = [each.references for each in (step.watched, step.snapshot) if each is not None]
+    return step.function, step.args, step.kwargs, records
 
 
 def _identity(step: Step) -> object:

@@ -13,7 +13,7 @@ from holdfast._handler.sameness.fingerprint import Argument
 class Use:
     """Exists for as long as unfinished steps hold a value."""
 
-    value: object  # This keeps its id from being used again.
+    reference: tuple[object]  # This keeps the value's id from being used again.
     is_shared: bool = False  # Several steps have held it at the same time.
 
 
@@ -21,3 +21,8 @@ class Watched(NamedTuple):
     explicit: Sequence[Argument]
     defaults: Sequence[Argument]  # those of functions that the handler has defined
     uses: Mapping[int, Use]  # by the ids of those values, and of the variables of its closure
+
+    @property
+    def references(self) -> object:
+        """The objects through which it refers to the values. Keeping them prolongs no `Use`."""
+        return self.explicit, self.defaults, [use.reference for use in self.uses.values()]

@@ -8,6 +8,7 @@ from types import ModuleType
 import pytest
 
 from holdfast import DefinitionError, Endpoint, Service
+from holdfast._serving.worker.version import source_hash
 
 FILES = {
     "shop/__init__.py": "",
@@ -46,9 +47,9 @@ def app_modules():
 
 @pytest.fixture
 def version_of(tmp_path, monkeypatch):
-    def compute(folder, changed="", newline="\n", **options):
+    def compute(folder, changed="", newline="\n", files=FILES, module="shop.handlers", **options):
         root = tmp_path / folder
-        for name, text in FILES.items():
+        for name, text in files.items():
             (root / name).parent.mkdir(parents=True, exist_ok=True)
             (root / name).write_text(text + (f"# A change of {name}\n" if name == changed else ""), newline=newline)
         main = ModuleType("__main__")
@@ -60,7 +61,7 @@ def version_of(tmp_path, monkeypatch):
                 patch.delitem(sys.modules, name)
             invalidate_caches()
             try:
-                service = import_module("shop.handlers").shop
+                service = import_module(module).shop
                 service.options.update(options)
                 return Endpoint([service], connect="127.0.0.1:1").version
             finally:
@@ -136,3 +137,57 @@ def test_the_order_of_a_schedules_input_does_not_change_the_version():
         return Endpoint([service], connect="127.0.0.1:1").version
 
     assert version({"us": 1, "eu": 2}) == version({"eu": 2, "us": 1}) != version({"us": 2, "eu": 1})
+
+
+def test_an_app_without_a_conversation_keeps_the_version_that_earlier_releases_compute(version_of):
+    assert version_of("app") == "de900c8128e931d7"
+
+
+AGENT = "class Agent:\n    async def run_turn(self, ctx, history, message, approve): ...\n"
+FACTORIES = """
+import somelibrary
+from holdfast.agents import Conversation
+
+class Chat(Conversation):
+    def __init__(self, *args):
+        super().__init__("chat", *args)
+
+def create(agent):
+    return Chat(agent)
+
+@somelibrary.traced
+def traced(agent):
+    return Conversation("chat", agent)
+"""
+
+
+@pytest.mark.parametrize("folder", ["src", "dist-packages"])
+@pytest.mark.parametrize(
+    "creation", ["Conversation('chat', Agent())", "Chat(Agent())", "create(Agent())", "traced(Agent())"]
+)
+def test_the_version_of_a_conversation_follows_the_modules_that_create_it(version_of, creation, folder):
+    counted = {
+        "shop/__init__.py": "",
+        "shop/agent.py": AGENT,
+        "shop/factories.py": FACTORIES,
+        "shop/chat.py": f"from .agent import *\nfrom .factories import *\ndef build(config=None): return {creation}\n",
+    }
+    files = {
+        **counted,
+        "main.py": "from shop.chat import build\nshop = build()\n",
+        "site-packages/somelibrary.py": "def traced(function): return lambda *args: function(*args)\n",
+    }
+    before = version_of(folder, files=files, module="main")
+    after = {name: version_of(f"changed/{name}/{folder}", name, files=files, module="main") for name in files}
+    assert {name for name in files if after[name] != before} == counted.keys()
+
+
+def test_a_conversation_needs_no_source_and_only_its_added_handlers_are_hashed():
+    namespace = {}
+    exec(f"{AGENT}from holdfast.agents import Conversation\nchat = Conversation('chat', Agent())", namespace)  # noqa: S102
+    chat = namespace["chat"]
+
+    async def export(ctx) -> None: ...
+
+    chat.handler(export)
+    assert source_hash([each.function for each in chat.handlers.values()], [chat]) == source_hash([export], [])

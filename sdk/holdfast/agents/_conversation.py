@@ -8,6 +8,7 @@ its end, so each turn queues a call that records it if necessary.
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -19,6 +20,7 @@ import msgspec
 from holdfast import Cancelled, Keyed, ObjectContext, SharedContext, TerminalError, VirtualObject
 from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._approvals import request_approval
+from holdfast.agents._creators import creating_modules
 from holdfast.agents._files import File, Message, MessageSerde, for_model, text_of
 from holdfast.agents._items import ApprovalDecided, ApprovalPending
 from holdfast.agents._revisions import HISTORY_RULES, History, RevisingResult, Revision
@@ -177,6 +179,7 @@ class Conversation(VirtualObject):
         if window is not None and (type(window) is not int or window < 0):
             raise DefinitionError(f"{name}: window must be a number of turns, 0 or more, got {window!r}")
         super().__init__(name, documentation=documentation)
+        self.created_in = creating_modules(inspect.currentframe())
         access: Any = {option: value for option, value in options.items() if option in ("private", "interceptors")}
 
         def shared(function: Callable[..., Any], **more: Any) -> Any:

@@ -15,7 +15,7 @@ from django.conf import settings
 from django.utils.module_loading import module_has_submodule
 
 from holdfast._registration import ServiceBase
-from holdfast._serving.worker.version import LIBRARY_FOLDERS, VERSION_DIGITS, default_version
+from holdfast._serving.worker.version import LIBRARY_FOLDERS, VERSION_DIGITS, source_hash, version_of
 from holdfast._values.order import sorting_dicts
 from holdfast.discovery import manifest
 
@@ -56,7 +56,7 @@ def project_version(services: Sequence[ServiceBase]) -> str:
     own_functions = [function for function in functions if not function.__module__.startswith(f"{__package__}.")]
     digests = sorted({hashlib.sha256(path.read_bytes().replace(b"\r\n", b"\n")).digest() for path in _app_sources()})
     with sorting_dicts():  # The order of a schedule's input may differ between processes.
-        imported = default_version(manifest(services), own_functions)
+        imported = version_of(manifest(services), source_hash(own_functions, services))
     return hashlib.sha256(b"".join([imported.encode(), *digests])).hexdigest()[:VERSION_DIGITS]
 
 

@@ -3,6 +3,7 @@
 The files are found by reading import statements, not by looking at what is loaded. So a module that a step imports only
 when it runs is included, and the result does not depend on what has run so far. Only contents are hashed, never paths,
 names or times. The main program counts only if it defines handlers, so that all entry scripts of a release agree.
+The handlers of a `Conversation` are the SDK's, so the modules that create it count in their place.
 docs/operations/deploying.md has the definition for users.
 
 Workers with the same version count as running the same code.
@@ -15,10 +16,11 @@ import hashlib
 import importlib.util
 import inspect
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from holdfast._registration import ServiceBase
 from holdfast.errors import DefinitionError
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.workers import comparable_input, comparable_schema
@@ -38,14 +40,17 @@ class Release(NamedTuple):
     stores: tuple[tuple[str, str], ...] = ()
 
 
-def default_version(manifest: ep.DiscoverResponse, functions: Iterable[Callable[..., object]]) -> str:
-    """Return the version of an app with these handler functions. Raises DefinitionError if their source is missing."""
-    return version_of(manifest, source_hash(functions))
-
-
-def source_hash(functions: Iterable[Callable[..., object]]) -> str:
-    """Return a hash of the app's source files. Raises DefinitionError if they are missing."""
-    return _hash(_sources(functions))
+def source_hash(functions: Iterable[Callable[..., object]], services: Iterable[ServiceBase]) -> str:
+    """Return a hash of the source files behind these handlers of the services. Raises DefinitionError without them."""
+    adapters = [service for service in services if service.created_in]
+    handlers = [handler.function for service in adapters for handler in service.handlers.values()]
+    of_sdk = [each for each in handlers if _top(str(each.__module__)) in _OWN_PACKAGES]
+    modules = [_module_of(function) for function in functions if function not in of_sdk]
+    modules += _with_source(service.created_in[0] for service in adapters)
+    app_packages = {_top(package) for _, package in modules}
+    callers = _with_source(each for service in adapters for each in service.created_in[1:])
+    modules += [each for each in callers if is_in_app(_top(each[1]) or each[0].stem, each[0], app_packages)]
+    return _hash(_sources(modules, app_packages))
 
 
 def version_of(manifest: ep.DiscoverResponse, source: str) -> str:
@@ -74,11 +79,9 @@ def _serialized(service: ep.ServiceManifest) -> bytes:
     return bare.SerializeToString(deterministic=True)
 
 
-def _sources(functions: Iterable[Callable[..., object]]) -> Iterator[bytes]:
-    """Yield the content of the handlers' files, and of the app's files that they import."""
-    pending = [_module_of(function) for function in functions]
-    app_packages = {package.partition(".")[0] for _, package in pending}
-    pending += [found for _, package in list(pending) for found in _app_files(package, app_packages)]
+def _sources(modules: list[tuple[Path, str]], app_packages: set[str]) -> Iterator[bytes]:
+    """Yield the content of the modules' files, and of the app's files that they import."""
+    pending = modules + [found for _, package in modules for found in _app_files(package, app_packages)]
     seen: set[Path] = set()
     while pending:
         path, package = pending.pop()
@@ -102,6 +105,17 @@ def _module_of(function: Callable[..., object]) -> tuple[Path, str]:
     if not file or file.endswith(".pyc"):
         raise _no_source(f"handler {getattr(defined, '__name__', defined)}")
     return Path(file), namespace.get("__package__") or ""
+
+
+def _with_source(namespaces: Iterable[Mapping[str, Any]]) -> Iterator[tuple[Path, str]]:
+    """Like `_module_of`, for the globals of modules. It leaves out those without source, such as a notebook."""
+    for namespace in namespaces:
+        if (file := Path(namespace.get("__file__") or "")).suffix == ".py" and file.is_file():
+            yield file, namespace.get("__package__") or ""
+
+
+def _top(module: str) -> str:
+    return module.partition(".")[0]
 
 
 def _no_source(what: str) -> DefinitionError:

@@ -10,6 +10,7 @@ import msgspec
 from holdfast._calls.wire import Decode
 from holdfast._values.classes.results import CLASSES_MARK, dropped_fields
 from holdfast._values.fields import dropped_members
+from holdfast._values.type_names import class_named, full_name_of, is_full_name, keys_of, without_arguments
 from holdfast.errors import InvalidValue
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
@@ -71,8 +72,11 @@ def _folded(text: bytes) -> bytes:
 def _is_of_type(record: Any, title: str) -> bool:
     """A TypedDict is read as a plain dict, which does not tell its type. The title of a generic has its arguments."""
     kind: Any = record.__class__
-    names = kind.__name__.partition("[")[0], getattr(kind, "model_config", {}).get("title")
-    return kind is dict or title in names or title.partition("[")[0] in names
+    if kind is dict and is_full_name(title):
+        keys = keys_of(class_named(title))
+        return keys is not None and keys.issuperset(record)
+    names = without_arguments(kind.__name__), getattr(kind, "model_config", {}).get("title"), full_name_of(kind)
+    return kind is dict or title in names or without_arguments(title) in names
 
 
 def _is_default(member: Any, field: ep.NewerField) -> bool:

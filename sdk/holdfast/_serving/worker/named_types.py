@@ -1,6 +1,7 @@
 """Finds the record types that handlers name in their code, such as those of state and signals.
 
 No manifest has their schemas, so the worker declares them, and nodes can tell when another version has more fields.
+A title stands for the fields of all classes that have it, so each class is also declared by its full name.
 """
 
 from __future__ import annotations
@@ -9,15 +10,18 @@ import json
 import logging
 import sys
 import warnings
-from collections.abc import Callable, Iterable, Iterator
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from types import CodeType, FunctionType, MethodType, ModuleType
-from typing import Any, cast, get_args, is_typeddict
+from typing import Any, cast, get_args, get_type_hints, is_typeddict
 
 from holdfast._serving.worker.version import is_in_app
+from holdfast._values.classes.declared import classes_in
+from holdfast._values.type_names import full_name_of, keys_of, title_of, without_arguments
 from holdfast.serde import schema_text, serde_for
-from holdfast_proto.schemas import hashed_default, records_of
+from holdfast_proto.schemas import Fields, hashed_default, records_of
 from holdfast_proto.workers import TYPES_CHARACTERS_MAX
 
 logger = logging.getLogger("holdfast._worker.named_types")  # The name is released.
@@ -27,22 +31,67 @@ _RECORD_ATTRIBUTES = ("__dataclass_fields__", "__struct_fields__", "__pydantic_f
 
 def named_types(functions: Iterable[Callable[..., object]]) -> str:
     """Return ``RegisterRequest.types`` for an app with these handler functions."""
+    handlers = list(functions)
+    titled: list[tuple[str, Fields]] = []
+    classes: dict[type, Fields] = {}
+    namesakes = [kind for handler in handlers for kind in _namesakes(_classes_in(handler))]
+    for kind in _record_classes(handlers):
+        if types := records_of(_schema(kind)).types:
+            titled += types.items()
+            parts, by_title = _classes_in(kind), {without_arguments(title): each for title, each in types.items()}
+            classes.update((part, by_title[title_of(part)]) for part in parts if title_of(part) in by_title)
+            namesakes += _namesakes(parts)
+    # Of the namesakes within one schema, `records_of` returns only one.
+    classes.update((kind, fields) for kind in dict.fromkeys(namesakes) if (fields := _own_fields(kind)) is not None)
+    # A class without a namesake may have one in another release. Its full name is the first to be left out.
+    for chosen in (classes, _namesakes(classes), ()):
+        text = _declaration([*titled, *((full_name_of(kind), classes[kind]) for kind in chosen)])
+        if len(text) <= TYPES_CHARACTERS_MAX:
+            if not chosen and _namesakes(classes):
+                logger.warning("the app has too many types to declare; classes that share a name may lose added fields")
+            return text
+    logger.warning("the app has too many types to declare; only handlers' inputs and results keep added fields")
+    return ""
+
+
+def _declaration(records: Iterable[tuple[str, Fields]]) -> str:
     types: dict[str, dict[str, str]] = {}
-    for kind in _record_classes(list(functions)):
-        try:
-            with warnings.catch_warnings():  # Nobody has asked for this schema, and the class may be Holdfast's own.
-                warnings.filterwarnings("ignore", module=r"pydantic\.json_schema")
-                schema = schema_text(serde_for(kind))
-        except Exception:  # Each library has its own errors for a class that is not data, such as one with a client.
-            logger.debug("%s has no JSON schema, so it can't be the type of a stored value", kind, exc_info=True)
-            continue
-        for title, fields in records_of(schema).types.items():
-            types.setdefault(title, {}).update((name, _concealed(default)) for name, default in fields.items())
-    text = json.dumps(types, sort_keys=True, separators=(",", ":")) if types else ""
-    if len(text) > TYPES_CHARACTERS_MAX:
-        logger.warning("the app has too many types to declare; only handlers' inputs and results keep added fields")
+    for kind, fields in records:
+        types.setdefault(kind, {}).update((name, _concealed(default)) for name, default in fields.items())
+    return json.dumps(types, sort_keys=True, separators=(",", ":")) if types else ""
+
+
+def _schema(kind: type) -> str:
+    try:
+        with warnings.catch_warnings():  # Nobody has asked for this schema, and the class may be Holdfast's own.
+            warnings.filterwarnings("ignore", module=r"pydantic\.json_schema")
+            return schema_text(serde_for(kind))
+    except Exception:  # Each library has its own errors for a class that is not data, such as one with a client.
+        logger.debug("%s has no JSON schema, so it can't be the type of a stored value", kind, exc_info=True)
         return ""
-    return text
+
+
+def _own_fields(kind: type) -> Fields | None:
+    """Return the fields of a class, even if it contains a namesake. Return None if its schema is not a record's."""
+    schema = json.loads(_schema(kind) or "{}")
+    root = schema.pop("$defs", {}).get(schema.get("$ref", "").rpartition("/")[2], schema)
+    records = records_of(json.dumps(root))
+    return records.types.get(records.root)
+
+
+def _namesakes(classes: Collection[type]) -> list[type]:
+    titles = Counter({full_name_of(kind): title_of(kind) for kind in classes}.values())
+    return [kind for kind in classes if titles[title_of(kind)] > 1]
+
+
+def _classes_in(owner: Any) -> list[type]:
+    """Return a class with the record classes in its fields, or those in a function's signature."""
+    try:
+        hints = [owner] if isinstance(owner, type) else get_type_hints(owner).values()
+        return [kind for hint in hints for kind in classes_in(hint) if _is_record(kind) or keys_of(kind) is not None]
+    except Exception:  # An annotation may be any expression, and may name what only a type checker imports.
+        logger.debug("the annotations of %s can't be searched for classes that share a name", owner, exc_info=True)
+        return []
 
 
 def _concealed(default: str) -> str:

@@ -25,6 +25,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeAlias, TypedDict, TypeVar, Unpack, overload
 from uuid import UUID
 
+from holdfast._calls.queue_options import Priority
 from holdfast._values.type_form import TypeForm
 from holdfast.event import KeyedEvent, Published
 from holdfast.exception_type import ExceptionType
@@ -667,13 +668,15 @@ class Context(ABC):
         cancel_abandoned: bool | None = None,
         deadline: When | None = None,
         rerun_failed: bool = False,
+        priority: Priority | None = None,
+        expires: Duration | None = None,
     ) -> CallOptions:
         """Return an object whose ``call`` and ``send`` apply the given options::
 
             ctx.options(delay=60, idempotency_key="k").send(remind, "Ada")
 
         ``delay`` is for ``send`` only. ``cancel_abandoned`` is for ``call`` only, and overrides the handler's option of
-        that name.
+        that name. ``priority`` and ``expires`` replace those of the callee.
         """
 
     @overload

@@ -18,6 +18,7 @@ from copy import copy
 from datetime import UTC, datetime
 from typing import Any, ParamSpec, TypedDict, Unpack
 
+from holdfast._calls.queue_options import QueueOptions, with_queue_options
 from holdfast._calls.target import checked_handler, split_options
 from holdfast._calls.wire import require_str
 from holdfast._client.request import encode_body, headers_for
@@ -95,21 +96,22 @@ def schema(database: str) -> str:
 class StartOptions(TypedDict, total=False):
     """The options that decide when and whether a row starts an invocation."""
 
-    delay: When
+    delay: When | None
     """Start after this delay, counted from the call of `send` by this machine's clock, or at a timezone-aware datetime.
     The invocation never starts before the commit."""
     idempotency_key: str
     """Rows and calls with the same key start the handler once."""
 
 
-class OutboxOptions(StartOptions, total=False):
-    """The options of a row."""
+class OutboxOptions(StartOptions, QueueOptions, total=False):
+    """The options of a row. Only `options` takes ``priority`` and ``expires``, which replace those of the handler."""
 
     headers: Mapping[str, str]
     """Headers for the handler, which reads them as ``ctx.headers``."""
 
 
 _OPTION_NAMES = frozenset(OutboxOptions.__annotations__)
+_KEYWORD_NAMES = _OPTION_NAMES - QueueOptions.__optional_keys__
 
 
 def send(connection: Any, handler: Handler[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Any:
@@ -161,7 +163,7 @@ class Outbox:
     def send(self, connection: Any, handler: Handler[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Any:
         """See `send`. As with a client, a keyword that is not a parameter of the handler may be an option."""
         checked_handler(handler)
-        given: Any = split_options(handler, kwargs, _OPTION_NAMES)
+        given: Any = split_options(handler, kwargs, _KEYWORD_NAMES)
         options = self.options(**given)._options
         body = handler.encode_input(*args, **kwargs)
         headers = headers_for(options.get("headers", {}), handler.content_type)
@@ -215,7 +217,8 @@ def _stored_options(options: OutboxOptions) -> dict[str, str | int]:
             raise ValueError(
                 f"the idempotency key must have 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes, not {len(key.encode())}"
             )
-    delay = options.get("delay", 0)
+    if (delay := options.get("delay")) is None:
+        return stored
     now_ms = point_ms(datetime.now(UTC))
     start_ms = point_ms(delay) if isinstance(delay, datetime) else now_ms + wait_ms(delay, "delay")
     if start_ms - now_ms > DURATION_MS_MAX:
@@ -231,20 +234,21 @@ def _insert(
     handler: str,
     key: str | None,
     body: bytes,
-    headers: Mapping[str, object],
+    headers: Mapping[str, str],
     options: OutboxOptions,
     codec: Codec | None,
 ) -> Any:
-    text, data = None, None
+    text, data, headers = None, None, with_queue_options(headers, options)
     if codec is not None:
         data, headers = encode(codec, body) or None, {**headers, CODED_HEADER: "1"}
     elif headers.get("content-type") == "application/json":
         text = body.decode()
     elif body:
         data = body
+    members: dict[str, object] = {**headers}
     if stored := _stored_options(options):
-        headers = {**headers, OPTIONS_MEMBER: stored}
-    values = (service, handler, key, text, data, json.dumps(headers) if headers else None)
+        members[OPTIONS_MEMBER] = stored
+    values = (service, handler, key, text, data, json.dumps(members) if members else None)
     insert = f"INSERT INTO {TABLE} ({', '.join(_COLUMNS)}) VALUES "
     libraries = {kind.__module__.partition(".")[0] for kind in type(connection).__mro__}
     if "sqlalchemy" in libraries:

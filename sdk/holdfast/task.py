@@ -17,7 +17,7 @@ from holdfast.handler import Handler, HandlerOptions
 
 if TYPE_CHECKING:
     from holdfast._client.task_sends import Route
-    from holdfast.client import Client, InvocationHandle, SendOptions
+    from holdfast.client import CallerOptions, Client, InvocationHandle
     from holdfast.sync_client import SyncClient, SyncInvocationHandle
 
 P = ParamSpec("P")
@@ -69,8 +69,11 @@ class Task(Handler[P, R]):
         """Like `send`, without blocking the event loop."""
         return await self._sender.asend(*args, **kwargs)
 
-    def options(self, **options: Unpack[SendOptions]) -> TaskSender[P, R]:
-        """Return ``send`` and ``asend`` with options: ``export.options(delay="1h").send(7)``."""
+    def options(self, **options: Unpack[CallerOptions]) -> TaskSender[P, R]:
+        """Return ``send`` and ``asend`` with options: ``export.options(delay="1h").send(7)``.
+
+        ``timeout`` limits only the send, and not the job.
+        """
         return self._sender.options(**options)
 
 
@@ -92,12 +95,12 @@ class AsyncTask(Task[P, R]):
 class TaskSender(Generic[P, R]):
     """Sends a task with a set of options. It is the return type of `Task.options`."""
 
-    def __init__(self, task: Task[P, R], client: SyncClient | Client | None, options: SendOptions) -> None:
+    def __init__(self, task: Task[P, R], client: SyncClient | Client | None, options: CallerOptions) -> None:
         self._task = task
         self._client = client
         self._options = options
 
-    def options(self, **options: Unpack[SendOptions]) -> TaskSender[P, R]:
+    def options(self, **options: Unpack[CallerOptions]) -> TaskSender[P, R]:
         """See `Task.options`."""
         from holdfast.client import check_option_names
 

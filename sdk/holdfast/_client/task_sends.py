@@ -20,7 +20,7 @@ from holdfast._client.destinations import Destination, LazyClient, open_destinat
 from holdfast._client.loop_thread import ClientLoop
 from holdfast._client.other_loop import on_other_loop
 from holdfast._running import DESTINATION, running_invocation_id
-from holdfast.client import DEFAULT_TIMEOUT, Caller, Client, InvocationHandle, SendOptions
+from holdfast.client import DEFAULT_TIMEOUT, Caller, CallerOptions, Client, InvocationHandle
 from holdfast.errors import UsageError
 from holdfast.handler import Handler
 from holdfast.ingress_errors import IngressError
@@ -49,19 +49,19 @@ class Route:
         return Route(client, _SendersLoop()) if isinstance(client, Client) else Route(client._caller, client._loop)
 
     def send(
-        self, task: Handler[..., R], args: tuple[Any, ...], kwargs: Mapping[str, Any], options: SendOptions
+        self, task: Handler[..., R], args: tuple[Any, ...], kwargs: Mapping[str, Any], options: CallerOptions
     ) -> SyncInvocationHandle[R]:
         return _TaskHandle(self.loop, self.loop.run(self._send(task, args, kwargs, options)))
 
     async def asend(
-        self, task: Handler[..., R], args: tuple[Any, ...], kwargs: Mapping[str, Any], options: SendOptions
+        self, task: Handler[..., R], args: tuple[Any, ...], kwargs: Mapping[str, Any], options: CallerOptions
     ) -> InvocationHandle[R]:
         sent = await self.loop.run_async(self._send(task, args, kwargs, options))
         caller = Caller(on_other_loop(self.caller._connection, self.loop), self.caller._options)
         return InvocationHandle(caller, sent.id, sent._output, sent.previously_accepted, sent.execution_time_ms)
 
     async def _send(
-        self, task: Handler[..., R], args: tuple[Any, ...], kwargs: Mapping[str, Any], options: SendOptions
+        self, task: Handler[..., R], args: tuple[Any, ...], kwargs: Mapping[str, Any], options: CallerOptions
     ) -> InvocationHandle[R]:
         try:
             return await self.caller._send_to(task, args, kwargs, {**self.caller._options, **options})

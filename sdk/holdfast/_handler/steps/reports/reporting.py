@@ -1,4 +1,4 @@
-"""The functions with which a running step learns its attempt number, and reports its details and its weight."""
+"""The functions with which a running step learns its invocation and attempt, and reports its details and weight."""
 
 from __future__ import annotations
 
@@ -10,12 +10,22 @@ from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.steps.model.notes import StepNotes
 from holdfast._handler.steps.model.options import check_weight
 from holdfast._handler.steps.process.execution import STEP_ATTEMPT, step_cancelled
+from holdfast._running import running_invocation_id
 from holdfast.errors import TerminalError, UsageError
 
 DETAILS_MAX = 16
 DETAIL_CHARACTERS_MAX = 200
 _CREATION = Lock()
 """Guards the creation of notes, because steps in several threads may report for the first time at once."""
+
+
+def invocation_id() -> str | None:
+    """From a task or another step: return the id of its invocation, which the sender has as ``job.id``.
+
+    It has 38 characters, and is the same in every attempt. Outside an invocation, as when a test calls a task's
+    function, the result is None.
+    """
+    return running_invocation_id()
 
 
 def step_attempt() -> int:

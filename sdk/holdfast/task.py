@@ -16,7 +16,7 @@ from holdfast.errors import NotDurable
 from holdfast.handler import Handler, HandlerOptions
 
 if TYPE_CHECKING:
-    from holdfast._client.task_sends import Route
+    from holdfast._client.task_sends import Sends
     from holdfast.client import CallerOptions, Client, InvocationHandle
     from holdfast.sync_client import SyncClient, SyncInvocationHandle
 
@@ -117,7 +117,7 @@ class TaskSender(Generic[P, R]):
         _check_not_in_handler(self._task, ".asend(...)")
         return await self._route().asend(self._task, args, kwargs, self._options)
 
-    def _route(self) -> Route:
+    def _route(self) -> Sends:
         from holdfast._client.task_sends import find_route
 
         return find_route(self._client)

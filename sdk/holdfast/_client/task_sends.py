@@ -2,7 +2,7 @@
 
 The first of these applies:
 
-1. a test engine;
+1. a test engine or an `eager` block;
 2. the ``client`` of the task's service;
 3. the nodes of an app that this process runs, as with `serve` or `Embedded`;
 4. the nodes that the environment names.
@@ -12,9 +12,10 @@ Engines and apps are *destinations* while they run. A step uses its own, and oth
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Mapping
+from collections.abc import Coroutine, Generator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from holdfast._client.destinations import Destination, LazyClient, open_destinations
 from holdfast._client.loop_thread import ClientLoop
@@ -35,6 +36,18 @@ R = TypeVar("R")
 
 FORBIDDEN = 403
 BLOCKS_THE_TASK = "this would block the event loop that must run the task: use `await task.asend(...)` and its handle"
+
+
+class Sends(Protocol):
+    """Every way to send a task. A `Route` has them, and so must an `eager` block."""
+
+    def send(
+        self, task: Handler[..., R], args: tuple[Any, ...], kwargs: Mapping[str, Any], options: CallerOptions
+    ) -> SyncInvocationHandle[R]: ...
+
+    async def asend(
+        self, task: Handler[..., R], args: tuple[Any, ...], kwargs: Mapping[str, Any], options: CallerOptions
+    ) -> InvocationHandle[R]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,13 +108,29 @@ class _TaskHandle(SyncInvocationHandle[R]):
 
 
 FROM_ENVIRONMENT = LazyClient(SyncClient)
+_DIVERSIONS: list[tuple[Sends, list[Destination]]] = []
+"""Each has the destinations that were open before it. A context variable would miss the threads of a test's server."""
 
 
-def find_route(client: SyncClient | Client | None) -> Route:
+@contextmanager
+def diverting_sends(sends: Sends) -> Generator[None]:
+    """Give all sends of this process to ``sends``, except while an engine that has started later takes them."""
+    _DIVERSIONS.append(diversion := (sends, open_destinations()))
+    try:
+        yield
+    finally:
+        _DIVERSIONS.remove(diversion)
+
+
+def find_route(client: SyncClient | Client | None) -> Sends:
     """Return the route of a task whose service has this client."""
     own: Destination | None = DESTINATION.get()
     destinations = open_destinations() if own is None else [own]
-    if engines := [each for each in destinations if each.is_engine]:
+    engines = [each for each in destinations if each.is_engine]
+    for sends, earlier in _DIVERSIONS[-1:]:
+        if not engines or engines[0] in earlier:
+            return sends
+    if engines:
         return Route(*engines[0].connect())
     if client is not None:
         return Route.of(client)

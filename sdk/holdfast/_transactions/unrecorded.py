@@ -1,4 +1,4 @@
-"""Runs transaction steps for work that has no invocation and is never repeated, such as a Django task in a test.
+"""Runs transaction steps for work that has no journal and is never repeated, such as a task in a test.
 
 No row is written, since nothing would read it. Otherwise a call behaves as in a step, so that the test finds what
 would go wrong in production.
@@ -6,8 +6,10 @@ would go wrong in production.
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager
+from contextvars import ContextVar
 from typing import Any
 
 from holdfast._handler.capacity.threads import describe
@@ -26,12 +28,16 @@ from holdfast._transactions.refusals import (
 
 _Connect = Callable[[], AbstractAsyncContextManager[Driver]]
 
+EAGER_CALLS: ContextVar[UnrecordedCalls | None] = ContextVar("holdfast_eager_calls", default=None)
+"""The calls of the job that `holdfast.testing.eager` runs in this context."""
+_IN_CALL: ContextVar[UnrecordedCalls | None] = ContextVar("holdfast_unrecorded_call", default=None)
+"""The work in one of whose calls this code runs. A flag would take concurrent calls for nested ones."""
+
 
 class UnrecordedCalls:
-    """The calls of plain ``def`` transaction steps that one piece of work makes."""
+    """The calls of transaction steps that one piece of work makes."""
 
     def __init__(self) -> None:
-        self._is_in_call = False
         self._committed: dict[tuple[str, str], tuple[dict[str, str], Any]] = {}
         """By function and identity, the digests of the arguments and the result."""
 
@@ -45,7 +51,7 @@ class UnrecordedCalls:
     ) -> Any:
         """Return the result of ``call``, which passes ``data`` to ``function``. Raises UsageError."""
         name = describe(function)
-        if self._is_in_call:
+        if _IN_CALL.get() is self:
             raise refusal_of_nesting(name)
         if identity is None:
             return await self._commit(connect, call, function)
@@ -64,19 +70,20 @@ class UnrecordedCalls:
             try:
                 async with connect() as driver, driver.transaction():
                     driver.needs = needs
-                    return _as_stored(await self._call(driver, call), function)
+                    return _as_stored(await self._call(driver, call, function), function)
             except NeedFound as found:
                 needs |= {found.need}
             except TransactionEnded as error:
                 raise refusal_of_commit(describe(function)) from error
 
-    async def _call(self, driver: Driver, call: Callable[[Any], Any]) -> Any:
-        self._is_in_call = True
+    async def _call(self, driver: Driver, call: Callable[[Any], Any], function: Callable[..., Any]) -> Any:
+        token = _IN_CALL.set(self)
         try:
             async with driver.guard():
-                return call(driver.connection)
+                value = call(driver.connection)
+                return await value if inspect.iscoroutinefunction(function) else value
         finally:
-            self._is_in_call = False
+            _IN_CALL.reset(token)
 
 
 def _as_stored(value: Any, function: Callable[..., Any]) -> Any:

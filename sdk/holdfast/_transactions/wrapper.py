@@ -18,7 +18,7 @@ from holdfast._transactions.calls import IdentityOption
 from holdfast._transactions.drivers import Driver
 from holdfast._transactions.once import Observed, Transaction
 from holdfast._transactions.placement import Placement
-from holdfast._transactions.unrecorded import UnrecordedCalls
+from holdfast._transactions.unrecorded import EAGER_CALLS, UnrecordedCalls
 from holdfast._values.annotations import plain_function, signature_of
 from holdfast.errors import DefinitionError, UsageError
 from holdfast.resources import Needed
@@ -54,6 +54,8 @@ def wrap(
     ) -> Coroutine[Any, Any, Any]:
         (invocation, is_handler), draws = current(), STEP_DRAWS.get()
         unrecorded = find_unrecorded() if invocation is None else None
+        if draws is None and not is_handler:
+            unrecorded = unrecorded or EAGER_CALLS.get()
         if unrecorded is None and (invocation is None or is_handler or draws is None):
             raise UsageError(f"{name} is a transaction step, so run it with ctx.run({name}, ...), in {caller()}")
         try:

@@ -23,6 +23,7 @@ variables that were set before it began. In addition:
   before its result is recorded: that step's side effects happen again, as in production.
 
 `SyncEngine` is the same for tests without asyncio. `holdfast.testing.pytest_plugin` has fixtures that create engines.
+`eager` needs no engine: it runs the jobs of tasks at once, in the test's own thread.
 """
 
 from importlib import import_module as _import_module
@@ -33,7 +34,8 @@ require_server("holdfast.testing")
 _import_module("holdfast_cluster")  # It refuses an SDK of another release, before the imports below fail obscurely.
 
 from holdfast.testing._driver import EngineFailed, HandlerFailed  # noqa: E402
+from holdfast.testing._eager.block import eager  # noqa: E402
 from holdfast.testing._engine import Engine, EngineOptions  # noqa: E402
 from holdfast.testing._sync_engine import SyncEngine  # noqa: E402
 
-__all__ = ["Engine", "EngineFailed", "EngineOptions", "HandlerFailed", "SyncEngine"]
+__all__ = ["Engine", "EngineFailed", "EngineOptions", "HandlerFailed", "SyncEngine", "eager"]

@@ -15,7 +15,7 @@ async def story() -> None:
             await engine.send(translate, {"customer": "publisher", "text": f"page {number}"})
         await engine.send(translate, {"customer": "ada", "text": "a letter"})
         urgent = {"customer": "hospital", "text": "a recipe"}
-        await engine.send(translate, urgent, headers={"x-holdfast-priority": "high"})
+        await engine.options(priority="high").send(translate, urgent)
         await engine.settle()
         for minute in range(1, 4):
             print(f"minute {minute}: {', '.join(done)}")

@@ -4,7 +4,7 @@ from unittest import mock
 
 import pytest
 
-from holdfast import Service, TerminalError
+from holdfast import RetryableError, RetryPolicy, Service, TerminalError
 from holdfast.testing import SyncEngine
 from tests.repository.documents import load
 
@@ -38,6 +38,29 @@ def test_a_task_that_gives_up_calls_its_failure_handler() -> None:
         engine.settle()
 
     assert page.undelivered == ["ada@example.org"]
+
+
+@pytest.mark.parametrize(
+    ("options", "error", "attempts"),
+    [
+        ({}, KeyError(), 1),
+        ({}, RetryableError(after=60), 1),
+        ({"at_most_once": True}, KeyError(), 1),
+        ({"retry": RetryPolicy(max_attempts=5)}, RetryableError(after=60), 5),
+        ({"retry": RetryPolicy(max_attempts=5), "raises": TimeoutError}, TimeoutError(), 1),
+    ],
+)
+def test_the_pages_service_retries_only_a_task_that_asks_for_it(options, error, attempts) -> None:
+    jobs, runs = load("handlers/tasks.md").jobs, []
+
+    @jobs.task(**options)
+    def broken() -> None:
+        runs.append(1)
+        raise error
+
+    with SyncEngine([jobs]), pytest.raises(TerminalError):
+        broken.send().result()
+    assert len(runs) == attempts
 
 
 def test_a_task_returns_its_result_to_the_sender() -> None:

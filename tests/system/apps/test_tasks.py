@@ -108,7 +108,7 @@ def test_the_manuals_site_serves_threads_event_loops_and_forks(tmp_path, request
     assert "exports/7.csv" in shown.stdout, shown.stderr
     assert "jobs/export" in shown.stdout, shown.stderr
     tested = shell("python -m pytest")
-    assert "1 passed" in tested.stdout, tested.stdout
+    assert "2 passed" in tested.stdout, tested.stdout
     web = shell('python -W ignore::DeprecationWarning -c "$PROGRAM"', program=WEB_APP)
     assert (web.returncode, web.stderr) == (0, "")
     assert web.stdout.split() == [f"exports/{user}.csv" for user in range(1, 7)]

@@ -7,8 +7,8 @@ from typing import Literal, TypedDict
 
 from holdfast.retry_policy import Duration, to_ms
 from holdfast_proto.endings import EXPIRES_HEADER
+from holdfast_proto.passed_headers import PRIORITY_HEADER
 
-PRIORITY_HEADER = "x-holdfast-priority"
 Priority = Literal["high", "normal", "low"] | int
 
 

@@ -4,8 +4,7 @@
     one parameter       the body is the value
     several parameters  the body is a JSON object with a member for each
 
-A release may change the number of parameters while calls wait. The body alone does not tell which *shape* it has, so
-that is recorded; see `decode_other_shape`.
+That is the body's *shape*. For a body that was written for other parameters, see `other_releases`.
 
 A parameter with a default may be omitted, and so may the whole body if all parameters have one.
 
@@ -18,7 +17,6 @@ import inspect
 import json
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import is_dataclass
 from datetime import date
 from decimal import Decimal
@@ -31,8 +29,6 @@ from uuid import UUID
 import msgspec
 
 from holdfast._values.annotations import signature_of
-from holdfast._values.changes import field_names
-from holdfast._values.fields import unread_members
 from holdfast._values.json import JSON, hints_of, hoist_definitions
 from holdfast._values.nested_bytes import mark_of
 from holdfast._values.pydantic_serde import is_pydantic
@@ -46,8 +42,6 @@ Arguments = tuple[list[Any], dict[str, Any]]
 WrapSerde = Callable[[str, Serde[Any]], Serde[Any]]
 """Returns the serde that reads a member of the body in place of the declared one. The whole body has no name."""
 _OBJECT = msgspec.json.Decoder(dict[str, msgspec.Raw])
-_OPEN_SCHEMAS = ("", '{"type":"object"}')
-"""Those of `Any` and `dict`, with which a failure handler takes the whole body of any handler."""
 _DATA = (str, bytes, int, float, list, dict, tuple, set, Enum, date, UUID, Decimal, msgspec.Struct)
 _SIMPLE = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
 
@@ -167,7 +161,7 @@ class Parameters:
             given, plain = self._members(body), self._members(without_added_members(body))
         except InvalidValue:  # Decoding reports it.
             return body
-        if not given.keys() <= self._names:  # It may be the value of the first parameter; see `decode_other_shape`.
+        if not given.keys() <= self._names:  # It may be the value of the first parameter; see `other_releases`.
             return body if self._parameters[0].name in self.model_names else without_added_members(body)
         return msgspec.json.encode({name: (given if name in self.model_names else plain)[name] for name in plain})
 
@@ -196,7 +190,7 @@ class Parameters:
             if body not in (b"", b"null"):
                 raise InvalidValue(f"expected no body, got {len(body)} bytes")
             return [], {}
-        return self._bound(self._decode_members(body, wrap))
+        return self.decode_members(body, wrap)
 
     def shape_for(self, body: bytes) -> str:
         """Return the shape to record. If a value may have a member named like its parameter, the shape has that name.
@@ -213,88 +207,6 @@ class Parameters:
             return self.shape if self.has_optional_members else ""
         return ONE_VALUE + self.only_name if body.find(self._quoted_name) >= 0 else ""
 
-    def decode_other_shape(
-        self, body: bytes, accepted: str, wrap: WrapSerde | None, *, is_certain: bool
-    ) -> Arguments | None:
-        """Read a body that was ``accepted`` as named members while these parameters take one value, or the reverse.
-
-        Return None if `decode` gives its meaning. Raises InvalidValue. Unless ``is_certain``, the caller may have
-        written the body for these parameters all the same.
-        """
-        try:
-            members = _OBJECT.decode(body)
-        except (msgspec.DecodeError, RecursionError):
-            members = None
-        if accepted.startswith(ONE_VALUE):
-            return self._decode_former_value(body, members or {}, accepted, wrap, is_certain)
-        if members is None or not members.keys() <= set(accepted.split(",")):
-            return None
-        return self._decode_former_members(body, members, accepted, wrap)
-
-    def _decode_former_value(
-        self, body: bytes, members: Mapping[str, object], accepted: str, wrap: WrapSerde | None, is_certain: bool
-    ) -> Arguments | None:
-        """The value goes to the first parameter, unless its fields have become the parameters."""
-        first, *added = self._parameters
-        if any(each.default is each.empty for each in added):
-            return None
-        try:
-            value = self._read(first.name, "", body, wrap)
-        except InvalidValue:
-            return None
-        unread = unread_members(body, value)
-        if accepted != ONE_VALUE + first.name or (unread and not is_certain):
-            is_named = first.name in members
-            may_be_arguments = bool(members) and self._takes(body)
-            is_value = not unread and (bool(field_names(value.__class__)) or (is_certain and not is_named))
-            if first.name in unread or (may_be_arguments and not is_value):
-                return None
-        return self._bound({first.name: value})
-
-    def _takes(self, body: bytes) -> bool:
-        try:
-            self.decode(body)
-        except InvalidValue:
-            return False
-        return True
-
-    def _decode_former_members(
-        self, body: bytes, members: Mapping[str, object], accepted: str, wrap: WrapSerde | None
-    ) -> Arguments | None:
-        """The remaining parameter gets its member. If it has none, the parameters may have become its fields."""
-        [parameter] = self._parameters
-        has_remained = parameter.name in accepted.split(",")
-        if self.content_type != JSON or (self.error_name is not None and self.schema() in _OPEN_SCHEMAS):
-            return None
-        if has_remained:
-            with suppress(InvalidValue):
-                return self._bound(self._decode_members(body, wrap))
-        with suppress(InvalidValue):
-            value = self._read(parameter.name, "", body, wrap)
-            is_open = has_remained and self.schema() in _OPEN_SCHEMAS
-            if not is_open and members.keys().isdisjoint(unread_members(body, value)):
-                return None
-        raise InvalidValue(
-            f"it was accepted with the arguments {', '.join(members)}, and the handler's only parameter is now "
-            f"`{parameter.name}`, which can't take them"
-        )
-
-    def decode_earlier(self, body: bytes, wrap: WrapSerde | None = None) -> Arguments:
-        """Like `decode`, but also accept a body from when the handler had only its first parameter.
-
-        This is a guess, for a body whose shape is not recorded.
-        """
-        try:
-            return self.decode(body, wrap)
-        except InvalidValue:
-            if len(self._parameters) < 2 or any(p.default is inspect.Parameter.empty for p in self._parameters[1:]):
-                raise
-            with suppress(msgspec.DecodeError, RecursionError):
-                if self._parameters[0].name in _OBJECT.decode(body):
-                    raise  # It names the parameters, so it is not the value of the first.
-        name = self._parameters[0].name
-        return self._bound({name: self._read(name, "", body, wrap)})
-
     def with_error(self, arguments: Arguments, error: TerminalError) -> Arguments:
         """Add the error to the arguments of a handler that has an `error_name`."""
         assert self.error_name is not None
@@ -310,7 +222,7 @@ class Parameters:
             if parameter.default is inspect.Parameter.empty:
                 raise InvalidValue(f"a body is needed: the value of `{parameter.name}`")
             return [], {}
-        value = self._read(parameter.name, "", body, wrap)
+        value = self.read(parameter.name, "", body, wrap)
         if parameter.kind is inspect.Parameter.KEYWORD_ONLY:
             return [], {parameter.name: value}
         return [value], {}
@@ -323,7 +235,8 @@ class Parameters:
         except RecursionError:
             raise InvalidValue(TOO_DEEP) from None
 
-    def _decode_members(self, body: bytes, wrap: WrapSerde | None) -> dict[str, Any]:
+    def decode_members(self, body: bytes, wrap: WrapSerde | None) -> Arguments:
+        """Like `decode`, for a body that names its arguments, however many parameters there are."""
         members = self._members(body)
         unknown = members.keys() - self._names
         if unknown:
@@ -332,19 +245,21 @@ class Parameters:
         if missing:
             raise InvalidValue(f"`{missing[0]}` is missing")
         mark = mark_of(body)
-        return {
-            name: self._read(name, name, bytes(raw) + mark if name in self.model_names else bytes(raw), wrap)
+        return self.bind({
+            name: self.read(name, name, bytes(raw) + mark if name in self.model_names else bytes(raw), wrap)
             for name, raw in members.items()
-        }
+        })  # fmt: skip
 
-    def _read(self, name: str, member: str, data: bytes, wrap: WrapSerde | None) -> Any:
+    def read(self, name: str, member: str, data: bytes, wrap: WrapSerde | None) -> Any:
+        """Return the argument for the parameter ``name``, from a ``member`` of the body. Raises InvalidValue."""
         serde = self.serdes[name]
         try:
             return (serde if wrap is None else wrap(member, serde)).deserialize(data)
         except (ValueError, TypeError) as error:
             raise InvalidValue(f"`{name}`: {error}") from None
 
-    def _bound(self, values: dict[str, Any]) -> Arguments:
+    def bind(self, values: Mapping[str, Any]) -> Arguments:
+        """Return the positional and keyword arguments for these values, with defaults for the other parameters."""
         bound = inspect.BoundArguments(self.signature, OrderedDict())
         for parameter in self._parameters:
             if parameter.name in values:

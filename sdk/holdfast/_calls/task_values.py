@@ -44,7 +44,7 @@ class CheckedParameters(Parameters):
         data = super()._write(name, value)
         if value.__class__ in getattr(self.serdes[name], "unchanged", ()):
             return data
-        if (conversion := find_conversion(value, self._read(name, name, data, None), name)) is not None:
+        if (conversion := find_conversion(value, self.read(name, name, data, None), name)) is not None:
             raise InvalidValue(
                 f"an argument would not arrive unchanged: {conversion.description}. Give it the type hint "
                 f"{conversion.annotation} in the task, or convert it before you send it"

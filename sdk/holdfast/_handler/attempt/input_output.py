@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
 import msgspec
 
 from holdfast._calls import wire
+from holdfast._calls.other_releases import guess_arguments, may_be_for_other_version
 from holdfast._calls.parameters import Parameters
 from holdfast._handler.attempt.callers import body_for, warn_of_query
 from holdfast._handler.attempt.core import Arguments, Core
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.attempt.newer_fields import DroppedField, ForeignValue, check_fields
 from holdfast._handler.attempt.node_features import NAMED_REFERENCE_FEATURES
-from holdfast._handler.attempt.received import OtherShape, read_arguments, stable
+from holdfast._handler.attempt.received import read_arguments, stable
 from holdfast._handler.diagnostics.failure import final_cause, raised_at
 from holdfast._handler.diagnostics.job_errors import report_failed_job
 from holdfast._handler.diagnostics.subprocess_output import error_output
@@ -35,7 +35,6 @@ from holdfast_proto.identifiers import PATH_HEADER
 from holdfast_proto.readings import INPUT
 from holdfast_proto.related_rows import RELATED
 from holdfast_proto.schema_prefix import schema_prefix_hint
-from holdfast_proto.schemas import has_shape
 
 _RELATED = RELATED.encode()
 _OUTPUT = MessageType.OUTPUT
@@ -121,16 +120,14 @@ def _decode_invalid(core: Core, error: InvalidValue) -> Arguments | Outcome:
     """Handle an input that does not fit the handler's parameters."""
     invocation, journal, opening = core.invocation, core.journal, core.opening
     parameters = core.definition.resolved()[0]
-    text, has_other_shape = f"input of {core.definition.path} is not valid: {error}", isinstance(error, OtherShape)
+    text = f"input of {core.definition.path} is not valid: {error}"
     if any(header.key == "kafka.topic" for header in invocation.raw_headers):
         text += schema_prefix_hint(invocation.body)
-    is_foreign = opening.foreign_input or any(has_shape(each, invocation.body) for each in opening.other_inputs)
-    if not (journal.has_commands or is_foreign):
+    if not (journal.has_commands or may_be_for_other_version(opening, invocation.body)):
         return Outcome(error=TerminalError(text, code=400))
     # The input was accepted for other code. So the code has changed, and can be fixed.
-    if parameters.error_name is None and not has_other_shape:
-        with suppress(InvalidValue):
-            return parameters.decode_earlier(invocation.body, partial(stable, journal, INPUT))
+    if (guessed := guess_arguments(parameters, invocation.body, error, partial(stable, journal, INPUT))) is not None:
+        return guessed
     if journal.has_commands:
         return Outcome(error=InvalidValue(text))
     text += ". The call may have been made for another version, and waits for a release that accepts it"

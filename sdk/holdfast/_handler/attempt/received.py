@@ -6,6 +6,7 @@ from functools import lru_cache, partial
 from typing import Any
 
 from holdfast._calls import wire
+from holdfast._calls.other_releases import read_in_shape
 from holdfast._calls.parameters import Arguments, Parameters
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import READING_RULES
@@ -13,16 +14,10 @@ from holdfast._handler.steps.model.step import Step
 from holdfast._values.changes import cached_by_class
 from holdfast._values.factories import may_generate
 from holdfast._values.pydantic_serde import AdapterSerde, PydanticSerde
-from holdfast.errors import InvalidValue
 from holdfast.serde import JsonSerde, Serde
-from holdfast_proto.readings import ONE_VALUE
 
 TYPED_SERDES = frozenset[Any]((JsonSerde, PydanticSerde, AdapterSerde))
 """The serdes that read JSON as their ``type_hint``. A user's serde may have any format."""
-
-
-class OtherShape(InvalidValue):
-    """A body was accepted for other parameters, and these can't take it."""
 
 
 @cached_by_class
@@ -67,20 +62,10 @@ def read_arguments(
     wrap = partial(stable, journal, source) if _any_generates(parameters) else None
     if journal.readings is not None:
         accepted = journal.readings.shapes.get(source, accepted)
-    own = parameters.shape_for(body)
-    if accepted == own or (own == ONE_VALUE and accepted.startswith(ONE_VALUE)) or not (body and own):
-        return parameters.decode(body, wrap)
     is_recorded = journal.rules >= READING_RULES
-    if accepted and accepted.startswith(ONE_VALUE) != own.startswith(ONE_VALUE):
-        try:
-            arguments = parameters.decode_other_shape(body, accepted, wrap, is_certain=was_read and is_recorded)
-        except InvalidValue as error:
-            raise OtherShape(str(error)) from None
-        if arguments is not None:
-            return arguments
-    arguments = parameters.decode(body, wrap)
-    if is_recorded and not was_read:
-        journal.create_readings().note_shape(source, own)
+    arguments, own_shape = read_in_shape(parameters, body, accepted, wrap, is_certain=was_read and is_recorded)
+    if own_shape and is_recorded and not was_read:
+        journal.create_readings().note_shape(source, own_shape)
     return arguments
 
 

@@ -896,6 +896,7 @@ class Open(_message.Message):
     NAMESPACE_FIELD_NUMBER: _builtins.int
     HOLDS_PERMITS_FIELD_NUMBER: _builtins.int
     DEADLINE_AT_MS_FIELD_NUMBER: _builtins.int
+    IS_UNATTENDED_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     handler: _builtins.str
     key: _builtins.str
@@ -986,6 +987,8 @@ class Open(_message.Message):
     """the invocation runs under limits; false before 0.8.0"""
     deadline_at_ms: _builtins.int
     """on the node's clock; 0 if it has no deadline, and before 0.8.0"""
+    is_unattended: _builtins.bool
+    """no client and no handler waits for the result; false before 0.9.0"""
     @_builtins.property
     def absent_state(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """names of eager_state that have no value"""
@@ -1077,10 +1080,11 @@ class Open(_message.Message):
         namespace: _builtins.str = ...,
         holds_permits: _builtins.bool = ...,
         deadline_at_ms: _builtins.int = ...,
+        is_unattended: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["state_fetching", b"state_fetching"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "cluster_id", b"cluster_id", "continued", b"continued", "counted_failures", b"counted_failures", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "deadline_at_ms", b"deadline_at_ms", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "foreign_input", b"foreign_input", "handler", b"handler", "history_start_ms", b"history_start_ms", "holds_permits", b"holds_permits", "invited", b"invited", "invocation_id", b"invocation_id", "is_batch", b"is_batch", "items", b"items", "journal_bytes_max", b"journal_bytes_max", "key", b"key", "log", b"log", "max_attempts", b"max_attempts", "name_seed", b"name_seed", "namespace", b"namespace", "newer_fields", b"newer_fields", "node_time_ms", b"node_time_ms", "on_max_attempts", b"on_max_attempts", "other_inputs", b"other_inputs", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "resets", b"resets", "rules", b"rules", "scratch", b"scratch", "service", b"service", "state_fetching", b"state_fetching", "step_increments", b"step_increments", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "stores_increments", b"stores_increments", "term", b"term", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "cluster_id", b"cluster_id", "continued", b"continued", "counted_failures", b"counted_failures", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "deadline_at_ms", b"deadline_at_ms", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "foreign_input", b"foreign_input", "handler", b"handler", "history_start_ms", b"history_start_ms", "holds_permits", b"holds_permits", "invited", b"invited", "invocation_id", b"invocation_id", "is_batch", b"is_batch", "is_unattended", b"is_unattended", "items", b"items", "journal_bytes_max", b"journal_bytes_max", "key", b"key", "log", b"log", "max_attempts", b"max_attempts", "name_seed", b"name_seed", "namespace", b"namespace", "newer_fields", b"newer_fields", "node_time_ms", b"node_time_ms", "on_max_attempts", b"on_max_attempts", "other_inputs", b"other_inputs", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "resets", b"resets", "rules", b"rules", "scratch", b"scratch", "service", b"service", "state_fetching", b"state_fetching", "step_increments", b"step_increments", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "stores_increments", b"stores_increments", "term", b"term", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -86,6 +86,7 @@ class InvokeRequest(_message.Message):
     IDENTITY_FIELD_NUMBER: _builtins.int
     SHAPE_FIELD_NUMBER: _builtins.int
     SEND_FIELD_NUMBER: _builtins.int
+    DECLARATION_FIELD_NUMBER: _builtins.int
     body: _builtins.bytes
     idempotency_key: _builtins.str
     correlation_id: _builtins.int
@@ -96,6 +97,8 @@ class InvokeRequest(_message.Message):
     """
     shape: _builtins.str
     """the parameters that the body was written for, if the caller knows them; see InputCommandMessage"""
+    declaration: _builtins.str
+    """only for a send of a task; see InputCommandMessage"""
     @_builtins.property
     def target(self) -> Global___Target: ...
     @_builtins.property
@@ -118,10 +121,11 @@ class InvokeRequest(_message.Message):
         identity: Global___CallIdentity | None = ...,
         shape: _builtins.str = ...,
         send: Global___StreamedSend | None = ...,
+        declaration: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "idempotency_key", b"idempotency_key", "identity", b"identity", "send", b"send", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "body", b"body", "correlation_id", b"correlation_id", "headers", b"headers", "idempotency_key", b"idempotency_key", "identity", b"identity", "send", b"send", "shape", b"shape", "sorted_digest", b"sorted_digest", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "body", b"body", "correlation_id", b"correlation_id", "declaration", b"declaration", "headers", b"headers", "idempotency_key", b"idempotency_key", "identity", b"identity", "send", b"send", "shape", b"shape", "sorted_digest", b"sorted_digest", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
     _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015
@@ -417,6 +421,7 @@ class IngestRecord(_message.Message):
     HEADERS_FIELD_NUMBER: _builtins.int
     IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     EXECUTE_AT_MS_FIELD_NUMBER: _builtins.int
+    WRITTEN_FOR_FIELD_NUMBER: _builtins.int
     offset: _builtins.int
     """greater than the previous record's; there may be gaps"""
     body: _builtins.bytes
@@ -424,6 +429,8 @@ class IngestRecord(_message.Message):
     """if an invocation with this key exists, the record starts nothing"""
     execute_at_ms: _builtins.int
     """start no earlier than this, since 1970 by the leader's clock"""
+    written_for: _builtins.str
+    """the declaration of a job, or else the shape, if the producer knows it; see InvokeRequest"""
     @_builtins.property
     def target(self) -> Global___Target: ...
     @_builtins.property
@@ -437,10 +444,11 @@ class IngestRecord(_message.Message):
         headers: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         idempotency_key: _builtins.str | None = ...,
         execute_at_ms: _builtins.int = ...,
+        written_for: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "idempotency_key", b"idempotency_key", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "body", b"body", "execute_at_ms", b"execute_at_ms", "headers", b"headers", "idempotency_key", b"idempotency_key", "offset", b"offset", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "body", b"body", "execute_at_ms", b"execute_at_ms", "headers", b"headers", "idempotency_key", b"idempotency_key", "offset", b"offset", "target", b"target", "written_for", b"written_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
     _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015

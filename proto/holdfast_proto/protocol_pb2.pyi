@@ -742,11 +742,19 @@ class InputCommandMessage(_message.Message):
     VALUE_FIELD_NUMBER: _builtins.int
     SHAPE_FIELD_NUMBER: _builtins.int
     READINGS_FIELD_NUMBER: _builtins.int
+    DECLARATION_FIELD_NUMBER: _builtins.int
+    IS_FOREIGN_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     shape: _builtins.str
     """Holdfast extension: what the handler took when the call was accepted. "*" is one value, and the parameter's name
     may follow. Otherwise these are the names of an object's members, with commas between. Empty if that is unknown.
     """
+    declaration: _builtins.str
+    """Holdfast extension, for a job: what its sender knew of the task's parameters. It starts with the shape that the
+    sender wrote and a semicolon; only the SDK reads the rest. It is not part of `shape`, which 0.8.0 compares whole.
+    """
+    is_foreign: _builtins.bool
+    """Holdfast extension: the version in use could not take this job's kind of body. If set, this is the last field."""
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Header]: ...
     @_builtins.property
@@ -763,10 +771,12 @@ class InputCommandMessage(_message.Message):
         value: Global___Value | None = ...,
         shape: _builtins.str = ...,
         readings: _abc.Iterable[Global___Reading] | None = ...,
+        declaration: _builtins.str = ...,
+        is_foreign: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["headers", b"headers", "name", b"name", "readings", b"readings", "shape", b"shape", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["declaration", b"declaration", "headers", b"headers", "is_foreign", b"is_foreign", "name", b"name", "readings", b"readings", "shape", b"shape", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1260,6 +1270,7 @@ class OneWayCallCommandMessage(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     TASK_FIELD_NUMBER: _builtins.int
     SHAPE_FIELD_NUMBER: _builtins.int
+    DECLARATION_FIELD_NUMBER: _builtins.int
     service_name: _builtins.str
     handler_name: _builtins.str
     parameter: _builtins.bytes
@@ -1275,6 +1286,8 @@ class OneWayCallCommandMessage(_message.Message):
     """as in CallCommandMessage"""
     shape: _builtins.str
     """as in CallCommandMessage"""
+    declaration: _builtins.str
+    """Holdfast's addition, for a job; see InputCommandMessage"""
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Header]: ...
     def __init__(
@@ -1293,10 +1306,11 @@ class OneWayCallCommandMessage(_message.Message):
         name: _builtins.str = ...,
         task: _builtins.int = ...,
         shape: _builtins.str = ...,
+        declaration: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "_limit_key", b"_limit_key", "_scope", b"_scope", "idempotency_key", b"idempotency_key", "limit_key", b"limit_key", "scope", b"scope"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "_limit_key", b"_limit_key", "_scope", b"_scope", "handler_name", b"handler_name", "headers", b"headers", "idempotency_key", b"idempotency_key", "invocation_id_notification_idx", b"invocation_id_notification_idx", "invoke_time", b"invoke_time", "key", b"key", "limit_key", b"limit_key", "name", b"name", "parameter", b"parameter", "scope", b"scope", "service_name", b"service_name", "shape", b"shape", "task", b"task"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "_limit_key", b"_limit_key", "_scope", b"_scope", "declaration", b"declaration", "handler_name", b"handler_name", "headers", b"headers", "idempotency_key", b"idempotency_key", "invocation_id_notification_idx", b"invocation_id_notification_idx", "invoke_time", b"invoke_time", "key", b"key", "limit_key", b"limit_key", "name", b"name", "parameter", b"parameter", "scope", b"scope", "service_name", b"service_name", "shape", b"shape", "task", b"task"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
     _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015

@@ -17,7 +17,12 @@ READINGS_TAG = IssuedAt(readings=[Reading()]).SerializeToString()[:-1]
 ONE_VALUE = "*"
 """The shape of a body that is the value of a handler's only parameter. The parameter's name may follow."""
 SHAPE_CHARACTERS_MAX = 1_024
-"""The longest shape that a node takes from a caller, since it caches shapes."""
+"""The longest shape or declaration that a node takes from a caller, since it caches them."""
+DECLARATION_SEPARATOR = ";"
+"""In `InputCommandMessage.declaration`, this follows the shape."""
+WRITTEN_FOR_HEADER = "holdfast-written-for"
+"""Holds `IngestRecord.written_for` in an outbox row, which has no column for it. Handlers don't see this header."""
+FOREIGN_FIELD = InputCommandMessage(is_foreign=True).SerializeToString()
 _MEMBERS_SCHEMA = '{"type":"object","properties":'
 
 
@@ -29,12 +34,13 @@ def shape_of(parameters: Collection[str]) -> str:
 def accepted_shape(declared: str, written: str) -> str:
     """Return the shape to record for a call that was ``written`` for one shape, while its handler ``declared`` another.
 
-    The caller's shape counts if it has the same first parameter. Otherwise the caller may only describe the same JSON
-    in another way, such as the fields of a class as parameters.
+    The caller's shape counts if it has the same first parameter, or if both name their arguments. Otherwise the caller
+    may only describe the same JSON in another way, such as the fields of a class as parameters.
     """
-    if 0 < len(written) <= SHAPE_CHARACTERS_MAX and _first_name(written) == _first_name(declared):
-        return written
-    return declared
+    if not 0 < len(written) <= SHAPE_CHARACTERS_MAX:
+        return declared
+    are_both_named = "," in written and "," in declared
+    return written if are_both_named or _first_name(written) == _first_name(declared) else declared
 
 
 def _first_name(shape: str) -> str:
@@ -45,6 +51,16 @@ def _first_name(shape: str) -> str:
 def shape_field(shape: str) -> bytes:
     """Return the encoded field that adds a shape to an Input command."""
     return InputCommandMessage(shape=shape).SerializeToString()
+
+
+def declaration_field(declaration: str) -> bytes:
+    """Return the encoded field that adds a declaration to an Input command; nothing for one that is too long."""
+    return _declaration_field(declaration) if 0 < len(declaration) <= SHAPE_CHARACTERS_MAX else b""
+
+
+@lru_cache(maxsize=4_096)
+def _declaration_field(declaration: str) -> bytes:
+    return InputCommandMessage(declaration=declaration).SerializeToString()
 
 
 @lru_cache(maxsize=4_096)

@@ -21,11 +21,12 @@ from typing import Any, ParamSpec, TypedDict, Unpack
 from holdfast._calls.queue_options import QueueOptions, with_queue_options
 from holdfast._calls.target import checked_handler, split_options
 from holdfast._calls.wire import require_str
-from holdfast._client.request import encode_body, headers_for
+from holdfast._client.request import encode_body, headers_for, written_for
 from holdfast.codec import CODED_HEADER, Codec, encode
 from holdfast.handler import Handler
 from holdfast.retry_policy import When, point_ms, wait_ms
 from holdfast_proto.quantity import DURATION_MS_MAX
+from holdfast_proto.readings import WRITTEN_FOR_HEADER
 
 P = ParamSpec("P")
 
@@ -167,6 +168,8 @@ class Outbox:
         options = self.options(**given)._options
         body = handler.encode_input(*args, **kwargs)
         headers = headers_for(options.get("headers", {}), handler.content_type)
+        if parameters := written_for(handler):
+            headers[WRITTEN_FOR_HEADER] = parameters
         return _insert(
             connection,
             service=handler.service,

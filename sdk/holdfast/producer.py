@@ -18,7 +18,7 @@ from typing import Any, ParamSpec, Required, Self, TypedDict, TypeVar, Unpack, o
 
 from holdfast._calls.target import checked_handler, split_options
 from holdfast._client.records import RecordStream
-from holdfast._client.request import encode_body, headers_for, target_of
+from holdfast._client.request import encode_body, headers_for, target_of, written_for
 from holdfast.handler import Handler
 from holdfast_proto import ingress_pb2 as pb
 
@@ -115,11 +115,16 @@ class Record:
     async def send(self, handler: Handler[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> None:
         """See `Producer.send`."""
         checked_handler(handler)
-        await self.add(target_of(handler), handler.encode_input(*args, **kwargs), handler.content_type)
+        body = handler.encode_input(*args, **kwargs)
+        await self._add(target_of(handler), body, handler.content_type, written_for(handler))
 
     async def add(self, target: pb.Target, body: bytes, content_type: str) -> None:
+        await self._add(target, body, content_type, "")
+
+    async def _add(self, target: pb.Target, body: bytes, content_type: str, parameters: str) -> None:
         offset = self._options["offset"]
         headers = headers_for(self._options.get("headers", {}), content_type)
         if offset < 0:
             raise ValueError(f"offset must be 0 or more, not {offset}")
-        await self._stream.add(pb.IngestRecord(offset=offset, target=target, body=body, headers=headers))
+        record = pb.IngestRecord(offset=offset, target=target, body=body, headers=headers, written_for=parameters)
+        await self._stream.add(record)

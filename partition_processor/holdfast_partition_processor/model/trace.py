@@ -11,6 +11,7 @@ The ids of an invocation's spans are derived from the invocation's id, so every 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from struct import Struct
 from typing import Protocol
 
@@ -76,6 +77,11 @@ def context_headers(context: TraceContext) -> bytes:
     """Return the encoded headers that start the input of an invocation whose parent span is ``context``."""
     first = _TRACEPARENT_PREFIX + context.traceparent.encode()
     return first + _header(TRACESTATE, context.state) if context.state else first
+
+
+def trace_headers_in(headers: Iterable[pb.Header]) -> bytes:
+    """Encode those of a call's headers that `context_headers` would replace."""
+    return b"".join(_header(each.key, each.value) for each in headers if each.key in (TRACEPARENT, TRACESTATE))
 
 
 def context_of(journal: bytes) -> TraceContext | None:

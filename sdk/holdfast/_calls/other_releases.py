@@ -1,29 +1,38 @@
 """The rules for reading an input that was written for another release of its handler.
 
-A release may change the parameters while calls wait. The body alone does not tell whether it is one value or named
-arguments, so the node records its *shape*; see `holdfast_proto.readings`.
+A release may change the parameters while calls wait, or before all senders have it. The body alone does not tell
+whether it is one value or named arguments, so two facts are recorded with it:
+
+* its *shape*, which a typed sender gives, and which is otherwise that of the version in use; see `read_in_shape`;
+* for a job, the `declaration` of its sender; see `read_job`. A job of another release waits if it does not fit.
+
+tests/changed_signatures.py has a table of the outcomes.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
+from holdfast._calls.declaration import Declaration, Form, form_of, parse_declaration
 from holdfast._calls.parameters import Arguments, Parameters, WrapSerde
 from holdfast._values.changes import field_names
 from holdfast._values.fields import unread_members
 from holdfast._values.json import JSON
+from holdfast._values.nested_bytes import mark_of
 from holdfast.errors import InvalidValue
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.readings import ONE_VALUE
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.readings import ONE_VALUE, accepted_shape
 from holdfast_proto.schemas import has_shape
 
 _OBJECT = msgspec.json.Decoder(dict[str, msgspec.Raw])
 _OPEN_SCHEMAS = ("", '{"type":"object"}')
 """Those of `Any` and `dict`, with which a failure handler takes the whole body of any handler."""
+_BINARY = (Form.RAW, Form.BASE64)
 
 
 class OtherShape(InvalidValue):
@@ -57,13 +66,101 @@ def read_in_shape(
     return Reading(parameters.decode(body, wrap), own) if arguments is None else Reading(arguments)
 
 
+def sender_of(entry: pb.InputCommandMessage, opening: ep.Open) -> Declaration | None:
+    """Return the declaration of a job's sender, or None if it does not describe the body.
+
+    A checkpoint replaces the body and its shape, but keeps the declaration. A restart hides that there was one.
+    """
+    sender = parse_declaration(entry.declaration)
+    is_replaced = opening.name_seed or (entry.shape and accepted_shape(entry.shape, sender.shape) != entry.shape)
+    return None if is_replaced else sender
+
+
+def read_job(
+    parameters: Parameters, body: bytes, sender: Declaration, wrap: WrapSerde | None, by_shape: Callable[[], Arguments]
+) -> Arguments:
+    """Read a job that another release has sent: each argument goes to the parameter of its name. Raises InvalidValue.
+
+    If that fails, the arguments may have become the fields of one parameter, or the reverse, so ``by_shape`` reads it.
+    """
+    try:
+        return _read_by_name(parameters, body, sender, wrap)
+    except InvalidValue:
+        if not _may_have_regrouped(parameters, body, sender):
+            raise
+    if sender.only_name in parameters.serdes:
+        return parameters.decode(body, wrap)  # A field is named like the former parameter.
+    return by_shape()
+
+
+def as_sent(parameters: Parameters, arguments: Arguments, sender: Declaration) -> Any:
+    """Like `Parameters.as_body`, in the shape that a job's sender has written."""
+    values = parameters.as_body(*arguments)
+    if parameters.only_name:
+        return {parameters.only_name: values} if parameters.only_name in sender.shape.split(",") else values
+    return values.get(sender.only_name, values)
+
+
+def _read_by_name(parameters: Parameters, body: bytes, sender: Declaration, wrap: WrapSerde | None) -> Arguments:
+    given: dict[str, tuple[str, str, bytes]] = {}  # By parameter: the sender's name, the member, and its content.
+    if only_name := sender.only_name:
+        if body or sender.forms.get(only_name) == Form.RAW:
+            given[_receiver(parameters, sender)] = only_name, "", body
+    elif body:
+        if (members := _members_of(body)) is None:
+            raise InvalidValue("the body is not a JSON object")
+        for name, raw in members.items():
+            given[name] = name, name, bytes(raw) + mark_of(body) if name in parameters.model_names else bytes(raw)
+    parameters.check_names(given.keys())
+    values: dict[str, Any] = {}
+    for name, (sent_name, member, data) in given.items():
+        converted = _converted(name, data, sender.forms.get(sent_name), form_of(parameters.serdes[name]))
+        values[name] = parameters.read(name, member, converted, wrap)
+    return parameters.bind(values)
+
+
+def _receiver(parameters: Parameters, sender: Declaration) -> str:
+    """Return the parameter for the sender's only argument. If it was renamed, that is the only one, or takes bytes."""
+    name, first = sender.only_name, next(iter(parameters.serdes), None)
+    if first is None or name in parameters.serdes:
+        return name
+    are_bytes = sender.forms.get(name) in _BINARY and form_of(parameters.serdes[first]) in _BINARY
+    return first if parameters.only_name or are_bytes else name
+
+
+def _converted(name: str, data: bytes, sent: str | None, wanted: Form) -> bytes:
+    """Convert bytes between their two forms: a task takes them as they are only in its only parameter."""
+    if (sent, wanted) == (Form.RAW, Form.BASE64):
+        return msgspec.json.encode(data)
+    if (sent, wanted) != (Form.BASE64, Form.RAW):
+        return data
+    try:
+        return msgspec.json.decode(data, type=bytes)
+    except msgspec.DecodeError as error:
+        raise InvalidValue(f"`{name}`: {error}") from None
+
+
+def _may_have_regrouped(parameters: Parameters, body: bytes, sender: Declaration) -> bool:
+    """Return whether the arguments can be the fields of the only parameter, or the only argument has become several.
+
+    The data in an argument must never choose other arguments, and bytes must not get the JSON that surrounds them.
+    """
+    if not body:
+        return False
+    if sender.only_name:
+        has_remained = _receiver(parameters, sender) in parameters.serdes
+        return len(parameters.serdes) > 1 and (not has_remained or sender.forms.get(sender.only_name) == Form.RECORD)
+    has_bytes = parameters.only_name in sender.shape.split(",") or Form.BASE64 in sender.forms.values()
+    return bool(parameters.only_name) and (parameters.content_type == JSON or not has_bytes)
+
+
 def may_be_for_other_version(opening: ep.Open, body: bytes) -> bool:
     """Return whether the node knows of another version for which the body may have been written."""
     return opening.foreign_input or any(has_shape(each, body) for each in opening.other_inputs)
 
 
 def guess_arguments(
-    parameters: Parameters, body: bytes, misfit: InvalidValue, wrap: WrapSerde | None
+    parameters: Parameters, body: bytes, accepted: str, misfit: InvalidValue, wrap: WrapSerde | None
 ) -> Arguments | None:
     """Read a body that does not fit as one from when the handler had only its first parameter. Return None if it can't.
 
@@ -77,8 +174,10 @@ def guess_arguments(
     if len(declared) < 2 or any(each.default is each.empty for each in declared[1:]):
         return None
     first = declared[0]
-    if first.name in (_members_of(body) or ()):
-        return None  # It names the parameters, so it is not the value of the first.
+    if (members := _members_of(body)) is not None:
+        names_former_parameters = "," in accepted and accepted != parameters.shape
+        if first.name in members or (names_former_parameters and members.keys() <= set(accepted.split(","))):
+            return None  # It names parameters, so it is not the value of the first.
     with suppress(InvalidValue):
         return parameters.bind({first.name: parameters.read(first.name, "", body, wrap)})
     return None
@@ -95,7 +194,7 @@ def _read_former_value(
         value = parameters.read(first.name, "", body, wrap)
     except InvalidValue:
         return None
-    unread = unread_members(body, value)
+    unread = [] if isinstance(value, bytes) else unread_members(body, value)
     if accepted != ONE_VALUE + first.name or (unread and not is_certain):
         members = _members_of(body) or {}
         is_named = first.name in members

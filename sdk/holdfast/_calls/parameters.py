@@ -16,7 +16,7 @@ from __future__ import annotations
 import inspect
 import json
 from collections import OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 from dataclasses import is_dataclass
 from datetime import date
 from decimal import Decimal
@@ -46,6 +46,14 @@ _DATA = (str, bytes, int, float, list, dict, tuple, set, Enum, date, UUID, Decim
 _SIMPLE = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
 
 
+class WouldBeMisread(InvalidValue):
+    """An argument would arrive as another value, or change another argument. Releases up to 0.8.0 sent ``body``."""
+
+    def __init__(self, message: str, body: bytes = b"") -> None:
+        super().__init__(message)
+        self.body = body
+
+
 class Parameters:
     """The parameters of one handler, without the context."""
 
@@ -63,6 +71,7 @@ class Parameters:
         "serdes",
         "shape",
         "signature",
+        "written_shape",
     )
 
     def __init__(
@@ -87,6 +96,8 @@ class Parameters:
         }
         self.shape = shape_of(self.serdes)
         self.only_name = self._parameters[0].name if len(self._parameters) == 1 else ""
+        self.written_shape = self.shape + self.only_name
+        """The shape that a caller sends along."""
         self._quoted_name = msgspec.json.encode(self.only_name)
         self._single = self.serdes[self._parameters[0].name] if len(self._parameters) == 1 else None
         self.model_names = {name for name, serde in self.serdes.items() if getattr(serde, "reads_models", False)}
@@ -138,7 +149,16 @@ class Parameters:
         if not self._parameters:
             return b""
         members = {name: msgspec.Raw(self._write(name, given[name])) for name in given}
-        return msgspec.json.encode(members)
+        body = msgspec.json.encode(members)
+        for name, member in members.items():
+            # The callee refuses a body that is no JSON at all, and programs rely on that 400.
+            if self._is_pasted(name, given[name]) and not _is_json(member) and _is_json(body):
+                raise WouldBeMisread(f"`{name}`: beside other parameters, bytes must be one JSON value", body)
+        return body
+
+    def _is_pasted(self, name: str, value: Any) -> bool:
+        """Return whether an argument is written as it is, without a check that it is JSON."""
+        return self.serdes[name].__class__ is BytesSerde or value.__class__ is msgspec.Raw
 
     def _write(self, name: str, value: Any) -> bytes:
         try:
@@ -201,12 +221,6 @@ class Parameters:
             return ONE_VALUE + self.only_name
         return self.shape
 
-    def written_shape(self, body: bytes) -> str:
-        """Return the shape that a caller sends along, which is empty if no other version could misread the body."""
-        if self._single is None:
-            return self.shape if self.has_optional_members else ""
-        return ONE_VALUE + self.only_name if body.find(self._quoted_name) >= 0 else ""
-
     def with_error(self, arguments: Arguments, error: TerminalError) -> Arguments:
         """Add the error to the arguments of a handler that has an `error_name`."""
         assert self.error_name is not None
@@ -238,17 +252,21 @@ class Parameters:
     def decode_members(self, body: bytes, wrap: WrapSerde | None) -> Arguments:
         """Like `decode`, for a body that names its arguments, however many parameters there are."""
         members = self._members(body)
-        unknown = members.keys() - self._names
-        if unknown:
-            raise InvalidValue(f"unknown `{min(unknown)}`; the parameters are {', '.join(sorted(self._names))}")
-        missing = [p.name for p in self._parameters if p.default is inspect.Parameter.empty and p.name not in members]
-        if missing:
-            raise InvalidValue(f"`{missing[0]}` is missing")
+        self.check_names(members.keys())
         mark = mark_of(body)
         return self.bind({
             name: self.read(name, name, bytes(raw) + mark if name in self.model_names else bytes(raw), wrap)
             for name, raw in members.items()
         })  # fmt: skip
+
+    def check_names(self, given: Set[str]) -> None:
+        """Raise InvalidValue unless each of these arguments has a parameter, and each other parameter a default."""
+        if unknown := given - self._names:
+            known = f"the parameters are {', '.join(sorted(self._names))}" if self._names else "there are no parameters"
+            raise InvalidValue(f"unknown `{min(unknown)}`; {known}")
+        missing = [p.name for p in self._parameters if p.default is inspect.Parameter.empty and p.name not in given]
+        if missing:
+            raise InvalidValue(f"`{missing[0]}` is missing")
 
     def read(self, name: str, member: str, data: bytes, wrap: WrapSerde | None) -> Any:
         """Return the argument for the parameter ``name``, from a ``member`` of the body. Raises InvalidValue."""
@@ -266,6 +284,16 @@ class Parameters:
                 bound.arguments[parameter.name] = values[parameter.name]
         bound.apply_defaults()
         return list(bound.args), bound.kwargs
+
+
+def _is_json(data: bytes | msgspec.Raw) -> bool:
+    try:
+        msgspec.json.decode(data, type=msgspec.Raw)
+    except msgspec.DecodeError:
+        return False
+    except RecursionError:  # The callee's stack may have room for it.
+        raise InvalidValue(TOO_DEEP) from None
+    return True
 
 
 def handler_signature(function: Callable[..., Any]) -> inspect.Signature:

@@ -11,11 +11,12 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
-from functools import partial, update_wrapper
+from functools import cached_property, partial, update_wrapper
 from inspect import BoundArguments, Parameter, Signature
 from types import NoneType
 from typing import Any, cast
 
+from holdfast._calls.declaration import declaration_of
 from holdfast._calls.parameters import Parameters
 from holdfast._calls.task_values import CheckedParameters, NoResult, UndeclaredResult, sent_type
 from holdfast._values.annotations import signature_of
@@ -67,27 +68,44 @@ class TaskDefinition(HandlerDefinition):
         )
 
     def _handler(self) -> Callable[..., Any]:
-        step, options, passed = self.step, self.step_options, self._passed
+        step, passed, options_for = self.step, self._passed, self._step_options_for
         named = Signature([_named(each) for each in passed.parameters.values()])
 
         async def run(ctx: Context, /, *args: Any, **kwargs: Any) -> Any:
+            options = options_for(ctx)
             return await (ctx.step(**options) if options or kwargs else ctx.run)(step, *args, **kwargs)
 
         async def run_rebound(ctx: Context, /, *args: Any, **kwargs: Any) -> Any:
             positional, keywords = _as_written(passed, named.bind(*args, **kwargs).arguments)
             # Without the partial, a caller's keyword such as ``at_most_once`` would become an option of the step.
-            return await ctx.step(**options)(partial(step, **keywords) if keywords else step, *positional)
+            return await ctx.step(**options_for(ctx))(partial(step, **keywords) if keywords else step, *positional)
 
         hides_signature = hasattr(step, "__wrapped__") and not hasattr(step, "__signature__")
         handler = update_wrapper(run_rebound if self._variadics or hides_signature else run, step, updated=())
         vars(handler)["__signature__"] = Signature([_CONTEXT, *named.parameters.values()])
         return handler
 
+    def _step_options_for(self, ctx: Any) -> StepOptions:
+        """Return the step's options. A job that began before its function was renamed has a step with the task's name.
+
+        No other name is accepted, since it may be that of a handler's step, whose result is not the task's.
+        """
+        if self.name != self.step.__name__ and ctx.next_recorded_step() == self.name:
+            return {**self.step_options, "name": self.name}
+        return self.step_options
+
+    @cached_property
+    def declaration(self) -> str:  # pyright: ignore[reportIncompatibleMethodOverride]
+        return declaration_of(self.parameters)
+
     def encode(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
-        if not self._variadics:
-            return super().encode(args, kwargs)
-        bound = BoundArguments(self._signature, OrderedDict(self._passed.bind(*args, **kwargs).arguments))
-        return super().encode(bound.args, bound.kwargs)
+        if self._variadics:
+            bound = BoundArguments(self._signature, OrderedDict(self._passed.bind(*args, **kwargs).arguments))
+            args, kwargs = bound.args, bound.kwargs
+        body = super().encode(args, kwargs)
+        if isinstance(parameters := self.parameters, CheckedParameters) and parameters.base64_names:
+            parameters.check_no_text_is_decoded(args, kwargs, body)
+        return body
 
     def _serdes_for(self, hints: dict[str, Any]) -> tuple[Parameters, Serde[Any]]:
         if any(Context in getattr(hint, "__mro__", ()) for hint in hints.values()):

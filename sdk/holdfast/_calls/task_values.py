@@ -6,22 +6,27 @@ a result that its function has not declared.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from functools import cached_property
 from inspect import Parameter
 from types import GenericAlias
 from typing import Annotated, Any, Optional, cast
 
 import msgspec
+import msgspec.inspect
 
-from holdfast._calls.parameters import Parameters
+from holdfast._calls.parameters import Parameters, WouldBeMisread
 from holdfast._sdk_logger import SdkLogger
+from holdfast._values.nested_bytes import BINARY, has_decoded_text
 from holdfast._values.open_types import find_conversion
 from holdfast.errors import InvalidValue, TerminalError
-from holdfast.serde import JsonSerde, NoneSerde
+from holdfast.serde import JsonSerde, NoneSerde, types_in
 
 logger = SdkLogger()
 
 _BYTES_IN_JSON = Annotated[bytes, msgspec.Meta()]
 """These are written in base64, whereas plain `bytes` stand for a whole body."""
+_BINARY = (msgspec.inspect.BytesType, msgspec.inspect.ByteArrayType, msgspec.inspect.MemoryViewType)
 
 
 def sent_type(parameter: Parameter, hint: Any, *, is_alone: bool) -> Any:
@@ -38,7 +43,19 @@ def sent_type(parameter: Parameter, hint: Any, *, is_alone: bool) -> Any:
 class CheckedParameters(Parameters):
     """Reads each argument back when it is written."""
 
-    __slots__ = ()
+    @cached_property
+    def base64_names(self) -> list[str]:
+        """The parameters whose types have bytes that JSON holds in base64."""
+        typed = {name: cast("JsonSerde[Any]", serde) for name, serde in self.serdes.items() if type(serde) is JsonSerde}
+        return [name for name, serde in typed.items() if any(isinstance(part, _BINARY) for part in types_in(serde))]
+
+    def check_no_text_is_decoded(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], body: bytes) -> None:
+        """Raise WouldBeMisread if an argument has text where the task takes bytes. ``body`` has these arguments."""
+        for name, value in self.signature.bind(*args, **kwargs).arguments.items():
+            may_have_text = name in self.base64_names and not isinstance(value, BINARY)
+            if may_have_text and has_decoded_text(value, self.read(name, name, self._write(name, value), None)):
+                message = f"`{name}` has text where the task takes bytes; call `.encode()` on it"
+                raise WouldBeMisread(message, body)
 
     def _write(self, name: str, value: Any) -> bytes:
         data = super()._write(name, value)

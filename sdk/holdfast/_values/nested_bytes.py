@@ -28,10 +28,30 @@ def mark_of(data: bytes) -> bytes:
 
 def holds_bytes(value: Any) -> bool:
     """Return whether a value that msgspec has encoded has bytes outside pydantic's models."""
-    level = [msgspec.to_builtins(value, builtin_types=BINARY, enc_hook=_items_or_id)]
+    level = [_as_builtins(value)]
     while level and _lacks_binary(map(type, level)):
         level = get_referents(*level)  # As in `parts.survey`.
     return bool(level)
+
+
+def has_decoded_text(sent: Any, read: Any) -> bool:
+    """Return whether a string in ``sent`` was taken for base64 when ``read`` was read from its JSON."""
+    pairs: list[tuple[Any, Any]] = [(_as_builtins(sent), _as_builtins(read))]
+    while pairs:
+        before, after = pairs.pop()
+        if isinstance(before, str) and isinstance(after, BINARY):
+            if before:
+                return True
+        elif before.__class__ is dict and after.__class__ is dict:
+            pairs += zip(before, after, strict=False)
+            pairs += ((before[key], after[key]) for key in before.keys() & after.keys())
+        elif before.__class__ in (list, tuple) and after.__class__ in (list, tuple):
+            pairs += zip(before, after, strict=False)
+    return False
+
+
+def _as_builtins(value: Any) -> Any:
+    return msgspec.to_builtins(value, builtin_types=BINARY, enc_hook=_items_or_id)
 
 
 def _items_or_id(value: Any) -> Any:

@@ -70,6 +70,9 @@ class RecordingHost:
     def is_stopped(self, invocation: Invocation) -> bool:
         return False
 
+    def is_awaited(self, invocation_id: bytes) -> bool:
+        return True
+
     def committed_format(self) -> int:
         return FORMAT_VERSION
 

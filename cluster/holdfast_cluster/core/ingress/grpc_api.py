@@ -643,7 +643,10 @@ def _callee(ingress: Ingress, request: pb.InvokeRequest, caller: Caller, *, is_c
         if is_call:
             caller = ingress.admit_call(caller, qualify(caller.namespace, service))
         callee = ingress.callee(ingress.service_for(caller, service), target.handler, key).for_caller(caller)
-    return callee.with_shape(accepted_shape(callee.resolved.shape, request.shape)) if request.shape else callee
+    shape, declaration = request.shape, "" if is_call else request.declaration
+    if not (shape or declaration):
+        return callee
+    return callee.with_shape(accepted_shape(callee.resolved.shape, shape), declaration)
 
 
 def _details(request: pb.InvokeRequest, callee: Callee) -> tuple[bytes, str | None, str | None]:

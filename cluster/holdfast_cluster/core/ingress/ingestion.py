@@ -27,7 +27,7 @@ from typing import Any
 
 import grpc.aio
 
-from holdfast_cluster.core.ingress.ingress import Ingress
+from holdfast_cluster.core.ingress.ingress import Callee, Ingress
 from holdfast_cluster.core.ingress.payloads import of_grpc
 from holdfast_cluster.core.routing.ingress_error import RETRY_SECONDS, IngressError, Unregistered, bad_request
 from holdfast_cluster.core.security.caller import ANYONE, Caller
@@ -37,6 +37,7 @@ from holdfast_partition_processor.model.command import Ingest
 from holdfast_partition_processor.model.ids import producer_suffix, record_fresh_id
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto.namespaces import qualify
+from holdfast_proto.readings import DECLARATION_SEPARATOR, WRITTEN_FOR_HEADER, accepted_shape
 
 PRODUCER_NAME_BYTES_MAX = 256
 OFFSET_MAX = 2**64 - 2
@@ -210,10 +211,11 @@ class IngestStream:
         if self._caller.services is not None:
             self._check_restrictions(service)
         callee = self._ingress.callee(service, target.handler, target.key if target.HasField("key") else None)
-        callee = callee.with_shape(callee.resolved.unnamed_shape)
         if self._caller is not ANYONE:
             callee = callee.for_caller(self._caller)
         headers = {name.lower(): value for name, value in record.headers.items()}
+        in_header = headers.pop(WRITTEN_FOR_HEADER, "")  # The outbox reader of 0.8.0 passes it on.
+        callee = _written_for(callee, record.written_for or in_header)
         content_type = headers.get("content-type", callee.resolved.handler.input.content_type)
         fresh = record_fresh_id(self._producer, record.offset)
         key = record.idempotency_key if record.HasField("idempotency_key") else None
@@ -254,3 +256,10 @@ class IngestStream:
             self._durable_offset = first
         self._changed.set()
         self._has_capacity.set()
+
+
+def _written_for(callee: Callee, text: str) -> Callee:
+    """Add a record's shape and, if it is a job, its declaration. ``text`` is as in `IngestRecord.written_for`."""
+    shape, is_job, _ = text.partition(DECLARATION_SEPARATOR)
+    is_accepted = shape and accepted_shape(callee.resolved.shape, shape) == shape
+    return callee.with_shape(shape if is_accepted else callee.resolved.unnamed_shape, text if is_job else "")

@@ -68,6 +68,7 @@ from holdfast_cluster.core.security.permissions import Permission
 from holdfast_cluster.core.security.tokens import Refusal
 from holdfast_log.runtime.latency import LatencyCounts
 from holdfast_partition_processor.catalog.catalog import (
+    OWN_SDK,
     Catalog,
     CatalogError,
     ResolvedHandler,
@@ -104,7 +105,7 @@ from holdfast_proto.framing import FRAME_BYTES_MAX, SIZE_ADVICE, value_prefix
 from holdfast_proto.identifiers import MalformedIdentifier, decode_awakeable_id, decode_invocation_id
 from holdfast_proto.namespaces import qualify
 from holdfast_proto.quantity import DURATION_MS_MAX
-from holdfast_proto.readings import shape_field
+from holdfast_proto.readings import FOREIGN_FIELD, declaration_field, shape_field
 from holdfast_proto.refusals import Reason
 from holdfast_proto.workflow_messages import START_HEADER
 
@@ -155,13 +156,23 @@ class Callee(msgspec.Struct, frozen=True):
     allowed_secrets: tuple[bytes, ...] = ()  # the secret headers that the handler receives; see `payloads.SECRETS`
     as_restate: bool = False  # follow Restate: accept empty keys, and refuse a content type without a body
     caller: Caller | None = None  # the sender, if it has a token
-    shape_field: bytes = b""  # the encoded `InputCommandMessage.shape`
+    shape_field: bytes = b""  # the encoded `InputCommandMessage.shape`, and its `declaration`
+    is_job: bool = False  # whether the request has a declaration
 
     def for_caller(self, caller: Caller) -> Callee:
         return self if caller.name == ANONYMOUS and caller.services is None else replace(self, caller=caller)
 
-    def with_shape(self, shape: str) -> Callee:
-        return replace(self, shape_field=shape_field(shape))
+    @property
+    def may_wait_for_release(self) -> bool:
+        """Whether a body that the handler can't take is left to a later release. It must not supersede a valid call."""
+        flow, sdk = self.resolved.flow, self.resolved.deployment.sdk
+        return self.is_job and sdk.startswith(OWN_SDK) and (flow is None or flow.gather is None)
+
+    def with_shape(self, shape: str, declaration: str = "") -> Callee:
+        if declaration and (field := declaration_field(declaration)):
+            return replace(self, shape_field=shape_field(shape) + field, is_job=True)
+        field = shape_field(shape)
+        return self if field == self.shape_field else replace(self, shape_field=field)
 
 
 class Ingress:
@@ -641,13 +652,18 @@ class Ingress:
         resolved, call = callee.resolved, callee.call
         if resolved.settings.ingress_private:
             raise ingress_error.only_for_handlers(callee.name, "call it")
-        check_input(resolved.handler.input, callee.name, content_type, body)
         size = len(body)
         if size < len(_INPUT_OF_SIZE):
             entry = headers + callee.shape_field + _INPUT_OF_SIZE[size] + body
         else:
             self.router.announce(size)
             entry = b"".join((headers, callee.shape_field, value_prefix(size), body))
+        try:
+            check_input(resolved.handler.input, callee.name, content_type, body)
+        except IngressError:
+            if not callee.may_wait_for_release:
+                raise
+            entry += FOREIGN_FIELD
         self._check_size(size, len(entry), "the headers")
         by_id = fresh[UNIQUE] if callee.may_exist else b""
         if idempotency_key is not None:

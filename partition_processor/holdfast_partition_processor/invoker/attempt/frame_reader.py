@@ -47,6 +47,7 @@ from holdfast_partition_processor.model.command import (
 from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.frame_body import STATE_KEY_BYTES_MAX, InvalidFrame
 from holdfast_partition_processor.model.invocation import OWN_PROTOCOL, Invocation, Suspicion
+from holdfast_partition_processor.model.trace import trace_headers_in
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import (
@@ -64,6 +65,7 @@ from holdfast_proto.framing import (
 from holdfast_proto.framing import MessageType as M
 from holdfast_proto.journal_commands import commands_where
 from holdfast_proto.namespaces import local_name, namespace_of, qualify, without_prefixes
+from holdfast_proto.readings import declaration_field
 from holdfast_proto.session import PROTOCOL_VIOLATION
 from holdfast_proto.workflow_messages import START_HEADER
 
@@ -317,6 +319,8 @@ class FrameReader(msgspec.Struct, eq=False):
             call = replace(call, deployment=caller.id)
         if self.trace is not None:
             call = replace(call, trace=self.trace.for_callees)
+        if not is_awaited and (declared := declaration_field(message.declaration)):
+            call = replace(call, trace=(call.trace or trace_headers_in(message.headers)) + declared)
         return ParsedFrame(frame.type, frame.body, catalog.with_shape(caller, call, message.shape), message)
 
     def _read_workflow_signal(self, received: Received, frame: ParsedFrame, flags: int) -> ParsedFrame:

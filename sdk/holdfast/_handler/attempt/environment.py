@@ -15,6 +15,7 @@ from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.capacity.capacity import Capacity
 from holdfast._handler.capacity.threads import WorkerThreads
 from holdfast._handler.diagnostics.failure import FailureLog
+from holdfast._handler.diagnostics.invalid_inputs import InvalidInputLog
 from holdfast._handler.diagnostics.telemetry import Telemetry
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.runners.clock import NodeClock, monotonic_ms
@@ -57,6 +58,7 @@ class AttemptEnvironment:
     slices: TimeSlices = field(init=False)
     affinity: Affinity = field(default_factory=Affinity)
     failures: FailureLog = field(default_factory=FailureLog)
+    invalid_inputs: InvalidInputLog = field(default_factory=InvalidInputLog)
     context: Context = field(default_factory=copy_context)
     """The context variables that were set when the program started serving. Each handler gets a copy."""
     clock: NodeClock = field(init=False)

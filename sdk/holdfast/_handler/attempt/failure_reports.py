@@ -50,7 +50,7 @@ class FailureReports(msgspec.Struct, frozen=True):
             with sentry_scope.reporting(invocation, error):
                 log_stop(f"{what} ({invocation.id})", error, ending, output=output)
         is_raised_later = self._opening is not None and self._opening.on_max_attempts == ep.FAIL
-        if isinstance(error, JournalMismatch) or not is_raised_later:
+        if isinstance(error, JournalMismatch | ForeignValue) or not is_raised_later:
             self._environment.on_failure(invocation, error, step)
         return message
 

@@ -8,14 +8,15 @@ from typing import Any
 import msgspec
 
 from holdfast._calls import wire
-from holdfast._calls.other_releases import guess_arguments, may_be_for_other_version
+from holdfast._calls.declaration import Declaration
+from holdfast._calls.other_releases import as_sent, guess_arguments, may_be_for_other_version, sender_of
 from holdfast._calls.parameters import Parameters
 from holdfast._handler.attempt.callers import body_for, warn_of_query
 from holdfast._handler.attempt.core import Arguments, Core
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.attempt.newer_fields import DroppedField, ForeignValue, check_fields
 from holdfast._handler.attempt.node_features import NAMED_REFERENCE_FEATURES
-from holdfast._handler.attempt.received import read_arguments, stable
+from holdfast._handler.attempt.received import read_arguments, read_foreign_job, stable
 from holdfast._handler.diagnostics.failure import final_cause, raised_at
 from holdfast._handler.diagnostics.job_errors import report_failed_job
 from holdfast._handler.diagnostics.subprocess_output import error_output
@@ -38,6 +39,7 @@ from holdfast_proto.schema_prefix import schema_prefix_hint
 
 _RELATED = RELATED.encode()
 _OUTPUT = MessageType.OUTPUT
+_WAITS = "waits for a release that accepts it"
 
 
 def earlier_mode(rules: int) -> Mode:
@@ -65,6 +67,11 @@ def _decode_body(core: Core, parameters: Parameters) -> Arguments | Outcome:
     invocation = core.invocation
     assert invocation.input is not None, "the known entries are loaded"
     journal, shape = core.journal, invocation.input.shape
+    if declaration := invocation.input.declaration:
+        if declaration == core.definition.declaration:
+            shape = parameters.shape_for(invocation.body)  # The version in use may have had other parameters.
+        elif parameters.error_name is None and (sender := sender_of(invocation.input, core.opening)):
+            return _decode_foreign_job(core, parameters, sender)
     arguments: Arguments | Outcome
     try:
         if parameters.error_name is not None:
@@ -77,12 +84,27 @@ def _decode_body(core: Core, parameters: Parameters) -> Arguments | Outcome:
                     _check_query(core, urls[0])
             arguments = read_arguments(journal, INPUT, parameters, invocation.body, shape, journal.has_commands)
     except InvalidValue as error:
-        arguments = _decode_invalid(core, error)
+        arguments = _decode_invalid(core, shape, error)
     if core.newer_fields and not isinstance(arguments, Outcome):
         try:
             check_fields(fields_for_input(core), invocation.body, parameters.as_body(*arguments))
         except DroppedField as error:
             return Outcome(error=error)
+    return arguments
+
+
+def _decode_foreign_job(core: Core, parameters: Parameters, sender: Declaration) -> Arguments | Outcome:
+    """Return the arguments of a job that another release has sent, or let it wait for code that fits."""
+    body = core.invocation.body
+    try:
+        arguments = read_foreign_job(core.journal, parameters, body, sender)
+        if core.newer_fields:
+            check_fields(fields_for_input(core), body, as_sent(parameters, arguments, sender))
+    except DroppedField as error:
+        return Outcome(error=error)
+    except InvalidValue as error:
+        text = f"input of {core.definition.path} is not valid: {error}"
+        return Outcome(error=ForeignValue(f"{text}. Another version has sent the job, which {_WAITS}"))
     return arguments
 
 
@@ -116,7 +138,7 @@ def fields_for_input(core: Core) -> list[ep.NewerField]:
     return [field for field in core.newer_fields if field.since_ms <= core.invocation.created_ms]
 
 
-def _decode_invalid(core: Core, error: InvalidValue) -> Arguments | Outcome:
+def _decode_invalid(core: Core, shape: str, error: InvalidValue) -> Arguments | Outcome:
     """Handle an input that does not fit the handler's parameters."""
     invocation, journal, opening = core.invocation, core.journal, core.opening
     parameters = core.definition.resolved()[0]
@@ -124,14 +146,16 @@ def _decode_invalid(core: Core, error: InvalidValue) -> Arguments | Outcome:
     if any(header.key == "kafka.topic" for header in invocation.raw_headers):
         text += schema_prefix_hint(invocation.body)
     if not (journal.has_commands or may_be_for_other_version(opening, invocation.body)):
+        if opening.is_unattended:
+            core.environment.invalid_inputs.report(core.definition.path, invocation, core.environment.monotonic_ms())
         return Outcome(error=TerminalError(text, code=400))
     # The input was accepted for other code. So the code has changed, and can be fixed.
-    if (guessed := guess_arguments(parameters, invocation.body, error, partial(stable, journal, INPUT))) is not None:
+    guessed = guess_arguments(parameters, invocation.body, shape, error, partial(stable, journal, INPUT))
+    if guessed is not None:
         return guessed
     if journal.has_commands:
         return Outcome(error=InvalidValue(text))
-    text += ". The call may have been made for another version, and waits for a release that accepts it"
-    return Outcome(error=ForeignValue(text))
+    return Outcome(error=ForeignValue(f"{text}. The call may have been made for another version, and {_WAITS}"))
 
 
 def _reported_error(invocation: Invocation) -> TerminalError:

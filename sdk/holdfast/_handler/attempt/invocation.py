@@ -26,6 +26,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.asyncio_internals import running_loop
 from holdfast_proto.endings import StandingWork
 from holdfast_proto.passed_headers import SAGA_HEADER
+from holdfast_proto.readings import WRITTEN_FOR_HEADER
 
 CODEC_WAIT_SECONDS_MAX = 60.0
 """How long a step's thread waits for an event loop that may have stopped."""
@@ -33,6 +34,8 @@ LINES_MAX = 200
 """Most log lines that wait to be sent; the latest are kept."""
 LOGGED_BYTES_MAX = 48 * 1024
 """Size after which no more lines are added to a LOG frame. One line beyond it still fits the node's limit."""
+_OWN_HEADERS = (SAGA_HEADER, WRITTEN_FOR_HEADER)
+"""The headers that handlers don't see. A node of 0.8.0 leaves the second in an outbox row."""
 
 
 class ActiveAttempt(Protocol):
@@ -144,7 +147,7 @@ class Invocation(msgspec.Struct, eq=False):
     def headers(self) -> Mapping[str, str]:
         """The request headers. They are decoded on first use, because most handlers never read them."""
         if self._headers is None:
-            self._headers = {header.key: header.value for header in self.raw_headers if header.key != SAGA_HEADER}
+            self._headers = {header.key: header.value for header in self.raw_headers if header.key not in _OWN_HEADERS}
         return self._headers
 
     @property

@@ -6,7 +6,8 @@ from functools import lru_cache, partial
 from typing import Any
 
 from holdfast._calls import wire
-from holdfast._calls.other_releases import read_in_shape
+from holdfast._calls.declaration import Declaration
+from holdfast._calls.other_releases import read_in_shape, read_job
 from holdfast._calls.parameters import Arguments, Parameters
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import READING_RULES
@@ -15,6 +16,7 @@ from holdfast._values.changes import cached_by_class
 from holdfast._values.factories import may_generate
 from holdfast._values.pydantic_serde import AdapterSerde, PydanticSerde
 from holdfast.serde import JsonSerde, Serde
+from holdfast_proto.readings import INPUT
 
 TYPED_SERDES = frozenset[Any]((JsonSerde, PydanticSerde, AdapterSerde))
 """The serdes that read JSON as their ``type_hint``. A user's serde may have any format."""
@@ -67,6 +69,13 @@ def read_arguments(
     if own_shape and is_recorded and not was_read:
         journal.create_readings().note_shape(source, own_shape)
     return arguments
+
+
+def read_foreign_job(journal: Journal, parameters: Parameters, body: bytes, sender: Declaration) -> Arguments:
+    """Return the arguments of a job that another release has sent. Raises InvalidValue."""
+    wrap = partial(stable, journal, INPUT) if _any_generates(parameters) else None
+    by_shape = partial(read_arguments, journal, INPUT, parameters, body, sender.shape, journal.has_commands)
+    return read_job(parameters, body, sender, wrap, by_shape)
 
 
 def store_readings_first(journal: Journal, steps: list[Step]) -> None:

@@ -13,6 +13,7 @@ import msgspec
 from google.protobuf.message import Message
 
 from holdfast._calls import wire
+from holdfast._calls.parameters import WouldBeMisread
 from holdfast._calls.passed_headers import named_in, passed_on
 from holdfast._calls.target import checked_handler, checked_run, result_target, with_start
 from holdfast._calls.wire import IDEMPOTENCY_KEY_BYTES_MAX, OBJECT_KEY_BYTES_MAX, validate_name
@@ -41,6 +42,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.endings import RERUN_HEADER
 from holdfast_proto.framing import MessageType
 from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
+from holdfast_proto.journal_commands import CALLS, COMMAND_MESSAGES
 from holdfast_proto.passed_headers import SAGA_HEADER
 from holdfast_proto.workflow_messages import START_HEADER
 
@@ -130,7 +132,7 @@ class Calls(msgspec.Struct, eq=False):
         journal.check()
         definition = self._target(handler, idempotency_key, headers)
         self._check_own_key(handler, definition)
-        parameter = encoded_argument(definition, args, kwargs)
+        parameter = encoded_argument(definition, args, kwargs, journal)
         if self._batch is not None and definition.type is not HandlerType.WORKFLOW_RUN:
             self._batch.check_work(idempotency_key, parameter)
         if handler.start is not None:
@@ -140,8 +142,7 @@ class Calls(msgspec.Struct, eq=False):
         message.service_name, message.handler_name, message.parameter = definition.service, definition.name, parameter
         message.invocation_id_notification_idx, message.result_completion_id = id_number, number
         parameters, output = definition.resolved()
-        if shape := parameters.written_shape(parameter):
-            message.shape = shape
+        message.shape = parameters.written_shape
         if handler.key:
             message.key = handler.key
         if idempotency_key is not None:
@@ -278,7 +279,7 @@ class Calls(msgspec.Struct, eq=False):
         journal = self._journal
         journal.check()
         definition = self._target(handler, idempotency_key, headers)
-        parameter = encoded_argument(definition, args, kwargs)
+        parameter = encoded_argument(definition, args, kwargs, journal)
         if self._batch is not None and definition.type is not HandlerType.WORKFLOW_RUN:
             self._batch.check_work(idempotency_key, parameter)
         if handler.start is not None:
@@ -290,7 +291,8 @@ class Calls(msgspec.Struct, eq=False):
             service_name=definition.service,
             handler_name=definition.name,
             parameter=parameter,
-            shape=definition.parameters.written_shape(parameter),
+            shape=definition.parameters.written_shape,
+            declaration=definition.declaration,
             key=handler.key or "",
             invoke_time=self._invoke_time_ms(delay),
             idempotency_key=idempotency_key,
@@ -441,10 +443,21 @@ def check_id(decode: Callable[[str], object], id: str) -> None:
         raise TerminalError(str(error), code=400) from None
 
 
-def encoded_argument(definition: HandlerDefinition, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
+def encoded_argument(
+    definition: HandlerDefinition, args: tuple[Any, ...], kwargs: Mapping[str, Any], journal: Journal
+) -> bytes:
     try:
         return definition.encode(args, kwargs)
     except TypeError as error:
         raise UsageError(f"{definition.path} can't be called with these arguments, in {caller()}: {error}") from error
     except ValueError as error:
+        if isinstance(error, WouldBeMisread) and _is_next_call(journal, error.body):
+            return error.body  # An earlier release has made this call, so the replay must not refuse it.
         raise TerminalError(f"argument of {definition.path} can't be serialised: {error}") from error
+
+
+def _is_next_call(journal: Journal, body: bytes) -> bool:
+    """Return whether the next recorded command is a call or a send with this body."""
+    code, recorded = journal.peek() or (0, b"")
+    message: Any = COMMAND_MESSAGES[code].FromString(recorded) if code in CALLS else None
+    return message is not None and message.parameter == body

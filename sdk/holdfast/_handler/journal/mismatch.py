@@ -78,6 +78,8 @@ def same(recorded_code: int, recorded: bytes, code: int, message: Message | byte
                 call.ClearField("task")  # Earlier releases did not record it, and new code may create other tasks.
             if isinstance(call, pb.CallCommandMessage | pb.OneWayCallCommandMessage):
                 call.ClearField("shape")  # The callee may have gained parameters.
+            if isinstance(call, pb.OneWayCallCommandMessage):
+                call.ClearField("declaration")
     if isinstance(before, pb.AppendListCommandMessage) and isinstance(now, pb.AppendListCommandMessage) and value:
         is_complete = before.key == now.key and len(before.items) == len(now.items)
         items = zip(before.items, now.items, value, strict=False)

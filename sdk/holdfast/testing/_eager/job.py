@@ -47,6 +47,9 @@ class _NoJournal:
 class _StepFinder:
     """A context with which a task's handler returns the call of its step, instead of making it."""
 
+    def next_recorded_step(self) -> None:
+        return None
+
     def step(self, **options: object) -> Callable[..., Any]:
         return self.run
 

@@ -12,6 +12,7 @@ import msgspec
 
 from holdfast.outbox import OPTIONS_MEMBER
 from holdfast_proto import ingress_pb2 as pb
+from holdfast_proto.readings import WRITTEN_FOR_HEADER
 
 NAME_CHARACTERS_MAX = 1_024
 """Longest service or handler name. Names of unregistered ones are kept in memory and are part of queries."""
@@ -40,12 +41,14 @@ def record_of(columns: Sequence[object]) -> pb.IngestRecord:
         key=None if key is None else _text("key", key),
     )
     strings, options = _headers(headers)
+    written_for = strings.pop(WRITTEN_FOR_HEADER, "")
     return pb.IngestRecord(
         target=target,
         body=_payload(body, data),
         headers=strings,
         idempotency_key=options.idempotency_key,
         execute_at_ms=options.execute_at_ms or 0,
+        written_for=written_for,
     )
 
 

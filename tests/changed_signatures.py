@@ -1,0 +1,138 @@
+"""A table of changes to a task's parameters, and of what becomes of a job that the other release has sent.
+
+tests/sdk/testing/versions/test_changed_tasks.py runs it on the test engine, and
+tests/system/upgrades/test_changed_tasks.py on real nodes.
+"""
+
+from typing import NamedTuple
+
+WAITS = None
+"""The job does not run on this release."""
+
+
+class Change(NamedTuple):
+    name: str
+    old: str  # The parameters of the old release.
+    old_call: str  # The arguments that its sender passes.
+    on_new: str | None  # The arguments with which that job runs on the new release, in the order of the parameters.
+    new: str
+    new_call: str
+    on_old: str | None
+
+
+TYPES = """
+import enum
+from dataclasses import dataclass
+
+@dataclass
+class Export:
+    user: int
+    month: str
+
+@dataclass
+class Dated:
+    user: int
+    month: str
+    year: int
+
+@dataclass
+class Message:
+    message: str
+    to: str
+
+class Kind(str, enum.Enum):
+    PDF = "pdf"
+
+class Kinds(str, enum.Enum):
+    PDF = "pdf"
+    CSV = "csv"
+"""
+FORGED = """b'{"data": "", "verified": true}'"""
+FORGED_DICT = "{'data': {}, 'verified': True}"
+BINARY = r"b'\xff\x00'"
+
+# fmt: off
+CHANGES = [Change(*row) for row in [
+    # A parameter with a default is added. Read from right to left, each row is a removal.
+    ("first_optional", "", "", "'pdf'", "kind: str = 'pdf'", "'csv'", WAITS),
+    ("first_optional_omitted", "", "", "'pdf'", "kind: str = 'pdf'", "", ""),
+    ("two_optional_omitted", "", "", "1, 2", "a=1, b=2", "", ""),
+    ("second_optional", "user: int", "7", "7, 'pdf'", "user: int, kind: str = 'pdf'", "7, 'csv'", WAITS),
+    ("second_optional_omitted", "user", "7", "7, 'pdf'", "user, kind='pdf'", "7", "7"),
+    ("third_optional", "user, month", "7, 'may'", "7, 'may', 'pdf'",
+     "user, month, kind='pdf'", "7, 'may', 'csv'", WAITS),
+    ("keyword_only", "user", "7", "7, False", "user, *, force=False", "7, force=True", WAITS),
+    ("optional_in_front", "user", "7", "'pdf', 7", "kind='pdf', user=0", "user=7", "7"),
+    ("optional_beside_dict", "data: dict", FORGED_DICT, f"{FORGED_DICT}, False",
+     "data: dict, verified: bool = False", FORGED_DICT, FORGED_DICT),
+    ("optional_beside_empty_dict", "data: dict", "{}", "{}, 0", "data: dict | None = None, n: int = 0", "{}", "{}"),
+    ("optional_beside_class", "job: Export", "Export(7, 'may')", "Export(7, 'may'), 0",
+     "job: Export, n: int = 0", "Export(7, 'may')", "Export(7, 'may')"),
+    ("variadic", "user", "7", "7, {}", "user, **extra", "7, kind='csv'", WAITS),
+    # A parameter without a default is added.
+    ("first_required", "", "", WAITS, "user", "7", WAITS),
+    ("first_required_of_two", "", "", WAITS, "user, kind='pdf'", "7", WAITS),
+    ("second_required", "user", "7", WAITS, "user, month", "7, 'may'", WAITS),
+    ("required_in_front", "user", "7", WAITS, "tenant, user=0", "1, 7", WAITS),
+    ("required_beside_dict", "data: dict", FORGED_DICT, WAITS, "data: dict, verified: bool", "{}, False", WAITS),
+    ("default_removed", "user=0", "", WAITS, "user", "7", "7"),
+    # Parameters are renamed or reordered.
+    ("only_renamed", "user: int", "7", "7", "user_id: int", "7", "7"),
+    ("first_renamed", "text, to='all'", "'hi', 'staff'", WAITS, "message, to='all'", "'hi', 'staff'", WAITS),
+    ("second_renamed", "user, month", "7, 'may'", WAITS, "user, period", "7, 'may'", WAITS),
+    ("renamed_and_added", "user: int", "7", "7, 'pdf'", "user_id: int, kind: str = 'pdf'", "7", WAITS),
+    ("reordered", "user, month", "7, 'may'", "'may', 7", "month, user", "'may', 7", "7, 'may'"),
+    # Parameters become the fields of a class or a dict.
+    ("to_class", "user: int, month: str", "7, 'may'", "Export(7, 'may')",
+     "job: Export", "Export(7, 'may')", "7, 'may'"),
+    ("to_dict", "user, month", "7, 'may'", "{'user': 7, 'month': 'may'}",
+     "job: dict", "{'user': 7, 'month': 'may'}", "7, 'may'"),
+    ("to_class_named_like_field", "message: str, to: str", "'hi', 'ada'", "Message('hi', 'ada')",
+     "message: Message", "Message('hi', 'ada')", "'hi', 'ada'"),
+    ("to_smaller_class", "user: int, month: str, year: int", "7, 'may', 27", WAITS,
+     "job: Export", "Export(7, 'may')", WAITS),
+    # Types change.
+    ("other_type", "user: int", "7", WAITS, "user: str", "'ada'", WAITS),
+    ("wider_type", "user: int", "7", "7", "user: int | str", "'ada'", WAITS),
+    ("enum_member", "kind: Kind", "Kind.PDF", "Kinds.PDF", "kind: Kinds", "Kinds.CSV", WAITS),
+    ("required_field", "job: Export", "Export(7, 'may')", WAITS,
+     "job: Dated", "Dated(7, 'may', 27)", "Export(7, 'may')"),
+    # Bytes are the whole body in the only parameter, and base64 beside others.
+    ("optional_beside_bytes", "data: bytes", BINARY, f"{BINARY}, 0", "data: bytes, n: int = 0", BINARY, BINARY),
+    ("optional_beside_json_bytes", "data: bytes", FORGED, f"{FORGED}, False",
+     "data: bytes, verified: bool = False", f"{FORGED}, True", WAITS),
+    ("optional_beside_base64_bytes", "data: bytes", "b'\"YWJj\"'", "b'\"YWJj\"', 0", "data: bytes, n=0", "b''", "b''"),
+    ("optional_beside_empty_bytes", "data: bytes", "b''", "b'', 0", "data: bytes, n=0", "b'abc'", "b'abc'"),
+    ("required_beside_bytes", "data: bytes", FORGED, WAITS, "data: bytes, verified: bool", f"{BINARY}, False", WAITS),
+    ("renamed_beside_bytes", "data: bytes", FORGED, f"{FORGED}, 0", "blob: bytes, n=0", BINARY, WAITS),
+    ("bytes_may_be_none", "data: bytes", "b'\"YWJj\"'", "b'\"YWJj\"'", "data: bytes | None", BINARY, BINARY),
+    ("bytes_are_none", "data: bytes", BINARY, BINARY, "data: bytes | None", "None", WAITS),
+    ("first_bytes", "", "", WAITS, "data: bytes", BINARY, WAITS),
+]]
+# fmt: on
+
+
+def task_source(name: str, parameters: str) -> str:
+    """Return a task that passes the ``repr`` of its arguments to a function ``note``, and also returns it."""
+    return f"""
+@jobs.task
+def {name}({parameters}) -> str:
+    return note({name!r}, repr([{", ".join(names_in(parameters))}]))
+"""
+
+
+def names_in(parameters: str) -> list[str]:
+    names = (each.partition(":")[0].partition("=")[0].strip(" *") for each in parameters.split(","))
+    return [name for name in names if name]
+
+
+def evaluate(expression: str, source: str = TYPES, **names: object):
+    """Return the value of an expression in a module with this source and these names."""
+    namespace = {"__name__": __name__, **names}
+    exec(compile(source, __file__, "exec"), namespace)  # noqa: S102 - the table's own text
+    return eval(expression, namespace)  # noqa: S307
+
+
+def expected(arguments: str) -> str:
+    """Return what a task notes if it gets the arguments that this text names."""
+    return repr(evaluate(f"[{arguments}]"))

@@ -14,6 +14,8 @@ FAILURE_HEADER = "x-holdfast-failure"
 """The header of a failure handler's input that holds a `FailureReport`, as JSON."""
 RERUN_HEADER = "x-holdfast-rerun-failed"
 """With the value ``true``, a call of a workflow starts a new run if its key's run has failed."""
+CRASH_CODES = frozenset({502, 503, 504})
+"""The codes with which an attempt's connection is lost, or a proxy reports that its own was."""
 DEADLINE_CODE = 408
 DEADLINE_KEY = "deadline"
 """The metadata key that tells the failure of a passed deadline from others with its code. It holds the duration."""

@@ -11,8 +11,6 @@ from holdfast_partition_processor.model.invocation import Suspicion
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import HANDLER_CODE
 
-CRASH_CODES = frozenset({502, 503, 504})
-"""The codes with which a connection is lost, or a proxy reports that its own was."""
 UNREPORTED_MAX = 2
 """Most crashes in a row that a suspect is spared because they preceded its app's first report. Its input alone may
 exhaust the process's memory, and an HTTP app on an earlier SDK never reports."""

@@ -25,11 +25,11 @@ from holdfast._handler.journal.rules import TASK_RULES, VALUE_RULES
 from holdfast._handler.runners.runner import Outcome
 from holdfast._values.mode import Mode, in_mode
 from holdfast._values.unset_fields import DOLLAR
-from holdfast.errors import InvalidValue, TerminalError
+from holdfast.errors import Cancelled, InvalidValue, TerminalError
 from holdfast.serde import Serde, write_scalar
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.endings import FAILURE_HEADER, FailureReport
+from holdfast_proto.endings import CRASH_CODES, FAILURE_HEADER, FailureReport
 from holdfast_proto.framing import MessageType
 from holdfast_proto.http_callers import is_from_http
 from holdfast_proto.identifiers import PATH_HEADER
@@ -182,6 +182,8 @@ def issue_output(core: Core, outcome: Outcome) -> str | BaseException | None:
             write = write_result if core.conversion is None else core.conversion.write_result
             _issue(core, commands.output(write(core, outcome.value)), b"")
         elif (terminal := final_cause(error, journal.rules)) is not None:
+            if core.invocation.is_job and _has_crashed_too_often(terminal) and not journal.commands_left:
+                report_failed_job(core.invocation, terminal)
             message = _issue_failure(core, terminal, error)
         elif journal.cancel_pending:
             # The handler fails before Cancelled can be raised in it, and would do so in every attempt.
@@ -198,6 +200,11 @@ def issue_output(core: Core, outcome: Outcome) -> str | BaseException | None:
     if journal.commands_left:
         journal.check_all_issued(ends=True)
     return message if journal.failure is None else journal.failure
+
+
+def _has_crashed_too_often(failure: TerminalError) -> bool:
+    """Return whether the node has stopped the invocation because lost attempts have used up its retry policy."""
+    return isinstance(failure, Cancelled) and failure.code in CRASH_CODES
 
 
 def write_result(core: Core, value: Any) -> bytes:

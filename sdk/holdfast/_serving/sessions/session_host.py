@@ -225,7 +225,8 @@ def _cut_off(step: Step, deadline_seconds: float) -> None:
     has_got_ctrl_c = step.execution is not None and step.execution.has_got_ctrl_c
     is_limited = step.retry is not None and step.retry.max_attempts is not None
     counts = step.holder is not None and is_limited and not has_got_ctrl_c
-    consequence = "its outcome is unknown" if step.policy.at_most_once else "it runs again"
+    repetition = "it runs again if the job has an attempt left" if step.invocation.is_job else "it runs again"
+    consequence = "its outcome is unknown" if step.policy.at_most_once else repetition
     logger.warning(
         "step %s of %s (%s) is cut off by shutdown_deadline (%g s): %s",
         step.name,

@@ -110,6 +110,27 @@ async def test_a_crash_of_a_job_that_runs_at_most_once_is_logged(jobs, errors_of
     assert len(errors_of(job)) == 1
 
 
+@pytest.mark.parametrize("ending", ["crash", "cancellation"])
+async def test_a_crash_that_uses_up_the_last_attempt_is_logged_but_not_a_cancellation(jobs, errors_of, ending):
+    has_begun = asyncio.Event()
+
+    @jobs.task(**ONE_ATTEMPT)
+    async def export() -> None:
+        has_begun.set()
+        if ending == "crash":
+            engine._driver.app.crash()
+        await asyncio.Event().wait()
+
+    async with Engine([jobs]) as engine:
+        job = await engine.send(export)
+        await has_begun.wait()
+        if ending == "cancellation":
+            await job.cancel()
+        with pytest.raises(TerminalError):
+            await job.result()
+    assert len(errors_of(job)) == (ending == "crash")
+
+
 @pytest.mark.parametrize("result", [[threading.Lock()], ["x" * RESULT_BYTES_MAX]])
 async def test_a_result_that_cannot_be_stored_is_logged_once(jobs, errors_of, result):
     @jobs.task

@@ -4,6 +4,7 @@ tests/sdk/testing/versions/test_changed_tasks.py runs it on the test engine, and
 tests/system/upgrades/test_changed_tasks.py on real nodes.
 """
 
+import inspect
 from typing import NamedTuple
 
 WAITS = None
@@ -23,6 +24,7 @@ class Change(NamedTuple):
 TYPES = """
 import enum
 from dataclasses import dataclass
+from datetime import datetime
 
 @dataclass
 class Export:
@@ -68,6 +70,11 @@ CHANGES = [Change(*row) for row in [
     ("optional_beside_empty_dict", "data: dict", "{}", "{}, 0", "data: dict | None = None, n: int = 0", "{}", "{}"),
     ("optional_beside_class", "job: Export", "Export(7, 'may')", "Export(7, 'may'), 0",
      "job: Export, n: int = 0", "Export(7, 'may')", "Export(7, 'may')"),
+    ("optional_beside_optional_dict", "options: dict | None = None", "{'a': 1}", "{'a': 1}, False",
+     "options: dict | None = None, force: bool = False", "{'a': 1}, True", WAITS),
+    ("optional_beside_omitted_dict", "options: dict | None = None", "", "None, False",
+     "options: dict | None = None, force: bool = False", "force=True", WAITS),
+    ("null_for_nothing", "", "", "None", "x=None", "None", ""),
     ("variadic", "user", "7", "7, {}", "user, **extra", "7, kind='csv'", WAITS),
     # A parameter without a default is added.
     ("first_required", "", "", WAITS, "user", "7", WAITS),
@@ -79,6 +86,9 @@ CHANGES = [Change(*row) for row in [
     # Parameters are renamed or reordered.
     ("only_renamed", "user: int", "7", "7", "user_id: int", "7", "7"),
     ("first_renamed", "text, to='all'", "'hi', 'staff'", WAITS, "message, to='all'", "'hi', 'staff'", WAITS),
+    ("first_renamed_alone", "text, to='all'", "'hi'", WAITS, "message, to='all'", "'hi'", WAITS),
+    ("both_renamed", "text, to='all'", "'hi', 'staff'", WAITS, "message, group='all'", "'hi', 'staff'", WAITS),
+    ("dict_renamed", "data: dict, n=0", "{}, 1", WAITS, "body: dict, n=0", "{}, 1", WAITS),
     ("second_renamed", "user, month", "7, 'may'", WAITS, "user, period", "7, 'may'", WAITS),
     ("renamed_and_added", "user: int", "7", "7, 'pdf'", "user_id: int, kind: str = 'pdf'", "7", WAITS),
     ("reordered", "user, month", "7, 'may'", "'may', 7", "month, user", "'may', 7", "7, 'may'"),
@@ -89,14 +99,23 @@ CHANGES = [Change(*row) for row in [
      "job: dict", "{'user': 7, 'month': 'may'}", "7, 'may'"),
     ("to_class_named_like_field", "message: str, to: str", "'hi', 'ada'", "Message('hi', 'ada')",
      "message: Message", "Message('hi', 'ada')", "'hi', 'ada'"),
+    ("to_dict_named_like_field", "message: str, to: str", "'hi', 'ada'", "{'message': 'hi', 'to': 'ada'}",
+     "message: dict", "{'message': 'hi', 'to': 'ada'}", "'hi', 'ada'"),
+    ("untyped_to_class_named_like_field", "message, to", "'hi', 'ada'", "Message('hi', 'ada')",
+     "message: Message", "Message('hi', 'ada')", "'hi', 'ada'"),
+    ("to_class_and_optional", "user: int, month: str", "7, 'may'", "Export(7, 'may'), False",
+     "job: Export, force: bool = False", "Export(7, 'may')", WAITS),
+    ("to_dict_and_optional", "user, month", "7, 'may'", "{'user': 7, 'month': 'may'}, 0",
+     "job: dict, n=0", "{}", WAITS),
     ("to_smaller_class", "user: int, month: str, year: int", "7, 'may', 27", WAITS,
      "job: Export", "Export(7, 'may')", WAITS),
     # Types change.
     ("other_type", "user: int", "7", WAITS, "user: str", "'ada'", WAITS),
+    ("same_schema", "when: str", "'today'", WAITS, "when: datetime", "datetime(2027, 1, 3)", "'2027-01-03T00:00:00'"),
+    ("other_keys", "counts: dict[str, int]", "{'a': 1}", WAITS, "counts: dict[int, int]", "{}", "{}"),
     ("wider_type", "user: int", "7", "7", "user: int | str", "'ada'", WAITS),
     ("enum_member", "kind: Kind", "Kind.PDF", "Kinds.PDF", "kind: Kinds", "Kinds.CSV", WAITS),
-    ("required_field", "job: Export", "Export(7, 'may')", WAITS,
-     "job: Dated", "Dated(7, 'may', 27)", "Export(7, 'may')"),
+    ("required_field", "job: Export", "Export(7, 'may')", WAITS, "job: Dated | int", "7", WAITS),
     # Bytes are the whole body in the only parameter, and base64 beside others.
     ("optional_beside_bytes", "data: bytes", BINARY, f"{BINARY}, 0", "data: bytes, n: int = 0", BINARY, BINARY),
     ("optional_beside_json_bytes", "data: bytes", FORGED, f"{FORGED}, False",
@@ -122,8 +141,7 @@ def {name}({parameters}) -> str:
 
 
 def names_in(parameters: str) -> list[str]:
-    names = (each.partition(":")[0].partition("=")[0].strip(" *") for each in parameters.split(","))
-    return [name for name in names if name]
+    return list(inspect.signature(evaluate("task", f"{TYPES}def task({parameters}): ...")).parameters)
 
 
 def evaluate(expression: str, source: str = TYPES, **names: object):

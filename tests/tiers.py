@@ -86,6 +86,7 @@ PARTS: dict[str, dict[str, tuple[str, ...]]] = {
         "system": ("tests/system",),
         "faults": ("tests/system/cluster", "tests/system/log"),
         "upgrades": ("tests/system/cluster/test_same_format.py", "tests/system/cluster/test_rolling_upgrade.py"),
+        "signatures": ("tests/system/upgrades/test_changed_tasks.py",),
         "effects": ("tests/system/backup", "tests/system/effects"),
         "network": ("tests/system/network",),
         "shop": ("tests/system/shop", "tests/system/workers"),

@@ -32,6 +32,7 @@ jobs:
           - system
           - faults
           - upgrades
+          - signatures
           - effects
           - network
           - shop

@@ -28,6 +28,8 @@ SIXTH = "d6391448"
 """The release that writes format 6, version 0.6.0."""
 SEVENTH = "b24fb76d"
 """Version 0.7.0. It writes the same format as this code, so no test of a format upgrade starts from it."""
+EIGHTH = "21b1d345"
+"""Version 0.8.0, which also writes that format."""
 PREVIOUS = SIXTH
 """The only release of an earlier format whose nodes can share a cluster with this one's."""
 RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH)

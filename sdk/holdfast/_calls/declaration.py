@@ -12,15 +12,15 @@ A worker with the same declaration reads the body as it is. Otherwise another re
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from enum import StrEnum
 from functools import lru_cache
 from types import NoneType, UnionType
-from typing import Annotated, Any, NamedTuple, Union, cast, get_args, get_origin
+from typing import Annotated, Any, NamedTuple, Union, get_args, get_origin
 from zlib import crc32
 
 from holdfast._calls.parameters import Parameters
-from holdfast._values.changes import field_names
+from holdfast._values.changes import field_names, member_hints
 from holdfast._values.json import JSON
 from holdfast.serde import JsonSerde, Serde
 from holdfast_proto.readings import DECLARATION_SEPARATOR, ONE_VALUE
@@ -51,7 +51,8 @@ def declaration_of(parameters: Parameters) -> str:
     forms = {name: form_of(serde) for name, serde in parameters.serdes.items()}
     unusual = [f"{name}={form}" for name, form in forms.items() if form is not Form.JSON]
     schema = json.loads(comparable_schema(parameters.schema()) or "{}", object_hook=_normalised)
-    digest = crc32(json.dumps([parameters.required, schema], sort_keys=True).encode())
+    classes = [sorted(_plain_classes(getattr(each, "type_hint", Any), set())) for each in parameters.serdes.values()]
+    digest = crc32(json.dumps([parameters.required, schema, classes], sort_keys=True).encode())
     return DECLARATION_SEPARATOR.join((parameters.written_shape, f"{digest:08x}", *unusual))
 
 
@@ -68,7 +69,7 @@ def form_of(serde: Serde[Any]) -> Form:
     kind = _bare_type(getattr(serde, "type_hint", Any))
     if kind in (bytes, bytearray) and isinstance(serde, JsonSerde):
         return Form.BASE64
-    return Form.RECORD if isinstance(kind, type) and field_names(kind) else Form.JSON
+    return Form.RECORD if isinstance(kind, type) and (field_names(kind) or _model_fields(kind)) else Form.JSON
 
 
 def _bare_type(hint: Any) -> Any:
@@ -79,17 +80,36 @@ def _bare_type(hint: Any) -> Any:
     return _bare_type(others[0]) if get_origin(hint) in (Union, UnionType) and len(others) == 1 else hint
 
 
+def _plain_classes(hint: Any, seen: set[type]) -> Iterator[str]:
+    """Yield the names of the classes without fields in a type. A schema does not tell a date or a key from a string."""
+    kind = get_origin(hint) or hint
+    parts = get_args(hint)[:1] if kind is Annotated else get_args(hint)
+    if isinstance(kind, type) and kind not in seen:
+        if members := member_hints(kind) or [each.annotation for each in _model_fields(kind).values()]:
+            seen.add(kind)
+            parts = (*parts, *members)
+        elif not parts:
+            yield kind.__name__
+    for part in parts:
+        yield from _plain_classes(part, seen)
+
+
+def _model_fields(kind: Any) -> Mapping[str, Any]:
+    """Return the fields of a model, which pydantic 2.9 has only under this name."""
+    return kind.model_fields if hasattr(kind, "model_dump_json") else {}
+
+
 def _normalised(schema: dict[str, Any]) -> dict[str, Any]:
     """Remove what the releases of pydantic write differently for the same type."""
     if schema.get("additionalProperties") is True:
         del schema["additionalProperties"]
     if "const" in schema:
         schema.pop("enum", None)
-    choices = schema.get("anyOf")
-    if isinstance(choices, list) and {"type": "number"} in choices:  # A Decimal may get a pattern for its string.
-        schema["anyOf"] = [_without_pattern(each) for each in cast("list[Any]", choices)]
+    choices: Any = schema.get("anyOf")
+    if choices.__class__ is list and {"type": "number"} in choices:  # A Decimal may get a pattern for its string.
+        schema["anyOf"] = [_without_pattern(each) for each in choices]
     return schema
 
 
 def _without_pattern(schema: Any) -> Any:
-    return {"type": "string"} if isinstance(schema, dict) and schema.keys() == {"type", "pattern"} else schema
+    return {"type": "string"} if schema.__class__ is dict and schema.keys() == {"type", "pattern"} else schema

@@ -24,6 +24,7 @@ from holdfast._values.fields import unread_members
 from holdfast._values.json import JSON
 from holdfast._values.nested_bytes import mark_of
 from holdfast.errors import InvalidValue
+from holdfast.serde import schema_text
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.readings import ONE_VALUE, accepted_shape
@@ -86,6 +87,8 @@ def read_job(
     try:
         return _read_by_name(parameters, body, sender, wrap)
     except InvalidValue:
+        if "," in sender.shape and (arguments := _read_as_first(parameters, body, sender.shape, wrap)) is not None:
+            return arguments
         if not _may_have_regrouped(parameters, body, sender):
             raise
     if sender.only_name in parameters.serdes:
@@ -148,8 +151,12 @@ def _may_have_regrouped(parameters: Parameters, body: bytes, sender: Declaration
     if not body:
         return False
     if sender.only_name:
-        has_remained = _receiver(parameters, sender) in parameters.serdes
-        return len(parameters.serdes) > 1 and (not has_remained or sender.forms.get(sender.only_name) == Form.RECORD)
+        if len(parameters.serdes) < 2:
+            return not parameters.serdes and body == b"null"
+        name, form = _receiver(parameters, sender), sender.forms.get(sender.only_name)
+        if name not in parameters.serdes or form == Form.RECORD:
+            return True
+        return form not in _BINARY and not _takes(parameters, name, body)
     has_bytes = parameters.only_name in sender.shape.split(",") or Form.BASE64 in sender.forms.values()
     return bool(parameters.only_name) and (parameters.content_type == JSON or not has_bytes)
 
@@ -170,17 +177,28 @@ def guess_arguments(
         return None
     with suppress(InvalidValue):
         return parameters.decode(body, wrap)
-    declared = list(parameters.signature.parameters.values())
+    return _read_as_first(parameters, body, accepted if accepted != parameters.shape else "", wrap)
+
+
+def _read_as_first(parameters: Parameters, body: bytes, former: str, wrap: WrapSerde | None) -> Arguments | None:
+    """Give the whole body to the first of several parameters. Return None if it is not that parameter's value.
+
+    If it has the named arguments of the ``former`` shape, they must have become the fields of a class or of a dict.
+    """
+    declared, members = list(parameters.signature.parameters.values()), _members_of(body)
     if len(declared) < 2 or any(each.default is each.empty for each in declared[1:]):
         return None
-    first = declared[0]
-    if (members := _members_of(body)) is not None:
-        names_former_parameters = "," in accepted and accepted != parameters.shape
-        if first.name in members or (names_former_parameters and members.keys() <= set(accepted.split(","))):
-            return None  # It names parameters, so it is not the value of the first.
-    with suppress(InvalidValue):
-        return parameters.bind({first.name: parameters.read(first.name, "", body, wrap)})
-    return None
+    if (name := declared[0].name) in (members or ()):
+        return None
+    try:
+        value = parameters.read(name, "", body, wrap)
+    except InvalidValue:
+        return None
+    if "," in former and members is not None and members.keys() <= (former_names := set(former.split(","))):
+        is_typed_anew = former_names.isdisjoint(parameters.serdes) and bool(schema_text(parameters.serdes[name]))
+        if unread_members(body, value) or not (is_typed_anew or (members and field_names(value.__class__))):
+            return None
+    return parameters.bind({name: value})
 
 
 def _read_former_value(
@@ -214,19 +232,29 @@ def _read_former_members(
         return None
     if parameters.error_name is not None and parameters.schema() in _OPEN_SCHEMAS:
         return None
-    has_remained = name in former_names
-    if has_remained:
+    if name in former_names:
         with suppress(InvalidValue):
             return parameters.decode_members(body, wrap)
     with suppress(InvalidValue):
         value = parameters.read(name, "", body, wrap)
-        is_open = has_remained and parameters.schema() in _OPEN_SCHEMAS
-        if not is_open and members.keys().isdisjoint(unread_members(body, value)):
+        if name in members:
+            has_remained = _takes(parameters, name, bytes(members[name]))
+        else:
+            has_remained = name in former_names and form_of(parameters.serdes[name]) is not Form.RECORD
+        if not has_remained and members.keys().isdisjoint(unread_members(body, value)):
             return None
     raise InvalidValue(
         f"it was accepted with the arguments {', '.join(members)}, and the handler's only parameter is now "
         f"`{name}`, which can't take them"
     )
+
+
+def _takes(parameters: Parameters, name: str, data: bytes) -> bool:
+    """Return whether a parameter can read this JSON without ignoring a part of it."""
+    try:
+        return not unread_members(data, parameters.read(name, name, data, None))
+    except InvalidValue:
+        return False
 
 
 def _fits(parameters: Parameters, body: bytes) -> bool:

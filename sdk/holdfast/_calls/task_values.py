@@ -46,7 +46,7 @@ class CheckedParameters(Parameters):
     @cached_property
     def base64_names(self) -> list[str]:
         """The parameters whose types have bytes that JSON holds in base64."""
-        typed = {name: cast("JsonSerde[Any]", serde) for name, serde in self.serdes.items() if type(serde) is JsonSerde}
+        typed: dict[str, Any] = {name: serde for name, serde in self.serdes.items() if serde.__class__ is JsonSerde}
         return [name for name, serde in typed.items() if any(isinstance(part, _BINARY) for part in types_in(serde))]
 
     def check_no_text_is_decoded(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], body: bytes) -> None:

@@ -320,3 +320,24 @@ def test_a_default_without_json_is_declared_without_a_warning(recwarn):
 
     assert "max_interval" in json.loads(named_types([handler]))["RetryPolicy"]
     assert not recwarn.list
+
+
+async def test_a_job_keeps_a_new_field_although_its_release_has_added_a_parameter_too(node):
+    old, new = Service("jobs"), Service("jobs")
+
+    @old.task(name="pay")
+    def before(order: OLD) -> int:
+        return price(order)
+
+    @new.task
+    def pay(order: NEW, note: str = "") -> int:
+        return price(order)
+
+    async with (
+        worker(node, "jobs-1", old),
+        worker(node, "jobs-2", new, ramp=1),
+        Client(node.address) as client,
+        asyncio.timeout(60),
+    ):
+        jobs = [await client.send(pay, NEW(**REDUCED)) for _ in range(4)]
+        assert [await each.result() for each in jobs] == [80] * 4

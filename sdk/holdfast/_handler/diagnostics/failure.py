@@ -18,7 +18,7 @@ from typing import Any, cast
 from holdfast._calls.wire import cause_of_group, format_error, terminal_cause, utf8_safe
 from holdfast._handler.attempt.interception import NO_LOOP_IN_THREAD
 from holdfast._handler.attempt.newer_fields import ForeignValue
-from holdfast._handler.diagnostics.location import raise_location, raised_by_sdk
+from holdfast._handler.diagnostics.location import UNKNOWN_LOCATION, raise_location, raised_by_sdk
 from holdfast._handler.diagnostics.subprocess_output import after_message
 from holdfast._handler.journal.rules import TASK_RULES
 from holdfast._handler.runners.loop import BusyLoop
@@ -263,8 +263,8 @@ def summarize_error(error: BaseException) -> str:
         return f"{type(group).__name__} of " + "; ".join(
             summarize_error(with_advice(member)) for member in group.exceptions
         )
-    if isinstance(error, InvalidValue):
-        return f"{format_error(error)} (asked for in {raise_location(error)})"
+    if isinstance(error, InvalidValue) and (place := raise_location(error)) != UNKNOWN_LOCATION:
+        return f"{format_error(error)} (asked for in {place})"
     cause = _likely_cause(error)
     return format_error(error) if cause is None else f"{format_error(error)} ({cause})"
 

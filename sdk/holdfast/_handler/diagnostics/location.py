@@ -19,6 +19,7 @@ from typing import Any
 import holdfast_proto
 from holdfast_proto.asyncio_internals import running_loop
 
+UNKNOWN_LOCATION = "unknown location"
 _PACKAGES = (str(Path(__file__).parents[2]), str(Path(holdfast_proto.__file__).parent))
 _FRAMEWORK_PATHS = (*_PACKAGES, str(Path(asyncio.__file__).parent), "<frozen")
 _INSTALLED = tuple({sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")})
@@ -55,7 +56,7 @@ def is_installed(frame: FrameType) -> bool:
 def caller() -> str:
     """Return ``file:line, in function`` for the user's innermost frame on the current stack."""
     found = issuing_frame(sys._getframe(1))  # pyright: ignore[reportPrivateUsage]
-    return "unknown location" if found is None else _text(found)
+    return UNKNOWN_LOCATION if found is None else _text(found)
 
 
 def issuing_frame(frame: FrameType) -> FrameType | None:
@@ -143,7 +144,7 @@ def _inwards(coroutine: Coroutine[Any, Any, Any]) -> Iterator[FrameType]:
 
 def _show(frames: Iterable[FrameType]) -> str:
     found = _first(frames)
-    return "unknown location" if found is None else _text(found)
+    return UNKNOWN_LOCATION if found is None else _text(found)
 
 
 def _first(frames: Iterable[FrameType]) -> FrameType | None:

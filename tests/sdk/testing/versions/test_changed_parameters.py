@@ -102,6 +102,10 @@ async def test_a_call_keeps_its_meaning(before, after, body, how, monkeypatch) -
     assert await result_after_release(before, after, body, how) == ADA
 
 
+async def test_named_arguments_may_become_the_fields_of_the_first_of_several_parameters() -> None:
+    assert await result_after_release(fields, two, ADA) == ADA
+
+
 async def test_a_partial_update_stays_partial_when_a_parameter_is_added() -> None:
     class Change(BaseModel):
         email: str = ""

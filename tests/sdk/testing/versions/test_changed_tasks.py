@@ -357,8 +357,8 @@ def test_a_declaration_ignores_documentation_and_defaults_but_not_constraints():
 
 def test_declarations_are_the_same_on_each_supported_python_and_pydantic():
     _, task, _ = release("data: bytes, job: Export, kind: Kind | None = None")
-    assert task.definition.declaration == "data,job,kind;b76b9ed0;data=base64;job=record"
-    assert declaration(evaluate("Order", MODEL)) == "*value;005b065d;value=record"
+    assert task.definition.declaration == "data,job,kind;49a8e5a3;data=base64;job=record"
+    assert declaration(evaluate("Order", MODEL)) == "*value;3c1b7588;value=record"
 
 
 MODEL = """

@@ -100,11 +100,12 @@ def _model_fields(kind: Any) -> Mapping[str, Any]:
 
 
 def _normalised(schema: dict[str, Any]) -> dict[str, Any]:
-    """Remove what the releases of pydantic write differently for the same type."""
-    if schema.get("additionalProperties") is True:
-        del schema["additionalProperties"]
+    """Remove what the releases of pydantic and msgspec write differently for the same type."""
+    for keyword in ("additionalProperties", "uniqueItems"):
+        if schema.get(keyword) is True:
+            del schema[keyword]
     if "const" in schema:
-        schema.pop("enum", None)
+        schema["enum"] = [json.dumps(schema.pop("const"))]
     choices: Any = schema.get("anyOf")
     if choices.__class__ is list and {"type": "number"} in choices:  # A Decimal may get a pattern for its string.
         schema["anyOf"] = [_without_pattern(each) for each in choices]

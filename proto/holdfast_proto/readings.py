@@ -16,6 +16,12 @@ READINGS_TAG = IssuedAt(readings=[Reading()]).SerializeToString()[:-1]
 """A command without these bytes has no readings, and need not be parsed."""
 ONE_VALUE = "*"
 """The shape of a body that is the value of a handler's only parameter. The parameter's name may follow."""
+ALL_REQUIRED = "!"
+"""Starts the shape that a caller writes for several parameters without defaults. It is never recorded.
+
+Such a caller may describe the fields of a handler's only parameter, of which the first may have that parameter's name.
+With this mark the first names differ, also for a node of 0.8.0, so the body stays that parameter's value.
+"""
 SHAPE_CHARACTERS_MAX = 1_024
 """The longest shape or declaration that a node takes from a caller, since it caches them."""
 DECLARATION_SEPARATOR = ";"
@@ -39,8 +45,9 @@ def accepted_shape(declared: str, written: str) -> str:
     """
     if not 0 < len(written) <= SHAPE_CHARACTERS_MAX:
         return declared
-    are_both_named = "," in written and "," in declared
-    return written if are_both_named or _first_name(written) == _first_name(declared) else declared
+    if "," in written and "," in declared:
+        return written.removeprefix(ALL_REQUIRED)
+    return written if _first_name(written) == _first_name(declared) else declared
 
 
 def _first_name(shape: str) -> str:

@@ -3,7 +3,7 @@
 ::
 
     *user;5f0c2a91                       the shape of the body, and a digest of the parameters' names and types
-    data,name;0b7e44d3;data=base64       then each parameter whose `Form` is not plain JSON
+    !data,name;0b7e44d3;data=base64      then each parameter whose `Form` is not plain JSON
 
 A worker with the same declaration reads the body as it is. Otherwise another release has sent the job, and the rules of
 `other_releases` apply. Jobs are stored with this text, so its syntax must not change.
@@ -23,7 +23,7 @@ from holdfast._calls.parameters import Parameters
 from holdfast._values.changes import field_names, member_hints
 from holdfast._values.json import JSON
 from holdfast.serde import JsonSerde, Serde
-from holdfast_proto.readings import DECLARATION_SEPARATOR, ONE_VALUE
+from holdfast_proto.readings import ALL_REQUIRED, DECLARATION_SEPARATOR, ONE_VALUE
 from holdfast_proto.workers import comparable_schema
 
 
@@ -37,6 +37,7 @@ class Form(StrEnum):
 
 
 class Declaration(NamedTuple):
+    written_shape: str  # As in `Parameters`.
     shape: str
     forms: Mapping[str, str]
     """By name, the `Form` of each parameter that is not plain JSON."""
@@ -60,7 +61,8 @@ def declaration_of(parameters: Parameters) -> str:
 def parse_declaration(text: str) -> Declaration:
     """Any text can be parsed. Parts that a later release may add are ignored."""
     shape, *parts = text.split(DECLARATION_SEPARATOR)
-    return Declaration(shape, {name: form for name, _, form in (part.partition("=") for part in parts[1:])})
+    forms = {name: form for name, _, form in (part.partition("=") for part in parts[1:])}
+    return Declaration(shape, shape.removeprefix(ALL_REQUIRED), forms)
 
 
 def form_of(serde: Serde[Any]) -> Form:

@@ -73,8 +73,8 @@ def sender_of(entry: pb.InputCommandMessage, opening: ep.Open) -> Declaration | 
     A checkpoint replaces the body and its shape, but keeps the declaration. A restart hides that there was one.
     """
     sender = parse_declaration(entry.declaration)
-    is_replaced = opening.name_seed or (entry.shape and accepted_shape(entry.shape, sender.shape) != entry.shape)
-    return None if is_replaced else sender
+    has_other_shape = entry.shape and accepted_shape(entry.shape, sender.written_shape) != entry.shape
+    return None if opening.name_seed or has_other_shape else sender
 
 
 def read_job(

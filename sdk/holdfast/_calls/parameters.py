@@ -36,7 +36,7 @@ from holdfast._values.unset_fields import serialize_with_unset, without_added_me
 from holdfast.errors import DefinitionError, InvalidValue, TerminalError
 from holdfast.resources import Needed
 from holdfast.serde import TOO_DEEP, BytesSerde, Serde, schema_text, serde_for
-from holdfast_proto.readings import ONE_VALUE, shape_of
+from holdfast_proto.readings import ALL_REQUIRED, ONE_VALUE, shape_of
 
 Arguments = tuple[list[Any], dict[str, Any]]
 WrapSerde = Callable[[str, Serde[Any]], Serde[Any]]
@@ -96,14 +96,15 @@ class Parameters:
         }
         self.shape = shape_of(self.serdes)
         self.only_name = self._parameters[0].name if len(self._parameters) == 1 else ""
-        self.written_shape = self.shape + self.only_name
-        """The shape that a caller sends along."""
         self._quoted_name = msgspec.json.encode(self.only_name)
         self._single = self.serdes[self._parameters[0].name] if len(self._parameters) == 1 else None
         self.model_names = {name for name, serde in self.serdes.items() if getattr(serde, "reads_models", False)}
         """The parameters whose types may hold pydantic models."""
         self.has_optional_members = self._single is None and any(p.default is not p.empty for p in self._parameters)
         """Whether a body that is not empty can leave a parameter to its default."""
+        are_all_required = len(self._parameters) > 1 and not self.has_optional_members
+        self.written_shape = ALL_REQUIRED + self.shape if are_all_required else self.shape + self.only_name
+        """The shape that a caller sends along."""
         by_name = self._single is None or self._parameters[0].kind is inspect.Parameter.KEYWORD_ONLY
         # The fast path of `decode`, for a handler with one positional parameter.
         self._plain = None if by_name or self._single is None else self._single.deserialize

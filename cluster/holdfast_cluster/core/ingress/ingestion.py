@@ -37,7 +37,7 @@ from holdfast_partition_processor.model.command import Ingest
 from holdfast_partition_processor.model.ids import producer_suffix, record_fresh_id
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto.namespaces import qualify
-from holdfast_proto.readings import DECLARATION_SEPARATOR, WRITTEN_FOR_HEADER, accepted_shape
+from holdfast_proto.readings import ALL_REQUIRED, DECLARATION_SEPARATOR, WRITTEN_FOR_HEADER, accepted_shape
 
 PRODUCER_NAME_BYTES_MAX = 256
 OFFSET_MAX = 2**64 - 2
@@ -261,5 +261,6 @@ class IngestStream:
 def _written_for(callee: Callee, text: str) -> Callee:
     """Add a record's shape and, if it is a job, its declaration. ``text`` is as in `IngestRecord.written_for`."""
     shape, is_job, _ = text.partition(DECLARATION_SEPARATOR)
-    is_accepted = shape and accepted_shape(callee.resolved.shape, shape) == shape
-    return callee.with_shape(shape if is_accepted else callee.resolved.unnamed_shape, text if is_job else "")
+    accepted = accepted_shape(callee.resolved.shape, shape)
+    is_own = shape and accepted == shape.removeprefix(ALL_REQUIRED)
+    return callee.with_shape(accepted if is_own else callee.resolved.unnamed_shape, text if is_job else "")

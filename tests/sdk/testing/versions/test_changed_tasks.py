@@ -160,6 +160,20 @@ async def test_a_handler_gains_a_parameter_before_its_callers(caller):
             assert await (engine.call(before, 7) if caller == "call" else engine.call(relay)) == "7 en"
 
 
+async def test_a_caller_may_name_the_fields_of_a_handlers_only_parameter():
+    stubs, events = Service("events"), Service("events")
+
+    @stubs.handler(name="track")
+    async def stub(ctx: Context, event: str, user: int) -> Any: ...
+
+    @events.handler
+    async def track(ctx: Context, event) -> Any:
+        return event
+
+    async with Engine([events]) as engine:
+        assert await engine.call(stub, "click", 7) == {"event": "click", "user": 7}
+
+
 @pytest.mark.parametrize("is_typed", [False, True])
 async def test_a_renamed_parameter_of_a_handler_does_not_get_all_arguments(is_typed):
     old, new = Service("mail"), Service("mail")
@@ -385,8 +399,8 @@ def test_any_text_is_a_declaration_and_each_own_one_is_read_back():
 
     for change in CHANGES:
         parameters = release(change.new)[1].definition.parameters
-        assert parse_declaration(declaration_of(parameters)).shape == parameters.written_shape
+        assert parse_declaration(declaration_of(parameters)).written_shape == parameters.written_shape
     draws = random.Random(1)
     for _ in range(2_000):
-        text = "".join(draws.choices("*,;=ab ", k=draws.randrange(12)))
-        assert text.startswith(parse_declaration(text).shape)
+        text = "".join(draws.choices("*!,;=ab ", k=draws.randrange(12)))
+        assert text.startswith(parse_declaration(text).written_shape)

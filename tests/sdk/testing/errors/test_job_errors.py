@@ -11,7 +11,18 @@ import sentry_sdk
 from sentry_sdk.integrations.dedupe import DedupeIntegration
 from sentry_sdk.integrations.logging import LoggingIntegration
 
-from holdfast import Context, RetryPolicy, Service, TerminalError, step_attempt, step_cancelled
+from holdfast import (
+    Context,
+    RetryPolicy,
+    Service,
+    TerminalError,
+    emit,
+    record_progress,
+    set_step_details,
+    settle_weight,
+    step_attempt,
+    step_cancelled,
+)
 from holdfast._handler.steps.process import retry_rules
 from holdfast.testing import Engine
 from tests.waiting import SECONDS_MAX, until
@@ -166,6 +177,10 @@ class SlowOnce:
     [
         ("timeout", lambda: None, True),
         ("heartbeat_timeout", lambda: None, True),
+        ("timeout", lambda: record_progress(1), True),
+        ("timeout", lambda: emit(1), True),
+        ("timeout", lambda: set_step_details(rows=1), True),
+        ("timeout", lambda: settle_weight(1), True),
         ("timeout", step_cancelled, False),
         ("timeout", lambda: 1 / 0, False),
     ],

@@ -96,15 +96,20 @@ def step_cancelled() -> bool:
 
     An ``async def`` step is cancelled like any asyncio task, unless a saga waits for it.
     """
+    is_cancelled = is_result_unneeded()
+    if is_cancelled and (call := getattr(_thread_state, "call", None)) is not None:
+        call.is_cut_short = True
+    return is_cancelled
+
+
+def is_result_unneeded() -> bool:
+    """`step_cancelled` for the SDK's own use. The step's function does not learn the answer, so it will work on."""
     step: Step | None = getattr(_thread_state, "step", None)
     if step is None:
         return is_call_abandoned()
     if step.is_in_doubt or step.is_settled:
         step.tell_to_stop()
-    call: _ThreadCall = _thread_state.call
-    if is_cancelled := call.job.abandoned or step.is_told_to_stop:
-        call.is_cut_short = True
-    return is_cancelled
+    return is_thread_abandoned() or step.is_told_to_stop
 
 
 def is_thread_abandoned() -> bool:

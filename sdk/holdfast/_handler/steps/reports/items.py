@@ -15,7 +15,7 @@ from holdfast._handler.attempt.invocation import CURRENT, ActiveAttempt, current
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.steps.model.emitted_items import EmittedItems
 from holdfast._handler.steps.model.step import Step
-from holdfast._handler.steps.process.execution import note_progress, step_cancelled
+from holdfast._handler.steps.process.execution import is_result_unneeded, note_progress
 from holdfast.errors import UsageError
 from holdfast.serde import Serde
 
@@ -43,7 +43,7 @@ def emit(item: Any, /, *, serde: Serde[Any] | None = None) -> Awaitable[None]:
         remedy = "a handler uses ctx.emit" if is_handler else "other code has no stream"
         raise UsageError(f"emit is for functions passed to ctx.run, {remedy}, in {caller()}")
     content = serialize_item(item, serde)
-    if step_cancelled():
+    if is_result_unneeded():
         return _ACCEPTED
     note_progress(invocation)
     with _ADOPTION:
@@ -73,7 +73,7 @@ def retract(items: Iterable[Any]) -> None:
         raise UsageError(f"retract is for functions passed to ctx.run, in {caller()}")
     void = {serialize_item(item, None) for item in items}
     with _ADOPTION:
-        if step_cancelled() or invocation.emitted is None or step not in invocation.emitted:
+        if is_result_unneeded() or invocation.emitted is None or step not in invocation.emitted:
             return
         kept = [content for content in invocation.emitted[step] if content not in void]
         retained = invocation.emitted[step] = EmittedItems(RESENT_BYTES_MAX)

@@ -11,7 +11,7 @@ from typing import Any, TypeVar, overload
 from holdfast._calls import wire
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.steps.model.interruption import raise_if_interrupted
-from holdfast._handler.steps.process.execution import note_progress, step_cancelled
+from holdfast._handler.steps.process.execution import is_result_unneeded, note_progress
 from holdfast._handler.steps.reports.progress_sender import INCREMENT_BYTES_MAX
 from holdfast._handler.steps.reports.reporting import notes_of, running_step
 from holdfast._values.type_form import TypeForm
@@ -102,7 +102,7 @@ def _report(invocation: Invocation, step: int, content: bytes | tuple[bytes, ...
     """Replace a step's progress or its increments."""
     raise_if_interrupted()
     notes = notes_of(invocation, step)
-    if step_cancelled():
+    if is_result_unneeded():
         if notes.is_cut_off:  # Lambda thaws this thread with the next request, which continues the same work.
             raise TimeoutError("the step was stopped before its function's time-out, and continues in another request")
         return _Stored(None)

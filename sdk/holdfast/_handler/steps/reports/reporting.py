@@ -9,7 +9,7 @@ from holdfast._handler.attempt.invocation import CURRENT, Invocation
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.steps.model.notes import StepNotes
 from holdfast._handler.steps.model.options import check_weight
-from holdfast._handler.steps.process.execution import STEP_ATTEMPT, step_cancelled
+from holdfast._handler.steps.process.execution import STEP_ATTEMPT, is_result_unneeded
 from holdfast._running import running_invocation_id
 from holdfast.errors import TerminalError, UsageError
 
@@ -57,7 +57,7 @@ def set_step_details(**details: str | int | float | bool | None) -> None:
     merged = {name: each for name, each in merged.items() if each.WhichOneof("value")}
     if len(merged) > DETAILS_MAX:
         raise UsageError(f"a step has {len(merged)} details, the limit is {DETAILS_MAX}, in {caller()}")
-    if not step_cancelled():
+    if not is_result_unneeded():
         notes.details = merged
 
 
@@ -75,7 +75,7 @@ def settle_weight(actual: int, /) -> None:
     call counts. In a step without a weight it has no effect."""
     notes = notes_of(*running_step("settle_weight"))
     weight = check_weight(actual, "the argument of settle_weight")
-    if not step_cancelled():
+    if not is_result_unneeded():
         notes.weight = weight
 
 

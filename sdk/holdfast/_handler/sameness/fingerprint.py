@@ -207,7 +207,9 @@ class Reader:
             values = [*map(self._members, values)]
         self._found += map(len, values)
         if dict in kind.__mro__:
-            values = values + [each.values() for each in values]
+            # The ``values`` of a MultiDict show only one value of each key, so the stored ones are read too.
+            stored = [] if kind is dict else [*map(dict[Any, Any].values, values)]
+            values = values + [each.values() for each in values] + stored
         return [*chain[Any].from_iterable(values)]
 
     def _members(self, value: Any) -> list[Any]:

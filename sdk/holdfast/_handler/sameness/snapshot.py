@@ -94,8 +94,6 @@ class _WholeReader(Reader):
             return []
         self.parts += values
         members = super()._members_of_all(values)
-        if kind is not dict and dict in kind.__mro__:  # The ``values`` of a MultiDict show one value of each key.
-            members += (member for each in values for member in dict[Any, Any].values(each))
         if nature == "container" and kind.__dictoffset__:
             members += map(vars, values)
         return members

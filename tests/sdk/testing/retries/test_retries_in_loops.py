@@ -16,6 +16,7 @@ import pytest
 from holdfast import Context, Interceptor, RetryPolicy, Service
 from holdfast._handler.attempt.attempt import Attempt
 from holdfast.testing import Engine
+from tests.sdk.testing.retries.multi_dict import MultiDict
 
 ROWS = 12
 EXECUTIONS = Counter()
@@ -294,13 +295,6 @@ async def test_the_data_of_neighbours_is_freed_with_their_round():
 
     await run_loop(step)
     assert max(alive) <= 2
-
-
-class MultiDict(dict):
-    """Like Werkzeug's, it stores a list for each key, and shows the first member."""
-
-    def values(self):
-        return [each[0] for each in super().values()]
 
 
 async def test_a_value_that_was_added_to_a_multi_dict_does_not_reach_the_retry():

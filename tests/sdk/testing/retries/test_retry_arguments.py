@@ -11,6 +11,7 @@ import pytest
 
 from holdfast import Cancelled, Context, RetryPolicy, Service
 from tests.cluster.troubles.watched_rig import WatchedRig, play
+from tests.sdk.testing.retries.multi_dict import MultiDict
 
 Handler = Callable[[Context], Awaitable[None]]
 SHARED = [2500]
@@ -80,6 +81,17 @@ def test_the_retry_waits_for_a_parallel_step(house: Warehouse, amounts: list[int
         await asyncio.gather(ctx.run(house.load, amounts.copy(), divisor), ctx.run(house.work, 20))
 
     assert house.run(body) == [(0, 250), (0, "work"), (20, 250)]
+
+
+def test_the_retry_waits_after_a_change_that_a_multi_dict_does_not_show(house: Warehouse) -> None:
+    async def load_form(form: MultiDict) -> None:
+        form["amounts"].append(1)
+        await house.load([len(form["amounts"])], 1)
+
+    async def body(ctx: Context) -> None:
+        await asyncio.gather(ctx.run(load_form, MultiDict(amounts=[1])), ctx.run(house.work, 20))
+
+    assert house.run(body) == [(0, 2), (0, "work"), (20, 2)]
 
 
 def test_the_first_step_of_a_staggered_fan_out_is_protected_too(house: Warehouse) -> None:

@@ -70,8 +70,8 @@ class ServiceBase:
         self._interceptors = check_interceptors(self.options.get("interceptors", ()), name)
         self._handlers: dict[str, HandlerDefinition] = {}
         self._schedules: dict[str, ScheduleDefinition] = {}
-        # If the SDK defines its handlers, the globals of the modules that have created it, innermost first.
-        self.created_in: Sequence[Mapping[str, Any]] = ()
+        # If the SDK defines its handlers, the file and package of each module that has created it, innermost first.
+        self.created_in: Sequence[tuple[str, str]] = ()
         self.store_id = ""  # Its entry in `RegisterRequest.stores`; set by Django's task backend.
 
     def __repr__(self) -> str:

@@ -1,6 +1,7 @@
 """The default version of a worker depends on the app's own source, and on nothing about its location."""
 
 import sys
+from copy import deepcopy
 from datetime import UTC, datetime, timedelta
 from importlib import import_module, invalidate_caches
 from types import ModuleType
@@ -191,3 +192,9 @@ def test_a_conversation_needs_no_source_and_only_its_added_handlers_are_hashed()
 
     chat.handler(export)
     assert source_hash([each.function for each in chat.handlers.values()], [chat]) == source_hash([export], [])
+
+
+def test_a_conversation_can_be_copied():
+    namespace = {"sys": sys}  # A module can't be copied.
+    exec(f"{AGENT}from holdfast.agents import Conversation\nchat = Conversation('chat', Agent())", namespace)  # noqa: S102
+    assert deepcopy(namespace["chat"]).name == "chat"

@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping
 from types import FrameType
-from typing import Any
 
 
-def creating_modules(constructor: FrameType | None) -> list[Mapping[str, Any]]:
-    """Return the globals of the constructor's callers, innermost first.
+def creating_modules(constructor: FrameType | None) -> list[tuple[str, str]]:
+    """Return the file and the package of each of the constructor's callers, innermost first. Either may be empty.
 
     A factory or a subclass may have got the agent, or a part of it, from its own caller. So the search ends only at
     code that was passed nothing. Going further would give each entry script of a release its own version.
     """
-    modules: list[Mapping[str, Any]] = []
+    modules: list[tuple[str, str]] = []
     frame = constructor
     while frame is not None and _has_arguments(frame) and (frame := frame.f_back) is not None:
-        modules.append(frame.f_globals)
+        modules.append((frame.f_globals.get("__file__") or "", frame.f_globals.get("__package__") or ""))
     return modules
 
 

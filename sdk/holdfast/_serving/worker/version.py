@@ -16,9 +16,9 @@ import hashlib
 import importlib.util
 import inspect
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from holdfast._registration import ServiceBase
 from holdfast.errors import DefinitionError
@@ -107,11 +107,11 @@ def _module_of(function: Callable[..., object]) -> tuple[Path, str]:
     return Path(file), namespace.get("__package__") or ""
 
 
-def _with_source(namespaces: Iterable[Mapping[str, Any]]) -> Iterator[tuple[Path, str]]:
-    """Like `_module_of`, for the globals of modules. It leaves out those without source, such as a notebook."""
-    for namespace in namespaces:
-        if (file := Path(namespace.get("__file__") or "")).suffix == ".py" and file.is_file():
-            yield file, namespace.get("__package__") or ""
+def _with_source(modules: Iterable[tuple[str, str]]) -> Iterator[tuple[Path, str]]:
+    """Yield the file and package of each module, except for those without source, such as a notebook."""
+    for file, package in modules:
+        if (path := Path(file)).suffix == ".py" and path.is_file():
+            yield path, package
 
 
 def _top(module: str) -> str:

@@ -9,12 +9,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from holdfast import Service
+from holdfast import Service, endpoint
 from holdfast._handler.steps.process import execution
 from holdfast._handler.steps.process.collector import (
+    GC_THRESHOLD,
     INTERVAL_SECONDS_MAX,
     INTERVAL_SECONDS_MIN,
-    RAISED_THRESHOLD,
     THREAD_PRECEDENCE_SECONDS,
     Collector,
 )
@@ -71,7 +71,7 @@ async def test_garbage_is_collected_in_the_thread_of_its_step(collector, options
     async with Engine([jobs]) as engine:
         thread = await engine.call(task)
         assert finalized == [[thread]]
-    assert gc.get_threshold()[0] == RAISED_THRESHOLD
+    assert gc.get_threshold()[0] == GC_THRESHOLD
 
 
 def test_collections_keep_their_distance(collector, clock):
@@ -109,7 +109,7 @@ def test_the_event_loop_leaves_collecting_to_busy_threads(collector, clock):
     assert finalized
 
 
-@pytest.mark.parametrize(("threshold", "is_before_serve"), [(RAISED_THRESHOLD, True), (0, True), (90_000, False)])
+@pytest.mark.parametrize(("threshold", "is_before_serve"), [(GC_THRESHOLD, True), (0, True), (90_000, False)])
 def test_a_users_threshold_stays(collector, threshold, is_before_serve):
     gc.set_threshold(threshold)
     if is_before_serve:
@@ -132,3 +132,7 @@ def test_a_disabled_collector_does_not_run(collector):
     finalized = leave_garbage()
     collector.after_step_in_thread()
     assert not finalized
+
+
+def test_the_released_names_of_the_thresholds_stay():
+    assert (endpoint.GC_THRESHOLD, endpoint.GC_THRESHOLDS_OF_PYTHON) == (50_000, (700, 2_000))

@@ -14,9 +14,9 @@ from collections.abc import Callable
 from math import inf
 from time import monotonic, thread_time
 
-THRESHOLDS_OF_PYTHON = (700, 2_000)
+GC_THRESHOLDS_OF_PYTHON = (700, 2_000)
 """The default thresholds of Python's releases. Any other value was set by the user and is left alone."""
-RAISED_THRESHOLD = 50_000
+GC_THRESHOLD = 50_000
 """With Python's default threshold, the cycle collector takes a quarter of the CPU time of short calls with steps. A
 waiting call holds about a hundred objects and leaves no cycles, so a few hundred calls must not set off a collection.
 """
@@ -48,9 +48,9 @@ class Collector:
 
     def raise_threshold(self) -> None:
         """Make automatic collections rare, unless the user has chosen a threshold."""
-        if (threshold := gc.get_threshold()[0]) in THRESHOLDS_OF_PYTHON:
+        if (threshold := gc.get_threshold()[0]) in GC_THRESHOLDS_OF_PYTHON:
             self._usual_threshold, self._next_at = threshold, -inf
-            gc.set_threshold(RAISED_THRESHOLD)
+            gc.set_threshold(GC_THRESHOLD)
 
     def after_step_in_thread(self) -> None:
         self._thread_ended_at = now = self._clock()
@@ -63,14 +63,14 @@ class Collector:
             self._collect_if_due(now)
 
     def _collect_if_due(self, now: float) -> None:
-        if gc.get_count()[0] <= self._usual_threshold or gc.get_threshold()[0] != RAISED_THRESHOLD:
+        if gc.get_count()[0] <= self._usual_threshold or gc.get_threshold()[0] != GC_THRESHOLD:
             return
         self._next_at = now + INTERVAL_SECONDS_MIN
         collected, started = _count_collected(), self._cpu_clock()
         gc.set_threshold(self._usual_threshold)
         _Allocation()
         if gc.get_threshold()[0] == self._usual_threshold:  # The user's code may have set its own meanwhile.
-            gc.set_threshold(RAISED_THRESHOLD)
+            gc.set_threshold(GC_THRESHOLD)
         if _count_collected() == collected:
             seconds = (self._cpu_clock() - started) / WASTED_SHARE_MAX
             self._next_at = now + min(max(seconds, INTERVAL_SECONDS_MIN), INTERVAL_SECONDS_MAX)

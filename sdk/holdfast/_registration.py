@@ -12,6 +12,7 @@ from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, Unpack, overl
 
 from holdfast._calls.gather_options import gather_options
 from holdfast._calls.passed_headers import checked_names
+from holdfast._calls.queue_options import priority_text
 from holdfast.errors import DefinitionError, TerminalError
 from holdfast.handler import (
     HANDLER_TYPES,
@@ -159,7 +160,7 @@ class ServiceBase:
         definition.passed_headers += checked_names(self.options.get("pass_headers", ()))
         priority = options.get("priority", self.options.get("priority"))
         if priority is not None and PRIORITY_HEADER in definition.passed_headers:
-            definition.passed_priority = str(priority)
+            definition.passed_priority = priority_text(priority)
         try:
             gather_options({**self.options, **options})  # The service's expiry or deadline may contradict them.
         except ValueError as error:

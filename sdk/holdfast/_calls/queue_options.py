@@ -10,6 +10,7 @@ from holdfast_proto.endings import EXPIRES_HEADER
 from holdfast_proto.passed_headers import PRIORITY_HEADER
 
 Priority = Literal["high", "normal", "low"] | int
+_PRIORITIES = ("high", "normal", "low", 1, 2, 3, 4, 5)
 
 
 class QueueOptions(TypedDict, total=False):
@@ -22,10 +23,10 @@ class QueueOptions(TypedDict, total=False):
 
 
 def priority_text(priority: Priority) -> str:
-    """Raises ValueError."""
-    if priority not in ("high", "normal", "low", 1, 2, 3, 4, 5) or isinstance(priority, bool | float):
+    """Return the text that nodes read, also for an equal value such as an enum's member. Raises ValueError."""
+    if priority not in _PRIORITIES:
         raise ValueError(f"priority must be high, normal, low or 1 (first) to 5 (last), got {priority!r}")
-    return str(priority)
+    return str(_PRIORITIES[_PRIORITIES.index(priority)])
 
 
 def expiry_text(expires: Duration) -> str:

@@ -3,6 +3,7 @@
 import json
 import sqlite3
 from contextlib import closing
+from enum import Enum
 
 import pytest
 
@@ -82,7 +83,20 @@ def test_an_outbox_row_has_the_options():
     assert json.loads(stored).items() >= HEADERS.items()
 
 
-@pytest.mark.parametrize(("name", "value"), [("priority", 0), ("priority", True), ("priority", "top"), ("expires", 0)])
+@pytest.mark.parametrize(("name", "value"), [("priority", 0), ("priority", 2.5), ("priority", "top"), ("expires", 0)])
 def test_an_invalid_value_is_refused_before_anything_is_written(name, value):
     with pytest.raises(ValueError, match=name):
         outbox.options(**{name: value}).send(None, ticket)
+
+
+@pytest.mark.parametrize(("priority", "text"), [(2.0, "2"), (Enum("Urgency", {"LOW": "low"}, type=str).LOW, "low")])
+async def test_a_value_that_equals_a_priority_stands_for_it(priority, text):
+    parents = Service("parents", priority=priority, pass_headers=["x-holdfast-priority"])
+
+    @parents.handler
+    async def parent(ctx: Context) -> dict[str, str]:
+        return await ctx.call(headers)
+
+    async with Engine([jobs, parents]) as engine:
+        assert await engine.call(parent) == {"x-holdfast-priority": text}
+        assert await engine.options(priority=priority).call(headers) == {"x-holdfast-priority": text}

@@ -14,25 +14,31 @@ from holdfast_cluster.core.ingress.grpc_api import GrpcIngress
 from holdfast_cluster.core.ingress.http_api import IngressHttp, ingress_permission
 from holdfast_cluster.core.ingress.ingress import Ingress
 from holdfast_cluster.core.routing.messages import Accepted
-from holdfast_cluster.core.security.guards import GrpcGuard, guard_http
+from holdfast_cluster.core.security.guards import OPERATOR_METADATA, GrpcGuard, guard_http
 from holdfast_cluster.core.security.permissions import INGRESS_PERMISSIONS
 from holdfast_cluster.core.security.tokens import Access, Entry, Tokens
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.model.command import Deployment, HandlerType
-from holdfast_proto.ingress_pb2_grpc import add_IngressServicer_to_server
+from holdfast_proto.ingress_pb2 import SendRequest
+from holdfast_proto.ingress_pb2_grpc import IngressStub, add_IngressServicer_to_server
+from holdfast_proto.namespaces import qualify
 from tests.cluster.ingress.fakes import COUNTER, GREETER, PUBLISH, FakePartition, handler
 from tests.cluster.ingress.raw_http import connect, serving
 from tests.cluster.security.token_files import ADA
 
 MAILBOX = replace(COUNTER, name="mailbox", handlers=(handler("send", HandlerType.EXCLUSIVE),))
-CATALOG = Catalog.of([Deployment("dp_1", "x:1", 0, "sdk", 6, 6, (GREETER, MAILBOX, PUBLISH), (1, 1, 1))])
+IN_SHOP = replace(GREETER, name=qualify("shop", "greeter"))
+CATALOG = Catalog.of([Deployment("dp_1", "x:1", 0, "sdk", 6, 6, (GREETER, MAILBOX, PUBLISH, IN_SHOP), (1, 1, 1, 1))])
 
 
 class Grants(Tokens):
     """Gives every token these roles, each for its services."""
 
-    def grant(self, **roles):
-        entries = [Entry(role, sha256="", services=tuple(services.split())) for role, services in roles.items()]
+    def grant(self, namespaces=None, **roles):
+        entries = [
+            Entry(role, sha256="", services=tuple(services.split()), namespaces=namespaces)
+            for role, services in roles.items()
+        ]
         self._access = Access.of("ada", "ada", entries, add_up=True)
 
     def authenticate(self, given):
@@ -57,9 +63,10 @@ async def ingress_for(**roles):
     await server.start()
     guarded = guard_http(IngressHttp(ingress), tokens, ingress_permission, checks_services=True)
 
-    async def http(path):
+    async def http(path, headers=None):
         async with connect(listener.port) as connection:
             head = f"POST {path} HTTP/1.1\r\nhost: x\r\ncontent-type: application/json\r\ncontent-length: 1"
+            head += "".join(f"\r\n{name}: {value}" for name, value in (headers or {}).items())
             connection.send(f"{head}\r\n\r\n1".encode())
             return (await connection.answer()).status
 
@@ -68,7 +75,7 @@ async def ingress_for(**roles):
             serving(guarded, HttpLimits()) as listener,
             Client(address, credentials=Credentials(token=ADA)) as client,
         ):
-            yield SimpleNamespace(client=client, http=http, tokens=tokens, denials=denials)
+            yield SimpleNamespace(address=address, client=client, http=http, tokens=tokens, denials=denials)
     finally:
         ingress.close()
         await server.stop(None)
@@ -111,6 +118,7 @@ async def test_over_http_only_sends_are_open_whatever_a_path_is_named():
         "/greeter/secret/send": 400,
         "/publish/k/run/send": 403,
         "/greeter/greet": 403,
+        "/greeter/resend": 403,
         "/mailbox/k/send": 403,
         "/mailbox/k/send?delayed=1": 403,
         "/holdfast/events/greeter.done/send": 403,
@@ -137,3 +145,23 @@ async def test_a_workers_grant_neither_widens_nor_narrows_the_calls_of_another_g
         assert await status_of(node.client.send_by_name("mailbox", "send", 1, key="k")) == 200
         assert await status_of(node.client.call_by_name("mailbox", "send", 1, key="k")) == status
         assert await node.http("/mailbox/k/send") == status
+
+
+@pytest.mark.parametrize(("called", "status"), [("mailbox", 403), ("*", 200)])
+async def test_a_workers_grant_lends_no_limits_to_the_calls_of_another_grant(called, status):
+    headers = {"x-holdfast-limit": "billing"}
+    async with ingress_for(worker="*", ingress=called) as node:
+        assert await status_of(node.client.call_by_name("mailbox", "send", 1, key="k", headers=headers)) == status
+        assert await node.http("/mailbox/k/send", headers) == status
+
+
+async def test_a_call_is_checked_in_the_namespace_of_its_grant():
+    async with ingress_for(namespaces=("shop",), worker="*", ingress="greeter") as node:
+        assert await status_of(node.client.call_by_name("greeter", "greet", 1)) == 200
+
+
+async def test_a_send_as_an_operator_needs_an_operators_token():
+    async with ingress_for(worker="*") as node, grpc.aio.insecure_channel(node.address) as channel:
+        with pytest.raises(grpc.aio.AioRpcError) as raised:
+            await IngressStub(channel).Send(SendRequest(), metadata=((OPERATOR_METADATA, "1"),))
+    assert raised.value.code() is grpc.StatusCode.PERMISSION_DENIED

@@ -34,7 +34,7 @@ def warn_of_unimported_tasks(services: Sequence[ServiceBase]) -> None:
             continue
         try:
             used = sources.services_used(module, package, path)
-        except (OSError, SyntaxError, ValueError, ImportError, RecursionError) as error:
+        except Exception as error:  # noqa: BLE001 - a module that nothing imports must not stop the worker
             logger.debug("%s is not checked for tasks: %s", module, type(error).__name__)
             continue
         if names := [service.name for service in services if service in used]:

@@ -97,6 +97,7 @@ def test_the_services_of_one_task_backend_stay_together(project):
         ("from .services import *\nreport.send(mail.name, lazy, lazy.x)  # @mail.task", False),
         ("print 'old'", False),
         ("from ... import mail", False),
+        pytest.param("x = " + "-" * 100_000 + "1", False, id="too deep for the parser"),
     ],
 )
 def test_an_unimported_module_is_named_if_it_uses_a_served_service(project, caplog, source, warns):

@@ -84,6 +84,8 @@ def read_job(
 
     If that fails, the arguments may have become the fields of one parameter, or the reverse, so ``by_shape`` reads it.
     """
+    if _has_lost_its_class(parameters, body, sender):
+        return parameters.decode(body, wrap)
     try:
         return _read_by_name(parameters, body, sender, wrap)
     except InvalidValue:
@@ -102,6 +104,19 @@ def as_sent(parameters: Parameters, arguments: Arguments, sender: Declaration) -
     if parameters.only_name:
         return {parameters.only_name: values} if parameters.only_name in sender.shape.split(",") else values
     return values.get(sender.only_name, values)
+
+
+def _has_lost_its_class(parameters: Parameters, body: bytes, sender: Declaration) -> bool:
+    """Return whether the fields of the sender's only argument have become the parameters, one of them with its name."""
+    name = sender.only_name
+    if sender.forms.get(name) != Form.RECORD or parameters.only_name or name not in parameters.serdes:
+        return False
+    is_field = name in (_members_of(body) or ())
+    return is_field and _fits(parameters, body) and not _takes_as_record(parameters, name, body)
+
+
+def _takes_as_record(parameters: Parameters, name: str, data: bytes) -> bool:
+    return form_of(parameters.serdes[name]) is Form.RECORD and _takes(parameters, name, data)
 
 
 def _read_by_name(parameters: Parameters, body: bytes, sender: Declaration, wrap: WrapSerde | None) -> Arguments:
@@ -154,7 +169,7 @@ def _may_have_regrouped(parameters: Parameters, body: bytes, sender: Declaration
         if len(parameters.serdes) < 2:
             return not parameters.serdes and body == b"null"
         name, form = _receiver(parameters, sender), sender.forms.get(sender.only_name)
-        if name not in parameters.serdes or form == Form.RECORD:
+        if name not in parameters.serdes:
             return True
         return form not in _BINARY and not _takes(parameters, name, body)
     has_bytes = parameters.only_name in sender.shape.split(",") or Form.BASE64 in sender.forms.values()

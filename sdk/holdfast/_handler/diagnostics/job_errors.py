@@ -13,11 +13,14 @@ from holdfast.errors import TerminalError
 logger = SdkLogger()
 
 
-def report_failed_job(invocation: Invocation, failure: TerminalError, cause: BaseException | None = None) -> None:
+def report_failed_job(
+    invocation: Invocation, failure: TerminalError, cause: BaseException | None = None, remedy: str = ""
+) -> None:
     """Report a failure that the SDK has decided, rather than an exception of the task's function."""
     error = failure if cause is None else cause
+    text = f"{failure.message.rstrip('.')}.{remedy}" if remedy else failure.message
     with sentry_scope.reporting(invocation, error):
-        logger.error("task %s (%s) has failed: %s", invocation.path, invocation.id, failure.message, exc_info=error)
+        logger.error("task %s (%s) has failed: %s", invocation.path, invocation.id, text, exc_info=error)
 
 
 def report_late_finish(invocation: Invocation, reason: str) -> None:

@@ -27,6 +27,8 @@ ALLOWED = {
     "holdfast._handler.sameness.walk": {"bytecode"},
     # An inline limit is defined by its place in the code, which nothing else records. It never refuses a step.
     "holdfast.limit": {"frames"},
+    # A conversation's default version hashes the modules that create it, which nothing else records.
+    "holdfast.agents._conversation": {"frames"},
     # These resolve type hints that name local classes.
     "holdfast.service": {"frames"},
     "holdfast._registration": {"frames"},

@@ -90,7 +90,7 @@ class TaskDefinition(HandlerDefinition):
 
         No other name is accepted, since it may be that of a handler's step, whose result is not the task's.
         """
-        if self.name != self.step.__name__ and ctx.next_recorded_step() == self.name:
+        if self.name != self.step.__name__ and ctx.next_recorded_step == self.name:
             return {**self.step_options, "name": self.name}
         return self.step_options
 

@@ -47,8 +47,7 @@ class _NoJournal:
 class _StepFinder:
     """A context with which a task's handler returns the call of its step, instead of making it."""
 
-    def next_recorded_step(self) -> None:
-        return None
+    next_recorded_step = None
 
     def step(self, **options: object) -> Callable[..., Any]:
         return self.run

@@ -3,6 +3,7 @@
 import asyncio
 import functools
 import inspect
+import json
 import pickle
 import random
 import sqlite3
@@ -529,10 +530,11 @@ def test_calls_by_name_take_options(other):
             engine.call_by_name("jobs", "double", 1, delay=5)
 
 
-def test_the_outbox_writes_the_same_row_for_a_task_and_its_name():
+def test_the_outbox_writes_the_same_row_for_a_task_and_its_name_apart_from_the_declaration():
     with closing(sqlite3.connect(":memory:")) as db:
         db.executescript(outbox.schema("sqlite"))
         outbox.send(db, double, 1, idempotency_key="k")
         outbox.send_by_name(db, "jobs", "double", 1, idempotency_key="k")
         first, second = db.execute("SELECT service, handler, body, headers FROM holdfast_outbox")
-    assert first == second
+    assert first[:-1] == second[:-1]
+    assert json.loads(first[-1]) == json.loads(second[-1]) | {"holdfast-written-for": double.definition.declaration}

@@ -17,6 +17,7 @@ import msgspec.inspect
 
 from holdfast._calls.parameters import Parameters, WouldBeMisread
 from holdfast._sdk_logger import SdkLogger
+from holdfast._values.lazy_text import with_evaluated_text
 from holdfast._values.nested_bytes import BINARY, has_decoded_text
 from holdfast._values.open_types import find_conversion
 from holdfast.errors import InvalidValue, TerminalError
@@ -58,7 +59,14 @@ class CheckedParameters(Parameters):
                 raise WouldBeMisread(message, body)
 
     def _write(self, name: str, value: Any) -> bytes:
-        data = super()._write(name, value)
+        try:
+            data = super()._write(name, value)
+        except InvalidValue as error:
+            try:
+                value = with_evaluated_text(value)
+            except (TypeError, RecursionError):
+                raise error from None
+            data = super()._write(name, value)
         if value.__class__ in getattr(self.serdes[name], "unchanged", ()):
             return data
         if (conversion := find_conversion(value, self.read(name, name, data, None), name)) is not None:

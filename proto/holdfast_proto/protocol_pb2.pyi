@@ -743,7 +743,6 @@ class InputCommandMessage(_message.Message):
     SHAPE_FIELD_NUMBER: _builtins.int
     READINGS_FIELD_NUMBER: _builtins.int
     DECLARATION_FIELD_NUMBER: _builtins.int
-    IS_FOREIGN_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     shape: _builtins.str
     """Holdfast extension: what the handler took when the call was accepted. "*" is one value, and the parameter's name
@@ -753,8 +752,6 @@ class InputCommandMessage(_message.Message):
     """Holdfast extension, for a job: what its sender knew of the task's parameters. It starts with the shape that the
     sender wrote and a semicolon; only the SDK reads the rest. It is not part of `shape`, which 0.8.0 compares whole.
     """
-    is_foreign: _builtins.bool
-    """Holdfast extension: the version in use could not take this job's kind of body. If set, this is the last field."""
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Header]: ...
     @_builtins.property
@@ -772,11 +769,10 @@ class InputCommandMessage(_message.Message):
         shape: _builtins.str = ...,
         readings: _abc.Iterable[Global___Reading] | None = ...,
         declaration: _builtins.str = ...,
-        is_foreign: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["declaration", b"declaration", "headers", b"headers", "is_foreign", b"is_foreign", "name", b"name", "readings", b"readings", "shape", b"shape", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["declaration", b"declaration", "headers", b"headers", "name", b"name", "readings", b"readings", "shape", b"shape", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

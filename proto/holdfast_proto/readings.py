@@ -28,7 +28,8 @@ DECLARATION_SEPARATOR = ";"
 """In `InputCommandMessage.declaration`, this follows the shape."""
 WRITTEN_FOR_HEADER = "holdfast-written-for"
 """Holds `IngestRecord.written_for` in an outbox row, which has no column for it. Handlers don't see this header."""
-FOREIGN_FIELD = InputCommandMessage(is_foreign=True).SerializeToString()
+READS_DECLARATIONS = ("holdfast.reads_declarations", "true")
+"""Metadata of a version whose first worker had `RegisterRequest.reads_declarations`."""
 _MEMBERS_SCHEMA = '{"type":"object","properties":'
 
 

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from holdfast_proto import endpoint_pb2 as holdfast__proto_dot_endpoint__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bholdfast_proto/worker.proto\x12\x12holdfast.worker.v1\x1a\x1dholdfast_proto/endpoint.proto\"\x9f\x02\n\x0fRegisterRequest\x12\x0f\n\x07version\x18\x01 \x01(\t\x12\x38\n\x08manifest\x18\x02 \x01(\x0b\x32&.holdfast.endpoint.v1.DiscoverResponse\x12\x11\n\x04ramp\x18\x03 \x01(\rH\x00\x88\x01\x01\x12\x0e\n\x06source\x18\x04 \x01(\t\x12\x16\n\x0etoken_services\x18\x05 \x03(\t\x12\r\n\x05types\x18\x06 \x01(\t\x12?\n\x06stores\x18\x07 \x03(\x0b\x32/.holdfast.worker.v1.RegisterRequest.StoresEntry\x1a-\n\x0bStoresEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x07\n\x05_ramp\"\x97\x02\n\x10RegisterResponse\x12\x15\n\rdeployment_id\x18\x01 \x01(\t\x12\x0f\n\x07\x63reated\x18\x02 \x01(\x08\x12\r\n\x05notes\x18\x03 \x03(\t\x12\x12\n\nsuperseded\x18\x04 \x03(\t\x12Q\n\x0fschedule_inputs\x18\x05 \x03(\x0b\x32\x38.holdfast.worker.v1.RegisterResponse.ScheduleInputsEntry\x12\x12\n\x05share\x18\x06 \x01(\rH\x00\x88\x01\x01\x12\x10\n\x08warnings\x18\x07 \x03(\t\x1a\x35\n\x13ScheduleInputsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\x42\x08\n\x06_share\">\n\x10ListNodesRequest\x12\x15\n\rdeployment_id\x18\x01 \x01(\t\x12\x13\n\x0bknown_nodes\x18\x02 \x03(\t\"\xa7\x01\n\x11ListNodesResponse\x12?\n\x05nodes\x18\x01 \x03(\x0b\x32\x30.holdfast.worker.v1.ListNodesResponse.NodesEntry\x12\x11\n\treachable\x18\t \x03(\t\x12\x10\n\x08\x63\x61n_wait\x18\n \x01(\x08\x1a,\n\nNodesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x32\x91\x02\n\x07Workers\x12U\n\x08Register\x12#.holdfast.worker.v1.RegisterRequest\x1a$.holdfast.worker.v1.RegisterResponse\x12X\n\tListNodes\x12$.holdfast.worker.v1.ListNodesRequest\x1a%.holdfast.worker.v1.ListNodesResponse\x12U\n\x07Session\x12\".holdfast.endpoint.v1.SessionFlush\x1a\".holdfast.endpoint.v1.SessionFlush(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bholdfast_proto/worker.proto\x12\x12holdfast.worker.v1\x1a\x1dholdfast_proto/endpoint.proto\"\xbb\x02\n\x0fRegisterRequest\x12\x0f\n\x07version\x18\x01 \x01(\t\x12\x38\n\x08manifest\x18\x02 \x01(\x0b\x32&.holdfast.endpoint.v1.DiscoverResponse\x12\x11\n\x04ramp\x18\x03 \x01(\rH\x00\x88\x01\x01\x12\x0e\n\x06source\x18\x04 \x01(\t\x12\x16\n\x0etoken_services\x18\x05 \x03(\t\x12\r\n\x05types\x18\x06 \x01(\t\x12?\n\x06stores\x18\x07 \x03(\x0b\x32/.holdfast.worker.v1.RegisterRequest.StoresEntry\x12\x1a\n\x12reads_declarations\x18\x08 \x01(\x08\x1a-\n\x0bStoresEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x07\n\x05_ramp\"\x97\x02\n\x10RegisterResponse\x12\x15\n\rdeployment_id\x18\x01 \x01(\t\x12\x0f\n\x07\x63reated\x18\x02 \x01(\x08\x12\r\n\x05notes\x18\x03 \x03(\t\x12\x12\n\nsuperseded\x18\x04 \x03(\t\x12Q\n\x0fschedule_inputs\x18\x05 \x03(\x0b\x32\x38.holdfast.worker.v1.RegisterResponse.ScheduleInputsEntry\x12\x12\n\x05share\x18\x06 \x01(\rH\x00\x88\x01\x01\x12\x10\n\x08warnings\x18\x07 \x03(\t\x1a\x35\n\x13ScheduleInputsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\x42\x08\n\x06_share\">\n\x10ListNodesRequest\x12\x15\n\rdeployment_id\x18\x01 \x01(\t\x12\x13\n\x0bknown_nodes\x18\x02 \x03(\t\"\xa7\x01\n\x11ListNodesResponse\x12?\n\x05nodes\x18\x01 \x03(\x0b\x32\x30.holdfast.worker.v1.ListNodesResponse.NodesEntry\x12\x11\n\treachable\x18\t \x03(\t\x12\x10\n\x08\x63\x61n_wait\x18\n \x01(\x08\x1a,\n\nNodesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x32\x91\x02\n\x07Workers\x12U\n\x08Register\x12#.holdfast.worker.v1.RegisterRequest\x1a$.holdfast.worker.v1.RegisterResponse\x12X\n\tListNodes\x12$.holdfast.worker.v1.ListNodesRequest\x1a%.holdfast.worker.v1.ListNodesResponse\x12U\n\x07Session\x12\".holdfast.endpoint.v1.SessionFlush\x1a\".holdfast.endpoint.v1.SessionFlush(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -39,19 +39,19 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LISTNODESRESPONSE_NODESENTRY']._loaded_options = None
   _globals['_LISTNODESRESPONSE_NODESENTRY']._serialized_options = b'8\001'
   _globals['_REGISTERREQUEST']._serialized_start=83
-  _globals['_REGISTERREQUEST']._serialized_end=370
-  _globals['_REGISTERREQUEST_STORESENTRY']._serialized_start=316
-  _globals['_REGISTERREQUEST_STORESENTRY']._serialized_end=361
-  _globals['_REGISTERRESPONSE']._serialized_start=373
-  _globals['_REGISTERRESPONSE']._serialized_end=652
-  _globals['_REGISTERRESPONSE_SCHEDULEINPUTSENTRY']._serialized_start=589
-  _globals['_REGISTERRESPONSE_SCHEDULEINPUTSENTRY']._serialized_end=642
-  _globals['_LISTNODESREQUEST']._serialized_start=654
-  _globals['_LISTNODESREQUEST']._serialized_end=716
-  _globals['_LISTNODESRESPONSE']._serialized_start=719
-  _globals['_LISTNODESRESPONSE']._serialized_end=886
-  _globals['_LISTNODESRESPONSE_NODESENTRY']._serialized_start=842
-  _globals['_LISTNODESRESPONSE_NODESENTRY']._serialized_end=886
-  _globals['_WORKERS']._serialized_start=889
-  _globals['_WORKERS']._serialized_end=1162
+  _globals['_REGISTERREQUEST']._serialized_end=398
+  _globals['_REGISTERREQUEST_STORESENTRY']._serialized_start=344
+  _globals['_REGISTERREQUEST_STORESENTRY']._serialized_end=389
+  _globals['_REGISTERRESPONSE']._serialized_start=401
+  _globals['_REGISTERRESPONSE']._serialized_end=680
+  _globals['_REGISTERRESPONSE_SCHEDULEINPUTSENTRY']._serialized_start=617
+  _globals['_REGISTERRESPONSE_SCHEDULEINPUTSENTRY']._serialized_end=670
+  _globals['_LISTNODESREQUEST']._serialized_start=682
+  _globals['_LISTNODESREQUEST']._serialized_end=744
+  _globals['_LISTNODESRESPONSE']._serialized_start=747
+  _globals['_LISTNODESRESPONSE']._serialized_end=914
+  _globals['_LISTNODESRESPONSE_NODESENTRY']._serialized_start=870
+  _globals['_LISTNODESRESPONSE_NODESENTRY']._serialized_end=914
+  _globals['_WORKERS']._serialized_start=917
+  _globals['_WORKERS']._serialized_end=1190
 # @@protoc_insertion_point(module_scope)

@@ -52,6 +52,7 @@ class RegisterRequest(_message.Message):
     TOKEN_SERVICES_FIELD_NUMBER: _builtins.int
     TYPES_FIELD_NUMBER: _builtins.int
     STORES_FIELD_NUMBER: _builtins.int
+    READS_DECLARATIONS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     ramp: _builtins.int
     """The version's share of new invocations, in percent; absent for all. Later workers of a version can only raise it."""
@@ -61,6 +62,8 @@ class RegisterRequest(_message.Message):
     """The record types that the handlers' code names, as for state and signals. It is JSON: for each type's title, the
     `default` of a NewerField by the name of each field.
     """
+    reads_declarations: _builtins.bool
+    """it knows InputCommandMessage.declaration; false before 0.9.0"""
     @_builtins.property
     def manifest(self) -> _endpoint_pb2.DiscoverResponse: ...
     @_builtins.property
@@ -83,10 +86,11 @@ class RegisterRequest(_message.Message):
         token_services: _abc.Iterable[_builtins.str] | None = ...,
         types: _builtins.str = ...,
         stores: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        reads_declarations: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_ramp", b"_ramp", "manifest", b"manifest", "ramp", b"ramp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ramp", b"_ramp", "manifest", b"manifest", "ramp", b"ramp", "source", b"source", "stores", b"stores", "token_services", b"token_services", "types", b"types", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ramp", b"_ramp", "manifest", b"manifest", "ramp", b"ramp", "reads_declarations", b"reads_declarations", "source", b"source", "stores", b"stores", "token_services", b"token_services", "types", b"types", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__ramp: _TypeAlias = _typing.Literal["ramp"]  # noqa: Y015
     _WhichOneofArgType__ramp: _TypeAlias = _typing.Literal["_ramp", b"_ramp"]  # noqa: Y015

@@ -38,6 +38,7 @@ from holdfast_partition_processor.model.command import (
     VersionUse,
 )
 from holdfast_proto.mcp_tools import PARAMETER_METADATA
+from holdfast_proto.readings import READS_DECLARATIONS
 from holdfast_proto.schema_names import with_merged_namesakes
 from holdfast_proto.workers import FULL_SHARE, address_of_version, comparable_schema, version_at
 
@@ -58,6 +59,7 @@ class WorkerOffer(NamedTuple):
     token_services: tuple[str, ...] = ()  # Empty unless its token is limited.
     types: str = ""
     stores: tuple[tuple[str, str], ...] = ()
+    reads_declarations: bool = False
 
 
 def plan_version(
@@ -83,6 +85,8 @@ def plan_version(
     metadata = (*source, *changes_metadata(catalog.deployments.values(), catalog.services, manifest.services, now_ms))
     if offer.types:
         metadata += ((TYPES_METADATA, offer.types),)
+    if offer.reads_declarations:
+        metadata += (READS_DECLARATIONS,)
     metadata += tuple((STORE_METADATA + service, store) for service, store in offer.stores)
     if offer.token_services:
         try:

@@ -146,7 +146,12 @@ class Site:
         return run_cli(*arguments, "--json", "--address", self.cluster.grpc[0]).json
 
     def stop_worker(self):
+        """Until the version counts as vacant, even 0.8.0 lets its jobs wait, so outcomes would depend on timing."""
         self._worker.stop()
+        eventually(lambda: self._running_version()["vacant_since_ms"], f"{self.version} is vacant", SECONDS_MAX)
+
+    def _running_version(self):
+        return next(each for each in self._ask("workers", "list")["versions"] if each["version"] == self.version)
 
     def start_worker(self, release):
         self.version = f"jobs-{next(self._versions)}"
@@ -171,8 +176,7 @@ class Site:
 
     def settle(self):
         """Return each job's arguments, WAITS, or "failed", once the running version has tried them all."""
-        versions = self._ask("workers", "list")["versions"]
-        deployment = next(each["deployment"]["id"] for each in versions if each["version"] == self.version)
+        deployment = self._running_version()["deployment"]["id"]
 
         def is_tried(job):
             waits = (job.last_failure or "").startswith("ForeignValue")
@@ -258,5 +262,6 @@ def test_what_was_right_stays_right_in_each_mix_with_the_previous_release(seed, 
     assert was_right
     for old_parts in (*itertools.combinations(parts, 1), *itertools.combinations(parts, 2)):
         right, lost = right_jobs(tmp_path / "-".join(old_parts), seed, **dict.fromkeys(old_parts, previous))
-        print(f"{old_parts} on 0.8.0: {len(right)} right, {len(lost)} lost, newly {sorted(lost - was_lost)}")
+        print(f"{old_parts} on 0.8.0: {len(right)} right, {len(lost)} lost")
         assert was_right <= right, old_parts
+        assert lost <= was_lost, old_parts  # A send that was refused must not be accepted and then lost.

@@ -24,6 +24,7 @@ from holdfast_partition_processor.model.command import (
 )
 from holdfast_proto import admin_pb2
 from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto.readings import READS_DECLARATIONS
 
 _HANDLER_TYPES: dict[HandlerType, ep.HandlerType.ValueType] = {
     HandlerType.SERVICE: ep.HANDLER_TYPE_UNSPECIFIED,
@@ -43,6 +44,8 @@ _STATES = {
 }
 PROBE_SECONDS_MAX = 1.0
 
+_HIDDEN_METADATA = (TYPES_METADATA, READS_DECLARATIONS[0])
+
 
 def deployment_message(catalog: Catalog, deployment: Deployment) -> admin_pb2.Deployment:
     return admin_pb2.Deployment(
@@ -58,7 +61,7 @@ def deployment_message(catalog: Catalog, deployment: Deployment) -> admin_pb2.De
             )
             for service, revision in zip(deployment.services, revisions_of(deployment), strict=True)
         ],
-        metadata={key: value for key, value in deployment.metadata if key != TYPES_METADATA},
+        metadata={key: value for key, value in deployment.metadata if key not in _HIDDEN_METADATA},
         http=None if deployment.http is None else _http(deployment.http),
     )
 

@@ -428,6 +428,7 @@ def _offer(request: pb.RegisterRequest, manifest: Manifest, share: int) -> Worke
         token_services=tuple(request.token_services),
         types=request.types,
         stores=tuple(sorted(stores.items())),
+        reads_declarations=request.reads_declarations,
     )
 
 

@@ -68,7 +68,6 @@ from holdfast_cluster.core.security.permissions import Permission
 from holdfast_cluster.core.security.tokens import Refusal
 from holdfast_log.runtime.latency import LatencyCounts
 from holdfast_partition_processor.catalog.catalog import (
-    OWN_SDK,
     Catalog,
     CatalogError,
     ResolvedHandler,
@@ -105,7 +104,7 @@ from holdfast_proto.framing import FRAME_BYTES_MAX, SIZE_ADVICE, value_prefix
 from holdfast_proto.identifiers import MalformedIdentifier, decode_awakeable_id, decode_invocation_id
 from holdfast_proto.namespaces import qualify
 from holdfast_proto.quantity import DURATION_MS_MAX
-from holdfast_proto.readings import FOREIGN_FIELD, declaration_field, shape_field
+from holdfast_proto.readings import READS_DECLARATIONS, declaration_field, shape_field
 from holdfast_proto.refusals import Reason
 from holdfast_proto.workflow_messages import START_HEADER
 
@@ -163,10 +162,13 @@ class Callee(msgspec.Struct, frozen=True):
         return self if caller.name == ANONYMOUS and caller.services is None else replace(self, caller=caller)
 
     @property
-    def may_wait_for_release(self) -> bool:
-        """Whether a body that the handler can't take is left to a later release. It must not supersede a valid call."""
-        flow, sdk = self.resolved.flow, self.resolved.deployment.sdk
-        return self.is_job and sdk.startswith(OWN_SDK) and (flow is None or flow.gather is None)
+    def leaves_body_to_worker(self) -> bool:
+        """Whether a job is accepted although the handler takes another kind of body, such as none.
+
+        A worker of 0.8.0 would fail or misread it, and it must not supersede a valid call.
+        """
+        flow, metadata = self.resolved.flow, self.resolved.deployment.metadata
+        return self.is_job and READS_DECLARATIONS in metadata and (flow is None or flow.gather is None)
 
     def with_shape(self, shape: str, declaration: str = "") -> Callee:
         if declaration and (field := declaration_field(declaration)):
@@ -652,18 +654,17 @@ class Ingress:
         resolved, call = callee.resolved, callee.call
         if resolved.settings.ingress_private:
             raise ingress_error.only_for_handlers(callee.name, "call it")
+        try:
+            check_input(resolved.handler.input, callee.name, content_type, body)
+        except IngressError:
+            if not callee.leaves_body_to_worker:
+                raise
         size = len(body)
         if size < len(_INPUT_OF_SIZE):
             entry = headers + callee.shape_field + _INPUT_OF_SIZE[size] + body
         else:
             self.router.announce(size)
             entry = b"".join((headers, callee.shape_field, value_prefix(size), body))
-        try:
-            check_input(resolved.handler.input, callee.name, content_type, body)
-        except IngressError:
-            if not callee.may_wait_for_release:
-                raise
-            entry += FOREIGN_FIELD
         self._check_size(size, len(entry), "the headers")
         by_id = fresh[UNIQUE] if callee.may_exist else b""
         if idempotency_key is not None:

@@ -44,6 +44,7 @@ from holdfast_partition_processor.model.invocation import Status
 from holdfast_partition_processor.tables.memory_store import MemoryStore
 from holdfast_proto import admin_pb2 as admin
 from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto.readings import READS_DECLARATIONS
 from holdfast_proto.refusals import REASON_METADATA
 
 NAME = "test"
@@ -185,8 +186,9 @@ class InMemoryNode:
 
     def register(self, manifest: ep.DiscoverResponse, address: str) -> None:
         """Register a deployment. Raises DiscoveryError, IncompatibleDeployment."""
-        number = len(self._catalog.deployments) + 1
-        planned = plan_registration(self._catalog, validate(manifest), address, f"dp_{number}", self._clock.now_ms())
+        id, now_ms = f"dp_{len(self._catalog.deployments) + 1}", self._clock.now_ms()
+        metadata = (READS_DECLARATIONS,)
+        planned = plan_registration(self._catalog, validate(manifest), address, id, now_ms, metadata=metadata)
         if planned.outcome is not RegistrationOutcome.UNCHANGED:
             self.process.run(lambda: self._processor.submit(RegisterDeployment(planned.deployment)))
             self._clock.scheduler.run(0.0)

@@ -39,18 +39,9 @@ from holdfast_partition_processor.model.tables import StepRecord, clamp_time, st
 from holdfast_partition_processor.model.trace import Spans
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import (
-    FEATURES,
-    HEADER,
-    HEADER_BYTES,
-    PROTOCOL_VERSION,
-    MessageType,
-    decode_frames,
-    pack_header,
-)
+from holdfast_proto.framing import FEATURES, PROTOCOL_VERSION, MessageType, decode_frames, pack_header
 from holdfast_proto.identifiers import encode_invocation_id, seed_of
 from holdfast_proto.namespaces import local_name, namespace_of
-from holdfast_proto.readings import FOREIGN_FIELD
 from holdfast_proto.workers import NEWER_FIELD, version_at
 
 PROGRESS_BYTES_MAX = 8 * 1024 * 1024
@@ -177,7 +168,7 @@ class Opener:
         may_be_foreign = row.by is _BY_SERVICE or row.created_ms <= deployment.created_at_ms or row.last_failure
         if not (row.sinks or self._host.is_awaited(row.id)):
             opening.is_unattended = True
-        if (may_be_foreign and _has_foreign_input(row, deployment, catalog)) or _is_marked_foreign(journal):
+        if may_be_foreign and _has_foreign_input(row, deployment, catalog):
             opening.foreign_input = True
         elif catalog.varying_inputs and (names := (target.service, target.handler)) in catalog.varying_inputs:
             opening.other_inputs.extend(other_inputs(catalog.deployments.values(), deployment, names, row.created_ms))
@@ -203,13 +194,6 @@ def _has_foreign_input(row: Invocation, deployment: Deployment, catalog: Catalog
     if needs_ramp(row) and names not in catalog.varying_inputs:
         return version_at(deployment.address) is not None  # The version that it waits for has been removed.
     return row.created_ms <= deployment.created_at_ms and row.created_ms <= changed_at_ms(deployment, *names)
-
-
-def _is_marked_foreign(journal: bytes) -> bool:
-    """Return whether the journal has only an input with ``is_foreign``. A worker of 0.8.0 would fail that job."""
-    if not journal.endswith(FOREIGN_FIELD) or HEADER.unpack_from(journal)[2] != len(journal) - HEADER_BYTES:
-        return False
-    return pb.InputCommandMessage.FromString(journal[HEADER_BYTES:]).is_foreign
 
 
 @lru_cache(maxsize=4_096)

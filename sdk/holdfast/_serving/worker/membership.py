@@ -135,6 +135,7 @@ class Membership:
         request = pb.RegisterRequest(
             version=version, manifest=self._manifest, ramp=ramp, source=source, types=types, stores=dict(stores)
         )
+        request.reads_declarations = True
         try:
             response = await self._call(connection, target, "Register", request, pb.RegisterResponse)
         except CallFailed as error:

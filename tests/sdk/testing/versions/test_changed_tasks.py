@@ -14,6 +14,7 @@ from holdfast._calls.other_releases import sender_of
 from holdfast.testing import Engine, HandlerFailed
 from holdfast_cluster.programs.sources.outbox.row import record_of
 from holdfast_proto.endpoint_pb2 import Open
+from holdfast_proto.ingress_pb2 import InvokeRequest, Target
 from holdfast_proto.protocol_pb2 import InputCommandMessage
 from tests.changed_signatures import CHANGES, TYPES, WAITS, evaluate, expected, task_source
 
@@ -241,6 +242,30 @@ async def test_a_send_replays_after_its_task_has_changed():
         await engine.settle()
         await engine.deploy([app("user: int | str")], take_over=True)
         assert await sent.result() == "[7]"
+
+
+async def test_a_job_that_a_handler_sends_keeps_its_trace_headers():
+    (_, task, _), jobs = release("user: int"), Service("jobs")
+    headers = {"traceparent": f"00-{'1' * 32}-{'2' * 16}-01", "tracestate": "a=b", "x-tenant": "ada"}
+
+    @jobs.handler
+    async def export(ctx: Context, user: int) -> dict[str, str]:
+        return dict(ctx.headers)
+
+    @jobs.handler
+    async def relay(ctx: Context) -> Any:
+        return await ctx.attach(await ctx.options(headers=headers).send(task, 7).invocation_id, Any)
+
+    async with Engine([jobs]) as engine:
+        assert await engine.call(relay) == headers
+
+
+async def test_a_call_does_not_wait_even_if_it_has_a_declaration():
+    request = InvokeRequest(
+        target=Target(service="jobs", handler="export"), body=b'"ada"', declaration="*user;00000000"
+    )
+    async with Engine([release("user: int")[0]]) as engine:
+        assert (await engine._driver.ask("Invoke", request)).failure.code == 400
 
 
 def test_an_outbox_row_has_its_declaration_outside_the_headers():

@@ -52,6 +52,7 @@ SLOW_FILES = (
     "tests/repository/test_documents.py",
     "tests/sdk/handler/test_mutable_data.py",
     "tests/sdk/testing/basics/test_application_tools.py",
+    "tests/sdk/testing/errors/test_job_errors.py",
     "tests/sdk/testing/steps/test_wait_table.py",
     "tests/sdk/values/test_arrays.py",
     "tests/sdk/values/test_every_place.py",

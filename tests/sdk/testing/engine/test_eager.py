@@ -203,6 +203,7 @@ def test_a_job_calls_transaction_steps(jobs, tmp_path):
         assert db.execute("SELECT * FROM numbers").fetchall() == [(1,), (4,)]
 
 
+@pytest.mark.slow
 def test_a_job_calls_async_transaction_steps_concurrently(jobs):
     aiosqlite, both = pytest.importorskip("aiosqlite"), asyncio.Barrier(2)
 

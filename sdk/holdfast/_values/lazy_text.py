@@ -21,4 +21,6 @@ def _evaluated(value: Any, lazy: type) -> Any:
         return "" + value  # `str` would turn a lazy list into its text.
     if kind is dict:
         return {_evaluated(key, lazy): _evaluated(member, lazy) for key, member in value.items()}
-    return kind(_evaluated(each, lazy) for each in value) if kind in (list, tuple) else value
+    if kind is list:
+        return [_evaluated(each, lazy) for each in value]
+    return tuple(_evaluated(each, lazy) for each in value) if kind is tuple else value

@@ -39,13 +39,13 @@ def has_decoded_text(sent: Any, read: Any) -> bool:
     pairs: list[tuple[Any, Any]] = [(_as_builtins(sent), _as_builtins(read))]
     while pairs:
         before, after = pairs.pop()
-        if isinstance(before, str) and isinstance(after, BINARY):
-            if before:
-                return True
-        elif before.__class__ is dict and after.__class__ is dict:
+        kinds: tuple[Any, Any] = before.__class__, after.__class__
+        if issubclass(kinds[0], str) and kinds[1] in BINARY and before:
+            return True
+        if kinds == (dict, dict):
             pairs += zip(before, after, strict=False)
             pairs += ((before[key], after[key]) for key in before.keys() & after.keys())
-        elif before.__class__ in (list, tuple) and after.__class__ in (list, tuple):
+        elif all(each in (list, tuple) for each in kinds):
             pairs += zip(before, after, strict=False)
     return False
 

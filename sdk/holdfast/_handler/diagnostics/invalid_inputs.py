@@ -28,9 +28,8 @@ class InvalidInputLog:
         others = self._unlogged.pop(handler, 0)
         logger.error(
             "%s (%s) has failed with 400, because its input is not valid, and nobody waits for that answer%s. "
-            "`holdfast invocations describe %s` shows what does not fit",
+            "The invocation's recorded failure says what does not fit",
             handler,
             invocation.id,
             f" (as did {others} more since the last such message)" if others else "",
-            invocation.id,
         )

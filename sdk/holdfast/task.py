@@ -5,7 +5,8 @@ The clients are imported at the first send, since an app that only runs its task
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from abc import abstractmethod
+from collections.abc import AsyncIterable, Callable, Coroutine, Iterable
 from functools import update_wrapper
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Unpack, overload
 
@@ -16,12 +17,20 @@ from holdfast.errors import NotDurable
 from holdfast.handler import Handler, HandlerOptions
 
 if TYPE_CHECKING:
+    from holdfast._client.items import Items
     from holdfast._client.task_sends import Sends
     from holdfast.client import CallerOptions, Client, InvocationHandle
     from holdfast.sync_client import SyncClient, SyncInvocationHandle
 
 P = ParamSpec("P")
 R = TypeVar("R")
+A = TypeVar("A")
+B = TypeVar("B")
+C = TypeVar("C")
+A_contra = TypeVar("A_contra", contravariant=True)
+B_contra = TypeVar("B_contra", contravariant=True)
+C_contra = TypeVar("C_contra", contravariant=True)
+AnyIterable = Iterable[A] | AsyncIterable[A]
 
 
 class TaskOptions(HandlerOptions, ExecutionOptions, total=False):
@@ -30,7 +39,84 @@ class TaskOptions(HandlerOptions, ExecutionOptions, total=False):
     """
 
 
-class Task(Handler[P, R]):
+class _TakesOne(Protocol[A_contra, R]):
+    """Unlike ``Task[[A], R]``, this also matches a task whose further parameters are optional."""
+
+    def send(self, first: A_contra, /) -> SyncInvocationHandle[R]: ...
+
+
+class _TakesTwo(Protocol[A_contra, B_contra, R]):
+    def send(self, first: A_contra, second: B_contra, /) -> SyncInvocationHandle[R]: ...
+
+
+class _TakesThree(Protocol[A_contra, B_contra, C_contra, R]):
+    def send(self, first: A_contra, second: B_contra, third: C_contra, /) -> SyncInvocationHandle[R]: ...
+
+
+class _SendsEach(Generic[P, R]):
+    """The typed signatures that a task and its `TaskSender` share."""
+
+    @abstractmethod
+    def options(self, **options: Unpack[CallerOptions]) -> TaskSender[P, R]: ...
+
+    @overload
+    def send_each(self: _TakesOne[A, R], items: Iterable[A], /) -> list[SyncInvocationHandle[R]]: ...
+    @overload
+    def send_each(
+        self: _TakesTwo[A, B, R], items: Iterable[A], second: Iterable[B], /
+    ) -> list[SyncInvocationHandle[R]]: ...
+    @overload
+    def send_each(
+        self: _TakesThree[A, B, C, R], items: Iterable[A], second: Iterable[B], third: Iterable[C], /
+    ) -> list[SyncInvocationHandle[R]]: ...
+    @overload
+    def send_each(
+        self,
+        items: Iterable[Any],
+        second: Iterable[Any],
+        third: Iterable[Any],
+        fourth: Iterable[Any],
+        /,
+        *more: Iterable[Any],
+    ) -> list[SyncInvocationHandle[R]]: ...
+    def send_each(self, items: Iterable[Any], /, *more: Iterable[Any]) -> list[SyncInvocationHandle[R]]:
+        """Send a job for each item, as `map` would call the function, and return their handles once all are durable.
+
+        This is much faster than a loop, because up to 256 jobs share a sync. Several iterables must have the same
+        length, except for ``repeat``, ``count`` and ``cycle`` of itertools. The jobs may start in any order.
+        Options apply to each job, so ``idempotency_key`` raises TypeError.
+
+        It is not atomic. The first error ends it, and `SendReport.of` then tells which items were sent. After Ctrl-C or
+        a cancellation, it waits up to two seconds for the last answers.
+        """
+        return self.options()._send_each((items, *more))  # pyright: ignore[reportPrivateUsage]
+
+    @overload
+    async def asend_each(self: _TakesOne[A, R], items: AnyIterable[A], /) -> list[InvocationHandle[R]]: ...
+    @overload
+    async def asend_each(
+        self: _TakesTwo[A, B, R], items: AnyIterable[A], second: AnyIterable[B], /
+    ) -> list[InvocationHandle[R]]: ...
+    @overload
+    async def asend_each(
+        self: _TakesThree[A, B, C, R], items: AnyIterable[A], second: AnyIterable[B], third: AnyIterable[C], /
+    ) -> list[InvocationHandle[R]]: ...
+    @overload
+    async def asend_each(
+        self,
+        items: AnyIterable[Any],
+        second: AnyIterable[Any],
+        third: AnyIterable[Any],
+        fourth: AnyIterable[Any],
+        /,
+        *more: AnyIterable[Any],
+    ) -> list[InvocationHandle[R]]: ...
+    async def asend_each(self, items: AnyIterable[Any], /, *more: AnyIterable[Any]) -> list[InvocationHandle[R]]:
+        """Like `send_each`, without blocking the event loop. It also takes async iterables."""
+        return await self.options()._asend_each((items, *more))  # pyright: ignore[reportPrivateUsage]
+
+
+class Task(Handler[P, R], _SendsEach[P, R]):
     """A function that `Service.task` has decorated. It is a `Handler` too, and works wherever one does.
 
     In a handler's own code, calling or sending it raises `NotDurable`: use ``ctx.send`` or ``ctx.call`` there.
@@ -70,7 +156,7 @@ class Task(Handler[P, R]):
         return await self._sender.asend(*args, **kwargs)
 
     def options(self, **options: Unpack[CallerOptions]) -> TaskSender[P, R]:
-        """Return ``send`` and ``asend`` with options: ``export.options(delay="1h").send(7)``.
+        """Return the methods that send, with options: ``export.options(delay="1h").send(7)``.
 
         ``timeout`` limits only the send, and not the job.
         """
@@ -92,7 +178,7 @@ class AsyncTask(Task[P, R]):
         return result
 
 
-class TaskSender(Generic[P, R]):
+class TaskSender(_SendsEach[P, R]):
     """Sends a task with a set of options. It is the return type of `Task.options`."""
 
     def __init__(self, task: Task[P, R], client: SyncClient | Client | None, options: CallerOptions) -> None:
@@ -116,6 +202,28 @@ class TaskSender(Generic[P, R]):
         """See `Task.asend`."""
         _check_not_in_handler(self._task, ".asend(...)")
         return await self._route().asend(self._task, args, kwargs, self._options)
+
+    def _send_each(self, iterables: tuple[Iterable[Any], ...]) -> list[SyncInvocationHandle[R]]:
+        with self._items(iterables, ".send_each(...)") as items:
+            self._check_no_key()
+            self._route().send_each(self._task, items, self._options)
+            return items.outcomes
+
+    async def _asend_each(self, iterables: tuple[AnyIterable[Any], ...]) -> list[InvocationHandle[R]]:
+        with self._items(iterables, ".asend_each(...)") as items:
+            self._check_no_key()
+            await self._route().asend_each(self._task, items, self._options)
+            return items.outcomes
+
+    def _items(self, iterables: tuple[AnyIterable[Any], ...], use: str) -> Items:
+        from holdfast._client.items import Items
+
+        _check_not_in_handler(self._task, use)
+        return Items(iterables)
+
+    def _check_no_key(self) -> None:
+        if self._options.get("idempotency_key") is not None:
+            raise TypeError("an idempotency_key stands for one job, so send_each takes none: use send for each key")
 
     def _route(self) -> Sends:
         from holdfast._client.task_sends import find_route

@@ -198,7 +198,7 @@ def _angled(text: str) -> str:
 
 MADE_BY_THE_SDK = {
     "Application", "Handler", "InvocationHandle", "ItemStream", "Keyed", "Producer", "Saga", "SyncInvocationHandle",
-    "SyncItemStream", "SyncProducer", "SyncRecord", "AsyncTask", "Task", "TaskSender",
+    "SyncItemStream", "SyncProducer", "SyncRecord", "AsyncTask", "Task", "TaskSender", "SendReport",
 }  # fmt: skip
 """Classes that users receive but don't construct, so the page omits their constructors."""
 PLUMBING = {"attach_to", "cancel_of", "output_of", "stream_of", "stream_url_of"}
@@ -351,7 +351,7 @@ def _hidden_bases(item: object) -> list[ast.ClassDef]:
 
 def _statements(node: ast.ClassDef, item: object) -> list[ast.stmt]:
     """Return the body of a class, followed by what it inherits from classes that are not exported."""
-    bases = {ast.unparse(base) for base in node.bases} - _exported()
+    bases = {ast.unparse(base).partition("[")[0] for base in node.bases} - _exported()
     inherited = [each for each in _tree(_module_of(item)).body if isinstance(each, ast.ClassDef) and each.name in bases]
     own = {part.name for part in node.body if isinstance(part, Function)}
     more = [part for other in inherited for part in other.body if getattr(part, "name", "") not in own]

@@ -69,7 +69,15 @@ def test_a_program_that_only_calls_handlers_does_not_load_the_code_that_runs_the
 
 
 def test_no_handler_has_to_import_the_operations_that_it_uses(tmp_path: Path) -> None:
-    clients = {"_client.credentials", "client", "management", "producer", "stream", "sync_client"}
+    clients = {
+        "_client.credentials",
+        "_client.send_report",
+        "client",
+        "management",
+        "producer",
+        "stream",
+        "sync_client",
+    }
     definitions = {"embedded", "endpoint", "service", "task", "update", "virtual_object", "workflow"}
     missing = holdfast._NAMES.keys() - modules_after("import holdfast.asgi", tmp_path)
     assert {name.removeprefix("holdfast.") for name in missing} <= clients | definitions

@@ -95,6 +95,7 @@ class Submission:
     """The id of the invocation that an attempt may have started, if a node has named it."""
     in_doubt = False
     """Whether an attempt may have started the call. From then on, the identity and its time are fixed."""
+    _may_have_started = False  # Unlike `in_doubt`, this includes an attempt that is not repeated.
     _is_plain = False  # Whether the current attempt has no identity.
     _assigned_key = b""  # The partition key that a node has demanded for the current attempt.
 
@@ -132,6 +133,7 @@ class Submission:
     def after(self, failed: AttemptFailed) -> Next:
         """Record the failure of the current attempt, and decide what follows."""
         was_plain, self._is_plain, self._assigned_key = self._is_plain, False, b""
+        self._may_have_started |= failed.may_have_started
         code, has_key = failed.error.code, self._request.HasField("idempotency_key")
         if code == MISPLACED and failed.partition_key:
             self._assigned_key = failed.partition_key
@@ -156,6 +158,7 @@ class Submission:
         the partition has compared it with what it holds.
         """
         if not self.in_doubt or error.code in (CONFLICT, OTHER_BODY, WORK_PAUSED):
+            error.may_have_started = self._may_have_started
             return error
         reason = error.message.removesuffix(NOTHING_STARTED)
         message = f"{reason}; the call may have been started, an idempotency key makes it safe to repeat"

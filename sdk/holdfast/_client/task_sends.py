@@ -12,14 +12,19 @@ Engines and apps are *destinations* while they run. A step uses its own, and oth
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Generator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Protocol, TypeVar
 
+from holdfast._client.batched_sends import BatchedSends, ItemSender
 from holdfast._client.destinations import Destination, LazyClient, open_destinations
+from holdfast._client.ingress import check_size
+from holdfast._client.items import Arguments, Items
 from holdfast._client.loop_thread import ClientLoop
 from holdfast._client.other_loop import on_other_loop
+from holdfast._client.request import start_time, timeout_seconds
 from holdfast._running import DESTINATION, running_invocation_id
 from holdfast.client import DEFAULT_TIMEOUT, Caller, CallerOptions, Client, InvocationHandle
 from holdfast.errors import UsageError
@@ -27,6 +32,7 @@ from holdfast.handler import Handler
 from holdfast.ingress_errors import IngressError
 from holdfast.retry_policy import Duration
 from holdfast.sync_client import SyncClient, SyncInvocationHandle
+from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto.asyncio_internals import running_loop
 
 # This module belongs to the clients, and joins their parts in a way that users have no need for.
@@ -49,6 +55,11 @@ class Sends(Protocol):
         self, task: Handler[..., R], args: tuple[Any, ...], kwargs: Mapping[str, Any], options: CallerOptions
     ) -> InvocationHandle[R]: ...
 
+    def send_each(self, task: Handler[..., Any], items: Items, options: CallerOptions) -> None:
+        """Record a handle for each of the items, or raise."""
+
+    async def asend_each(self, task: Handler[..., Any], items: Items, options: CallerOptions) -> None: ...
+
 
 @dataclass(frozen=True, slots=True)
 class Route:
@@ -56,6 +67,7 @@ class Route:
 
     caller: Caller
     loop: ClientLoop
+    is_engine: bool = False
 
     @staticmethod
     def of(client: SyncClient | Client) -> Route:
@@ -70,23 +82,62 @@ class Route:
         self, task: Handler[..., R], args: tuple[Any, ...], kwargs: Mapping[str, Any], options: CallerOptions
     ) -> InvocationHandle[R]:
         sent = await self.loop.run_async(self._send(task, args, kwargs, options))
-        caller = Caller(on_other_loop(self.caller._connection, self.loop), self.caller._options)
-        return InvocationHandle(caller, sent.id, sent._output, sent.previously_accepted, sent.execution_time_ms)
+        return _with_caller(self._caller_for_any_loop(), sent)
+
+    def send_each(self, task: Handler[..., Any], items: Items, options: CallerOptions) -> None:
+        self._batches(task, items, options, lambda sent: _TaskHandle(self.loop, sent)).run()
+
+    async def asend_each(self, task: Handler[..., Any], items: Items, options: CallerOptions) -> None:
+        await self._batches(task, items, options, partial(_with_caller, self._caller_for_any_loop())).run_async()
+
+    def _caller_for_any_loop(self) -> Caller:
+        return Caller(on_other_loop(self.caller._connection, self.loop), self.caller._options)
+
+    def _batches(
+        self,
+        task: Handler[..., R],
+        items: Items,
+        own_options: CallerOptions,
+        make_handle: Callable[[InvocationHandle[R]], object],
+    ) -> BatchedSends:
+        """All that can be checked here is, because an error on the client's loop may leave an outcome unknown."""
+        caller, output = self.caller, task.definition.resolved()[1]
+        options: CallerOptions = {**caller._options, **own_options}
+        start_time(options.get("delay"))
+        timeout_seconds(options.get("timeout"))
+
+        def encode(arguments: Arguments) -> pb.InvokeRequest:
+            check_size(request := caller._request_to_send(task, arguments, {}, options))
+            return request
+
+        async def send(request: pb.InvokeRequest) -> object:
+            return make_handle(await _explained(task, caller._send(request, output, options, lambda: request.body)))
+
+        return BatchedSends(items, ItemSender(encode, send), self.loop, in_background=not self.is_engine)
 
     async def _send(
         self, task: Handler[..., R], args: tuple[Any, ...], kwargs: Mapping[str, Any], options: CallerOptions
     ) -> InvocationHandle[R]:
-        try:
-            return await self.caller._send_to(task, args, kwargs, {**self.caller._options, **options})
-        except IngressError as error:
-            if error.code == FORBIDDEN and running_invocation_id() is not None:
-                error.message += (
-                    f". To send {task.definition.path}, a worker needs a token that names {task.definition.service}, "
-                    "and nodes of 0.9.0 or newer. Otherwise, give its service a client whose token may send to it; "
-                    "see docs/handlers/tasks.md#addresses-tokens-and-codecs"
-                )
-                error.args = (error.message,)
-            raise
+        return await _explained(task, self.caller._send_to(task, args, kwargs, {**self.caller._options, **options}))
+
+
+def _with_caller(caller: Caller, sent: InvocationHandle[R]) -> InvocationHandle[R]:
+    return InvocationHandle(caller, sent.id, sent._output, sent.previously_accepted, sent.execution_time_ms)
+
+
+async def _explained(task: Handler[..., Any], sending: Awaitable[R]) -> R:
+    """Await a send. If a step may not make it, add to the error what its worker needs."""
+    try:
+        return await sending
+    except IngressError as error:
+        if error.code == FORBIDDEN and running_invocation_id() is not None:
+            error.message += (
+                f". To send {task.definition.path}, a worker needs a token that names {task.definition.service}, "
+                "and nodes of 0.9.0 or newer. Otherwise, give its service a client whose token may send to it; "
+                "see docs/handlers/tasks.md#addresses-tokens-and-codecs"
+            )
+            error.args = (error.message,)
+        raise
 
 
 class _SendersLoop:
@@ -131,7 +182,7 @@ def find_route(client: SyncClient | Client | None) -> Sends:
         if not engines or engines[0] in earlier:
             return sends
     if engines:
-        return Route(*engines[0].connect())
+        return Route(*engines[0].connect(), is_engine=True)
     if client is not None:
         return Route.of(client)
     return Route(*(destinations[0] if destinations else FROM_ENVIRONMENT).connect())

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -416,12 +416,25 @@ async def count_links(url: str) -> int:
     return len(url)
 
 
+@jobs.task
+def resize(path: str, width: int | None = None) -> None: ...
+
+
+async def read_urls() -> AsyncIterator[str]:
+    yield "a"
+
+
 async def use_tasks(ctx: Context, client: Client) -> None:
     assert_type(export_user(7), str)
     assert_type(await count_links("a"), int)
     assert_type(export_user.send(7, as_csv=True).result(), str)
     assert_type(count_links.options(delay="1h").send("a"), SyncInvocationHandle[int])
     assert_type(await count_links.asend("a"), InvocationHandle[int])
+    assert_type(export_user.send_each(range(7)), list[SyncInvocationHandle[str]])
+    assert_type(count_links.options(delay="1h").send_each(url for url in ["a"]), list[SyncInvocationHandle[int]])
+    assert_type(await count_links.asend_each(read_urls()), list[InvocationHandle[int]])
+    assert_type(await resize.options(priority="low").asend_each(["a"], [None, 7]), list[InvocationHandle[None]])
+    assert_type(resize.send_each(["a"]), list[SyncInvocationHandle[None]])
     assert_type(await ctx.call(export_user, 7), str)
     assert_type(await client.call(count_links, "a", timeout=5), int)
     assert_type(await client.call_by_name("jobs", "count_links", "a", type=int, idempotency_key="k"), int)

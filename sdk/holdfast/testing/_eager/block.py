@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from typing import Any, TypeVar, cast
 
 from holdfast._client.connection import Connection
+from holdfast._client.items import Items
 from holdfast._client.task_sends import Route, diverting_sends
 from holdfast.client import Caller, CallerOptions, InvocationHandle
 from holdfast.handler import Handler
@@ -20,7 +21,7 @@ R = TypeVar("R")
 
 @contextmanager
 def eager(*, resources: Mapping[Provider, Provider] | None = None) -> Generator[None]:
-    """Make each task's ``send`` and ``asend`` run its job at once, in the sender's thread and transaction::
+    """Make each send of a task run its job at once, in the sender's thread and transaction::
 
         with eager():
             assert export.send(7).result() == "exports/7.csv"
@@ -60,6 +61,22 @@ class _EagerSends:
         if connection.is_due:
             await connection.job.run_async()
         return handle
+
+    def send_each(self, task: Handler[..., Any], items: Items, options: CallerOptions) -> None:
+        """A job that raises has been sent, and the later items are not read."""
+        for position, arguments in items:
+            connection, route = self._connect(task)
+            handle = route.loop.run(route.asend(task, arguments, {}, options))
+            items.record(position, SyncInvocationHandle(route.loop, handle))
+            if connection.is_due:
+                connection.job.run()
+
+    async def asend_each(self, task: Handler[..., Any], items: Items, options: CallerOptions) -> None:
+        async for position, arguments in items:
+            connection, route = self._connect(task)
+            items.record(position, await route.asend(task, arguments, {}, options))
+            if connection.is_due:
+                await connection.job.run_async()
 
     def _connect(self, task: Handler[..., Any]) -> tuple[JobConnection, Route]:
         connection = JobConnection(task.definition, self._keyed, self._overrides)

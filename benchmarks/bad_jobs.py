@@ -29,7 +29,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from benchmarks.apps.peers.faulty_jobs import HEALTHY, kind_of
 from benchmarks.harness.cluster import Cluster, Machine
 from benchmarks.harness.process_usage import children, resident_mib
-from benchmarks.harness.processes import READY_SECONDS_MAX, Process, free_ports
+from benchmarks.harness.processes import Process, free_ports
 from benchmarks.harness.work_directory import work_directory
 from benchmarks.systems.installed_peers import DIRECTORY, how_to_install
 from benchmarks.systems.python_peers import PEERS
@@ -57,12 +57,7 @@ class Row:
 def start(process: Process, ready_text: str, stack: ExitStack) -> Process:
     stack.callback(process.end, signal.SIGTERM, 60)
     process.start()
-    deadline = time.monotonic() + READY_SECONDS_MAX
-    while ready_text not in process.log.read_text():
-        process.check_alive()
-        if time.monotonic() > deadline:
-            raise RuntimeError(f"{process.name} did not get ready, see {process.log}")
-        time.sleep(0.1)
+    process.wait_for_output(ready_text)
     return process
 
 

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Installs the systems that benchmarks/peers.py compares Holdfast with into one folder, which nothing else uses.
+# Installs the systems that the benchmarks compare Holdfast with into one folder, which nothing else uses.
 # Usage: install-peers.sh PYTHON FOLDER. It needs micromamba. The apps get the interpreter that Holdfast runs on.
 set -eu
 python=$1 folder=$2
@@ -9,10 +9,10 @@ echo "installing PostgreSQL, Redis, Temporal's development server and Node.js fr
 micromamba create --quiet --yes --prefix "$folder/conda" --channel conda-forge \
     postgresql=18 redis-server=8.8 temporalio-cli=1.7 nodejs=22
 
-echo "installing DBOS, Celery, and the Python SDKs of Temporal and Restate into $folder/python"
+echo "installing DBOS, Celery, Dramatiq, Huey, and the Python SDKs of Temporal and Restate into $folder/python"
 "$python" -m venv "$folder/python"
 "$folder/python/bin/python" -m pip --disable-pip-version-check install --quiet --no-compile \
-    'dbos==3.9.*' 'celery[redis]==5.7.*' 'temporalio==1.38.*' restate-sdk hypercorn
+    'dbos==3.9.*' 'celery[redis]==5.7.*' 'dramatiq[redis]==2.2.*' 'huey==3.6.*' 'temporalio==1.38.*' restate-sdk hypercorn
 
 echo "installing Restate's server and JavaScript SDK from npm into $folder/node_modules"
 PATH="$folder/conda/bin:$PATH" npm install --prefix "$folder" --loglevel error --no-audit --no-fund --ignore-scripts \

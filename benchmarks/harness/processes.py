@@ -78,6 +78,15 @@ class Process:
             self._running.wait()
         self._running = None
 
+    def wait_for_output(self, text: str) -> None:
+        """Wait until the process has printed the text, since its latest start."""
+        deadline = time.monotonic() + READY_SECONDS_MAX
+        while text.encode() not in self.log.read_bytes()[self.starts[-1][0] :]:
+            self.check_alive()
+            if time.monotonic() > deadline:
+                raise RuntimeError(f"{self.name} did not get ready, see {self.log}")
+            time.sleep(0.1)
+
     def is_alive(self) -> bool:
         return self._running is not None and self._running.poll() is None
 

@@ -24,6 +24,7 @@ from benchmarks.harness.measuring import Row
 from benchmarks.harness.process_usage import family_cpu_seconds, resident_mib
 from benchmarks.harness.processes import READY_SECONDS_MAX, ROOT, Process, free_ports
 from benchmarks.harness.workloads import Workload
+from benchmarks.systems.installed_peers import installed_version
 
 CHECKOUT_PROCESSES = 16
 """Of Celery's worker for the checkout. Its tasks mostly wait, so the default of one for each core would be too few."""
@@ -93,13 +94,7 @@ class Peer:
     program: str
 
     def version(self, installed: Path) -> str | None:
-        """Return the versions of the package and the server, or None if one of them is not installed."""
-        found = next(installed.glob(f"python/lib/*/site-packages/{self.package}-*.dist-info"), None)
-        program = installed / "conda" / "bin" / self.program
-        if found is None or not program.exists():
-            return None
-        server = subprocess.run([program, "--version"], capture_output=True, text=True, check=True).stdout.strip()
-        return f"{found.stem}; {server}"
+        return installed_version(installed, self.package, self.program)
 
     @contextmanager
     def running(self, installed: Path, directory: Path) -> Iterator[RunningPeer]:

@@ -2,9 +2,9 @@
 
     make peers && python benchmarks/comparison.py
 
-Each table comes from one run of `peers.py`. Together they take about an hour, and need an otherwise idle machine.
-Name tables to measure only those. Each is kept in `figures.json` as soon as it is complete, and ``--recorded`` writes
-the same files from there without measuring.
+Each table comes from one run of `peers.py` or `job_queues.py`. Together they take about an hour, and need an otherwise
+idle machine. Name tables to measure only those. Each is kept in `figures.json` as soon as it is complete, and
+``--recorded`` writes the same files from there without measuring.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from benchmarks import job_queues
 from benchmarks.harness import chart
 from benchmarks.harness.processes import ROOT
 from holdfast_proto.version import VERSION
@@ -51,12 +52,29 @@ class Run:
     def command(self) -> str:
         return f"python {' '.join(self.arguments)}"
 
+    def lines(self, rows: list[dict[str, Any]]) -> Iterator[str]:
+        """Yield the lines of the Markdown table, and an empty one."""
+        cells = [_cells(row, compares=len(self.systems) > 1) for row in rows]
+        for line in (cells[0], ["---"] * len(cells[0]), *(each.values() for each in cells)):
+            yield f"| {' | '.join(line)} |"
+        yield ""
+
+
+class JobQueuesRun(Run):
+    @property
+    def arguments(self) -> list[str]:
+        return ["benchmarks/job_queues.py", *self.options.split()]
+
+    def lines(self, rows: list[dict[str, Any]]) -> Iterator[str]:
+        return job_queues.tables(rows)
+
 
 ALONE, WITH_RESTATE = ("holdfast",), ("holdfast", "restate-javascript")
 RUNS = {
     "peers": Run(tuple(chart.SYSTEMS), "--in-flight best"),
     "single-job": Run(tuple(chart.SYSTEMS), "--workloads job --in-flight 1"),
     "restate": Run(WITH_RESTATE, "--workloads greet steps3 hot approval --in-flight best"),
+    "job-queues": JobQueuesRun(tuple(job_queues.SYSTEMS), ""),
     "three-nodes": Run(WITH_RESTATE, "--nodes 3 --workloads checkout --in-flight best 1"),
     "production": Run(ALONE, "--production --in-flight 256 1"),
     "cloud": Run(ALONE, "--production --in-flight 256 1 --sync-ms 2 --round-trip-ms 1"),
@@ -89,10 +107,8 @@ def table(run: Run, figures: dict[str, Any] | None) -> Iterator[str]:
     if figures is None:
         yield f"No figures are recorded for this comparison. Measure it with `{run.command}`."
         return
-    cells = [_cells(row, compares=len(run.systems) > 1) for row in figures["rows"]]
-    for line in (cells[0], ["---"] * len(cells[0]), *(each.values() for each in cells)):
-        yield f"| {' | '.join(line)} |"
-    yield from ("", f"Measured with `{figures['command']}`:", f"{figures['machine']}.")
+    yield from run.lines(figures["rows"])
+    yield from (f"Measured with `{figures['command']}`:", f"{figures['machine']}.")
 
 
 def _cells(row: dict[str, Any], *, compares: bool) -> dict[str, str]:

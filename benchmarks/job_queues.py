@@ -30,6 +30,8 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import partial
+from operator import truediv
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -41,7 +43,7 @@ from benchmarks.harness.work_directory import work_directory
 from benchmarks.systems.installed_peers import DIRECTORY, how_to_install
 from benchmarks.systems.job_queues import SYSTEMS, RunningQueue, running
 
-ROWS = ("send", "send-each", "job", "drain", "drain-two")
+ROWS = ("send", "send-each", "job", "drain-two", "drain")
 """In the order of their measurement. The backlogs come last, since they replace the worker that is warmed up."""
 BACKLOGS, WITH_CPU = ("drain", "drain-two"), ("send", "job")
 TITLES = {
@@ -56,7 +58,9 @@ TITLES = {
 WARM_UP_SECONDS = 0.3
 REST_SECONDS = 0.4
 """Time after the last job of a round, in which the system stores the results."""
-JOBS_MIN = 10
+BACKLOG_JOBS_MIN = 50
+BACKLOG_MARGIN = 1.5
+"""A backlog is planned this much larger than required, so that a slightly higher rate does not void it."""
 
 Figures = dict[str, float]
 """Of one system in one round, by name."""
@@ -76,10 +80,34 @@ def measure_sends(queue: RunningQueue, row: str, options: argparse.Namespace) ->
     return {row: figure, f"{row}-cpu": sum(cpu_ms.values()), **cpu_ms}
 
 
+def prepare_backlog(queue: RunningQueue, seconds: float) -> None:
+    """Stop the worker, and send as many jobs as the system ran in somewhat more than this time."""
+    queue.stop_worker()
+    queue.backlog = max(BACKLOG_JOBS_MIN, round(queue.latest_rate * seconds * BACKLOG_MARGIN))
+    queue.ask_sender("fill", jobs=queue.backlog)
+
+
 def measure_backlog(queue: RunningQueue, row: str, options: argparse.Namespace) -> Figures:
-    queue.start_worker(two_processes=row == "drain-two")
+    """Run the prepared backlog. One that is gone too soon says little, and is replaced by a larger one."""
+    while True:
+        queue.start_worker(two_processes=row == "drain-two")
+        queue.wait_for_jobs()
+        queue.latest_rate = queue.ledger.rate_of_last(queue.backlog)
+        if queue.backlog >= queue.latest_rate * options.seconds:
+            return {row: queue.latest_rate}
+        prepare_backlog(queue, options.seconds)
+
+
+def warm_up(queue: RunningQueue) -> None:
+    queue.ask_sender("job")  # It waits for the worker's start.
+    queue.latest_rate = queue.ask_sender("send", seconds=WARM_UP_SECONDS) or 0.0
     queue.wait_for_jobs()
-    return {row: queue.ledger.rate_of_last(options.jobs)}
+    queue.ask_sender("job", seconds=WARM_UP_SECONDS)
+
+
+def finish(queue: RunningQueue) -> None:
+    queue.stop_worker()
+    queue.ledger.check()
 
 
 def at_once(action: Callable[[RunningQueue], None], queues: Iterable[RunningQueue]) -> None:
@@ -90,29 +118,15 @@ def at_once(action: Callable[[RunningQueue], None], queues: Iterable[RunningQueu
 
 def run_rounds(up: Mapping[str, RunningQueue], options: argparse.Namespace) -> dict[str, dict[str, list[float]]]:
     """Return the values of each round, by system and by figure."""
-
-    def warm_up(queue: RunningQueue) -> None:
-        for action in ("job", "send", "job"):  # The first job waits for the worker's start.
-            queue.ask_sender(action, seconds=WARM_UP_SECONDS)
-            queue.wait_for_jobs()
-
-    def fill(queue: RunningQueue) -> None:
-        queue.stop_worker()
-        queue.ask_sender("fill", jobs=options.jobs)
-
-    def finish(queue: RunningQueue) -> None:
-        queue.stop_worker()
-        queue.ledger.check()
-
     values: dict[str, dict[str, list[float]]] = {system: defaultdict(list) for system in up}
     at_once(warm_up, up.values())
     for row in (row for row in ROWS if row in options.rows):
         print(f"measuring {row}", file=sys.stderr)
+        measure = measure_backlog if row in BACKLOGS else measure_sends
         for number in range(options.rounds):
             if row in BACKLOGS:
-                at_once(fill, up.values())
+                at_once(partial(prepare_backlog, seconds=options.seconds), up.values())
             for system in list(up)[:: -1 if number % 2 else 1]:
-                measure = measure_backlog if row in BACKLOGS else measure_sends
                 for name, value in measure(up[system], row, options).items():
                     values[system][name].append(value)
     at_once(finish, up.values())
@@ -135,14 +149,13 @@ def compare(
     for name, figures in values.items():
         result = {"system": name, "sync_ms": sync_ms, "figures": _medians(figures)}
         if name in options.also:
-            pairs = {each: zip(values["holdfast"][each], figures[each], strict=True) for each in _shared(values, name)}
-            result["ratios"] = _medians({each: [ours / other for ours, other in pairs[each]] for each in pairs})
+            result["ratios"] = _ratios(values["holdfast"], figures)
         results.append(result)
     return results
 
 
-def _shared(values: Mapping[str, Mapping[str, object]], other: str) -> list[str]:
-    return [figure for figure in values[other] if figure in values["holdfast"]]
+def _ratios(ours: Mapping[str, Sequence[float]], others: Mapping[str, Sequence[float]]) -> Figures:
+    return _medians({name: list(map(truediv, ours[name], others[name])) for name in ours if name in others})
 
 
 def _medians(values: Mapping[str, Sequence[float]]) -> Figures:
@@ -192,13 +205,11 @@ def arguments() -> argparse.Namespace:
         "--sync-ms", type=int, nargs="+", default=[0, 2], help="added to each sync; above 0 it needs a C compiler (0 2)"
     )
     parser.add_argument("--rounds", type=int, default=3, help="for each row (3)")
-    parser.add_argument("--seconds", type=float, default=1.0, help="of a round of send or job (1)")
-    parser.add_argument("--jobs", type=int, default=2_000, help="of a backlog, and of a send_each (2,000)")
+    parser.add_argument("--seconds", type=float, default=1.0, help="of a round; a backlog lasts at least as long (1)")
+    parser.add_argument("--jobs", type=int, default=3_000, help="of a send_each (3,000)")
     options = parser.parse_args()
-    if options.rounds < 1 or options.jobs < JOBS_MIN or options.seconds <= 0 or min(options.sync_ms) < 0:
-        parser.error(
-            f"the least values are 1 for --rounds, {JOBS_MIN} for --jobs, 0 for --sync-ms; --seconds is above 0"
-        )
+    if min(options.rounds, options.jobs, options.seconds) <= 0 or min(options.sync_ms) < 0:
+        parser.error("--rounds, --jobs and --seconds must be above 0, and --sync-ms at least 0")
     if options.also and "holdfast" not in options.systems:
         parser.error("--also needs holdfast among --systems")
     if 0 not in options.sync_ms and not any(SYSTEMS[name].syncs for name in options.systems):

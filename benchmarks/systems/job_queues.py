@@ -92,6 +92,10 @@ class RunningQueue:
     worker: Process
     sender: subprocess.Popen[str]
     ledger: JobLedger
+    latest_rate: float = 0.0
+    """In jobs a second. It sizes the next backlog, since the systems' rates differ too much for one size."""
+    backlog: int = 0
+    """The number of jobs in the latest one."""
 
     def start_worker(self, *, two_processes: bool = False) -> None:
         self.worker.command = [str(self.python), *self.system.worker]

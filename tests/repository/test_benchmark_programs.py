@@ -10,7 +10,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from benchmarks import comparison, soak
+from benchmarks import comparison, job_queues, soak
+from benchmarks.harness import job_ledger
+from benchmarks.harness.loads import LoadFailed
 from benchmarks.harness.rounds import Method
 from tests.repository.sources import ROOT
 
@@ -75,6 +77,46 @@ async def test_each_system_gets_the_least_number_in_flight_that_fills_it():
 async def test_a_round_lasts_for_ten_medians_of_its_slowest_system():
     rows = await Method(modelled_load, seconds_min=2, medians_min=10).run_round({"fast": 200, "slow": 200})
     assert rows["fast"].seconds == rows["slow"].seconds >= 20
+
+
+def ledger_with(path, runs, *, sent):
+    ledger = job_ledger.JobLedger(path / "ledger")
+    ledger.path.write_text("".join(f"{number} {at}\n" for number, at in runs))
+    ledger.sent = sent
+    return ledger
+
+
+@pytest.mark.parametrize(
+    ("numbers", "fault"),
+    [
+        ([0, 2], r"1 never ran, such as \[1\]"),
+        ([0, 1, 2, 1], r"1 ran more than once, such as \[1\]"),
+        ([0, 2, 2], "1 never ran.*1 ran more than once"),
+        ([0, 1, 2, 3], r"1 were never sent, such as \[3\]"),
+    ],
+)
+def test_the_ledger_fails_unless_each_job_ran_once(tmp_path, monkeypatch, numbers, fault):
+    monkeypatch.setattr(job_ledger, "STANDSTILL_SECONDS_MAX", 0)
+    ledger = ledger_with(tmp_path, [(number, 0) for number in numbers], sent=3)
+    ledger.wait(check_alive=lambda: None)
+    with pytest.raises(LoadFailed, match=fault):
+        ledger.check()
+
+
+def test_the_rate_of_a_backlog_leaves_out_earlier_jobs_and_the_workers_start(tmp_path):
+    times = [0, 1, 50, *(100 + job / 4 for job in range(8)), 200]
+    ledger = ledger_with(tmp_path, enumerate(times), sent=len(times))
+    ledger.check()
+    assert ledger.rate_of_last(10) == 4
+
+
+def test_an_installation_without_send_each_gets_empty_cells():
+    ours = {"system": "holdfast", "sync_ms": 0, "figures": {"send": 400, "send-each": 5_000}}
+    other = {"system": "old", "sync_ms": 0, "figures": {"send": 320}, "ratios": {"send": 1.25}}
+    _, _, send, send_each, _ = (
+        [cell.strip() for cell in line.split("|")[2:-1]] for line in job_queues.tables([ours, other])
+    )
+    assert (send, send_each) == (["400", "320", "1.250"], ["5,000", "", ""])
 
 
 def test_the_tables_and_the_chart_show_the_recorded_figures():

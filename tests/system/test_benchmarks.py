@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from benchmarks import job_queues
 from benchmarks.harness.processes import ROOT
 from benchmarks.systems.slow_motion import SlowMotion
 from tests.skips import needs_privileges
@@ -113,6 +114,26 @@ def test_retries_compares_the_cpu_of_two_installations() -> None:
 def test_tasks_compares_a_task_with_its_handler() -> None:
     rows, _ = run_benchmark("tasks --jobs 50 --rounds 1")
     assert [row["what"] for row in rows if row["value"] > 0] == ["sender", "node", "worker", "all"]
+
+
+def test_job_queues_measures_each_row_and_compares_with_another_environment(tmp_path: Path) -> None:
+    options = f"--peers {tmp_path} --also {sys.prefix} --sync-ms 0 --rounds 1 --seconds 0.1 --jobs 50"
+    (ours, other), stderr = run_benchmark(f"job_queues {options}")
+    assert (ours["system"], other["system"]) == ("holdfast", sys.prefix)
+    for name in job_queues.TITLES:
+        assert other["ratios"][name] == pytest.approx(ours["figures"][name] / other["figures"][name], abs=0.005)
+    parts = [ours["figures"][f"job-cpu-{part}"] for part in ("sender", "server", "worker")]
+    assert min(parts) > 0
+    assert ours["figures"]["job-cpu"] == pytest.approx(sum(parts), abs=0.005)
+    missing = [line.split()[0] for line in stderr.splitlines() if f"make peers PEERS={tmp_path}" in line]
+    assert missing == ["celery", "celery-synced", "dramatiq", "huey"]
+
+
+@pytest.mark.needs("cc")
+def test_job_queues_delays_the_syncs() -> None:
+    (row,), _ = run_benchmark("job_queues --systems holdfast --rows send job --sync-ms 50 --rounds 1 --seconds 0.3")
+    assert row["figures"]["send"] < 1_000 / 50
+    assert row["figures"]["job"] > 2 * 50, "a job waits for two commits at least"
 
 
 def test_log_idle_prints_a_row_for_each_node() -> None:

@@ -5,7 +5,7 @@ import json
 import random
 import signal
 import threading
-from itertools import count
+from itertools import count, takewhile
 
 import pytest
 
@@ -158,6 +158,46 @@ def test_an_error_of_the_last_item_is_raised(node, task):
     assert report_of(Unavailable, task, range(3)).unknown == {2: 2}
 
 
+def test_an_error_keeps_the_queued_items_unsent(node, task):
+    are_queued = threading.Event()
+
+    async def late_refusal():
+        await asyncio.to_thread(are_queued.wait)
+        raise IngressError("no", 404)
+
+    def items():
+        yield 0
+        eventually(lambda: node.received, "the first batch has left")
+        yield from (1, 2)
+        are_queued.set()
+
+    node.fates[0] = late_refusal
+    assert (list(report_of(IngressError, task, items()).failed), node.received) == ([0, 1, 2], [0])
+
+
+async def test_the_async_form_ends_as_the_blocking_one_does(node):
+    task = task_of(Client(connection=node))
+    with pytest.raises(ZeroDivisionError) as raised:
+        await task.asend_each(number + 0 // (3 - number) for number in count())
+    assert list(SendReport.of(raised.value).sent) == [0, 1, 2]
+    node.fates[5] = raising(Unavailable("lost"))
+    with pytest.raises(Unavailable) as raised:
+        await task.asend_each([4, 5])
+    assert SendReport.of(raised.value).unknown == {1: 5}
+
+
+async def test_no_queued_item_leaves_after_an_exit(node):
+    def items():
+        yield 0
+        raise SystemExit
+
+    task = task_of(Client(connection=node))
+    with pytest.raises(SystemExit) as raised:
+        await task.asend_each(items())
+    await task.asend(1)
+    assert (SendReport.of(raised.value).failed, node.received) == ({0: 0}, [1])
+
+
 def test_what_fails_in_the_client_is_not_unknown(node, task, monkeypatch):
     class Refusing:
         def encode(self, data):
@@ -186,6 +226,7 @@ def test_nothing_is_unknown_if_no_node_was_reached(monkeypatch):
 def test_the_attempts_decide_whether_a_send_may_have_started(code, was_lost):
     submission, error = Submission(pb.InvokeRequest(), Identities(), Placement()), IngressError("no", code)
     submission.after(AttemptFailed(error, is_refusal=False, may_have_started=was_lost))
+    submission.after(AttemptFailed(error, is_refusal=True, may_have_started=False))
     assert submission.reported(error).may_have_started is was_lost
 
 
@@ -203,6 +244,25 @@ def test_ctrl_c_waits_for_the_last_answers(node, task, patient_interrupts):
     check_is_true(report, node)
     assert 400 in report.sent
     assert report.unknown == {}
+
+
+def test_ctrl_c_keeps_the_queued_items_unsent(node, task, patient_interrupts, monkeypatch):
+    is_interrupted, give_up = asyncio.Event(), batched_sends.BatchedSends._give_up
+
+    async def giving_up(sends):
+        is_interrupted.set()
+        await give_up(sends)
+
+    def items():
+        yield 0
+        eventually(lambda: node.received, "the first batch has left")
+        yield from (1, 2)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(batched_sends.BatchedSends, "_give_up", giving_up)
+    node.fates[0] = is_interrupted.wait
+    report = report_of(KeyboardInterrupt, task, items())
+    assert (list(report.sent), list(report.failed), node.received) == ([0], [1, 2], [0])
 
 
 @pytest.mark.parametrize("interrupts", [1, 2])
@@ -230,6 +290,7 @@ def test_ctrl_c_gives_up_on_a_silent_node(node, task, monkeypatch, interrupts):
     assert 0 in report.unknown
 
 
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize("seed", range(20))
 def test_the_report_is_true_whenever_ctrl_c_comes(node, task, quick_interrupts, seed):
     draws = random.Random(seed)
@@ -237,7 +298,8 @@ def test_the_report_is_true_whenever_ctrl_c_comes(node, task, quick_interrupts, 
 
     def items():
         timer.start()
-        yield from count()
+        yield from takewhile(lambda _: timer.is_alive(), count())
+        raise KeyboardInterrupt  # Python drops one that arrives during the callback of a weak reference.
 
     report = report_of(KeyboardInterrupt, task, items())
     timer.join()

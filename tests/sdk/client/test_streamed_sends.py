@@ -211,3 +211,11 @@ async def test_the_next_send_uses_a_replaced_token(node: Node, connection: Ingre
     (tmp_path / "token").write_text(TOKENS["second"])
     await connection.send(greeting())
     assert ([command.caller for command in node.commands], node.unary_sends) == (["first", "second"], 0)
+
+
+async def test_a_send_whose_token_is_refused_has_started_nothing(node: Node, connection: IngressConnection) -> None:
+    node.allow("second")
+    for _ in range(2):  # The first tries a stream.
+        with pytest.raises(IngressError) as raised:
+            await connection.send(greeting())
+        assert (raised.value.code, raised.value.may_have_started) == (401, False)

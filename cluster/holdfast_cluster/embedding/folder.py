@@ -5,6 +5,7 @@
     sockets/node.sock    the node's gRPC service, for the owner's client and the CLI
     sockets/app.sock     the owner's handlers
     sockets/ui.toml      the hash of the web UI's token
+    sockets/ui.url       the link that signs in to a site's web UI, while that is served
 
 The sockets accept every process that can open them, so the directory's mode is what keeps other users out.
 """
@@ -28,6 +29,7 @@ SOCKETS = "sockets"
 NODE_LOCK = f"{SOCKETS}/node.lock"
 NODE_SOCKET, APP_SOCKET = "node.sock", "app.sock"
 UI_TOKENS = f"{SOCKETS}/ui.toml"
+UI_LINK = "ui.url"
 RUNNING_OWNER_SECONDS_MAX = 5.0
 """How long a start waits for an owner to begin stopping. gunicorn starts a new worker before it signals the old one."""
 STOPPING_OWNER_SECONDS_MAX = 60.0
@@ -57,7 +59,7 @@ class Folder:
             stack.callback(os.close, self._lock)
             self._take_lock()
             stack.callback(_OWNED.discard, self)
-            for name in (NODE_SOCKET, APP_SOCKET):
+            for name in (NODE_SOCKET, APP_SOCKET, UI_LINK):
                 _remove(name, directory)
                 stack.callback(_remove, name, directory)
             sockets = _short_path(self.path / SOCKETS, directory, stack)
@@ -67,6 +69,7 @@ class Folder:
         """Both addresses are valid only in this process."""
         self.public_address = f"unix:{self.path / SOCKETS / NODE_SOCKET}"
         """The node's address for other processes."""
+        self.ui_link_file = self.path / SOCKETS / UI_LINK
 
     @classmethod
     async def acquire(cls, path: str | os.PathLike[str]) -> Folder:

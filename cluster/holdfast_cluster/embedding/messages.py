@@ -18,6 +18,8 @@ class SiteOptions(msgspec.Struct, frozen=True):
     """The URLs or files of the databases whose outboxes the node reads."""
     directory: str
     """The owner's working directory, from which relative files count."""
+    ui_port: int | None = None
+    """The loopback port of the web UI. 0 means any free port, and None means no UI."""
 
 
 class Start(msgspec.Struct, frozen=True, tag=True):

@@ -42,7 +42,7 @@ from holdfast_cluster.embedding.messages import (
 )
 from holdfast_cluster.embedding.paused_waits import end_paused_waits
 from holdfast_cluster.embedding.retry_notices import RetryNotices
-from holdfast_cluster.embedding.web_ui import open_web_ui
+from holdfast_cluster.embedding.web_ui import open_site_ui, open_web_ui
 from holdfast_cluster.node.descriptors import allow_open_files
 from holdfast_cluster.node.exit_codes import EXIT_FAILED, EXIT_OK, EXIT_REFUSED
 from holdfast_cluster.node.node import Node
@@ -147,6 +147,8 @@ async def _run_for_site(
     except Unreadable as error:
         respond(Failed("settings", str(error)))
         return
+    if site.ui_port is not None:
+        await open_site_ui(node, site.ui_port)
     reading = asyncio.create_task(in_node.read_outboxes(tables, node.base.config.listen.host))
     reading.add_done_callback(partial(_fail_with, node))
     respond(Done())

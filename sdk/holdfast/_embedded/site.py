@@ -30,6 +30,7 @@ logger = SdkLogger()
 PathName = str | os.PathLike[str]
 CLUSTER_VARIABLES = "HOLDFAST_CONNECT", "HOLDFAST_REGISTER", NAMESPACE_VARIABLE
 """They would send the handlers elsewhere, and leave the folder's work undone."""
+PORT_MAX = 65_535
 
 
 def site_of(
@@ -37,13 +38,18 @@ def site_of(
     outbox: PathName | Iterable[PathName] | None,
     *,
     is_dev: bool,
+    ui_port: int | None = None,
     **cluster_options: object,
 ) -> Site | None:
     """Return None unless `serve` must run a node. Raises DefinitionError, ImportError and OSError."""
     if data_dir is None:
         if outbox is not None:
             raise DefinitionError("outbox needs data_dir; with a separate server, run `holdfast outbox` instead")
+        if ui_port is not None:
+            raise DefinitionError("ui_port needs data_dir; a separate server serves the web UI on its admin port")
         return None
+    if ui_port is not None and (type(ui_port) is not int or not 0 <= ui_port <= PORT_MAX):
+        raise DefinitionError(f"ui_port must be an int from 0 to {PORT_MAX}, such as 9070, got {ui_port!r}")
     if not os.fspath(data_dir):
         raise DefinitionError("data_dir is empty; name the directory in which the node keeps its data")
     given = [name for name, value in cluster_options.items() if value]
@@ -51,22 +57,25 @@ def site_of(
         raise DefinitionError(f"data_dir runs a node of its own on a Unix socket, so remove {' and '.join(given)}")
     if is_dev:
         advice = "; run `holdfast outbox` to read the outbox" if outbox else ""
-        logger.warning("`holdfast dev` has its own node, so data_dir is not used%s", advice)
+        unused = "data_dir is" if ui_port is None else "data_dir and ui_port are"
+        logger.warning("`holdfast dev` has its own node, so %s not used%s", unused, advice)
         return None
     os.environ.pop("HOLDFAST_CONNECT", None)  # An empty one would keep the handlers from connecting.
     outboxes = [outbox] if isinstance(outbox, str | os.PathLike) else outbox or ()
-    return Site(Path(data_dir).expanduser().resolve(), tuple(dict.fromkeys(os.fspath(each) for each in outboxes)))
+    databases = tuple(dict.fromkeys(os.fspath(each) for each in outboxes))
+    return Site(Path(data_dir).expanduser().resolve(), databases, ui_port)
 
 
 class Site:
     """Each worker process creates one for its `address`, but only the first process calls `run`."""
 
-    def __init__(self, path: Path, outboxes: tuple[str, ...]) -> None:
+    def __init__(self, path: Path, outboxes: tuple[str, ...], ui_port: int | None) -> None:
         require_server("serve(data_dir=...)")
         from holdfast_cluster.embedding import node_address_in
 
         self._path = path
         self._outboxes = outboxes
+        self._ui_port = ui_port
         location.DEFAULTS.append(location.default_store(path))
         until_exit = ExitStack()
         atexit.register(until_exit.close)
@@ -84,7 +93,7 @@ class Site:
                 folder = await embedding.Folder.acquire(self._path)
                 cleanup.callback(folder.close)
                 (folder.path / DEFAULT_STORE).mkdir(exist_ok=True)  # Web processes may use it before any step does.
-                options = embedding.SiteOptions(self._outboxes, os.getcwd())
+                options = embedding.SiteOptions(self._outboxes, os.getcwd(), self._ui_port)
                 node = embedding.NodeProcess(folder, {}, has_ui=False, on_notice=lambda _: None, site=options)
                 cleanup.callback(node.kill)
                 await node.serve()
@@ -93,6 +102,8 @@ class Site:
             except ValueError as error:
                 raise DefinitionError(str(error)) from None
             logger.info("the node is ready; clients and commands need HOLDFAST_ADDRESS=%s", folder.public_address)
+            if folder.ui_link_file.exists():
+                logger.info("the link that signs in to the web UI is in %s", folder.ui_link_file)
             # `serving` installs its signal handlers before it first waits.
             asyncio.get_running_loop().call_soon(embedding.announce_stop_on_sigterm)
             try:

@@ -402,6 +402,11 @@ def test_an_unknown_group_is_refused(database):
         call_command("holdfast_worker", group="tpu")
 
 
+def test_a_ui_port_without_a_data_dir_is_refused(database):
+    with pytest.raises(CommandError, match="--ui-port needs --data-dir"):
+        call_command("holdfast_worker", "--ui-port", "0")
+
+
 class Archive:
     """Tasks in the database that has no outbox reader. The test delivers them to an engine on virtual time."""
 

@@ -1,14 +1,19 @@
 """``serve(data_dir=...)`` and Django's ``--data-dir``, with real processes and a ledger."""
 
+import asyncio
 import json
 import os
 import shutil
 import signal
+import socket
+import stat
 import subprocess
 import sys
 from contextlib import closing
 from pathlib import Path
+from urllib.parse import urlsplit
 
+import httpx
 import psycopg
 import pytest
 
@@ -16,10 +21,11 @@ from benchmarks.harness.processes import Process
 from holdfast import DefinitionError, Embedded, SyncClient, outbox, transactions
 from holdfast._embedded.site import site_of
 from holdfast_cluster.core.config.loading import ConfigError, load
-from holdfast_cluster.embedding import owned_node
+from holdfast_cluster.embedding import owned_node, web_ui
 from holdfast_cluster.embedding.messages import SiteOptions, Start
 from tests.cluster.real_node import run_cli
 from tests.repository.sources import ROOT
+from tests.skips import needs_privileges
 from tests.system.embedded import site_program as app
 from tests.system.embedded.test_embedded import nodes_in
 from tests.system.sources import postgres
@@ -30,6 +36,7 @@ pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="the tests find processes in /proc"),
 ]
 ADDRESS = "unix:data/sockets/node.sock"
+LINK = Path("data/sockets/ui.url")
 SEND_WITH_DJANGO = """
 from django.core.management import call_command
 from holdfast.django import outbox
@@ -72,6 +79,14 @@ def nodes():
     return nodes_in(Path("data").resolve())
 
 
+def listening_addresses():
+    """Return the TCP addresses on which the node listens, as /proc writes them, without their ports."""
+    (node,) = nodes()
+    sockets = {os.path.realpath(each).rpartition("/")[2] for each in Path(f"/proc/{node}/fd").iterdir()}
+    rows = [line.split() for table in Path("/proc/net").glob("tcp*") for line in table.read_text().splitlines()[1:]]
+    return {row[1].partition(":")[0] for row in rows if row[3] == "0A" and f"socket:[{row[9]}]" in sockets}
+
+
 def book_through_outbox(name, site):
     with closing(app.connect()) as db, db:
         db.execute("INSERT INTO orders VALUES (?)", [name])
@@ -98,6 +113,8 @@ def test_changed_code_takes_over_and_paused_work_stays_paused(start):
         assert (waiting.result(), slow.result()) == ("second", None)
     assert paused.id in run_cli("invocations", "list", "--status", "paused", "--address", ADDRESS).out
     assert names_in("ledger") == ["after", "asked", "before"]
+    assert not listening_addresses()
+    assert not LINK.exists()
     successor.end(signal.SIGTERM, seconds=60)
     assert not nodes()
     assert "security.insecure" not in site.log.read_text()
@@ -187,7 +204,7 @@ def test_djangos_worker_runs_tasks_and_reads_each_named_database(tmp_path, reque
         manage = [sys.executable, "-m", "django"]
         send = [*manage, "shell", "-c", SEND_WITH_DJANGO]
         subprocess.run(send, env=os.environ | environment, cwd=ROOT, check=True, timeout=120)
-        options = ["--data-dir", str(tmp_path / "data"), "--outbox", "archive", "--processes", "2"]
+        options = ["--data-dir", str(tmp_path / "data"), "--outbox", "archive", "--processes", "2", "--ui-port", "0"]
         worker = Process("worker", [*manage, "holdfast_worker", *options], tmp_path / "worker.log", environment)
         request.addfinalizer(worker.stop)
         worker.start()
@@ -195,6 +212,55 @@ def test_djangos_worker_runs_tasks_and_reads_each_named_database(tmp_path, reque
             query = "SELECT text FROM shop_note ORDER BY text"
             eventually(lambda: db.execute(query).rowcount >= 2, "both have run", seconds=120, process=worker)
             assert db.execute(query).fetchall() == [("handler",), ("task",)]
+        assert ".localhost:" in (tmp_path / LINK).read_text()
+
+
+def test_the_web_ui_needs_the_link_in_the_private_file_and_a_taken_port_only_warns(start):
+    book_through_outbox("first", site := start(ui_port=0))
+    link = urlsplit(LINK.read_text().strip())
+    token = link.fragment.removeprefix("token=")
+    assert link.hostname.endswith(".localhost")
+    assert stat.S_IMODE(LINK.stat().st_mode) == 0o600
+    loopback = {"0100007F", "00000000000000000000000001000000"}
+    assert "0100007F" in listening_addresses() <= loopback
+    with httpx.Client(base_url=f"http://127.0.0.1:{link.port}", trust_env=False, timeout=60) as browser:
+        assert browser.get("/ui/api/services").status_code == 401
+        assert browser.post("/ui/session", content=token).status_code == 200
+        assert "shop" in browser.get("/ui/api/services").text
+    site.end(signal.SIGTERM, seconds=60)
+    log = site.log.read_text()
+    assert (str(LINK) in log, token in log, link.hostname in log, LINK.exists()) == (True, False, False, False)
+
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        book_through_outbox("second", start(ui_port=taken.getsockname()[1]))
+    assert "runs without its web UI" in site.log.read_text()
+    assert not listening_addresses()
+    assert not LINK.exists()
+
+
+def test_the_web_ui_stays_closed_if_another_program_has_its_port_on_the_ipv6_loopback():
+    try:
+        taken = socket.create_server(("::1", 0), family=socket.AF_INET6)
+    except OSError:
+        needs_privileges("this machine does not permit listening on ::1")
+    with taken:
+        port = taken.getsockname()[1]
+        with pytest.raises(OSError, match="in use"):
+            asyncio.run(web_ui._listen_on_localhost(None, port))
+        socket.create_server(("127.0.0.1", port)).close()
+
+
+@pytest.mark.parametrize("port", [True, "9070", -1, 65_536, 9070.0])
+def test_a_ui_port_that_is_no_port_is_refused(tmp_path, port):
+    with pytest.raises(DefinitionError, match="ui_port must be an int"):
+        site_of(tmp_path / "data", None, is_dev=False, ui_port=port)
+
+
+def test_a_ui_port_is_not_ignored_silently(tmp_path, caplog):
+    with pytest.raises(DefinitionError, match="ui_port needs data_dir"):
+        site_of(None, None, is_dev=False, ui_port=0)
+    assert site_of(tmp_path / "data", None, is_dev=True, ui_port=9070) is None
+    assert "ui_port" in caplog.text
 
 
 def test_options_for_another_cluster_are_refused_before_the_folder_is_created(tmp_path, monkeypatch):

@@ -44,6 +44,7 @@ FLOW_SECONDS = 15 * 60
 PRIVATE_HEADERS = JSON_TYPE + b"cache-control: no-store\r\nx-content-type-options: nosniff\r\n"
 _PROGRAM = "the web UI"
 _SIGN_IN = f"sign-in to {_PROGRAM}"
+_USE_THE_LINK = "use the link that the program printed, or the one in a site's file sockets/ui.url"
 _METHODS = {SESSION_PATH: (b"GET", b"POST", b"PATCH", b"DELETE"), SIGN_ON_PATH: (b"POST", b"PUT")}
 
 
@@ -117,7 +118,7 @@ class SignIn:
         if request.method == b"GET" or sessions is None:
             return _Response(self._describe(request, self.access(request)))
         if request.method == b"POST":
-            advice = "use the link that the program printed" if self._socket else "create one with `holdfast token`"
+            advice = _USE_THE_LINK if self._socket else "create one with `holdfast token`"
             access, session = await _check_token(sessions, request.body.strip().decode("latin-1"), advice), None
             if not access.entry.sha256:  # It is a provider's token.
                 sessions.tokens.signed_in.notify(access.caller, _PROGRAM)

@@ -75,7 +75,7 @@ export function signInForm() {
 		location.assign(await api.startSignOn(CALLBACK));
 	});
 	const help = isEmbedded
-		? "Open the link that the program printed when it started, or paste the token at its end."
+		? "Open the link that the program printed when it started, or paste the token at its end. A site keeps its link in the file sockets/ui.url of its data folder."
 		: "This node requires a token. Create one with `holdfast token NAME --role operator`. The role read-only can view everything but change nothing.";
 	return h(
 		"form.signin",

@@ -51,6 +51,12 @@ class Command(BaseCommand):
             help="with --data-dir, also read the outbox of this entry of DATABASES; may be repeated",
         )
         parser.add_argument(
+            "--ui-port",
+            type=int,
+            metavar="PORT",
+            help="with --data-dir, serve the web UI on this loopback port; its link is in FOLDER/sockets/ui.url",
+        )
+        parser.add_argument(
             "--service",
             metavar="NAME",
             action="append",
@@ -100,6 +106,8 @@ class Command(BaseCommand):
             )
         if options["outbox"] and not has_node:
             raise CommandError("--outbox needs --data-dir; with a separate server, run `holdfast outbox` instead")
+        if options["ui_port"] is not None and not has_node:
+            raise CommandError("--ui-port needs --data-dir; a separate server serves the web UI on its admin port")
         if options["connect"]:
             os.environ["HOLDFAST_CONNECT"] = options["connect"]  # The variable overrides the argument of `serve`.
         try:
@@ -114,6 +122,7 @@ class Command(BaseCommand):
                 connect=None if has_node else DEFAULT_NODE,
                 data_dir=options["data_dir"],
                 outbox=outbox_addresses(options["outbox"]) if has_node else None,
+                ui_port=options["ui_port"],
                 version=version,
                 interceptors=[DatabaseConnections(), *configured_interceptors()],
                 codec=configured_codec(),

@@ -2423,10 +2423,14 @@ class ExplainedInvocation(_message.Message):
     MORE_CAUSES_FIELD_NUMBER: _builtins.int
     CALLS_FIELD_NUMBER: _builtins.int
     HEARTBEAT_AT_MS_FIELD_NUMBER: _builtins.int
+    WAYS_OUT_FIELD_NUMBER: _builtins.int
+    SUSPECTED_CALLEE_FIELD_NUMBER: _builtins.int
     more_causes: _builtins.int
     """The number of causes that are not listed."""
     heartbeat_at_ms: _builtins.int
     """When a step of its running attempt last reported progress; 0 if none has."""
+    suspected_callee: _builtins.str
+    """Only between nodes: a callee whose failure has ended it, and may have ways_out."""
     @_builtins.property
     def invocation(self) -> Global___Invocation: ...
     @_builtins.property
@@ -2437,6 +2441,10 @@ class ExplainedInvocation(_message.Message):
     def calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___CallGroup]:
         """All its calls by state, if it waits for one of many."""
 
+    @_builtins.property
+    def ways_out(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """If it has failed because a signal, an answer or an event had the wrong type: the ways to repair it, the best first."""
+
     def __init__(
         self,
         *,
@@ -2445,10 +2453,12 @@ class ExplainedInvocation(_message.Message):
         more_causes: _builtins.int = ...,
         calls: _abc.Iterable[Global___CallGroup] | None = ...,
         heartbeat_at_ms: _builtins.int = ...,
+        ways_out: _abc.Iterable[_builtins.str] | None = ...,
+        suspected_callee: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["invocation", b"invocation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "causes", b"causes", "heartbeat_at_ms", b"heartbeat_at_ms", "invocation", b"invocation", "more_causes", b"more_causes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "causes", b"causes", "heartbeat_at_ms", b"heartbeat_at_ms", "invocation", b"invocation", "more_causes", b"more_causes", "suspected_callee", b"suspected_callee", "ways_out", b"ways_out"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

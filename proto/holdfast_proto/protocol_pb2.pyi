@@ -2272,6 +2272,7 @@ class FailureCause(_message.Message):
     RESULTS_FIELD_NUMBER: _builtins.int
     SAGAS_FIELD_NUMBER: _builtins.int
     IS_UNCHANGED_FIELD_NUMBER: _builtins.int
+    MISTYPED_FIELD_NUMBER: _builtins.int
     is_unchanged: _builtins.bool
     """whether the handler has let through the very error that a result or a saga raised"""
     @_builtins.property
@@ -2282,20 +2283,64 @@ class FailureCause(_message.Message):
     def sagas(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """the began_after of each saga that was undone for one of these errors"""
 
+    @_builtins.property
+    def mistyped(self) -> Global___MistypedMessage:
+        """the latest one that the error leads to; only advice reads it, and `apply` does not"""
+
     def __init__(
         self,
         *,
         results: _abc.Iterable[_builtins.int] | None = ...,
         sagas: _abc.Iterable[_builtins.int] | None = ...,
         is_unchanged: _builtins.bool = ...,
+        mistyped: Global___MistypedMessage | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["mistyped", b"mistyped"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_unchanged", b"is_unchanged", "results", b"results", "sagas", b"sagas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_unchanged", b"is_unchanged", "mistyped", b"mistyped", "results", b"results", "sagas", b"sagas"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FailureCause: _TypeAlias = FailureCause  # noqa: Y015
+
+@_typing.final
+class MistypedMessage(_message.Message):
+    """A value that was sent to a handler, and did not fit the type that the handler asked for."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COMPLETION_ID_FIELD_NUMBER: _builtins.int
+    SIGNAL_ID_FIELD_NUMBER: _builtins.int
+    SIGNAL_NAME_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    CREATED_AFTER_FIELD_NUMBER: _builtins.int
+    completion_id: _builtins.int
+    """of the wait for an event"""
+    signal_id: _builtins.int
+    """of an awakeable"""
+    signal_name: _builtins.str
+    position: _builtins.int
+    """with signal_name: how many signals of that name precede it in the journal"""
+    created_after: _builtins.int
+    """with signal_id: how many commands the handler had issued when it created the awakeable"""
+    def __init__(
+        self,
+        *,
+        completion_id: _builtins.int = ...,
+        signal_id: _builtins.int = ...,
+        signal_name: _builtins.str = ...,
+        position: _builtins.int = ...,
+        created_after: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["completion_id", b"completion_id", "id", b"id", "signal_id", b"signal_id", "signal_name", b"signal_name"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completion_id", b"completion_id", "created_after", b"created_after", "id", b"id", "position", b"position", "signal_id", b"signal_id", "signal_name", b"signal_name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_id: _TypeAlias = _typing.Literal["completion_id", "signal_id", "signal_name"]  # noqa: Y015
+    _WhichOneofArgType_id: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_id) -> _WhichOneofReturnType_id | None: ...
+
+Global___MistypedMessage: _TypeAlias = MistypedMessage  # noqa: Y015
 
 @_typing.final
 class Undo(_message.Message):

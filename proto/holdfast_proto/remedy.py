@@ -54,12 +54,19 @@ class Notation(Enum):
     CALLS = auto()
 
     def reset(
-        self, invocation_id: str, entry: int | None = None, *, only_failed: bool = False, dry_run: bool = False
+        self,
+        invocation_id: str,
+        entry: int | None = None,
+        *,
+        only_failed: bool = False,
+        dry_run: bool = False,
+        force: bool = False,
     ) -> str:
         remedy = pb.Remedy(
             action=pb.Job.RESET, invocation_id=invocation_id, from_step="" if entry is None else str(entry)
         )
-        flags = [self.flag(name) for name, is_set in (("only_failed", only_failed), ("dry_run", dry_run)) if is_set]
+        options = {"only_failed": only_failed, "dry_run": dry_run, "force": force}
+        flags = [self.flag(name) for name, is_set in options.items() if is_set]
         return as_call(remedy, *flags) if self is Notation.CALLS else " ".join((as_command(remedy), *flags))
 
     def flag(self, parameter: str) -> str:

@@ -61,6 +61,7 @@ _VISIBLE: Mapping[str, str] = {
     "LogLine": "level",
     "Awaited": "awakeable_id signal",
     "Explanation": "deadlock member_to_cancel",
+    "ExplainedInvocation": "ways_out suspected_callee",
     "Cause": "remedy leads_to other_id service handler key name awaited limit deployment_id address version argument",
     "LimitUsage": "allows",
     "WaitSample": "",

@@ -15,6 +15,7 @@ from holdfast_cluster.admin.invocations.steering import (
     steer,
 )
 from holdfast_cluster.admin.waits.mismatched_entry import entry_of_check, entry_of_failure
+from holdfast_cluster.admin.waits.mistyped_message import drops_answer, ways_out
 from holdfast_cluster.core.routing.admin_error import InvalidRequest
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.leader.mover import Stay
@@ -94,6 +95,10 @@ async def reset(
             caveats.insert(0, _MISMATCH_CAVEAT.format(notation.start()))
         parallel = "; ".join(_notes_on_failed_steps(plan)) if only_failed else _advice_on_parallel_steps(plan, notation)
         offer = _KNOWN_MISMATCH.format(mismatch, notation.start(mismatch)) if mismatch else _as_sentence(parallel)
+        ways = ways_out(storage, row, now_ms, notation)
+        if ways:  # Any other start that the refusal could offer would fail again.
+            offer = ". ".join(map(_as_sentence, ways))
+        notes = [] if drops_answer(storage, plan) else ways
         check_plan(planner, plan, command.force, caveats, offer)
     except ResetRefused as refused:
         raise refusal_of(
@@ -110,7 +115,7 @@ async def reset(
     if _reruns_task(catalog, row, request):
         response.warnings.append(_TASK_RUNS_AGAIN)
     else:
-        response.warnings.extend((*plan.doubts, *_notes(planner, plan), *filter(None, [parallel])))
+        response.warnings.extend((*plan.doubts, *_notes(planner, plan), *filter(None, [parallel]), *notes))
     return response
 
 

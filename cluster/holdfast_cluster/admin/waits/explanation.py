@@ -27,6 +27,8 @@ HOLDERS_MAX = 10
 """Limit on the holders listed for one limit."""
 EQUAL_CALLS_MAX = 3
 """More equal calls than these are listed as one. Other waits have their own remedies, and are listed while they fit."""
+FAILED_CALLEES_MAX = 10
+"""Limit on the depth to which a failure is followed, to find a mistyped message."""
 
 
 async def explain(graph: WaitGraph, invocation_id: bytes, *, sees_payloads: bool = True) -> pb.Explanation:
@@ -44,8 +46,20 @@ async def explain(graph: WaitGraph, invocation_id: bytes, *, sees_payloads: bool
 
     callers = (each for each in explanation.invocations if any(cause.kind == Cause.CALL for cause in each.causes))
     await graph.inquiry.available(map(add_calls, callers))
+    explanation.invocations[0].ways_out.extend(await _ways_out(graph, root))
     explanation.incomplete = graph.is_incomplete
     return explanation
+
+
+async def _ways_out(graph: WaitGraph, root: str) -> list[str]:
+    """Return the advice on a mistyped message that has failed the invocation, or a callee that it has failed with."""
+    found = graph.invocations[root]
+    for _ in range(FAILED_CALLEES_MAX):
+        if found.ways_out or not found.suspected_callee or not await graph.read([found.suspected_callee]):
+            break
+        found = graph.invocations[found.suspected_callee]
+    where = "" if found.invocation.id == root else f"in its callee {found.invocation.id}, "
+    return [where + each for each in found.ways_out]
 
 
 def _member_to_cancel(cycle: list[pb.ExplainedInvocation]) -> str:

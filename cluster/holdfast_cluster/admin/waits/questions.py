@@ -20,6 +20,7 @@ import msgspec
 from holdfast_cluster.admin.display import shortened
 from holdfast_cluster.admin.invocations.view import INLINE_ENTRIES_MAX, invocation_message
 from holdfast_cluster.admin.waits.causes import REMARKS, Circumstances, causes_of
+from holdfast_cluster.admin.waits.mistyped_message import suspected_callee, ways_out
 from holdfast_cluster.core.routing.admin_error import Unavailable
 from holdfast_partition_processor.catalog.catalog import Catalog, is_canary
 from holdfast_partition_processor.invoker.attempt.attempt import Phase
@@ -131,7 +132,8 @@ class CausesOf(msgspec.Struct, frozen=True, tag="causes"):
             if (row := processor.invocation(invocation_id)) is None:
                 found.append(None)
             else:
-                read = partial(_explained, row, partition, replicas.circumstances(partition, row))
+                ways = [] if row.failure is None else ways_out(processor.storage, row, processor.clock_ms())
+                read = partial(_explained, row, partition, replicas.circumstances(partition, row), ways)
                 found.append(await _read_journal(processor, row, read))
             size += len(found[-1] or b"")
             if size >= ANSWER_BYTES or time.monotonic() >= deadline:
@@ -141,7 +143,7 @@ class CausesOf(msgspec.Struct, frozen=True, tag="causes"):
         return found
 
 
-def _explained(row: Invocation, partition: int, known: Circumstances, storage: TableReader) -> bytes:
+def _explained(row: Invocation, partition: int, known: Circumstances, ways: list[str], storage: TableReader) -> bytes:
     causes = causes_of(row, storage, known)
     invocation = invocation_message(row, partition, [], known.attempt)
     if known.failure_sites:
@@ -151,6 +153,8 @@ def _explained(row: Invocation, partition: int, known: Circumstances, storage: T
         causes=list(islice(causes, WAITS_MAX)),
         more_causes=sum(1 for _ in causes),
         heartbeat_at_ms=0 if known.attempt is None else known.attempt.heartbeat_ms,
+        ways_out=ways,
+        suspected_callee=suspected_callee(storage, row),
     ).SerializeToString()
 
 

@@ -587,6 +587,8 @@ def _print_causes(
         _print_lines(margin, f"work stands: {invocation.standing_work}")
     if remedy := failed_undo_remedy(invocation):
         click.echo(commands_apart(f"{margin}→ {remedy}", margin + INDENT))
+    for way in item.ways_out:
+        click.echo(commands_apart(f"{margin}→ {advice(way)}", margin + INDENT))
     if item.calls:
         total = sum(group.count for group in item.calls)
         click.echo(printable(f"{margin}{total:,} calls: {', '.join(map(_group_text, reversed(item.calls)))}"))

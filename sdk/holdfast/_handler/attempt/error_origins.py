@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import cast
 
-from holdfast_proto.protocol_pb2 import FailureCause
+from holdfast_proto.protocol_pb2 import FailureCause, MistypedMessage
 
 ORIGINS_MAX = 1_000
 """The most results, and the most sagas, that an output names. A reset starts at the earliest, so those are kept."""
@@ -29,9 +29,15 @@ class ErrorOrigins:
 
     def __init__(self) -> None:
         self._origins: dict[int, _Origin] = {}  # By the error's id, oldest first.
+        self._mistyped: dict[int, tuple[weakref.ref[BaseException], MistypedMessage]] = {}  # The same.
 
     def note_result(self, error: BaseException, completion_id: int) -> None:
         self._add(error).completion_id = completion_id
+
+    def note_mistyped(self, error: BaseException, message: MistypedMessage) -> None:
+        """Note the error that a sent value raises because it does not fit its type."""
+        self._mistyped.pop(id(error), None)
+        self._mistyped[id(error)] = weakref.ref(error), message
 
     def note_undone_saga(self, error: BaseException, began_after: int) -> None:
         """``began_after`` is as in the message `Undo`."""
@@ -58,10 +64,12 @@ class ErrorOrigins:
             elif error.__context__ is not None and origin is None:  # `from None` only hides it from tracebacks.
                 pending.append(error.__context__)
         found = [each for key, each in self._origins.items() if key in reached and each.error() is not None]
+        mistyped = [each for key, (error, each) in self._mistyped.items() if key in reached and error() is not None]
         return FailureCause(
             results=[each.completion_id for each in found if each.completion_id][:ORIGINS_MAX],
             sagas=sorted(position for each in found for position in each.sagas)[:ORIGINS_MAX],
             is_unchanged=self._find(raised) is not None,
+            mistyped=mistyped[-1] if mistyped else None,
         )
 
     def _find(self, error: BaseException) -> _Origin | None:

@@ -21,7 +21,8 @@ from typing import Any
 import msgspec
 
 from holdfast._calls import wire
-from holdfast._handler.attempt.received import stable
+from holdfast._handler.attempt.invocation import Invocation
+from holdfast._handler.attempt.received import message_decoder, stable
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.features.batches import Batch
 from holdfast._handler.journal.journal import Journal
@@ -42,8 +43,9 @@ from holdfast_proto.quantity import format_duration
 class Events:
     """The events of one attempt."""
 
-    def __init__(self, journal: Journal, runner: Runner, batch: Batch | None) -> None:
+    def __init__(self, invocation: Invocation, journal: Journal, runner: Runner, batch: Batch | None) -> None:
         self._batch = batch
+        self._invocation = invocation
         self._journal = journal
         self._runner = runner
         self._unread: dict[tuple[str, str], list[_Wait]] = {}  # The waits that are OPEN or ANSWERED, by event and key.
@@ -94,7 +96,7 @@ class Events:
             problem = f"{events.OWN_WAITS_MAX} waits for the event {event} are open, which is the limit"
             raise TerminalError(problem, code=events.TOO_MANY)
         serde = stable(self._journal, f"event {message.event} {message.key}", None, event.event.serde)
-        decode = wire.sent_decoder(serde, f"the event {event}")
+        decode = message_decoder(self._invocation, self._journal, serde, f"the event {event}")
         future: SignalFuture[Any]
         if isinstance(self._runner, ThreadRunner):
             future = _BlockingWait(decode, self._runner)  # type: ignore[abstract]  # see `context.Future`

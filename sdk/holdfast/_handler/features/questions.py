@@ -18,6 +18,7 @@ import msgspec
 
 from holdfast._calls import wire
 from holdfast._handler.attempt.emitter import HANDLER, Emitter, serialize_item
+from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.attempt.received import answer_decoder
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.journal.journal import Journal
@@ -41,8 +42,8 @@ DECLINED, TIMED_OUT = 403, 408
 class Questions:
     """The questions of one attempt. A replay asks and closes them in the recorded order."""
 
-    def __init__(self, invocation_id: bytes, journal: Journal, runner: Runner, clock: HandlerClock) -> None:
-        self._invocation_id = invocation_id
+    def __init__(self, invocation: Invocation, journal: Journal, runner: Runner, clock: HandlerClock) -> None:
+        self._invocation = invocation
         self._journal = journal
         self._runner = runner
         self._clock = clock
@@ -65,10 +66,11 @@ class Questions:
         def unanswered(reason: str, code: int) -> Unanswered:
             return Unanswered(f"the question {message[:SHOWN_CHARACTERS_MAX]!r} was not answered: {reason}", code=code)
 
-        future = self._future(answer_decoder(self._journal, serde, "the answer"), lambda: self._close(index))
+        decode = answer_decoder(self._invocation, self._journal, serde, "the answer")
+        future = self._future(decode, lambda: self._close(index))
         future.decode_failure = lambda failure: unanswered(failure.message, DECLINED)
         index = self._journal.awakeable(future, drawn_index)
-        future.awakeable_id = encode_awakeable_id(self._invocation_id, index)
+        future.awakeable_id = encode_awakeable_id(self._invocation.raw_id, index)
         expires_at_ms = None
         if timeout_ms is not None:
             error = unanswered(f"it timed out after {timeout_ms / 1000:g} s", TIMED_OUT)

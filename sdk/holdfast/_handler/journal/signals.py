@@ -32,11 +32,23 @@ SignalIds = tuple[tuple[int, ...], tuple[str, ...]]
 class NamedSignals:
     """The signals of one name, and the futures that expect them."""
 
-    __slots__ = ("_arrived", "_available", "_created_at", "_futures", "_taken", "_untouched", "_waiting", "is_lazy")
+    __slots__ = (
+        "_arrived",
+        "_available",
+        "_created_at",
+        "_futures",
+        "_taken",
+        "_untouched",
+        "_waiting",
+        "is_lazy",
+        "latest",
+    )
 
     def __init__(self, is_lazy: bool) -> None:
         self.is_lazy = is_lazy
         """Whether a future takes a signal only while it is read; false under `FUTURE_RULES`."""
+        self.latest = 0
+        """The position of the signal that a future took last, or is decoding."""
         self._arrived = 0
         self._available: deque[tuple[int, pb.Notification]] = deque()  # Each with its position among those arrived.
         self._taken: dict[int, SignalWaiter] = {}  # By the position of its signal.
@@ -78,7 +90,7 @@ class NamedSignals:
         if passed_over < len(self._available):
             position, signal = self._available[passed_over]
             del self._available[passed_over]
-            self._taken[position] = waiter
+            self._taken[position], self.latest = waiter, position
             waiter.noticed = self.is_lazy or waiter.awaited
             waiter.source = None
             waiter.complete(signal)
@@ -198,6 +210,10 @@ class Signals:
         named.add_future(waiter, delivered)
         if waiter.is_pending:
             self._asked.setdefault(name, named)
+
+    def latest_position(self, name: str) -> int:
+        """Return how many signals of that name have arrived before the one that was taken last."""
+        return self._of_name(name).latest
 
     def _of_name(self, name: str) -> NamedSignals:
         named = self._named.get(name)

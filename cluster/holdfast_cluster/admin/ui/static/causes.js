@@ -10,7 +10,7 @@ import { perform } from "./steering.js";
 
 const INDENTED_DEPTH_MAX = 4;
 const RESUMPTIONS = { paused: "Resume it…", backing_off: "Retry it now…" };
-const sentence = text => richText(text.replace(/^[a-z](?=[a-z]* )/, letter => letter.toUpperCase()));
+export const sentence = text => richText(text.replace(/^[a-z](?=[a-z]* )/, letter => letter.toUpperCase()));
 
 /** A node of an earlier release names no `member`. It is empty if no cancellation is safe. */
 function deadlockRemedy(member) {

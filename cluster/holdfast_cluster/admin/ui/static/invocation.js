@@ -2,7 +2,7 @@
 import { h } from "./dom.js";
 import * as api from "./api.js";
 import { callTree } from "./calls.js";
-import { whySection } from "./causes.js";
+import { sentence, whySection } from "./causes.js";
 import { learnDeployments, versionName } from "./deployment-choice.js";
 import { clock, count, duration, moment, number, took } from "./format.js";
 import { actionButton, warning } from "./forms.js";
@@ -98,6 +98,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 				row.detailed_status === "held" && [hold(journal), openCalls && openCallsNote(openCalls, load)],
 				row.standing_work && warning(`Some of its work was not undone: ${row.standing_work}. A new run would repeat that work, so check its effects first.`),
 				!row.completed_at && waits(),
+				row.completion_failure && waysOut(),
 				journal.awaiting.length > 0 && awaited(row, journal.awaiting, load),
 				failures(row, journal),
 				lanes.length > SHORT_TIMELINE_LANES && calls.view(),
@@ -142,7 +143,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 
 	async function followWaits(row, mayHaveCalls) {
 		[why, openCalls] = await Promise.all([
-			!row.completed_at && api.why(id).catch(error => ({ error })),
+			(!row.completed_at || row.detailed_status === "failed_by_error") && api.why(id).catch(error => ({ error })),
 			row.detailed_status === "held" && loadOpenCalls(id).catch(error => ({ error })),
 			mayHaveCalls ? calls.load() : calls.clear()
 		]);
@@ -151,6 +152,13 @@ export default function invocation({ parts: [id], draw, load, go }) {
 	function waits() {
 		if (why?.invocations) return whySection(why, load);
 		return h("section", { key: "why" }, why ? warning(`What it waits for is not known: ${why.error.message}`) : quiet("Finding out what it waits for…"));
+	}
+
+	/** The node's advice if a signal, an answer or an event of the wrong type has failed the invocation. */
+	function waysOut() {
+		if (why?.error) return warning(`Advice on this failure can't be loaded: ${why.error.message}`);
+		const ways = why?.invocations?.[0].ways_out ?? [];
+		return ways.length > 0 && part("How to repair it", ways.map(way => h("p", sentence(way))));
 	}
 
 	/** Loads new stream items. Each part replaces all items from its index on. */

@@ -45,6 +45,11 @@ STREAK_MAX = 100
 """A worker's failures in a row are counted up to this number, because nodes keep the time of each."""
 FAILED_MIN = 3
 """A handler keeps failing after this many invocations. Attempts don't count, so one bad input condemns no version."""
+ABSENT_WORKERS_ADVICE = (
+    "start a worker, and let any waiting invocations end first: after a removal by force, the workers of this version "
+    "are refused when they return"
+)
+"""For the refusal to remove a version that is in use and has no worker."""
 HEARTBEAT_SECONDS = 2.0
 """A worker sends an empty message if it has sent nothing for this to twice this time."""
 RELAY_HEARTBEAT_SECONDS = 1.0

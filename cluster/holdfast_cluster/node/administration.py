@@ -19,6 +19,7 @@ from holdfast_cluster.admin.sources.kafka_plan import KafkaAdmin
 from holdfast_cluster.admin.sources.registry import SourceRegistry
 from holdfast_cluster.admin.sql.query import Queries
 from holdfast_cluster.admin.troubles.collection import TroubleList
+from holdfast_cluster.admin.troubles.failed_calls import count_failed_calls
 from holdfast_cluster.admin.troubles.watch import TroubleWatch
 from holdfast_cluster.admin.waits.blockages import BlockageWatch
 from holdfast_cluster.core.backup.node_backup import NodeBackup
@@ -96,9 +97,12 @@ class Administration:
             backup=backups.failures,
             stuck_after_ms=config.invoker.stuck_after_ms,
         )
+        self.queries = Queries(core, cluster.status, partial(list_workers, core), config.invoker.protocol_max)
         url, label = config.alerts.webhook_url, config.announcements.label or core.cluster
-        announcer = Announcer(Webhook(url).post, cluster=label, directory=base.directory) if url else None
-        if announcer is not None:
+        announcer = None
+        if url:
+            count = partial(count_failed_calls, self.queries)
+            announcer = Announcer(Webhook(url).post, cluster=label, directory=base.directory, count_failed=count)
             base.troubles.add(announcer.own_troubles)
         self.trouble_watch = TroubleWatch(
             core,
@@ -107,7 +111,6 @@ class Administration:
             TroubleLog(base.addresses.for_cli),
             is_outsider=partial(_is_outsider, base, core),
         )
-        self.queries = Queries(core, cluster.status, partial(list_workers, core), config.invoker.protocol_max)
         self.upgrade = UpgradeAdmin(
             core,
             finish_after_ms=config.upgrade.finish_after_ms,

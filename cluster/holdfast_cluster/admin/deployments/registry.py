@@ -84,7 +84,7 @@ from holdfast_proto.identifiers import new_deployment_id
 from holdfast_proto.namespaces import DEFAULT, local_name
 from holdfast_proto.quantity import format_duration
 from holdfast_proto.wall_clock import wall_clock_ms
-from holdfast_proto.workers import FULL_SHARE, address_of_version, check_version, version_at
+from holdfast_proto.workers import ABSENT_WORKERS_ADVICE, FULL_SHARE, address_of_version, check_version, version_at
 
 DISCOVERY_SECONDS_MAX = 10.0
 METADATA_MAX = 64
@@ -438,9 +438,11 @@ class DeploymentAdmin:
         catalog = self._host.catalog
         [pinned] = await self.count([deployment])
         if reasons := Usage.of(catalog, deployment, pinned=pinned).obstacles:
+            advice = "register a newer deployment and let its invocations end, or use force"
+            if deployment.has_lost_workers:
+                advice = ABSENT_WORKERS_ADVICE
             raise Refused(
-                f"deployment {deployment.id} ({deployment.address}) is in use: {' and '.join(reasons)}; "
-                "register a newer deployment and let its invocations end, or use force"
+                f"deployment {deployment.id} ({deployment.address}) is in use: {' and '.join(reasons)}; {advice}"
             )
 
 

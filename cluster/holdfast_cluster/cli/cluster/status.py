@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -15,7 +16,7 @@ from holdfast_cluster.cli.common.connection import Connection, connect
 from holdfast_cluster.cli.common.durations import format_span
 from holdfast_cluster.cli.common.failure import CommandFailed
 from holdfast_cluster.cli.common.options import client_options
-from holdfast_cluster.cli.common.output import advice, print_fields, print_json, print_table, printable
+from holdfast_cluster.cli.common.output import advice, commands_apart, print_fields, print_json, print_table, printable
 from holdfast_cluster.cli.services.workers import print_queues
 from holdfast_proto.wall_clock import wall_clock_ms
 
@@ -39,6 +40,8 @@ def status(address: str, as_json: bool) -> None:
 
     What a person has stopped on purpose is marked as a hold on a terminal; pipes, JSON and alerts call it a warning.
 
+    On a terminal it also counts the calls of one namespace that remain failed. They don't change the exit code.
+
     \b
     Example:
       holdfast status --address 127.0.0.1:8081
@@ -54,14 +57,35 @@ def status(address: str, as_json: bool) -> None:
         if not response.node:
             _show_own_troubles(node, as_json)
             return
+        failed = [] if as_json else _stored_failures(node)
     if as_json:
         print_json(document_of(response))
     else:
-        _print_status(response)
+        _print_status(response, failed)
     _fail_on_error(response.troubles, response.findings)
 
 
-def _print_status(response: admin_pb2.StatusResponse) -> None:
+def _stored_failures(node: Connection) -> list[str]:
+    """Return the lines about the calls that remain failed. Scripts read the output in a pipe, so it gets none."""
+    from holdfast_cluster.core.troubles import stored_failures
+    from holdfast_proto import admin_pb2
+
+    def query(statement: str) -> Any:
+        request = admin_pb2.QueryRequest(statement=statement)
+        response = node.rpc(node.admin.Query, request, seconds_max=stored_failures.COUNT_SECONDS_MAX)
+        if response.missing:
+            raise CommandFailed(f"partition {response.missing[0].partition} does not answer")
+        return json.loads(response.rows)
+
+    if not sys.stdout.isatty():
+        return []
+    try:
+        return [commands_apart(advice(each)) for each in stored_failures.notes(query)]
+    except CommandFailed as error:
+        return [printable(f"the calls that remain failed can't be counted: {error.message}")]
+
+
+def _print_status(response: admin_pb2.StatusResponse, failed: Sequence[str] = ()) -> None:
     from holdfast_cluster.core.troubles.kinds import KINDS, is_of_work
     from holdfast_proto import admin_pb2
 
@@ -85,6 +109,8 @@ def _print_status(response: admin_pb2.StatusResponse) -> None:
         empty="this node has no partitions",
     )
     print_queues(response.queues)
+    for line in failed:
+        click.echo(f"\n{line}")
     if response.findings or troubles:
         click.echo("\nneeds attention:" if is_piped or not troubles else "")
     # The findings repeat the troubles of the cluster and its nodes. A node before 0.5.0 sends those only as findings.
@@ -102,7 +128,9 @@ def _show_own_troubles(node: Connection, as_json: bool) -> None:
     if as_json:
         print_json(document_of(response))
     else:
-        click.echo(f"{'needs' if response.troubles else 'nothing needs'} attention in the services of this token")
+        failed = _stored_failures(node)
+        needs = "needs" if response.troubles else "nothing else needs" if failed else "nothing needs"
+        click.echo("\n\n".join((*failed, f"{needs} attention in the services of this token")))
         _print_troubles(response.troubles)
         if response.silent:
             click.echo(printable(f"no response from {', '.join(response.silent)}, which may know of more problems"))

@@ -18,6 +18,7 @@ from holdfast_cluster.cli.common.output import advice, print_fields, print_json,
 from holdfast_cluster.cli.common.target import parse_pair
 from holdfast_proto.text import Unreadable, file_path, read, strip_input
 from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.workers import ABSENT_WORKERS_ADVICE, version_at
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
@@ -272,7 +273,11 @@ def _would_remove(deployment_id: str | None, force: bool, address: str, as_json:
         latest = ", ".join(service.name for service in found[0].services if service.latest)
         note = f" and it has the latest revision of {latest}" if latest else ""
         pinned = f"{found[0].pinned_invocations:,} invocations are pinned to it{note}"
-        raise CommandFailed(f"would be refused: {pinned}; --force removes {deployment_id} anyway", FAILED)
+        lacks_workers = (
+            version_at(found[0].address) is not None and found[0].endpoint.state != admin_pb2.EndpointState.UP
+        )
+        way_on = ABSENT_WORKERS_ADVICE if lacks_workers else f"--force removes {deployment_id} anyway"
+        raise CommandFailed(f"would be refused: {pinned}; {way_on}", FAILED)
     print_dry_run(
         f"remove {', '.join(item.id for item in found) or 'nothing'}", as_json, ids=[item.id for item in found]
     )

@@ -25,6 +25,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
+from holdfast_cluster.core.troubles import stored_failures
 from holdfast_cluster.core.troubles.all_clear import Ending, Evidence, ending_of
 from holdfast_cluster.core.troubles.kinds import (
     KINDS,
@@ -33,6 +34,7 @@ from holdfast_cluster.core.troubles.kinds import (
     describe,
     has_settled,
     incident_of,
+    is_of_held_work,
     key_of,
     kind_name,
     resolved_message,
@@ -78,13 +80,23 @@ class Record(msgspec.Struct, frozen=True):
 
 Change = tuple[Key, bool]
 """A trouble, and whether it is open."""
+CountFailed = Callable[[str], Awaitable[Mapping[str, int] | None]]
+"""Counts the calls of a namespace that remain failed, by ``service/handler``. Returns None if that is not known."""
 
 
 class Announcer:
     """`update` is called on one node at a time. The others keep its `records` with `merge`."""
 
-    def __init__(self, post: Callable[[str], Awaitable[None]], *, cluster: str, directory: Path) -> None:
+    def __init__(
+        self,
+        post: Callable[[str], Awaitable[None]],
+        *,
+        cluster: str,
+        directory: Path,
+        count_failed: CountFailed | None = None,
+    ) -> None:
         self._post = post
+        self._count_failed = count_failed
         self._cluster = one_line(cluster)
         self._file = directory / FILE_NAME
         self._records: dict[Key, Record] = {}
@@ -111,7 +123,9 @@ class Announcer:
         begun = self._news(present, known, evidence, now_ms)
         ended = self._ended([known[each] for each in known if each not in present], evidence, now_ms)
         changes = {*((key_of(each), True) for each in begun), *((each.key, False) for each in ended)}
-        if self._is_due(changes, now_ms) and await self._deliver(_message(self._cluster, begun, ended), now_ms):
+        if not self._is_due(changes, now_ms):
+            return
+        if await self._deliver(_message(self._cluster, begun, await self._with_failed_calls(ended)), now_ms):
             latest, over = self._latest(), {incident_of(each.key) for each in ended}
             opened = (_opened(each, latest.get(incident_of(key_of(each))), now_ms) for each in begun)
             closed = (each for each in self.records() if each.is_open and incident_of(each.key) in over)
@@ -150,6 +164,17 @@ class Announcer:
         absent = [replace(each, end_line=_end_line(each, ending)) for each, ending in endings if ending is not None]
         self._absent_since_ms = since = {each.key: self._absent_since_ms.get(each.key, now_ms) for each in absent}
         return [each for each in absent if now_ms - since[each.key] >= _end_after_ms(each, evidence)]
+
+    async def _with_failed_calls(self, ended: list[Record]) -> list[Record]:
+        """Add to the line of each handler that no longer fails how many of its calls remain failed."""
+        if (count := self._count_failed) is None:
+            return ended
+        of_handlers = {
+            each.key for each in ended if each.key[0] in OF_FAILING_HANDLER and not is_of_held_work(each.key)
+        }
+        namespaces = list({namespace for _, namespace, _ in of_handlers})
+        counts = dict(zip(namespaces, await asyncio.gather(*map(count, namespaces)), strict=True))
+        return [_with_count(each, counts[each.key[1]]) if each.key in of_handlers else each for each in ended]
 
     # ------------------------------------------------------------ delivery
 
@@ -252,6 +277,17 @@ def _end_line(record: Record, ending: Ending) -> str:
     kind, namespace, subject = record.key
     where = f"in namespace {namespace}, " if namespace else ""
     return one_line(f"RESOLVED {kind_name(kind)}: {where}{subject} {_ENDINGS[ending]}", LINE_CHARACTERS_MAX)
+
+
+def _with_count(record: Record, counts: Mapping[str, int] | None) -> Record:
+    _, namespace, subject = record.key
+    if counts is None:
+        return replace(record, end_line=f"{record.end_line}. Calls may remain failed; they could not be counted")
+    if not (count := counts.get(subject)):
+        return record
+    service, _, handler = subject.rpartition("/")
+    note = stored_failures.remaining(count, service=service, handler=handler, namespace=namespace)
+    return replace(record, end_line=f"{record.end_line}. {note}")
 
 
 def _message(cluster: str, begun: Collection[pb.Trouble], ended: Collection[Record]) -> str:

@@ -153,10 +153,11 @@ def _repair(trouble: pb.Trouble) -> str:
         case pb.Trouble.UNREACHABLE if trouble.circumstance == pb.Trouble.WORKERS_DRAIN:
             return "start a worker of this version"
         case pb.Trouble.UNREACHABLE if version_at(trouble.address) is not None and trouble.is_latest:
-            return (
-                "start a worker that has its services, of any version; "
-                f"if its services are retired, run `holdfast deployments remove {trouble.deployment_id} --force`"
-            )
+            start = "start a worker that has its services, of any version"
+            if trouble.invocations:  # A forced removal would refuse the workers for which they wait.
+                return f"{start}; the waiting invocations then continue"
+            remove = f"holdfast deployments remove {trouble.deployment_id} --force"
+            return f"{start}; if its services are retired, run `{remove}`"
         case pb.Trouble.UNREACHABLE if version_at(trouble.address) is not None:
             return (
                 "invocations that fit the version in use move there by themselves, unless they are pinned; for the "

@@ -97,14 +97,18 @@ export function removeDeployment({ id }, name) {
 		explanation: "No more invocations are sent there.",
 		fields: [{ name: "force", label: "Remove it even if it is in use", type: "checkbox" }],
 		async preview({ force }) {
-			const { services, pinned_invocations: pinned, drained, is_fallback } = await countedDeployment(id);
+			const { address, services, pinned_invocations: pinned, drained, is_fallback } = await countedDeployment(id);
 			if (drained) return h("p", "It is not in use: no invocation needs it, and it takes no calls.");
 			const latest = services.filter(one => one.latest).map(one => one.name);
 			if (is_fallback && !pinned && !latest.length) return warning(FALLBACK, " Without it, they fail or wait there.");
 			const uses = [pinned > 0 && count(pinned, "unfinished invocation"), latest.length > 0 && `the latest revision of ${latest.join(", ")}`];
 			const use = `It is in use: it has ${uses.filter(Boolean).join(" and ")}.`;
 			if (!force) throw new InputError(use);
-			return warning(use, pinned > 0 && " Those invocations can't continue there.");
+			return warning(
+				use,
+				pinned > 0 && " Those invocations can't continue there.",
+				address.startsWith("worker://") && " Its workers are refused from then on, also those that return."
+			);
 		},
 		confirm: "Remove",
 		danger: true,
@@ -155,7 +159,15 @@ export function rampWorkers(version, current) {
 /** Renders the trouble of a crashing or failing release, with a button that rolls back to the version before it, if there is one. */
 export function troubleNotice({ summary, previous_version: previous }, load) {
 	const offer = previous && coversNamespace() && actionButton("operate", `Roll back to ${previous}…`, () => rollBackWorkers(previous).then(load), { class: "primary" });
-	return h("div.crash", { role: "alert" }, h("p.bad", summary.replace(/^[a-z](?=[a-z]* )/, letter => letter.toUpperCase())), offer || h("p", link("", {}, "Home"), " has the remedy."));
+	return h(
+		"div.crash",
+		{ role: "alert" },
+		h(
+			"p.bad",
+			summary.replace(/^[a-z](?=[a-z]* )/, letter => letter.toUpperCase())
+		),
+		offer || h("p", link("", {}, "Home"), " has the remedy.")
+	);
 }
 
 /** Makes a version of workers the latest again. Without `version` the user enters one, which may have been removed. */

@@ -16,7 +16,7 @@ export function endpointStatus({ endpoint: { state, since_ms, failure } }) {
 }
 
 // The node decides which deployments take calls. One of release 0.6.0 does not say, so then none is called unused.
-const isNeeded = deployment => deployment.takes_calls || deployment.pinned > 0;
+const isNeeded = deployment => deployment.takes_calls || deployment.pinned > 0 || deployment.stranded > 0;
 const isUnused = deployment => "takes_calls" in deployment && !isNeeded(deployment);
 const sharesService = (one, other) => one.services.some(({ name }) => other.services.some(each => each.name === name));
 
@@ -29,7 +29,12 @@ export default function deployments({ load }) {
 		every: 3000,
 		polls: true,
 		async load() {
-			const [all, workers, unfinished, { crashes, failures }] = await Promise.all([api.deployments(), api.unlessForbidden(api.workers()), api.unfinishedCounts(), loadReleaseTroubles()]);
+			const [all, workers, unfinished, { crashes, failures, stranded }] = await Promise.all([
+				api.deployments(),
+				api.unlessForbidden(api.workers()),
+				api.unfinishedCounts(),
+				loadReleaseTroubles()
+			]);
 			const pinned = id => unfinished.reduce((sum, row) => sum + (row.deployment === id ? row.n : 0), 0);
 			const isRamp = id => workers?.versions.some(one => one.deployment.id === id && one.state === "ramp");
 			const queued = id => (workers?.queues ?? []).reduce((sum, queue) => sum + (queue.deployment_id === id ? queue.length : 0), 0);
@@ -39,6 +44,7 @@ export default function deployments({ load }) {
 				...one,
 				pinned: pinned(one.id),
 				queued: queued(one.id),
+				stranded: stranded.reduce((sum, trouble) => sum + (trouble.deployment_id === one.id ? trouble.invocations : 0), 0),
 				unstarted: unstarted(one).reduce((sum, row) => sum + row.n, 0),
 				isRamp: isRamp(one.id),
 				fallback: all.find(other => other.is_fallback && other !== one && sharesService(one, other)),
@@ -106,7 +112,8 @@ export default function deployments({ load }) {
 				h(
 					"p",
 					h("span.tag", use),
-					share > 0 && ` It gets ${share}% of the new invocations${deployment.fallback && !deployment.isRamp ? `, except those that fall back to ${versionName(deployment.fallback)}` : ""}.`,
+					share > 0 &&
+						` It gets ${share}% of the new invocations${deployment.fallback && !deployment.isRamp ? `, except those that fall back to ${versionName(deployment.fallback)}` : ""}.`,
 					deployment.is_fallback && ` ${FALLBACK}`,
 					ramp < 100 && ramp !== share && ` Its share is set to ${ramp}%.`,
 					isChosen && " An operator has rolled back to it."
@@ -144,10 +151,11 @@ const workerRow = ({ name, stalled, draining, failure_streaks, sdk, attempts, ca
 	nodes.map(node => (relayed_nodes.includes(node) ? `${node} (relayed)` : node)).join(", ")
 ];
 
-/** Describes the unfinished invocations of a deployment. Queued ones may or may not have started, so the numbers overlap. */
-function work({ id, pinned, queued, unstarted }) {
+/** Describes the unfinished invocations of a deployment. Queued and stranded ones may or may not have started, so the numbers overlap. */
+function work({ id, pinned, queued, stranded, unstarted }) {
 	const parts = [
 		pinned > 0 && link(`invocations?deployment=${id}&${UNFINISHED_FILTER}`, {}, `${count(pinned, "invocation")} to finish`),
+		stranded > 0 && link("", { class: "bad", title: "Home says why" }, `${number(stranded)} stranded`),
 		queued > 0 && `${number(queued)} queued`,
 		unstarted > queued && `${number(unstarted)} not started yet`
 	].filter(Boolean);

@@ -7,6 +7,7 @@ import { learnDeployments, versionName } from "./deployment-choice.js";
 import { clock, count, duration, moment, number, took } from "./format.js";
 import { actionButton, warning } from "./forms.js";
 import { holdNote } from "./hold.js";
+import { newRuns } from "./new-runs.js";
 import { loadOpenCalls, openCallsNote } from "./open-calls.js";
 import { ago, copy, facts, grid, hiddenPayloads, icon, link, may, part, quiet, seesPayloads, state, tags, target, stateInDetail, stateOf, toInvocation, url } from "./parts.js";
 import { awaited, sendSignal } from "./signals.js";
@@ -34,6 +35,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 		hasExpired = false; // Whether the stream's items have been deleted.
 	const calls = callTree(id, draw);
 	const hold = holdNote(id, draw);
+	const repairs = newRuns(draw);
 	let why = null, // The explanation, or { error }.
 		openCalls = null, // Those of a held invocation, or { error }.
 		following = null; // The latest run of `followWaits`.
@@ -63,6 +65,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 				callers.unshift(caller);
 			}
 			this.title = row.target;
+			repairs.search(row);
 			await learnDeployments(deployments, [row]);
 			// Thousands of calls take a while to follow, so the page of a long journal opens without them.
 			const opensEarly = first.next && !following;
@@ -95,10 +98,11 @@ export default function invocation({ parts: [id], draw, load, go }) {
 					),
 				title(row),
 				about(row, journal),
+				row.completed_at && repairs.view(row),
 				row.detailed_status === "held" && [hold(journal), openCalls && openCallsNote(openCalls, load)],
 				row.standing_work && warning(`Some of its work was not undone: ${row.standing_work}. A new run would repeat that work, so check its effects first.`),
 				!row.completed_at && waits(),
-				row.completion_failure && waysOut(),
+				row.completion_failure && !repairs.exist() && waysOut(),
 				journal.awaiting.length > 0 && awaited(row, journal.awaiting, load),
 				failures(row, journal),
 				lanes.length > SHORT_TIMELINE_LANES && calls.view(),
@@ -158,7 +162,13 @@ export default function invocation({ parts: [id], draw, load, go }) {
 	function waysOut() {
 		if (why?.error) return warning(`Advice on this failure can't be loaded: ${why.error.message}`);
 		const ways = why?.invocations?.[0].ways_out ?? [];
-		return ways.length > 0 && part("How to repair it", ways.map(way => h("p", sentence(way))));
+		return (
+			ways.length > 0 &&
+			part(
+				"How to repair it",
+				ways.map(way => h("div.cause", h("p", sentence(way), ".")))
+			)
+		);
 	}
 
 	/** Loads new stream items. Each part replaces all items from its index on. */

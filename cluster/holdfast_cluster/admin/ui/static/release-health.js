@@ -3,11 +3,12 @@ import * as api from "./api.js";
 import { currentNamespace } from "./parts.js";
 import { isFailure } from "./trouble-lines.js";
 
-/** Resolves to the troubles of the deployments that keep crashing, and to those of this namespace's handlers that fail. */
+/** Resolves to the troubles of the deployments that keep crashing or have stranded work, and to those of this namespace's handlers that fail. */
 export async function loadReleaseTroubles() {
 	const all = (await api.unlessForbidden(api.troubles()))?.troubles ?? [];
 	return {
 		crashes: all.filter(one => one.kind === "release_crashing"),
+		stranded: all.filter(one => one.kind === "stranded"),
 		failures: all.filter(one => isFailure(one) && (one.namespace || "default") === currentNamespace())
 	};
 }

@@ -1,0 +1,58 @@
+"""The pages count a task's attempts alike, and lead from a failure to its repair and to its new run."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from holdfast_cluster.admin.documents import document_of
+from holdfast_cluster.core.troubles.kinds import describe
+from holdfast_proto import admin_pb2 as pb
+from tests.cluster.real_node import start_node
+from tests.ui.conftest import open_page, send, wait_for_status, wait_for_text
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def own(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("ui")
+    node = start_node(directory)
+    app = node.app(directory / "app.sock", "-m tests.ui.repaired_app")
+    try:
+        node.done("deployments", "register", f"unix:{directory}/app.sock")
+        yield node
+    finally:
+        app.stop()
+        node.process.stop()
+
+
+def test_a_failure_names_its_repair_and_then_links_to_its_new_run(own, page):
+    failed = send(own, "jobs/approve")
+    own.done("invocations", "signal", failed, "decision", '"true"')
+    wait_for_status(own, failed, "completed")
+    open_page(page, own, f"invocations/{failed}")
+    wait_for_text(page, "How to repair it")
+    assert not page.locator(".new-run").count()
+    command = re.search(r"holdfast (invocations restart \S+ --keep-through \d+)", page.locator("main").inner_text())
+    copy = own.done(*command[1].split()).strip()
+    page.get_by_role("link", name="open the new run").wait_for()
+    assert not page.get_by_text("How to repair it").count(), "a second repair would do the work twice"
+    page.get_by_role("link", name="open the new run").click()
+    page.wait_for_url(f"**/invocations/{copy}")
+
+    earlier = own.json("invocations", "reset", failed)["earlier_run_id"]
+    open_page(page, own, f"invocations/{earlier}")
+    page.get_by_role("link", name="open the new run").click()
+    page.wait_for_url(f"**/invocations/{failed}")
+
+
+def test_a_deployment_counts_its_stranded_invocations_although_none_is_pinned_to_it(own, page):
+    [deployment] = own.json("deployments", "list")["deployments"]
+    trouble = pb.Trouble(kind=pb.Trouble.STRANDED, invocations=3, address="worker://1", deployment_id=deployment["id"])
+    page.route("**/api/troubles*", lambda route: route.fulfill(json={"troubles": [document_of(describe(trouble))]}))
+    page.route("**/api/query", lambda route: route.fulfill(json={"rows": []}))
+    open_page(page, own, "deployments")
+    wait_for_text(page, "3 stranded")
+    assert not page.get_by_text("No unfinished invocations").count()

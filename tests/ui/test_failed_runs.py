@@ -28,6 +28,24 @@ def own(tmp_path_factory):
         node.process.stop()
 
 
+def test_a_tasks_attempts_are_those_of_its_retry_policy_on_every_page(own, page):
+    expected = {"gives_up": ("completed", 5), "pauses": ("paused", 5), "pauses_late": ("paused", 14)}
+    jobs = {name: send(own, f"jobs/{name}") for name in expected}
+    for name, (status, attempts) in expected.items():
+        assert wait_for_status(own, jobs[name], status)["invocation"]["attempt"] < attempts
+        open_page(page, own, f"invocations/{jobs[name]}")
+        assert page.locator("dt:text-is('Attempts') + dd").inner_text() == str(attempts)
+        if status == "paused":
+            wait_for_text(page, f"because attempt {attempts} failed")
+            assert re.search(rf"attempts? (\d+ to )?{attempts},", page.locator("details.failure").first.inner_text())
+        else:
+            wait_for_text(page, f"failed {attempts} times")
+            wait_for_text(page, f"attempts 1 to {attempts - 1},")
+    open_page(page, own, "invocations")
+    for name, (_, attempts) in expected.items():
+        page.locator(f"tr[data-key={jobs[name]}] td.c-tries:text-is('{attempts}')").wait_for()
+
+
 def test_a_failure_names_its_repair_and_then_links_to_its_new_run(own, page):
     failed = send(own, "jobs/approve")
     own.done("invocations", "signal", failed, "decision", '"true"')

@@ -111,7 +111,7 @@ async function table(method, path, body) {
 }
 export const query = sql => table("POST", "query", JSON.stringify({ query: sql }));
 const COLUMNS =
-	"id,target,target_service_name,target_service_key,scope,target_handler_name,status,completion_result,completion_failure,created_at,completed_at,next_retry_at,attempt,last_failure,last_failure_related_command_name,waiting_for,invoked_by,invoked_by_id,idempotency_key,pinned_deployment_id,partition,attributes,cancelled_at,unread_signals,resets,earlier_run_id,earlier_run_of,standing_work,unconsumed,recipient_id,batch_id,detailed_status";
+	"id,target,target_service_name,target_service_key,scope,target_handler_name,status,completion_result,completion_failure,created_at,completed_at,next_retry_at,attempt,retry_count,last_failure,last_failure_related_command_name,waiting_for,invoked_by,invoked_by_id,idempotency_key,pinned_deployment_id,partition,attributes,cancelled_at,unread_signals,resets,earlier_run_id,earlier_run_of,standing_work,unconsumed,recipient_id,batch_id,detailed_status";
 function readable(rows) {
 	for (const row of rows) {
 		row.waiting_for = (row.waiting_for ?? []).join("; ");
@@ -200,8 +200,7 @@ export const forgetSource = (name, dry_run) => rest("POST", "sources/forget", { 
 export const backup = () => rest("GET", "backup");
 export const flushBackup = id => rest("POST", "backup/flush", { id });
 
-export const controlCluster = async (verb, body = {}) =>
-	(await request("POST", `api/cluster/${verb}`, JSON.stringify(body), 60, { "holdfast-namespace": "default" })).document;
+export const controlCluster = async (verb, body = {}) => (await request("POST", `api/cluster/${verb}`, JSON.stringify(body), 60, { "holdfast-namespace": "default" })).document;
 export const setNodeState = (node, state, force) => rest("PUT", `cluster/nodes/${part(node)}/state`, { state, force }, 60);
 export const setReplication = replication => rest("PATCH", "cluster/settings", { replication });
 export const placePartition = (number, placement) => rest("PATCH", `cluster/partitions/${number}/placement`, placement);

@@ -9,6 +9,7 @@ import { ago, link, quiet, richText, toInvocation, toReference } from "./parts.j
 import { perform } from "./steering.js";
 
 const INDENTED_DEPTH_MAX = 4;
+const NAMING_AN_ATTEMPT = ["running", "backing_off", "paused", "paused_by_operator", "no_session"];
 const RESUMPTIONS = { paused: "Resume it…", backing_off: "Retry it now…" };
 export const sentence = text => richText(text.replace(/^[a-z](?=[a-z]* )/, letter => letter.toUpperCase()));
 
@@ -18,8 +19,8 @@ function deadlockRemedy(member) {
 	return `Cancel ${member ?? "a pending call that is not an undo"}, and the others go on. A kill would skip undos.`;
 }
 
-/** Renders the response of `api.why`. `load` is called after an action. */
-export function whySection({ invocations, deadlock, member_to_cancel, incomplete }, load) {
+/** Renders the response of `api.why`. `load` is called after an action. `attempts` is the page's count for the first invocation. */
+export function whySection({ invocations, deadlock, member_to_cancel, incomplete }, load, attempts) {
 	const [root] = invocations,
 		unshown = new Map(invocations.map(one => [one.invocation.id, one]));
 	const title = deadlock.includes(root.invocation.id) ? "Deadlock: the invocation waits for itself" : deadlock.length ? "Waiting for a deadlock" : "Waiting for";
@@ -41,11 +42,13 @@ export function whySection({ invocations, deadlock, member_to_cancel, incomplete
 
 	function causeView(cause, depth) {
 		const next = unshown.get(cause.leads_to);
+		// The node's sentence numbers the starts of the handler.
+		const isRenumbered = attempts && !depth && NAMING_AN_ATTEMPT.includes(cause.kind);
 		return h(
 			"div.cause",
 			h(
 				"p",
-				sentence(cause.text),
+				sentence(isRenumbered ? cause.text.replace(`attempt ${root.invocation.attempt}`, `attempt ${attempts}`) : cause.text),
 				cause.since_ms > 0 && quiet(" (in this state for ", ago(cause.since_ms), ")"),
 				cause.similar > 0 && h("b", `, and ${number(cause.similar)} more like it`),
 				!next && cause.leads_to && (deadlock.includes(cause.leads_to) ? h("b", ", which leads back into the cycle") : [" ", toInvocation(cause.leads_to, "Open")])

@@ -1,6 +1,7 @@
 // The page of one invocation: what it waits for, its timeline and journal, and the available actions.
 import { h } from "./dom.js";
 import * as api from "./api.js";
+import { attemptsOf } from "./attempts.js";
 import { callTree } from "./calls.js";
 import { sentence, whySection } from "./causes.js";
 import { learnDeployments, versionName } from "./deployment-choice.js";
@@ -18,7 +19,7 @@ import { blobList, valueSection } from "./values.js";
 const PART = 200;
 const ITEMS = 100;
 const SHORT_TIMELINE_LANES = 20; // A longer timeline would hide the calls, so they go above it.
-/** A step is retried within its attempt, so several failures can have the same attempt number. */
+/** An operator's actions, and failures that end no attempt, can have the same attempt number. */
 const describeAttempts = (first, last, times) =>
 	first.attempt < last.attempt ? `attempts ${first.attempt} to ${last.attempt}, the last ` : `attempt ${last.attempt}, ${times > 1 ? `${times} times, the last ` : ""}`;
 const TONES = { debug: "quiet", error: "bad", critical: "bad" };
@@ -101,7 +102,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 				row.completed_at && repairs.view(row),
 				row.detailed_status === "held" && [hold(journal), openCalls && openCallsNote(openCalls, load)],
 				row.standing_work && warning(`Some of its work was not undone: ${row.standing_work}. A new run would repeat that work, so check its effects first.`),
-				!row.completed_at && waits(),
+				!row.completed_at && waits(attemptsOf(row, journal.events).text),
 				row.completion_failure && !repairs.exist() && waysOut(),
 				journal.awaiting.length > 0 && awaited(row, journal.awaiting, load),
 				failures(row, journal),
@@ -137,7 +138,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 						"Log",
 						h(
 							"pre",
-							lines.map(line => h("span", { class: TONES[line.level] ?? "own", title: `${line.logger}, attempt ${line.attempt}` }, `${clock(line.at)} ${line.text}\n`))
+							lines.map(line => h("span", { class: TONES[line.level] ?? "own", title: `${line.logger}, start ${line.attempt} of the handler` }, `${clock(line.at)} ${line.text}\n`))
 						)
 					),
 				journal.journal.length > 0 && entries(journal, createdAt)
@@ -153,8 +154,8 @@ export default function invocation({ parts: [id], draw, load, go }) {
 		]);
 	}
 
-	function waits() {
-		if (why?.invocations) return whySection(why, load);
+	function waits(attempts) {
+		if (why?.invocations) return whySection(why, load, attempts);
 		return h("section", { key: "why" }, why ? warning(`What it waits for is not known: ${why.error.message}`) : quiet("Finding out what it waits for…"));
 	}
 
@@ -251,7 +252,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 				row.resets > 1 ? `${row.resets} times; ` : row.resets ? "once; " : "",
 				toInvocation(row.earlier_run_id, "the run before")
 			],
-			["Attempts", String(row.attempt)],
+			["Attempts", attemptsOf(row, journal.events).text],
 			journal.failure_worker && ["Failed on", link("deployments", {}, h("code", journal.failure_worker))],
 			row.batch_id && ["Batch", toInvocation(row.batch_id, "the run that handles this item")],
 			row.pinned_deployment_id && deployment(row.pinned_deployment_id),
@@ -282,7 +283,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 	function failures(row, { events, stacktrace }) {
 		if (!events.length) return null;
 		const groups = [];
-		for (const event of events) {
+		for (const event of attemptsOf(row, events).events) {
 			const last = groups.at(-1);
 			if (last && last[0].message === event.message) last.push(event);
 			else groups.push([event]);

@@ -2,6 +2,7 @@
 // pointer.
 import { h } from "./dom.js";
 import * as api from "./api.js";
+import { listedAttempts } from "./attempts.js";
 import { DIRECT_MAX, performAsJob, performOnAll, statusesFor, STOPPING } from "./bulk.js";
 import { learnDeployments, versionName } from "./deployment-choice.js";
 import { count, duration, number, since, took } from "./format.js";
@@ -14,6 +15,7 @@ const PAGE = 100;
 const COUNT_WAIT_MS = 400;
 const HEIGHT_MAX_PX = 16_848_000; // Browsers cannot render a taller element.
 const NO_COUNTS = { rows: [], fresh: [], at: 0, took: 0 };
+const attempts = listedAttempts();
 const SORTS = { state: "status", target: "target", age: "created_at", took: "duration", tries: "attempt" };
 const WITH_CONTROLS = ["status", "target", "since", "cause", "sort"]; // Each other filter in the address is shown as a button that removes it.
 const CAUSES = [
@@ -201,6 +203,7 @@ export default function invocations({ draw, load, go }) {
 			if (isOutrun) await fetchSuccessors(fetched);
 			// Without a leader of partition 0 the versions are left out, so that the other partitions' rows still appear.
 			learnDeployments(deployments, [...fetched.values()].flat()).then(draw, () => {});
+			attempts.learn([...fetched.values()].flat()).then(hasNews => hasNews && draw(), console.warn);
 			const counts = {},
 				states = wanted();
 			const names = row => [row.status, { success: "succeeded", failure: "failed" }[row.completion_result]].filter(Boolean);
@@ -329,7 +332,7 @@ export default function invocations({ draw, load, go }) {
 			h("td.c-id", h("code", { title: row.id }, row.id.slice(-8))),
 			h("td.c-n.c-age", ago(row.created_at), " ago"),
 			h("td.c-n", row.completed_at && !row.unconsumed ? duration(took(row)) : ""),
-			h("td.c-n.c-tries", row.attempt > 1 ? String(row.attempt) : ""),
+			h("td.c-n.c-tries", attempts.textOf(row)),
 			h(
 				"td.c-info",
 				row.cancelled_at && !row.completed_at && h("span.bad", "goes on ", ago(row.cancelled_at), " after it was cancelled; "),

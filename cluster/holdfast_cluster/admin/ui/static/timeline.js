@@ -1,6 +1,7 @@
 // The waterfall chart of an invocation: one lane per journal command, from its start to its result. A call expands into
 // the lanes of its callee. Long waits can be compressed, which a caption then points out.
 import { h } from "./dom.js";
+import { attemptsOf } from "./attempts.js";
 import { duration, number, pretty } from "./format.js";
 import { choice, icon, quiet, state, stateOf, toInvocation } from "./parts.js";
 import { blobList } from "./values.js";
@@ -47,7 +48,9 @@ export function lanesOf(row, { journal, size, events, awaiting }, known, inner, 
 			what: "",
 			start: Date.parse(row.created_at),
 			end: Math.max(now, Date.parse(row.next_retry_at ?? 0) || 0),
-			fails: events.filter(event => event.message).map(event => ({ at: Date.parse(event.at), text: `attempt ${event.attempt}: ${event.message}` })),
+			fails: attemptsOf(row, events)
+				.events.filter(event => event.message)
+				.map(event => ({ at: Date.parse(event.at), text: `attempt ${event.attempt}: ${event.message}` })),
 			next: Date.parse(row.next_retry_at) || null
 		});
 	for (const entry of journal) {
@@ -252,7 +255,8 @@ export function timeline({ lanes, createdAt, now, row, scale: mode, gap, rescale
 					h("dt", "Started"),
 					h("dd", `+${duration(lane.start - first)}`),
 					lane.argument && [h("dt", lane.callee ? "Input" : "Details"), h("dd", blobList(lane.argumentBlobs), h("pre", pretty(lane.argument)))],
-					lane.result != null && lane.result !== "done" && [h("dt", lane.failed ? "Failure" : "Result"), h("dd", blobList(lane.resultBlobs), h(lane.failed ? "pre.bad" : "pre", pretty(lane.result)))],
+					lane.result != null &&
+						lane.result !== "done" && [h("dt", lane.failed ? "Failure" : "Result"), h("dd", blobList(lane.resultBlobs), h(lane.failed ? "pre.bad" : "pre", pretty(lane.result)))],
 					lane.callee && [h("dt", "Invocation"), h("dd", toInvocation(lane.callee, lane.callee))]
 				),
 				again && lane.index && !lane.depth && h("button", { onclick: () => again.from(lane) }, `${again.word} from here…`)

@@ -19,7 +19,6 @@ from holdfast_cluster.admin.sources.kafka_plan import KafkaAdmin
 from holdfast_cluster.admin.sources.registry import SourceRegistry
 from holdfast_cluster.admin.sql.query import Queries
 from holdfast_cluster.admin.troubles.collection import TroubleList
-from holdfast_cluster.admin.troubles.failed_calls import count_failed_calls
 from holdfast_cluster.admin.troubles.watch import TroubleWatch
 from holdfast_cluster.admin.waits.blockages import BlockageWatch
 from holdfast_cluster.core.backup.node_backup import NodeBackup
@@ -31,6 +30,7 @@ from holdfast_cluster.core.troubles.attention import Attention
 from holdfast_cluster.core.troubles.listing import TroubleLog
 from holdfast_cluster.core.troubles.webhook import Webhook
 from holdfast_cluster.node.apps import Apps
+from holdfast_cluster.node.failed_calls import count_failed_calls
 from holdfast_cluster.node.foundation import Foundation, clock_ms
 from holdfast_partition_processor.endpoints.discovery import discover
 from holdfast_proto.version import PREVIOUS_VERSION, VERSION

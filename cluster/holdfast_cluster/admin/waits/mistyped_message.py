@@ -135,8 +135,8 @@ def _ask_again(planner: Planner, mistyped: pb.MistypedMessage) -> Iterator[str]:
     command = notation.reset(encode_invocation_id(run.row.id), cut, force=bool(plan.doubts))
     if repeated:
         yield (
-            f"another way needs no new code, if {repeated[0]} only asks for the answer and may be done twice: `{command}` runs "
-            "just that again, with a new awakeable. Don't use this if it also pays or orders something"
+            f"another way needs no new code, if {repeated[0]} only asks for the answer and may be done twice: "
+            f"`{command}` runs just that again, with a new awakeable. Don't use this if that step also pays or orders"
         )
     else:
         yield f"another way needs no new code: `{command}` repeats no step, and waits for a new awakeable"
@@ -156,8 +156,9 @@ def _restart(planner: Planner, message: Entry) -> Iterator[str]:
         return
     command = f"holdfast invocations restart {encode_invocation_id(run.row.id)} --keep-through {first - 1}"
     yield (
-        f"another way needs no new code: `{command}` starts a copy that keeps the finished steps, but no message from entry "
-        f"{first} on. It prints the copy's id, for which `why` says where to send the value. Don't reset this run too"
+        f"another way needs no new code: `{command}` starts a copy that keeps the finished steps, but no message "
+        f"from entry {first} on. It prints the copy's id, for which `why` says where to send the value. Don't reset "
+        "this run too"
     )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from typing import cast
 
 from holdfast_cluster.admin.sql.query import Answer, Queries
 from holdfast_cluster.core.routing.admin_error import AdminError
@@ -24,4 +25,5 @@ async def count_failed_calls(queries: Queries, namespace: str) -> dict[str, int]
 
 
 def _counts(answer: Answer) -> dict[str, int] | None:
-    return None if answer.missing else {f"{service}/{handler}": count for service, handler, count in answer.result.rows}
+    rows = cast("list[tuple[str, str, int]]", answer.result.rows)
+    return None if answer.missing else {f"{service}/{handler}": count for service, handler, count in rows}

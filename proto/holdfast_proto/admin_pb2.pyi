@@ -1950,9 +1950,9 @@ class Cause(_message.Message):
         failure_code, detail; at_ms: the next attempt.
         """
         PAUSED: Cause._Kind.ValueType  # 21
-        """failure_code, detail"""
+        """failure_code, detail; name, if a step has failed"""
         PAUSED_BY_OPERATOR: Cause._Kind.ValueType  # 22
-        """failure_code and detail of a journal mismatch."""
+        """failure_code and detail of a journal mismatch; name, if a step has failed."""
         PAUSING: Cause._Kind.ValueType  # 23
         STEP_RETRY: Cause._Kind.ValueType  # 24
         """name, failure_code, detail; count: the failures."""
@@ -2067,9 +2067,9 @@ class Cause(_message.Message):
     failure_code, detail; at_ms: the next attempt.
     """
     PAUSED: Cause.Kind.ValueType  # 21
-    """failure_code, detail"""
+    """failure_code, detail; name, if a step has failed"""
     PAUSED_BY_OPERATOR: Cause.Kind.ValueType  # 22
-    """failure_code and detail of a journal mismatch."""
+    """failure_code and detail of a journal mismatch; name, if a step has failed."""
     PAUSING: Cause.Kind.ValueType  # 23
     STEP_RETRY: Cause.Kind.ValueType  # 24
     """name, failure_code, detail; count: the failures."""
@@ -4338,6 +4338,86 @@ class ResetInvocationResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ResetInvocationResponse: _TypeAlias = ResetInvocationResponse  # noqa: Y015
+
+@_typing.final
+class SetStepResultRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    step: _builtins.str
+    """The number of its entry in the journal, or its name if no other step has that."""
+    value: _builtins.bytes
+    """JSON. For a step that returns None, it is null."""
+    dry_run: _builtins.bool
+    """Only check the value and describe the change, or refuse it."""
+    force: _builtins.bool
+    """Go ahead although no worker has checked the value, or the check has left a doubt, which is then returned as a
+    warning. A value that a worker has rejected is refused nevertheless.
+    """
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        step: _builtins.str = ...,
+        value: _builtins.bytes = ...,
+        dry_run: _builtins.bool = ...,
+        force: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "force", b"force", "id", b"id", "step", b"step", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetStepResultRequest: _TypeAlias = SetStepResultRequest  # noqa: Y015
+
+@_typing.final
+class SetStepResultResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INVOCATION_ID_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    ENTRY_FIELD_NUMBER: _builtins.int
+    WAS_RECORDED_FIELD_NUMBER: _builtins.int
+    IS_CHECKED_FIELD_NUMBER: _builtins.int
+    NEXT_COMMAND_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    invocation_id: _builtins.str
+    step: _builtins.str
+    """The step's name."""
+    entry: _builtins.int
+    """The number of its entry in the journal."""
+    was_recorded: _builtins.bool
+    """The step had this result before, as when a request is repeated. Nothing is checked then."""
+    is_checked: _builtins.bool
+    """A worker has read the value as the step's result."""
+    next_command: _builtins.str
+    """What the handler did next in that check, if it did anything new."""
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        invocation_id: _builtins.str = ...,
+        step: _builtins.str = ...,
+        entry: _builtins.int = ...,
+        was_recorded: _builtins.bool = ...,
+        is_checked: _builtins.bool = ...,
+        next_command: _builtins.str = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "invocation_id", b"invocation_id", "is_checked", b"is_checked", "next_command", b"next_command", "step", b"step", "warnings", b"warnings", "was_recorded", b"was_recorded"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetStepResultResponse: _TypeAlias = SetStepResultResponse  # noqa: Y015
 
 @_typing.final
 class StateEntry(_message.Message):

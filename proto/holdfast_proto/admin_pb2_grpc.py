@@ -169,6 +169,11 @@ class AdminStub(object):
                 request_serializer=holdfast__proto_dot_admin__pb2.ResetInvocationRequest.SerializeToString,
                 response_deserializer=holdfast__proto_dot_admin__pb2.ResetInvocationResponse.FromString,
                 _registered_method=True)
+        self.SetStepResult = channel.unary_unary(
+                '/holdfast.admin.v1.Admin/SetStepResult',
+                request_serializer=holdfast__proto_dot_admin__pb2.SetStepResultRequest.SerializeToString,
+                response_deserializer=holdfast__proto_dot_admin__pb2.SetStepResultResponse.FromString,
+                _registered_method=True)
         self.PreviewJob = channel.unary_unary(
                 '/holdfast.admin.v1.Admin/PreviewJob',
                 request_serializer=holdfast__proto_dot_admin__pb2.CreateJobRequest.SerializeToString,
@@ -620,6 +625,13 @@ class AdminServicer(object):
     def ResetFailedSteps(self, request, context):
         """Like ResetInvocation without from_step, but repeats only the failed ones of several parallel steps, and what
         followed. It is a method and not a field, since a node that overlooked the field would make another reset.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SetStepResult(self, request, context):
+        """Gives an unfinished step of a paused invocation its result, and resumes it. That step does not run again.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1132,6 +1144,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.ResetFailedSteps,
                     request_deserializer=holdfast__proto_dot_admin__pb2.ResetInvocationRequest.FromString,
                     response_serializer=holdfast__proto_dot_admin__pb2.ResetInvocationResponse.SerializeToString,
+            ),
+            'SetStepResult': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetStepResult,
+                    request_deserializer=holdfast__proto_dot_admin__pb2.SetStepResultRequest.FromString,
+                    response_serializer=holdfast__proto_dot_admin__pb2.SetStepResultResponse.SerializeToString,
             ),
             'PreviewJob': grpc.unary_unary_rpc_method_handler(
                     servicer.PreviewJob,
@@ -2133,6 +2150,33 @@ class Admin(object):
             '/holdfast.admin.v1.Admin/ResetFailedSteps',
             holdfast__proto_dot_admin__pb2.ResetInvocationRequest.SerializeToString,
             holdfast__proto_dot_admin__pb2.ResetInvocationResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetStepResult(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/holdfast.admin.v1.Admin/SetStepResult',
+            holdfast__proto_dot_admin__pb2.SetStepResultRequest.SerializeToString,
+            holdfast__proto_dot_admin__pb2.SetStepResultResponse.FromString,
             options,
             channel_credentials,
             insecure,

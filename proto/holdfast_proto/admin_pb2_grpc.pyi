@@ -81,6 +81,8 @@ class AdminStub:
     """Like ResetInvocation without from_step, but repeats only the failed ones of several parallel steps, and what
     followed. It is a method and not a field, since a node that overlooked the field would make another reset.
     """
+    SetStepResult: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetStepResultRequest, _admin_pb2.SetStepResultResponse]
+    """Gives an unfinished step of a paused invocation its result, and resumes it. That step does not run again."""
     PreviewJob: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CreateJobRequest, _admin_pb2.JobPreview]
     """Counts the invocations that a job would select."""
     CreateJob: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CreateJobRequest, _admin_pb2.Job]
@@ -238,6 +240,8 @@ class AdminAsyncStub(AdminStub):
     """Like ResetInvocation without from_step, but repeats only the failed ones of several parallel steps, and what
     followed. It is a method and not a field, since a node that overlooked the field would make another reset.
     """
+    SetStepResult: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetStepResultRequest, _admin_pb2.SetStepResultResponse]  # type: ignore[assignment]
+    """Gives an unfinished step of a paused invocation its result, and resumes it. That step does not run again."""
     PreviewJob: _aio.UnaryUnaryMultiCallable[_admin_pb2.CreateJobRequest, _admin_pb2.JobPreview]  # type: ignore[assignment]
     """Counts the invocations that a job would select."""
     CreateJob: _aio.UnaryUnaryMultiCallable[_admin_pb2.CreateJobRequest, _admin_pb2.Job]  # type: ignore[assignment]
@@ -554,6 +558,14 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         """Like ResetInvocation without from_step, but repeats only the failed ones of several parallel steps, and what
         followed. It is a method and not a field, since a node that overlooked the field would make another reset.
         """
+
+    @_abc_1.abstractmethod
+    def SetStepResult(
+        self,
+        request: _admin_pb2.SetStepResultRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.SetStepResultResponse, _abc.Awaitable[_admin_pb2.SetStepResultResponse]]:
+        """Gives an unfinished step of a paused invocation its result, and resumes it. That step does not run again."""
 
     @_abc_1.abstractmethod
     def PreviewJob(

@@ -2039,12 +2039,17 @@ class CheckJournal(_message.Message):
     STARTED_STEPS_FIELD_NUMBER: _builtins.int
     HAS_FAILED_FIELD_NUMBER: _builtins.int
     IS_ROLLBACK_FIELD_NUMBER: _builtins.int
+    GIVEN_STEP_FIELD_NUMBER: _builtins.int
     is_suspended: _builtins.bool
     """the handler has come to a wait, and nothing that it awaits has arrived"""
     has_failed: _builtins.bool
     """the handler has failed since its last command"""
     is_rollback: _builtins.bool
     """this code is older than the version that the invocation is on"""
+    given_step: _builtins.int
+    """The completion id of a step whose result, the last entry that is sent, is an operator's and is not stored yet.
+    SDKs up to 0.8.0 ignore it, so their answer has no given_result.
+    """
     @_builtins.property
     def open(self) -> Global___Open: ...
     @_builtins.property
@@ -2067,10 +2072,11 @@ class CheckJournal(_message.Message):
         started_steps: _abc.Iterable[_builtins.int] | None = ...,
         has_failed: _builtins.bool = ...,
         is_rollback: _builtins.bool = ...,
+        given_step: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["open", b"open"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_failed", b"has_failed", "is_rollback", b"is_rollback", "is_suspended", b"is_suspended", "open", b"open", "started_steps", b"started_steps", "waiting_named_signals", b"waiting_named_signals", "waiting_signals", b"waiting_signals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["given_step", b"given_step", "has_failed", b"has_failed", "is_rollback", b"is_rollback", "is_suspended", b"is_suspended", "open", b"open", "started_steps", b"started_steps", "waiting_named_signals", b"waiting_named_signals", "waiting_signals", b"waiting_signals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2082,9 +2088,35 @@ class JournalChecked(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class GivenResult(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        DOUBT_FIELD_NUMBER: _builtins.int
+        NEXT_COMMAND_FIELD_NUMBER: _builtins.int
+        HAS_CODEC_FIELD_NUMBER: _builtins.int
+        doubt: _builtins.str
+        """why the value may be wrong although it fits, for operators"""
+        next_command: _builtins.str
+        """the first command of the handler that is not recorded, if it has issued one"""
+        has_codec: _builtins.bool
+        def __init__(
+            self,
+            *,
+            doubt: _builtins.str = ...,
+            next_command: _builtins.str = ...,
+            has_codec: _builtins.bool = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["doubt", b"doubt", "has_codec", b"has_codec", "next_command", b"next_command"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     FITS_FIELD_NUMBER: _builtins.int
     DIFFERENCE_FIELD_NUMBER: _builtins.int
     MISMATCHED_COMMAND_FIELD_NUMBER: _builtins.int
+    GIVEN_RESULT_FIELD_NUMBER: _builtins.int
     fits: _builtins.bool
     """this code can continue the invocation"""
     difference: _builtins.str
@@ -2093,16 +2125,21 @@ class JournalChecked(_message.Message):
     """The recorded command that the code does not match, counted from the input as 0. It is 0 if the difference is of
     another kind. SDKs up to 0.6.0 don't set it.
     """
+    @_builtins.property
+    def given_result(self) -> Global___JournalChecked.GivenResult:
+        """set if it fits, and the result of CheckJournal.given_step was read as the step's type"""
+
     def __init__(
         self,
         *,
         fits: _builtins.bool = ...,
         difference: _builtins.str = ...,
         mismatched_command: _builtins.int | None = ...,
+        given_result: Global___JournalChecked.GivenResult | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_mismatched_command", b"_mismatched_command", "mismatched_command", b"mismatched_command"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_mismatched_command", b"_mismatched_command", "given_result", b"given_result", "mismatched_command", b"mismatched_command"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_mismatched_command", b"_mismatched_command", "difference", b"difference", "fits", b"fits", "mismatched_command", b"mismatched_command"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_mismatched_command", b"_mismatched_command", "difference", b"difference", "fits", b"fits", "given_result", b"given_result", "mismatched_command", b"mismatched_command"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__mismatched_command: _TypeAlias = _typing.Literal["mismatched_command"]  # noqa: Y015
     _WhichOneofArgType__mismatched_command: _TypeAlias = _typing.Literal["_mismatched_command", b"_mismatched_command"]  # noqa: Y015

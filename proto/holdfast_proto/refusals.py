@@ -29,3 +29,4 @@ class Reason(StrEnum):
     STOPPING = "stopping"  # The node stops, and another one can serve the request.
     UNKNOWN_METHOD = "unknown-method"  # The node that was asked runs an earlier release.
     UNKNOWN_COLUMNS = "unknown-columns"  # Likewise.
+    CHECK_OF_VALUE = "check-of-value"  # A value has not passed a check, and the message may quote it.

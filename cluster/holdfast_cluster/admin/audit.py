@@ -29,6 +29,7 @@ from holdfast_cluster.core.security.tokens import TOKEN
 from holdfast_partition_processor.model.audit import CLUSTER, WHOLE_CLUSTER, AuditOutcome, whole_namespace
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.namespaces import DEFAULT, BadNamespace, parse_namespace, qualify
+from holdfast_proto.refusals import Reason
 
 logger = logging.getLogger("holdfast_cluster.admin.audit")  # Operators select the audit lines by this name.
 
@@ -44,6 +45,7 @@ ACCESS_DENIED = "AccessDenied"
 SIGNED_IN = "SignedIn"
 _TEXT_VALUES = ("holdfast.ingress.v1.RejectAwakeableRequest.message", "holdfast.ingress.v1.SignalRequest.failure")
 """The fields that hold a user's value as text."""
+_VALUE_REFUSED = "the value has not passed its check"
 _SCALARS = (str, int, float)
 _UNCERTAIN = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.INTERNAL)
 _URL = re.compile(r"""://[^\s'"]+""")
@@ -97,7 +99,8 @@ class AuditLog:
         try:
             response = await work
         except AdminError as error:
-            self.failed(audited, error.status, error.message)
+            quotes_value = error.reason == Reason.CHECK_OF_VALUE
+            self.failed(audited, error.status, _VALUE_REFUSED if quotes_value else error.message)
             await self.flush()
             raise
         except BaseException:

@@ -85,6 +85,7 @@ from holdfast_cluster.admin.invocations.steering import (
     steer_many,
     unknown_invocation,
 )
+from holdfast_cluster.admin.invocations.step_result import set_step_result
 from holdfast_cluster.admin.invocations.view import INLINE_ENTRIES_MAX, invocation_detail
 from holdfast_cluster.admin.jobs.parts import JOB_STEP, JobParts
 from holdfast_cluster.admin.jobs.rpcs import CHANGE_JOB, may_see_job
@@ -381,6 +382,14 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
         stay = None if mover is None else mover.stay_of(row.id)
         find_gone = partial(gone_among, self._node)
         return await reset(partition, self._node.catalog, row, request, find_gone, stay, only_failed=only_failed)
+
+    # It is not sent again, since a next leader of release 0.8.0 would refuse a request that has taken effect.
+    @operation(OPERATE, restriction=restrictions.of_invocation, leader_of=_partition_of_invocation, idempotent=False)
+    async def SetStepResult(self, request: pb.SetStepResultRequest) -> pb.SetStepResultResponse:
+        invocation_id, partition = self._locate(request.id)
+        row = _row(partition.storage, invocation_id, request.id)
+        mover = self._node.movers.get(partition.partition)
+        return await set_step_result(partition, None if mover is None else mover.checks, row, request)
 
     @operation(OPERATE, restriction=restrictions.steer_invocations, audit=Audit.PER_ITEM)
     async def SteerInvocations(

@@ -1,4 +1,7 @@
-"""Finds out whether another deployment's code fits an invocation, before the leader or an operator moves it there."""
+"""Finds out whether another deployment's code fits an invocation, before the leader or an operator moves it there.
+
+It also has an invocation's own deployment check a result that an operator wants to give to a step.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +19,9 @@ from holdfast_partition_processor.invoker.attempt.added_members import MemberFil
 from holdfast_partition_processor.invoker.attempt.host import InvokerHost, Sessions
 from holdfast_partition_processor.invoker.versions.journal_check import CheckFailed, check_journal, request_frames
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.model.command import Deployment, MoveInvocation
+from holdfast_partition_processor.model.command import Deployment, InvocationResponse, MoveInvocation
 from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.session import Session
 from holdfast_proto.workers import version_at
 
@@ -35,8 +39,11 @@ CONNECT_SECONDS = 1.0
 POLL_SECONDS = 0.1
 WAIT_SECONDS_MAX = 20.0
 """The longest wait for a process to connect, or for an attempt to end."""
+RESULT_WAIT_SECONDS_MAX = 3.0
+"""The longest wait for a process that checks a step's result. The operator can try again."""
 VERDICT_SECONDS_MAX = 20.0
 """For all tries and waits of a request together. A forwarded request of an operator has 30 s."""
+_LATE = f"the check has not ended within {VERDICT_SECONDS_MAX:.0f} s"
 
 _session_rooms = WeakValueDictionary[int, asyncio.Semaphore]()
 """By the identity of a session, which all partitions share. An entry lasts while a check refers to it."""
@@ -73,13 +80,15 @@ class MoveChecks:
     def serving(self, target: Deployment) -> list[Session]:
         return [each for each in self._sessions.connected(target.address)[0] if not each.peer_is_draining]
 
-    def request(self, row: Invocation, target: Deployment, session: Session) -> bytes:
+    def request(
+        self, row: Invocation, target: Deployment, session: Session, given: InvocationResponse | None = None
+    ) -> bytes:
         """Return the frames that ask a process of ``target`` to check the invocation's current row."""
         catalog = self._catalog()
         source, lacked = catalog.deployments.get(row.deployment), catalog.newer_fields
         newer_fields = fields_for_move(lacked.get(row.deployment, ()), lacked.get(target.id, ()))
         is_rollback = source is not None and target.first_seen_ms < source.first_seen_ms
-        frames = request_frames(self._host, row, newer_fields, is_rollback=is_rollback)
+        frames = request_frames(self._host, row, newer_fields, is_rollback=is_rollback, given=given)
         return frames if reads_added_members(session) else MemberFilter(row, frames).apply(frames)
 
     async def verdict(self, row: Invocation, target: Deployment) -> Verdict:
@@ -88,8 +97,7 @@ class MoveChecks:
             async with asyncio.timeout(VERDICT_SECONDS_MAX):
                 return await self._verdict(row, target, self._room(target, is_job=False), {})
         except TimeoutError:
-            late = f"the check has not ended within {VERDICT_SECONDS_MAX:.0f} s"
-            return _unanswered(row, target, late if self.serving(target) else NOT_CONNECTED)
+            return _unanswered(row, target, _LATE if self.serving(target) else NOT_CONNECTED)
 
     async def verdict_for_job(self, row: Invocation, target: Deployment, absent_since: dict[str, float]) -> Verdict:
         """Check an invocation, however long its turn takes to come.
@@ -97,6 +105,27 @@ class MoveChecks:
         A job's checks share ``absent_since``, so that the job waits only once for a deployment that stays away.
         """
         return await self._verdict(row, target, self._room(target, is_job=True), absent_since)
+
+    async def check_result(self, row: Invocation, given: InvocationResponse) -> ep.JournalChecked:
+        """Have the invocation's own code replay its journal with a step's result. Raises CheckFailed."""
+        if (own := self._catalog().deployments.get(row.deployment)) is None:
+            raise CheckFailed("its deployment was removed")
+        if own.http is not None:
+            raise CheckFailed(reason_in(own, SERVED_OVER_HTTP))
+        with suppress(TimeoutError):  # The lack of a process is reported below.
+            async with asyncio.timeout(RESULT_WAIT_SECONDS_MAX):
+                while not self.serving(own):
+                    self._dial(own.address)
+                    await asyncio.sleep(POLL_SECONDS)
+        if (session := checker_among(serving := self.serving(own))) is None:
+            raise CheckFailed(reason_in(own, SDK_TOO_OLD if serving else NOT_CONNECTED))
+        if self._processor.invocation(row.id) != row:
+            raise CheckFailed(HAS_CHANGED)
+        try:
+            async with asyncio.timeout(VERDICT_SECONDS_MAX):
+                return await check_journal(session, self.request(row, own, session, given), row.journal_length + 1)
+        except TimeoutError:
+            raise CheckFailed(_LATE) from None
 
     def _room(self, target: Deployment, *, is_job: bool) -> asyncio.Semaphore:
         """A slow deployment must not delay the checks of others, and a request has no time to queue behind a job."""
@@ -167,17 +196,21 @@ class MoveChecks:
 
     async def _connect(self, row: Invocation, target: Deployment, absent_since: dict[str, float]) -> bool:
         """Wait for a process of the target, and return whether there is one. Raises CatalogError."""
-        loop, address = asyncio.get_running_loop(), target.address
+        loop = asyncio.get_running_loop()
         while not self.serving(target) or self._is_given_up(row, target):
-            if address not in self._dialling:  # A node has no session with an endpoint that gets no calls.
-                self._dialling.add(address)
-                loop.call_later(CONNECT_SECONDS, self._dialling.remove, address)
-                self._sessions.broadcast(address, lambda _: None, CONNECT_SECONDS, skip=None)
+            self._dial(target.address)
             if loop.time() - absent_since.setdefault(target.id, loop.time()) >= WAIT_SECONDS_MAX:
                 return False
             await asyncio.sleep(POLL_SECONDS)
         absent_since.pop(target.id, None)
         return True
+
+    def _dial(self, address: str) -> None:
+        """Open a session, since a node has none with an endpoint that gets no calls."""
+        if address not in self._dialling:
+            self._dialling.add(address)
+            asyncio.get_running_loop().call_later(CONNECT_SECONDS, self._dialling.remove, address)
+            self._sessions.broadcast(address, lambda _: None, CONNECT_SECONDS, skip=None)
 
     def _unchanged(self, row: Invocation) -> Invocation:
         """Return the current row. Raises CheckFailed if a check of ``row`` would not hold for it."""

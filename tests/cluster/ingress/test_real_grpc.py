@@ -135,6 +135,7 @@ def test_every_admin_rpc_answers_an_empty_request_with_a_status_and_a_message(ch
         "RestartInvocation": (S.INVALID_ARGUMENT, "not an invocation id"),
         "ResetFailedSteps": (S.INVALID_ARGUMENT, "not an invocation id"),
         "ResetInvocation": (S.INVALID_ARGUMENT, "not an invocation id"),
+        "SetStepResult": (S.INVALID_ARGUMENT, "not an invocation id"),
         "ListCalls": (S.INVALID_ARGUMENT, "not an invocation id"),
         "SampleWaits": (S.INVALID_ARGUMENT, "service or handler is empty"),
         "ExplainInvocation": (S.INVALID_ARGUMENT, "not an invocation id"),

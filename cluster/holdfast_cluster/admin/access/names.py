@@ -46,6 +46,7 @@ _DECLARED: Mapping[Text, str] = {
     Text.TRIMMED_NAME: "LimitRule.pattern RollBackWorkersRequest.version RampWorkersRequest.version",
     Text.VERBATIM: """
         id ids deployment deployment_id namespace handler key scope idempotency_key page_token method from_step
+        SetStepResultRequest.step
         address assume_role reset eager_state description documentation rate statement columns
         JobFilter.service since until search status attribute where caller operation ListCallsRequest.state
         StateEntry.name StateListSummary.name ReadListRequest.name EditStateRequest.version clear clear_lists

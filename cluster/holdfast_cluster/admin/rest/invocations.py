@@ -69,6 +69,15 @@ class Batch(msgspec.Struct, forbid_unknown_fields=True):
     deployment: str | None = None
 
 
+class StepResult(msgspec.Struct, forbid_unknown_fields=True):
+    """``step`` is a step's name, or the number of its entry in the journal. ``value`` is its result."""
+
+    step: str | int
+    value: msgspec.Raw
+    dry_run: bool = False
+    force: bool = False
+
+
 class Restarted(TypedDict):
     new_invocation_id: str
 
@@ -166,6 +175,15 @@ async def restart_invocation(
     )
     response = await request.execute(Admin.RestartInvocation, message)
     return Reply(Restarted(new_invocation_id=response.invocation_id))
+
+
+@ROUTES.add("POST", "/invocations/{invocation}/step-result", Admin.SetStepResult)
+async def set_step_result(request: RestRequest, invocation: str, body: StepResult) -> Reply[pb.SetStepResultResponse]:
+    """Give an unfinished step of a paused invocation its result, and resume the invocation."""
+    message = pb.SetStepResultRequest(
+        id=invocation, step=str(body.step), value=bytes(body.value), dry_run=body.dry_run, force=body.force
+    )
+    return Reply(await request.execute(Admin.SetStepResult, message))
 
 
 @ROUTES.add(

@@ -49,6 +49,10 @@ _KILL_AT_MISMATCH = (
     "running its code; then undo its steps by hand, which `holdfast invocations describe {id}` lists. A reset would "
     "keep the cancellation and run the undos instead, unless an upgrade is unfinished; its --dry-run tells"
 )
+_SET_RESULT = (
+    ". If its step has done its work but can't succeed, give it its result: "
+    "`holdfast invocations set-result {id} {name_in_shell} VALUE`"
+)
 _ON_CANARY = (
     "if the canary is at fault, `holdfast workers ramp {version} 0` keeps new calls from it. Then repair its "
     "workers, or stop them: unless it is pinned, the invocation then moves to the version in use if its journal fits, "
@@ -240,6 +244,8 @@ def _templates(cause: Cause, invocation: pb.Invocation) -> tuple[str, str]:
         remedy = _MISMATCH
     if is_mismatch:
         remedy += _KILL_AT_MISMATCH if invocation.cancelled_at_ms else _RESET_AT_MISMATCH
+    elif cause.name and cause.kind in (Cause.PAUSED, Cause.PAUSED_BY_OPERATOR):
+        remedy += _SET_RESULT
     if cause.kind == Cause.PAUSED_BY_OPERATOR:
         remedy += ". {who_paused}"
     return text, remedy

@@ -143,9 +143,11 @@ def _status_causes(row: Invocation, storage: TableReader, known: Circumstances) 
             yield _with_failure(retry, row)
         case Status.PAUSED if row.pause_requested:
             pause = Cause(kind=Cause.PAUSED_BY_OPERATOR, since_ms=since, number=entry_of_failure(row, storage))
+            pause.name = _failing_step(row)
             yield _with_failure(pause, row) if pause.HasField("number") else pause
         case Status.PAUSED:
-            yield _with_failure(Cause(kind=Cause.PAUSED, since_ms=since, number=entry_of_failure(row, storage)), row)
+            entry, step = entry_of_failure(row, storage), _failing_step(row)
+            yield _with_failure(Cause(kind=Cause.PAUSED, since_ms=since, number=entry, name=step), row)
         case Status.SUSPENDED:
             yield from _suspension(row, storage, row.waiting or Waiting())
         case Status.INVOKED if known.is_leading and (attempt is None or attempt.phase in (Phase.QUEUED, Phase.WAITING)):
@@ -154,6 +156,13 @@ def _status_causes(row: Invocation, storage: TableReader, known: Circumstances) 
             if attempt is not None and attempt.note:
                 yield Cause(kind=Cause.NO_THREAD, since_ms=row.modified_ms, detail=attempt.note)
             yield from _running(row, storage, attempt)
+
+
+def _failing_step(row: Invocation) -> str:
+    """Return the name of the step whose failure is the invocation's last, unless it has gone on since."""
+    last = row.last_failure
+    is_failing = row.retry_count > row.unreached or any(each.failures for each in row.failed_steps)
+    return last.related_name if last is not None and is_failing and last.related_type == MessageType.RUN else ""
 
 
 def _cancellation(row: Invocation) -> Cause:

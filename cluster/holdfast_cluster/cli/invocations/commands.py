@@ -39,6 +39,7 @@ from holdfast_cluster.cli.invocations import bulk_actions
 from holdfast_cluster.cli.invocations.journals import read_journals, save_journals
 from holdfast_cluster.cli.invocations.replay import check_in_app, replay_in_app, show_check
 from holdfast_cluster.cli.invocations.reset import reset
+from holdfast_cluster.cli.invocations.set_result import set_result
 from holdfast_cluster.cli.invocations.timeline import (
     failed_undo_remedy,
     read_detail,
@@ -486,6 +487,7 @@ def restart(
 
 
 invocations.add_command(reset)
+invocations.add_command(set_result)
 
 
 def _as_operator_if_private(rpc: Callable[[Metadata], Any]) -> Any:

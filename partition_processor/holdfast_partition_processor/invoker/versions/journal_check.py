@@ -11,6 +11,7 @@ from holdfast_partition_processor.invoker.attempt.host import InvokerHost
 from holdfast_partition_processor.invoker.attempt.list_items import ListItems
 from holdfast_partition_processor.invoker.attempt.state_reads import StateReads
 from holdfast_partition_processor.machine.invocation.references import reset_points
+from holdfast_partition_processor.model.command import InvocationResponse
 from holdfast_partition_processor.model.invocation import Invocation, Status, Waiting
 from holdfast_partition_processor.model.scope import split
 from holdfast_proto import endpoint_pb2 as ep
@@ -39,9 +40,17 @@ class CheckFailed(Exception):
 
 
 def request_frames(
-    host: InvokerHost, row: Invocation, newer_fields: Iterable[ep.NewerField] = (), *, is_rollback: bool = False
+    host: InvokerHost,
+    row: Invocation,
+    newer_fields: Iterable[ep.NewerField] = (),
+    *,
+    is_rollback: bool = False,
+    given: InvocationResponse | None = None,
 ) -> bytes:
-    """Return CheckJournal, Start and the journal of an invocation's current row."""
+    """Return CheckJournal, Start and the journal of an invocation's current row.
+
+    ``given`` is a step's result that is not stored yet. It is sent as the journal's last entry.
+    """
     text_id, target = encode_invocation_id(row.id), row.target
     key = split(target.key)[1] if target.key else ""
     opening = ep.Open(
@@ -61,7 +70,10 @@ def request_frames(
     journal = host.read_journal(row.id, row.journal_length)
     assert journal is not None, "an unfinished invocation has its journal"
     request = ep.CheckJournal(open=opening, has_failed=row.retry_count > row.unreached, is_rollback=is_rollback)
-    if row.waiting is not None and not (row.status is Status.PAUSED and _has_arrived(row, row.waiting, journal)):
+    if given is not None:
+        journal += encode_frame(given.sink.notification, given.notification)
+        request.given_step, request.has_failed = given.sink.completion_id, False
+    elif row.waiting is not None and not (row.status is Status.PAUSED and _has_arrived(row, row.waiting, journal)):
         request.is_suspended = True
         request.waiting_signals.extend(row.waiting.signals)
         request.waiting_named_signals.extend(row.waiting.named_signals)
@@ -71,7 +83,7 @@ def request_frames(
     start = pb.StartMessage(
         id=row.id,
         debug_id=text_id,
-        known_entries=row.journal_length,
+        known_entries=row.journal_length + (given is not None),
         partial_state=True,  # The journal contains every value that was read.
         key=key,
         random_seed=row.random_seed or seed_of(row.id),

@@ -3,12 +3,17 @@
 The journal must replay. Nobody looks at the result before the invocation moves, so a replay is also refused if it hides
 a change of meaning: the handler no longer waits for the same signals, would repeat a step that may run at most once, or
 predates a patch that the invocation has taken.
+
+The same replay checks a result that an operator wants to give to a step; see `given_result`.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from typing import Any
+
+from google.protobuf.message import Message
 
 from holdfast._calls.wire import utf8_safe
 from holdfast._handler.attempt.attempt import LOADING
@@ -20,6 +25,8 @@ from holdfast._handler.features.sagas.commits import OVERTAKEN_MARKER
 from holdfast._handler.journal.journal import ProtocolError
 from holdfast._handler.journal.readings import READINGS_MARKER
 from holdfast._handler.journal.rules import CANCELLED_SAGA_RULES
+from holdfast._handler.journal.waiter import Waiter
+from holdfast._handler.replay.given_result import GivenResult
 from holdfast._handler.replay.replay import End, Replay, TracedJournal
 from holdfast.codec import MARK, CodecFailed
 from holdfast.errors import InvalidValue, JournalMismatch
@@ -46,7 +53,8 @@ class JournalCheck:
         self._request = request
         self._has_codec = environment.codec is not None
         self._answer: Callable[[ep.JournalChecked], None] | None = answer
-        self._journal = _CheckedJournal(request.open.invocation_id, FRAME_BYTES_MAX)
+        self._given = GivenResult(request.given_step) if request.given_step else None
+        self._journal = _CheckedJournal(request.open.invocation_id, FRAME_BYTES_MAX, self._given)
         self._replay = Replay(definition, request.open, environment, self._journal)
         self._replay.outcome.add_done_callback(self._conclude)
         self._last_signal = ""  # The name of the signal with which the journal ends, if it does.
@@ -81,7 +89,12 @@ class JournalCheck:
         self.abort()
         text = " ".join(difference.replace(f" of {self._request.open.invocation_id}", "").split())
         text = utf8_safe(text[:DIFFERENCE_CHARACTERS_MAX])
-        answer(ep.JournalChecked(fits=not difference, difference=text, mismatched_command=command))
+        checked = ep.JournalChecked(fits=not difference, difference=text, mismatched_command=command)
+        if checked.fits and self._given is not None and self._given.was_read:
+            checked.given_result.doubt = utf8_safe(self._given.doubt[:DIFFERENCE_CHARACTERS_MAX])
+            checked.given_result.next_command = utf8_safe(self._given.next_command[:DIFFERENCE_CHARACTERS_MAX])
+            checked.given_result.has_codec = self._has_codec
+        answer(checked)
 
     def _mismatched_command(self) -> int:
         """Return the number of the command that differs, or 0 if none does."""
@@ -90,12 +103,16 @@ class JournalCheck:
 
     def _difference(self, end: End, message: str) -> str:
         """Return why this code can't continue the invocation; empty if it can."""
+        if self._given is not None and self._given.misfit:
+            return self._given.misfit
         if end == "differs":
             if (mismatch := self._journal.mismatch) is None:
                 return message  # The journal could not be read.
             return "\n".join(mismatch.difference if self._has_codec else mismatch.difference + mismatch.values)
         if end == "failed" and (failure := self._new_failure()):
             return failure
+        if self._given is not None:
+            return ""  # The invocation stays on this code.
         # Later code that does not ask has kept only the new path. Earlier code has only the old one.
         if self._request.is_rollback and (changes := self._journal.ignored_patches()):
             return f'it has taken the new path of ctx.patched("{changes[0]}"), which this earlier code does not have'
@@ -142,10 +159,11 @@ class JournalCheck:
 class _CheckedJournal(TracedJournal):
     """Notes what the handler waits for at the end, and keeps the handler's log lines out of the worker's log."""
 
-    __slots__ = ("_asked", "suspended_on", "unread")
+    __slots__ = ("_asked", "_given", "suspended_on", "unread")
 
-    def __init__(self, invocation_id: str, command_bytes_max: int) -> None:
+    def __init__(self, invocation_id: str, command_bytes_max: int, given: GivenResult | None) -> None:
         super().__init__(invocation_id, command_bytes_max)
+        self._given = given
         self.suspended_on = pb.SuspensionMessage()
         self.unread: set[str] = set()
         self._asked: set[str] = set()
@@ -153,6 +171,29 @@ class _CheckedJournal(TracedJournal):
     def patched(self, change: str) -> bool:
         self._asked.add(change)
         return super().patched(change)
+
+    def command(
+        self,
+        code: int,
+        message: Message | bytes,
+        place: bytes | None = None,
+        depth: int = 1,
+        mark: bytes = b"",
+        draws: bytes = b"",
+        value: Any = None,
+    ) -> bytes | None:
+        recorded = super().command(code, message, place, depth, mark, draws, value)
+        if self._given is not None:
+            if recorded is None:
+                self._given.note_new(code, message, self.lines[-1], is_undo=self.is_issuing_undo)
+            else:
+                self._given.note_recorded(is_undo=self.is_issuing_undo)
+        return recorded
+
+    def wait(self, completion_id: int, waiter: Waiter) -> None:
+        super().wait(completion_id, waiter)
+        if self._given is not None and completion_id == self._given.step:
+            self._given.read(waiter, self._results[completion_id])
 
     def was_at_most_once(self, index: int) -> bool:
         """Tell why the step with this command has asked to start. Under earlier rules there is no other reason."""

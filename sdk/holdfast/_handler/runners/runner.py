@@ -36,6 +36,7 @@ class DurableFuture(CallFuture[T], Awakeable[T]):
 
     invocation_id_future: Future[str]
     awakeable_id: str
+    decode: Decode[T]
     decode_failure: Callable[[pb.Failure], Exception] = staticmethod(from_failure)
     """Converts a recorded failure. A step replaces it, to rebuild the class of its exception."""
     on_cancel: Callable[[], None] | None = None

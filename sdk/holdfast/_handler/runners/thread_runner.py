@@ -326,7 +326,7 @@ class BlockingFuture(DurableFuture[T]):
     """A future of a ``def`` handler."""
 
     def __init__(self, decode: Decode[T], runner: ThreadRunner) -> None:
-        self._decode = checking_fields(runner.newer_fields, decode) if runner.newer_fields else decode
+        self.decode = checking_fields(runner.newer_fields, decode) if runner.newer_fields else decode
         self._runner = runner
         self._done = False
         self._value: Any = None
@@ -369,7 +369,7 @@ class BlockingFuture(DurableFuture[T]):
                 self._error = self.decode_failure(notification.failure)
                 self._runner.invocation.error_origins.note_result(self._error, notification.completion_id)
             else:
-                self._value = self._decode(notification)
+                self._value = self.decode(notification)
         except Exception as error:  # noqa: BLE001 - a user's serde may raise anything; the waiter gets it
             self._error = error
         self._done = True

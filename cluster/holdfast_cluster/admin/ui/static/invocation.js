@@ -13,6 +13,7 @@ import { loadOpenCalls, openCallsNote } from "./open-calls.js";
 import { ago, copy, facts, grid, hiddenPayloads, icon, link, may, part, quiet, seesPayloads, state, tags, target, stateInDetail, stateOf, toInvocation, url } from "./parts.js";
 import { awaited, sendSignal } from "./signals.js";
 import { ACTIONS, allows, actionLabel, perform, resetFrom, restartFrom } from "./steering.js";
+import { stepResultButton } from "./step-result.js";
 import { lanesOf, timeline } from "./timeline.js";
 import { blobList, valueSection } from "./values.js";
 
@@ -97,7 +98,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 						{ label: "Callers" },
 						callers.map(caller => [link(`invocations/${caller.id}`, {}, state(stateOf(caller), ""), target(caller)), icon("call")])
 					),
-				title(row),
+				title(row, lanes),
 				about(row, journal),
 				row.completed_at && repairs.view(row),
 				row.detailed_status === "held" && [hold(journal), openCalls && openCallsNote(openCalls, load)],
@@ -194,7 +195,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 		load();
 	}
 
-	function title(row) {
+	function title(row, lanes = []) {
 		const fits = Object.entries(ACTIONS).filter(([verb]) => allows(verb, row) && (!isRecord(row) || verb === "purge"));
 		return h(
 			"header.head",
@@ -206,6 +207,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 				{ role: "toolbar", label: "Actions" },
 				may("operate", row.target_service_name) &&
 					fits.map(([verb]) => actionButton("operate", actionLabel(verb, 1), () => act(verb, row), { class: verb === "resume" && row.status !== "suspended" && "primary" })),
+				may("operate", row.target_service_name) && stepResultButton(row, lanes, () => load()),
 				!row.completed_at && may("call", row.target_service_name) && actionButton("call", "Signal…", () => sendSignal(row).then(load))
 			)
 		);

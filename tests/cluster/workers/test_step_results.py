@@ -392,8 +392,10 @@ async def test_the_route_takes_any_json_and_the_audit_log_has_no_value(shop):
             shop.post, f'{{"step": "charge", "value": {PAID.replace("paid", "confidential")}}}'
         )
         assert (status, "confidential" in refusal["message"]) == (409, True), refusal
-        for body in (f'{{"step": "charge", "value": {secret}, "dryrun": true}}', '{"step": "charge"}'):
-            assert (await asyncio.to_thread(shop.post, body))[0] == 422
+        misspelt = f'{{"step": "charge", "value": {secret}, "dryrun": true}}'
+        assert (await asyncio.to_thread(shop.post, misspelt))[0] == 422
+        for incomplete in ('{"step": "charge", "dry_run": true}', f'{{"value": {secret}, "dry_run": true}}'):
+            assert (await asyncio.to_thread(shop.post, incomplete))[0] == 400
         entry = (await shop.given("charge", secret, "--dry-run"))["entry"]
         assert (await asyncio.to_thread(shop.post, f'{{"step": {entry}, "value": {secret}}}'))[0] == 200
         assert await shop.result() == "confidential"

@@ -97,7 +97,7 @@ async def set_step_result(
 def _checked_value(value: bytes) -> bytes:
     """Accept only JSON: the SDK's other forms of a result name classes, which a request must not make a worker load."""
     if not value:
-        raise InvalidRequest("the value is empty; for a step that returns None, give null")
+        raise InvalidRequest("the value is missing; for a step that returns None, give null")
     if len(value) > VALUE_BYTES_MAX:
         raise InvalidRequest(f"the value has {len(value):,} bytes, the limit is {VALUE_BYTES_MAX:,}")
     try:

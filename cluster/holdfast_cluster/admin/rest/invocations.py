@@ -72,8 +72,8 @@ class Batch(msgspec.Struct, forbid_unknown_fields=True):
 class StepResult(msgspec.Struct, forbid_unknown_fields=True):
     """``step`` is a step's name, or the number of its entry in the journal. ``value`` is its result."""
 
-    step: str | int
-    value: msgspec.Raw
+    step: str | int = ""
+    value: msgspec.Raw = msgspec.field(default_factory=msgspec.Raw)
     dry_run: bool = False
     force: bool = False
 

@@ -54,13 +54,16 @@ class GivenResult:
 
     def note_new(self, code: int, message: Message | bytes, line: Line, *, is_undo: bool) -> None:
         """Take note of a command beyond the journal's end, while the handler issues it."""
-        command = f"{line.command}, in {line.where}" if line.where else line.command
+        command, fails = f"{line.command}, in {line.where}", False
+        if code == MessageType.OUTPUT:
+            body = message if isinstance(message, bytes) else message.SerializeToString()
+            fails = pb.OutputCommandMessage.FromString(body).HasField("failure")
+            command = "the handler fails" if fails else "the handler returns"
         self.next_command = self.next_command or command
         if self.doubt or self._is_undoing:  # A saga that undoes its work fails with any value.
             return
         if code == MessageType.OUTPUT:
-            body = message if isinstance(message, bytes) else message.SerializeToString()
-            if pb.OutputCommandMessage.FromString(body).HasField("failure") and not self._was_failing:
+            if fails and not self._was_failing:
                 self.doubt = "the invocation then fails"
         elif is_undo:
             self.doubt = f"a saga then undoes its work, beginning with {command}"

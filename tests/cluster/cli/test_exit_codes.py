@@ -83,6 +83,7 @@ CLIENT_COMMANDS = [
     ("invocations", "resume", "inv_1"),
     ("invocations", "restart", "inv_1"),
     ("invocations", "reset", "inv_1"),
+    ("invocations", "set-result", "inv_1", "charge", "1"),
     ("jobs", "list"),
     *(("jobs", verb, "job_1") for verb in ("describe", "wait", "items", "cancel")),
     ("audit",),

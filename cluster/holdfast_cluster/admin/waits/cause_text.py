@@ -50,9 +50,9 @@ _KILL_AT_MISMATCH = (
     "keep the cancellation and run the undos instead, unless an upgrade is unfinished; its --dry-run tells"
 )
 _SET_RESULT = (
-    ". If its step has done its work but can't succeed, give it its result: "
-    "`holdfast invocations set-result {id} {name_in_shell} VALUE`"
+    ". If its step has done its work but can't succeed, `set-result {id} {name_in_shell} VALUE` gives it its result"
 )
+"""It is no whole command, because people and programs run those of a remedy as they are printed."""
 _ON_CANARY = (
     "if the canary is at fault, `holdfast workers ramp {version} 0` keeps new calls from it. Then repair its "
     "workers, or stop them: unless it is pinned, the invocation then moves to the version in use if its journal fits, "

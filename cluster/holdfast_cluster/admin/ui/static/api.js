@@ -151,7 +151,8 @@ export const openApi = async name => (await request("GET", `api/services/${part(
 export const act = (verb, ids, deployment) => rest("POST", `internal/invocations_batch_operations/${verb}`, { invocation_ids: ids, deployment }, 60);
 export const reset = (id, fields, onlyFailed) => rest("POST", `invocations/${part(id)}/${onlyFailed ? "reset-failed-steps" : "reset"}`, fields);
 /** `value` is JSON text. It is sent unparsed, so that large numbers keep their digits. */
-export const setStepResult = async (id, fields, value) => (await request("POST", `api/invocations/${part(id)}/step-result`, `{"value":${value},${JSON.stringify(fields).slice(1)}`, 35)).document;
+export const setStepResult = async (id, fields, value) =>
+	(await request("POST", `api/invocations/${part(id)}/step-result`, `{"value":${value},${JSON.stringify(fields).slice(1)}`, 35)).document;
 export const restartFrom = (id, entry, deployment) => rest("PATCH", `invocations/${part(id)}/restart-as-new?${parameters({ keep_through: entry - 1, deployment })}`);
 const TEXT = { "content-type": "text/plain; charset=utf-8" };
 /** For a signal and an awakeable, `body` is the error's message if `rejects` is set, and otherwise JSON. */

@@ -29,7 +29,10 @@ function stepResultDialog(row, steps) {
 		async preview(values) {
 			const plan = await send(values, true);
 			if (plan.was_recorded) return h("p", "The step has this result already.");
-			return [previewList([["Checked", plan.is_checked ? "by a worker" : "no"], plan.next_command && ["Next", plan.next_command]]), plan.warnings.map(text => warning(sentence(text)))];
+			return [
+				previewList([["Checked", plan.is_checked ? "by a worker" : "no"], plan.next_command && ["Next", plan.next_command]]),
+				plan.warnings.map(text => warning(sentence(text)))
+			];
 		},
 		confirm: "Set result and resume",
 		command: ({ step, value, force }) => commandLine("invocations", "set-result", row.id, step, value, force && "--force"),

@@ -179,7 +179,7 @@ async def test_a_value_that_makes_a_saga_undo_needs_force(shop):
     with_saga(shop)
     async with shop.running():
         declined = PAID.replace("paid", "declined")
-        assert "refund" in await shop.refused("charge", declined)
+        assert "undoes its work" in await shop.refused("charge", declined)
         assert "refund" in (await shop.given("charge", declined, "--force"))["warnings"][0]
         await shop.reach("completed")
         assert shop.ledger == {"charge": 1, "refund": 1}

@@ -23,7 +23,7 @@ from holdfast_partition_processor.invoker.versions.journal_check import CheckFai
 from holdfast_partition_processor.leader.move_checks import DIFFERENCE_CHARACTERS_MAX, NO_REASON, MoveChecks
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.journal.notification import completion, completion_key
-from holdfast_partition_processor.machine.reset.plan import ENTRIES_MAX
+from holdfast_partition_processor.machine.reset.earlier_runs import ENTRIES_MAX
 from holdfast_partition_processor.machine.reset.recorded_run import Entry, RecordedRun, listed
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome

@@ -17,7 +17,7 @@ from tests.system.cluster.verification import check_replicas
 from tests.system.releases import EIGHTH, environment_of
 from tests.waiting import eventually
 
-pytestmark = pytest.mark.needs("git history")
+pytestmark = [pytest.mark.long, pytest.mark.needs("git history")]
 
 SECONDS_MAX = 240
 NEW, OLD = 0, 1

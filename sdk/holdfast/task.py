@@ -84,7 +84,7 @@ class _SendsEach(Generic[P, R]):
 
         This is much faster than a loop, because up to 256 jobs share a sync. Several iterables must have the same
         length, except for ``repeat``, ``count`` and ``cycle`` of itertools. The jobs may start in any order.
-        Options apply to each job, so ``idempotency_key`` raises TypeError.
+        Options, such as ``timeout``, apply to each item, so ``idempotency_key`` raises TypeError.
 
         It is not atomic. The first error ends it, and `SendReport.of` then tells which items were sent. After Ctrl-C or
         a cancellation, it waits up to two seconds for the last answers.

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from asyncio import CancelledError
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
+
+from holdfast._sdk_logger import SdkLogger
+
+logger = SdkLogger()
 
 RANGES_MAX = 10
 """How many ranges of positions a traceback lists for each outcome."""
@@ -38,14 +42,11 @@ class SendReport:
     def of(error: BaseException) -> SendReport | None:
         """Return the report of an exception, or None if it does not come from ``send_each`` or ``asend_each``.
 
-        This includes the `TimeoutError` or `KeyboardInterrupt` into which asyncio turns a cancellation.
+        It looks through ``raise ... from``, a group with only one report, and the `TimeoutError` or `KeyboardInterrupt`
+        into which asyncio turns a cancellation.
         """
-        for each in (error, error.__context__ if isinstance(error.__context__, CancelledError) else None):
-            notes: list[object] = getattr(each, "__notes__", [])
-            for note in reversed(notes):
-                if isinstance(note, _Note):
-                    return note.report
-        return None
+        reports = list(_reports(error, set()))
+        return reports[0] if len(reports) == 1 else None
 
     def __str__(self) -> str:
         outcomes = {"sent": self.sent, "unknown": self.unknown, "not sent": self.failed}
@@ -68,6 +69,26 @@ def attach(report: SendReport, error: BaseException) -> None:
     note = _Note(f"The items of send_each, by position from 0: {report}. SendReport.of(error) has the details.")
     note.report = report
     vars(error).setdefault("__notes__", []).append(note)
+    if isinstance(error, CancelledError) and report.read:  # asyncio often drops it, as after a second Ctrl-C.
+        logger.warning("asend_each was cancelled. Its items, by position from 0: %s", report)
+
+
+def _reports(error: BaseException, seen: set[int]) -> Iterator[SendReport]:
+    """Any other ``__context__`` is left out, since it may be an earlier call's error that the program is handling."""
+    if id(error) in seen:
+        return
+    seen.add(id(error))
+    notes: list[object] = getattr(error, "__notes__", [])
+    if own := [note.report for note in notes if isinstance(note, _Note)]:
+        yield own[-1]
+        return
+    cancellation = error.__context__ if isinstance(error.__context__, CancelledError) else None
+    members = (
+        cast("BaseExceptionGroup[BaseException]", error).exceptions if isinstance(error, BaseExceptionGroup) else ()
+    )
+    for each in (error.__cause__, cancellation, *members):
+        if each is not None:
+            yield from _reports(each, seen)
 
 
 def _ranges(positions: Iterable[int]) -> str:

@@ -327,6 +327,15 @@ async def test_a_timeout_of_the_async_form_has_the_report(node, quick_interrupts
     check_is_true(SendReport.of(raised.value), node)
 
 
+async def test_a_cancellation_that_nobody_catches_is_logged(node, quick_interrupts, caplog):
+    node.fates[0] = never
+    sending = asyncio.create_task(task_of(Client(connection=node)).asend_each([0]))
+    await asyncio.to_thread(eventually, lambda: node.received, "the item has left")
+    sending.cancel()
+    await asyncio.wait([sending])
+    assert "unknown: 0" in caplog.text
+
+
 def test_ctrl_c_under_asyncio_run_has_the_report(node, task, patient_interrupts):
     async def interrupting():
         interrupt()

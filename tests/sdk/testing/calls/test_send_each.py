@@ -160,6 +160,18 @@ def test_a_later_exception_has_no_report(destination):
     assert SendReport.of(later) is None
 
 
+def test_a_wrapped_exception_has_its_report_unless_there_are_several(destination):
+    errors = []
+    for items in ([1, None], [None]):
+        with pytest.raises(InvalidValue) as raised:
+            double.send_each(items)
+        errors.append(raised.value)
+    wrapper, other = RuntimeError(), OSError()
+    wrapper.__cause__, other.__cause__ = errors[0], other
+    assert SendReport.of(ExceptionGroup("", [other, wrapper])).failed == {1: None}
+    assert SendReport.of(ExceptionGroup("", errors)) is None
+
+
 def test_a_traceback_lists_a_bounded_number_of_ranges():
     report = SendReport(sent=dict.fromkeys([0, 1, 2, *range(4, 30, 2)]), unknown={3: 0}, failed={5: 0}, read=30)
     assert str(report) == (

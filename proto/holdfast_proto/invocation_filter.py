@@ -314,6 +314,12 @@ def quoted(text: str) -> str:
     return "'" + text.replace("'", "''") + "'"
 
 
+def like_pattern(text: str) -> str:
+    """Return the operand of LIKE that matches any string which contains ``text`` literally."""
+    escaped = re.sub(r"[\\%_]", r"\\\g<0>", text)
+    return f"{quoted(f'%{escaped}%')} ESCAPE '\\'"
+
+
 def _status(word: str) -> str:
     check_not_empty("status", word)
     return word.strip().lower().replace("-", "_")
@@ -339,8 +345,7 @@ def _check_condition(condition: str) -> None:
 
 
 def _search_sql(text: str) -> str:
-    escaped = re.sub(r"[\\%_]", r"\\\g<0>", text)
-    like = f"LIKE {quoted(f'%{escaped}%')} ESCAPE '\\'"
+    like = f"LIKE {like_pattern(text)}"
     service, _, handler = text.partition("/")
     if handler and "/" not in handler:  # SERVICE/HANDLER also matches targets that have a key between the two.
         return f"(target {like} OR target_service_name = {quoted(service)} AND target_handler_name = {quoted(handler)})"

@@ -101,6 +101,9 @@ _DECLARATIONS = {
     "sys_attributes": """
         id name value
     """,
+    "inputs": """
+        id target_service_name target_handler_name created_at:time text hidden_by
+    """,
     "sys_logs": """
         id at:time level logger text attempt:u32
     """,
@@ -289,13 +292,13 @@ SCHEMA_COLUMNS = tuple(
 NOT_NULL = frozenset(
     {(table, name) for table in INVOCATIONS for name in ("id", "target", "created_at")}
     | {(table, "id") for table in ("sys_invocation_state", "sys_inbox", "sys_journal", "sys_journal_events")}
-    | {("sys_attributes", "id"), ("sys_logs", "id")}
+    | {("sys_attributes", "id"), ("sys_logs", "id"), ("inputs", "id")}
 )
 """Tables and columns that are never NULL or an empty string. Sorting and look-ups by them have faster forms."""
 
 _OF_OBJECT = ("scope", "service_name", "service_key")
 KEYS: dict[str, tuple[str, ...]] = {
-    **dict.fromkeys([*INVOCATIONS, "sys_invocation_state", "sys_inbox"], ("id",)),
+    **dict.fromkeys([*INVOCATIONS, "sys_invocation_state", "sys_inbox", "inputs"], ("id",)),
     "sys_attributes": ("id", "name"),
     "sys_journal": ("id", "index"),
     "sys_keyed_service_status": _OF_OBJECT,

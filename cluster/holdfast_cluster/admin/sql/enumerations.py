@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from holdfast_cluster.admin.jobs.actions import ACTIONS
 from holdfast_cluster.admin.sql.columns import INVOCATIONS
+from holdfast_cluster.admin.sql.input_search import HiddenBy
 from holdfast_partition_processor.model.audit import AuditOutcome
 from holdfast_partition_processor.model.command import HandlerType, InvokedBy
 from holdfast_partition_processor.model.event import Effect
@@ -61,6 +62,7 @@ ENUMERATIONS: dict[tuple[str, str], tuple[str, ...]] = {
     ("event_runs", "effect"): tuple(each.name.lower() for each in Effect),
     ("jobs", "state"): tuple(each.name.lower() for each in JobState),
     ("audit_log", "outcome"): tuple(each.name.lower() for each in AuditOutcome),
+    ("inputs", "hidden_by"): tuple(each.value for each in HiddenBy),
     ("sys_logs", "level"): ("debug", "info", "warning", "error", "critical", "level N"),
 }
 """All values that a column can have, by table and column. A final N stands for any number."""

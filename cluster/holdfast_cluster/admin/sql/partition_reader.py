@@ -44,6 +44,8 @@ NEWEST_INVOCATIONS = NodeMethod(
 OLDER_INVOCATIONS = NodeMethod("OlderInvocations", as_msgpack(tuple[int, TimeOrderRequest]), as_msgpack(TimeOrderPage))
 NEW_COLUMNS = frozenset({"detailed_status", "failed_step"})
 """The columns that a leader of the previous release lacks. They are NULL in its rows, and it can't filter by them."""
+NEW_TABLES = frozenset({"inputs"})
+"""The tables that a leader before 0.9.0 lacks. Its partitions are missing from them."""
 QUERIES_MAX = 2
 """The maximum number of concurrent queries. They share the interpreter with the rest of the node."""
 RESPONSE_SECONDS_MAX = 5.0
@@ -123,11 +125,16 @@ class PartitionReader:
 
     async def fetch_remote_page(self, number: int, scan: Scan) -> Page:
         """Fetch a page from a partition's leader. Raises AdminError."""
+        if scan.table in NEW_TABLES and not scan.columns:  # An earlier leader refuses only a scan that names a column.
+            page = await self.fetch_remote_page(number, msgspec.structs.replace(scan, columns=("id",)))
+            return Page([() for _ in page.rows], page.next)
         try:
             return await self._read_rows(number, scan)
         except InvalidRequest as error:
             if not has_reason(Reason.UNKNOWN_COLUMNS, error.reason, error.message):
                 raise
+        if scan.table in NEW_TABLES:
+            raise Unavailable(f"its leader runs a release before 0.9.0, which has no table {scan.table}; upgrade it")
         if lacked := [item.column for item in scan.filters if item.column in NEW_COLUMNS]:
             raise Unavailable(
                 f"its leader runs {PREVIOUS_VERSION}, which can't select by {lacked[0]}; upgrade it, or pass ids"

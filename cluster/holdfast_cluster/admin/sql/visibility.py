@@ -42,7 +42,7 @@ class Owner(Enum):
 
 
 OWNERS: Mapping[str, tuple[Owner, str]] = {
-    **dict.fromkeys(INVOCATIONS, (Owner.SERVICE, "target_service_name")),
+    **dict.fromkeys((*INVOCATIONS, "inputs"), (Owner.SERVICE, "target_service_name")),
     **dict.fromkeys(
         ("sys_invocation_state", "sys_attributes", "sys_logs", "sys_journal", "sys_journal_events"),
         (Owner.INVOCATION, "id"),

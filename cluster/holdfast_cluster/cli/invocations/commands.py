@@ -36,6 +36,7 @@ from holdfast_cluster.cli.common.target import body_bytes
 from holdfast_cluster.cli.common.waiting import print_result, wait_for_result
 from holdfast_cluster.cli.data.list_items import add_list_items
 from holdfast_cluster.cli.invocations import bulk_actions
+from holdfast_cluster.cli.invocations.input_search import check_texts, with_inputs
 from holdfast_cluster.cli.invocations.journals import read_journals, save_journals
 from holdfast_cluster.cli.invocations.replay import check_in_app, replay_in_app, show_check
 from holdfast_cluster.cli.invocations.reset import reset
@@ -76,23 +77,29 @@ def invocations() -> None:
 
 @invocations.command("list")
 @filter_options
+@click.option("--input", "texts", metavar="TEXT", multiple=True, help="Only if the input contains this text, in any case.")
 @click.option(
     "--limit", type=click.IntRange(1, 100_000), default=50, show_default=True, help="Maximum number, newest first."
 )
 @client_options
-def list_invocations(limit: int, address: str, as_json: bool, **filters: object) -> None:
+def list_invocations(texts: tuple[str, ...], limit: int, address: str, as_json: bool, **filters: object) -> None:
     """List invocations, the newest first.
+
+    --input searches the first 4 KiB of each input, such as the arguments of a job. If you repeat it, all texts must
+    occur. The command says how many inputs it could not search in full.
 
     \b
     Examples:
       holdfast invocations list
       holdfast invocations list --service greeter --status backing_off --status paused
       holdfast invocations list --since 10m --json
+      holdfast invocations list --input ada@example.com
     """
 
     selection = filter_of(filters)
+    check_texts(texts)
     with connect(address) as node:
-        found, more = newest(node, selection, limit)
+        found, more = newest(node, with_inputs(node, selection, texts) if texts else selection, limit)
         if not found:
             try:
                 check_names(node, selection)

@@ -31,6 +31,7 @@ from holdfast_cluster.admin.sql.scan.finders import (
     whole_table,
 )
 from holdfast_cluster.admin.sql.scan.grouping import RowGrouper
+from holdfast_cluster.admin.sql.scan.input_table import INPUTS
 from holdfast_cluster.admin.sql.scan.invocation_columns import (
     ATTEMPT_COLUMNS,
     INVOCATION_COLUMNS,
@@ -218,6 +219,7 @@ ROWS: dict[str, SqlTable] = {
             "num_waiters": lambda _, row: row[1].waiting,
         },
     ),
+    "inputs": INPUTS,
     "events": EVENTS,
     "event_runs": EVENT_RUNS,
     "jobs": whole_table(t.JOBS, JOB_COLUMNS),

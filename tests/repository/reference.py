@@ -56,7 +56,7 @@ OPTION_GROUPS: dict[str, Callable[[Any], Any]] = {
     "connection options": cli_options.connection_options,
     "request options": cli_options.request_options,
     "filter options": filter_options,
-    "job options": bulk_actions.job_options,
+    "bulk options": bulk_actions.job_options,
     "node options": cli_options.node_settings,
 }
 """Decorators whose options are described once, at the top of the page."""
@@ -84,7 +84,7 @@ def cli_page() -> str:
         _lines(generic[flag] for flag in COMMON_FLAGS),
     ]
     for title, options in groups.items():
-        note = f"These commands act on many invocations. {bulk_actions.SELECTION_HELP}\n" * (title == "job options")
+        note = f"These commands act on many invocations. {bulk_actions.SELECTION_HELP}\n" * (title == "bulk options")
         parts += filter(None, [f"### {title.capitalize()}\n", note, _lines(options.values())])
     shared: dict[str, str] = {}
     for path, command in commands.items():

@@ -47,7 +47,7 @@ def test_the_switch_offers_the_namespaces_of_the_token_and_links_keep_the_choice
         switch.select_option("staging")
         wait_for_text(page, "rule-of-staging")
         assert page.get_by_text("rule-of-default").count() == 0
-        links.filter(has_text="Jobs").click()
+        links.filter(has_text="Bulk actions").click()
         page.wait_for_url("**/ui/ns/staging/jobs")
 
         sign_in("one", "rule-of-staging")

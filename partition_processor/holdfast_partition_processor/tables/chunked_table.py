@@ -135,6 +135,12 @@ class ChunkedTable:
         dated = self._stored_group(reader, group)
         return None if dated is None else self._chunk_at(reader, dated, sub)[1].get(sub)
 
+    def get_from_first_chunk(self, reader: Any, group: bytes, created_ms: int, sub: bytes) -> Any | None:
+        """Do `get` for a group's lowest sub. With the creation time, the invocation's row need not be read again."""
+        dated = _dated(group, created_ms)
+        first = self._chunks.first_encoded(reader, dated)
+        return None if first is None else self._decoded_chunk(reader, dated, *first).get(sub)
+
     def page(
         self, reader: Callable[[], Any], group: bytes, start: bytes, rows_max: int
     ) -> tuple[list[tuple[bytes, Any]], bool]:
@@ -205,14 +211,16 @@ class ChunkedTable:
     def _decoded_chunks(self, reader: Any, dated: bytes, start: bytes) -> Iterator[tuple[bytes, Rows]]:
         """Yield the key and rows of each chunk, from the one whose range has ``start``."""
         for key, value in self._chunks.encoded_rows(reader, dated, start[:SUB_BYTES_IN_KEY]):
-            try:
-                if self._values is not None and value.startswith(_CUT):
-                    rows = {key: self._values.restore(reader, dated, self._decode_cut(value)[0])}
-                else:
-                    rows = self._decode(self._compressor.decompress(value) if value.startswith(MAGIC) else value)
-            except (msgspec.DecodeError, InvalidCompression) as error:
-                raise self._chunks.corrupted(f"not a chunk of this release: {error}", dated, key) from error
-            yield key, rows
+            yield key, self._decoded_chunk(reader, dated, key, value)
+
+    def _decoded_chunk(self, reader: Any, dated: bytes, key: bytes, value: bytes) -> Rows:
+        try:
+            if self._values is not None and value.startswith(_CUT):
+                return {key: self._values.restore(reader, dated, self._decode_cut(value)[0])}
+            rows: Rows = self._decode(self._compressor.decompress(value) if value.startswith(MAGIC) else value)
+        except (msgspec.DecodeError, InvalidCompression) as error:
+            raise self._chunks.corrupted(f"not a chunk of this release: {error}", dated, key) from error
+        return rows
 
     # ------------------------------------------------------------ writing
 
@@ -335,5 +343,9 @@ def _split(rows: Rows) -> Iterator[tuple[bytes, Rows]]:
 
 
 def _time_ordered_key(group: bytes, row: Invocation) -> bytes:
+    return _dated(group, row.created_ms)
+
+
+def _dated(group: bytes, created_ms: int) -> bytes:
     """Return the dated group: the invocation's creation time followed by its sortable id."""
-    return row.created_ms.to_bytes(8, "big") + group
+    return created_ms.to_bytes(8, "big") + group

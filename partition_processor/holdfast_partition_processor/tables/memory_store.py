@@ -195,6 +195,9 @@ class _MemoryView(MemoryStorage):
         for end, rows in self.bulk(table, group=b"", start=start, row=None):
             yield end, kinds.count(rows)
 
+    def input_frame(self, sub: bytes, created_ms: int) -> Frame | None:
+        return self.get(JOURNAL, sub, bytes(4))
+
     def close(self) -> None:
         """Do nothing; a copy holds no resources."""
 

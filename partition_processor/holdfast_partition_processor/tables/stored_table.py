@@ -133,6 +133,17 @@ class StoredTable:
             raise StoreCorrupted(self._path, str(error), self.name, prefix) from error
         return key[len(prefix) :] if key.startswith(prefix) else None
 
+    def first_encoded(self, reader: Any, group: bytes) -> tuple[bytes, bytes] | None:
+        """Return the first of `encoded_rows`, or None. It is meant for groups that have rows. Raises StoreCorrupted."""
+        prefix = rf.group_prefix(group)
+        if reader is not self._reader:
+            self._reader, self._cursor = reader, reader.cursor(self._db)
+        try:
+            key, value = self._cursor.item() if self._cursor.set_range(prefix) else (b"", b"")
+        except self._library_error as error:
+            raise StoreCorrupted(self._path, str(error), self.name, prefix) from error
+        return (key[len(prefix) :], self._checked(key, value)) if key.startswith(prefix) else None
+
     def corrupted(self, what: str, group: bytes, sub: bytes) -> StoreCorrupted:
         """Return the error for a row whose content its reader has found to be damaged."""
         return StoreCorrupted(self._path, what, self.name, rf.group_prefix(group) + sub)

@@ -17,6 +17,7 @@ from holdfast_cluster.admin.sql.visibility import OWNERS, STATUS_COLUMNS
 from holdfast_cluster.core.security.tokens import make_token
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import encode_invocation_id
+from tests.cluster.real_node import run_cli
 from tests.cluster.security.tenants import FOREIGN, FOREIGN_KEY, SECONDS, SECRET, Tenants, entry, http, serving_tenants
 from tests.shared_nodes import shared
 from tests.waiting import eventually
@@ -87,6 +88,29 @@ def test_sql_shows_no_row_of_another_service_and_no_payload(site: Tenants, table
             each in status.text for each in (SECRET, SECRET.encode().hex(), as_bytes, as_bytes.replace(" ", ""))
         )
         assert status.json["rows"] or not everything
+
+
+def test_only_the_inputs_that_a_token_may_read_can_be_searched(site: Tenants):
+    def search(token: str, *options: str):
+        environment = {"HOLDFAST_ADDRESS": site.node.address, "HOLDFAST_TOKEN": site.tokens[token]}
+        return run_cli("invocations", "list", *options, "--json", environment=environment)
+
+    def found(token: str, *options: str) -> set[str]:
+        return {each["id"] for each in search(token, *options).json["invocations"]}
+
+    stored = {site.own.invocations["store"], site.other.invocations["store"]}
+    assert found("read-only", "--input", SECRET) >= stored
+    assert found("read-only-limited", "--input", SECRET) & stored == {site.own.invocations["store"]}
+    probe = f"EXISTS (SELECT 1 FROM inputs WHERE text LIKE '%{FOREIGN_KEY}%')"
+    assert found("read-only", "--where", probe)
+    assert not found("read-only-limited", "--where", probe)
+    for options in ("--input", SECRET), ("--where", probe):
+        refused = search("status-only", *options)
+        assert (refused.code != 0, refused.out) == (True, "")
+        assert "the table inputs" in refused.err
+    preview = {"action": "kill", "filter": {"where": [probe]}}
+    assert site.rest("status-only", "POST", "/jobs/preview", preview).status == 403
+    assert site.rest("read-only-limited", "POST", "/jobs/preview", preview).json["count"] == 0
 
 
 def test_sql_shows_the_waits_that_hold_no_payload(site: Tenants):

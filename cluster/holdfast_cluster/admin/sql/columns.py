@@ -266,6 +266,9 @@ OWNER = "#owner"
 REDACTED_WAITS = "#redacted_waiting_for"
 """A column of sys_invocation that statements can't read. It holds ``waiting_for`` without payloads."""
 
+WHOLE_INPUT = "#whole_input"
+"""A column of inputs that statements can't read. It holds ``text`` if that hides nothing; see `shortcuts.by_input`."""
+
 INVOCATIONS = frozenset({"sys_invocation", "sys_invocation_status"})
 """The tables that have one row per invocation."""
 

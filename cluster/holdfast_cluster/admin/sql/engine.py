@@ -33,6 +33,7 @@ from holdfast_cluster.admin.sql.columns import (
     ROW_COUNT,
     SCHEMA_COLUMNS,
     SCHEMA_TABLE,
+    WHOLE_INPUT,
     Column,
     QueryError,
     QueryLimitExceeded,
@@ -43,7 +44,7 @@ from holdfast_cluster.admin.sql.columns import (
 )
 from holdfast_cluster.admin.sql.dialect import runtime
 from holdfast_cluster.admin.sql.dialect.translation import Translation, translate
-from holdfast_cluster.admin.sql.scan.pages import ID_COLUMNS, Filter
+from holdfast_cluster.admin.sql.scan.pages import ID_COLUMNS, MAY_CONTAIN, Filter
 from holdfast_proto.wall_clock import wall_clock_ms
 
 STATEMENT_BYTES_MAX = 100_000
@@ -78,6 +79,7 @@ _OPERATORS = {
     apsw.SQLITE_INDEX_CONSTRAINT_LE: "<=",
     apsw.SQLITE_INDEX_CONSTRAINT_GT: ">",
     apsw.SQLITE_INDEX_CONSTRAINT_GE: ">=",
+    apsw.SQLITE_INDEX_CONSTRAINT_MATCH: MAY_CONTAIN,
 }
 _LIMIT_AND_OFFSET = (apsw.SQLITE_INDEX_CONSTRAINT_LIMIT, apsw.SQLITE_INDEX_CONSTRAINT_OFFSET)
 _ESTIMATED_ROWS = {"id": 1.0, "canonical_id": 1.0, "service_key": 10.0, "value": 10.0, "service_name": 1_000.0}
@@ -196,6 +198,8 @@ def _connect(sql: str, fetch: Fetch, strategy: _Strategy) -> apsw.Connection:
     for name, function in runtime.SCALARS.items():
         if name in sql:
             connection.create_scalar_function(name, function, deterministic=True)
+    if " MATCH " in sql:  # It is only a hint; see `shortcuts.by_input`.
+        connection.create_scalar_function("match", lambda *_: True, 2, deterministic=True)
     connection.create_aggregate_function(runtime.FirstValue.NAME, runtime.FirstValue, 1)
     connection.limit(apsw.SQLITE_LIMIT_LENGTH, RESULT_BYTES_MAX)
     connection.limit(apsw.SQLITE_LIMIT_LIKE_PATTERN_LENGTH, 1_000)
@@ -361,6 +365,8 @@ class _Cursor:
             for (column, operator), value in zip(plan.comparisons, arguments, strict=False)
         ]
         pushed = tuple(item for item in filters if _can_push_down(item, table.types[item.column]))
+        if hints := [Filter(WHOLE_INPUT, MAY_CONTAIN, item.values) for item in pushed if item.operator == MAY_CONTAIN]:
+            pushed = (*(item for item in pushed if item.operator != MAY_CONTAIN), *hints)  # They cost most.
         if table.strategy.about_scope and not plan.unscoped and not any(map(_is_one_scope, pushed)):
             pushed = tuple(item for item in pushed if item.column != "service_key")  # it may be in any scope
         if not all(item.values for item in filters):

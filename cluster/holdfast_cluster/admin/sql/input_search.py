@@ -34,13 +34,15 @@ def containing(texts: Sequence[str], selection: InvocationFilter) -> str:
 def survey(texts: Sequence[str], selection: InvocationFilter, ids_max: int) -> str:
     """Return a statement that finds matches and counts hidden inputs in one scan.
 
-    Its columns are an id, ``hidden_by`` and a count. The first rows have no id, and count the inputs that don't match.
-    The others are the matches, of which there are more than ``ids_max`` if some were left out.
+    Its columns are an id, ``hidden_by`` and a count. The first rows have no id, and count the hidden inputs that
+    don't match. The others are the matches, of which there are more than ``ids_max`` if some were left out.
+    With ``count(*)``, partitions would try to merge equal rows, and no two are equal.
     """
+    candidates = _candidates(selection, *(f"hidden_by IS NOT NULL OR {_contains([text])}" for text in texts))
     return (
-        f"SELECT CASE WHEN {_contains(texts)} THEN id END AS match, hidden_by, count(*) AS n "
-        f"FROM inputs{_candidates(selection)} GROUP BY 1, 2 ORDER BY 1 NULLS FIRST "
-        f"LIMIT {len(HiddenBy) + 1 + ids_max + 1}"
+        f"SELECT CASE WHEN {_contains(texts)} THEN id END AS match, hidden_by, count(id) AS n "
+        f"FROM inputs{candidates} GROUP BY 1, 2 ORDER BY 1 NULLS FIRST "
+        f"LIMIT {len(HiddenBy) + ids_max + 1}"
     )
 
 

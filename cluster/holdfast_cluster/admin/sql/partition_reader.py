@@ -15,6 +15,7 @@ from holdfast_cluster.admin.sql.columns import (
     OWNER,
     REDACTED_WAITS,
     ROW_COUNT,
+    WHOLE_INPUT,
 )
 from holdfast_cluster.admin.sql.scan.pages import Page, Scan, lookup_of, read_page
 from holdfast_cluster.admin.sql.scan.rows import ROWS
@@ -182,6 +183,8 @@ class PartitionReader:
             ) from None
         if "waiting_for" in known:
             known.add(REDACTED_WAITS)
+        if scan.table == "inputs":
+            known.add(WHOLE_INPUT)
         if not known.issuperset([*scan.columns, *(item.column for item in scan.filters)]):
             message = f"this release does not know all columns of {scan.table[:80]}"
             raise InvalidRequest(message, reason=Reason.UNKNOWN_COLUMNS)

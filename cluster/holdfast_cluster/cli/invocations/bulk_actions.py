@@ -115,7 +115,7 @@ class Tally:
 def job_options(function: F) -> F:
     """Add ``--rate`` and ``--detach``, which `run` reads."""
     function = click.option(
-        "--detach", is_flag=True, help="Print the job's id instead of waiting for it; see `holdfast jobs`."
+        "--detach", is_flag=True, help="Print the bulk action's id instead of waiting; see `holdfast jobs`."
     )(function)
     return click.option("--rate", metavar="RATE", help="Most invocations per time, like 50/s or 600/m.")(function)
 

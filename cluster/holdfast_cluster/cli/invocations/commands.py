@@ -77,7 +77,9 @@ def invocations() -> None:
 
 @invocations.command("list")
 @filter_options
-@click.option("--input", "texts", metavar="TEXT", multiple=True, help="Only if the input contains this text, in any case.")
+@click.option(
+    "--input", "texts", metavar="TEXT", multiple=True, help="Only if the input contains this text, in any case."
+)
 @click.option(
     "--limit", type=click.IntRange(1, 100_000), default=50, show_default=True, help="Maximum number, newest first."
 )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
@@ -14,7 +15,15 @@ from holdfast_cluster.cli.common.dry_run import print_dry_run
 from holdfast_cluster.cli.common.durations import format_span, local_time
 from holdfast_cluster.cli.common.failure import FAILED, UNAVAILABLE, CommandFailed
 from holdfast_cluster.cli.common.options import client_options, dry_run_option, is_dry_run
-from holdfast_cluster.cli.common.output import Progress, advice, print_fields, print_json, print_table, printable
+from holdfast_cluster.cli.common.output import (
+    Progress,
+    advice,
+    commands_apart,
+    print_fields,
+    print_json,
+    print_table,
+    printable,
+)
 from holdfast_cluster.cli.invocations.code_checks import report_checks
 from holdfast_cluster.cli.invocations.open_calls import report_open_calls
 from holdfast_proto.back_off import BackOff
@@ -26,14 +35,17 @@ POLL_SECONDS_MIN, POLL_SECONDS_MAX = 0.02, 0.25
 PATIENCE_SECONDS = 30.0
 """How long a command waits for a job that can't be reached or can't continue. The job itself waits without a limit."""
 ITEMS_PER_PAGE = 1_000
+TASKS_ADVICE = "this command lists bulk actions; for the jobs of your tasks, run `holdfast invocations list`"
 
 
 @click.group()
 def jobs() -> None:
-    """Follow and cancel bulk actions, such as `holdfast invocations kill --service NAME`, which run as jobs.
+    """Follow and cancel bulk actions, such as `holdfast invocations kill --service NAME`.
 
-    A job first selects its invocations, and then acts on each at most once. It touches no newer invocations unless you
-    pass --repeat, and stays within the services that your token allows.
+    For the jobs of your tasks, use `holdfast invocations list`.
+
+    A bulk action first selects its invocations, and then acts on each at most once. It touches no newer invocations
+    unless you pass --repeat, and stays within the services that your token allows.
 
     Each invocation gets the result `done`, `failed` if the action was refused, or `skipped` if the action was no longer
     needed. Without --repeat, the action's command reports skipped invocations as an error too.
@@ -42,9 +54,9 @@ def jobs() -> None:
     `kill` also freezes all selected handlers at the start, even with --rate. If you abandon the kill, they continue
     within 30 s.
 
-    An action that does not become a job takes up to 400 ids, or 100 in the web UI. A job selects up to 100,000
-    invocations by ids, --where or `search`. It fails if its first selection waits two minutes for a partition's leader.
-    An ended job is kept for jobs.retention, or until 500 newer jobs have ended.
+    An action on up to 400 ids, or 100 in the web UI, is done directly and not listed here. A bulk action selects up to
+    100,000 invocations by ids, --where or `search`. It fails if its first selection waits two minutes for a partition's
+    leader. An ended one is kept for jobs.retention, or until 500 newer ones have ended.
 
     \b
     Examples:
@@ -55,10 +67,12 @@ def jobs() -> None:
 
 
 @jobs.command("list")
-@click.option("--limit", type=click.IntRange(1, 1_000), default=50, show_default=True, help="Most jobs to list.")
+@click.option(
+    "--limit", type=click.IntRange(1, 1_000), default=50, show_default=True, help="Most bulk actions to list."
+)
 @client_options
 def list_jobs(limit: int, address: str, as_json: bool) -> None:
-    """List the jobs, the newest first.
+    """List the bulk actions, the newest first.
 
     \b
     Example:
@@ -80,14 +94,17 @@ def list_jobs(limit: int, address: str, as_json: bool) -> None:
         ]
         for job in response.jobs
     ]
-    print_table(columns, rows, empty="no jobs")
+    is_terminal = sys.stdout.isatty()  # Scripts keep the output of earlier releases.
+    print_table(columns, rows, empty="no bulk actions" if is_terminal else "no jobs")
+    if is_terminal:
+        click.echo(commands_apart(advice(TASKS_ADVICE), err=True), err=True)
 
 
 @jobs.command()
 @click.argument("job_id", metavar="ID")
 @client_options
 def describe(job_id: str, address: str, as_json: bool) -> None:
-    """Show a job's progress, with examples of its failures.
+    """Show a bulk action's progress, with examples of its failures.
 
     \b
     Example:
@@ -101,7 +118,7 @@ def describe(job_id: str, address: str, as_json: bool) -> None:
 @click.argument("job_id", metavar="ID")
 @client_options
 def wait(job_id: str, address: str, as_json: bool) -> None:
-    """Wait for a job to end. Fail unless it has completed without failures.
+    """Wait for a bulk action to end. Fail unless it has completed without failures.
 
     \b
     Example:
@@ -117,7 +134,7 @@ def wait(job_id: str, address: str, as_json: bool) -> None:
         raise CommandFailed(f"the action failed for {job.failed:,} of {job.total:,} invocations", FAILED)
 
 
-@jobs.command(short_help="List a job's invocations with their results.")
+@jobs.command(short_help="List a bulk action's invocations and results.")
 @click.argument("job_id", metavar="ID")
 @click.option(
     "--result", type=click.Choice(("pending", "done", "skipped", "failed"), case_sensitive=False),
@@ -125,7 +142,7 @@ def wait(job_id: str, address: str, as_json: bool) -> None:
 )  # fmt: skip
 @client_options
 def items(job_id: str, result: str | None, address: str, as_json: bool) -> None:
-    """List the invocations that a job has selected, each with the result of the action.
+    """List the invocations that a bulk action has selected, each with its result.
 
     \b
     Example:
@@ -145,7 +162,7 @@ def items(job_id: str, result: str | None, address: str, as_json: bool) -> None:
 @dry_run_option
 @client_options
 def cancel(job_id: str, address: str, as_json: bool) -> None:
-    """Stop a job, and show how far it got. What it has done is not undone.
+    """Stop a bulk action, and show how far it got. What it has done is not undone.
 
     \b
     Example:

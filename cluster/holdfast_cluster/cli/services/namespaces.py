@@ -86,7 +86,7 @@ def _row(each: admin_pb2.Namespace) -> list[str]:
 @click.argument("name", callback=_checked_name)
 @click.option("--running-per-partition", type=_QUOTA, metavar="N", help="Running attempts; more wait.")
 @click.option("--backlog-per-partition", type=_QUOTA, metavar="N", help="Queued calls from clients; more get 429.")
-@click.option("--jobs", type=_QUOTA, metavar="N", help="Unfinished jobs; only an administrator can start more.")
+@click.option("--jobs", type=_QUOTA, metavar="N", help="Unfinished bulk actions; administrators may start more.")
 @dry_run_option
 @client_options
 def quota(name: str, address: str, as_json: bool, **quotas: int | None) -> None:
@@ -157,7 +157,7 @@ def unexport(service: str, to: str, address: str, as_json: bool) -> None:
 
 @namespaces.command(short_help="Delete a namespace and all that it has.")
 @click.argument("name", callback=_checked_name)
-@click.option("--detach", is_flag=True, help="Print the job's id instead of waiting for its end.")
+@click.option("--detach", is_flag=True, help="Print the bulk action's id instead of waiting for its end.")
 @yes_option
 @dry_run_option
 @client_options

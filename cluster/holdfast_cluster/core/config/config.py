@@ -568,7 +568,7 @@ class UpgradeConfig(Section, frozen=True):
 
 class JobsConfig(Section, frozen=True):
     retention_ms: Annotated[
-        int, Meta(ge=SECOND, le=YEAR, description="Longest time that an ended bulk job and its results are kept.")
+        int, Meta(ge=SECOND, le=YEAR, description="Longest time that an ended bulk action and its results are kept.")
     ] = 7 * DAY
 
 

@@ -9,9 +9,11 @@ from __future__ import annotations
 import calendar
 import json
 import math
+import re
 from collections.abc import Callable
 from datetime import datetime, timedelta
 from decimal import ROUND_HALF_UP, Context, Decimal
+from functools import lru_cache
 from typing import Any, NoReturn, TypeVar
 
 from holdfast_cluster.admin.sql.columns import QueryError, Value
@@ -127,6 +129,9 @@ def key_digits(key: str) -> str:
 # ---------------------------------------------------------------- text
 
 
+_NOT_ASCII = re.compile(r"[^\0-\x7f]{1,32}")
+
+
 def _each_character(text: str, convert: Callable[[str], str]) -> str:
     """Convert the case of each character by itself, and keep those that would become several, as PostgreSQL does."""
     if text.isascii():
@@ -147,7 +152,16 @@ def upper(text: str) -> str:
 @_register
 def fold(text: str) -> str:
     """The form in which ILIKE compares. Unlike `lower`, it makes the two small Greek sigmas equal."""
-    return _each_character(lower(text), str.casefold)
+    folded = text.lower().casefold()
+    if len(folded) == len(text):
+        return folded
+    # A character such as ß has become several. Going through a long text by characters would slow down a scan.
+    return _NOT_ASCII.sub(lambda run: _fold_each(run[0]), text.replace("İ", "i").lower())
+
+
+@lru_cache(maxsize=1_024)
+def _fold_each(text: str) -> str:
+    return _each_character(text, str.casefold)
 
 
 @_register

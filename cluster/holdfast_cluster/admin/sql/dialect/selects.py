@@ -115,7 +115,9 @@ class _Select:
         }
         rows = select.sources[0].rows if len(select.sources) == 1 else None
         is_stored = isinstance(rows, str) and rows in COLUMNS and rows not in scope.common_tables
-        is_plain = is_stored and scope.outer is None and not select.sources[0].column_names
+        has_own_columns = is_stored and not select.sources[0].column_names
+        self._reads_inputs = has_own_columns and rows == "inputs"
+        is_plain = has_own_columns and scope.outer is None
         self.table = str(rows) if is_plain else None
         """The only table of a query that is no subquery. `shortcuts` apply to such queries."""
 
@@ -181,6 +183,8 @@ class _Select:
                 sql = shortcuts.by_target(term, scope.used, sql, str(self.table), alias) or sql
             if sql != "TRUE":  # with such a term SQLite does not pass LIMIT on to a table
                 terms.append(sql)
+            if self._reads_inputs and (hint := shortcuts.by_input(term, alias_of(self._select.sources[0]))):
+                terms.append(hint)
         return f" WHERE {' AND '.join(terms)}" if terms else ""
 
     def _group_by(self) -> str:

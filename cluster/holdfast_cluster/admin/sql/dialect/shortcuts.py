@@ -7,6 +7,7 @@ ORDER BY o LIMIT n``                SQLite keeps every column of a million rows 
                                     that the statement reads, so that a partition sends them as one.
 ``attributes ->> 'a' = 'b'``        Add ``id IN (SELECT id FROM sys_attributes …)``, which is an index look-up.
 ``(target LIKE … OR …)``            Test the few distinct targets, then find the invocations by them.
+``text ILIKE '%a%'`` in inputs      Let the partitions drop the inputs that can't match.
 ``id IN (SELECT …)``                Add a member that matches nothing, see `never_empty`.
 ==================================  =========================================================================
 
@@ -16,6 +17,7 @@ which it can be searched: a JSON column, and also the rows of sys_attributes.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 
 from holdfast_cluster.admin.sql.columns import ROW_COUNT, Type
@@ -28,6 +30,8 @@ ATTRIBUTE_LOOKUPS_MAX = 100
 """Longest IN list whose values are looked up one by one. SQLite allows 500 terms in a compound SELECT."""
 _TARGET_COLUMNS = frozenset({"target", "target_service_name", "target_handler_name"})
 """The target determines the other two."""
+_IS_HIDDEN = s.Operation("not", (s.Operation("is null", (s.Name(None, "hidden_by"),)),))
+_LITERAL_PART = re.compile(r"(?:\\.|[^\\%_])+", re.DOTALL)
 
 
 def is_never_empty(value: Typed) -> bool:
@@ -64,6 +68,22 @@ def by_target(term: s.Expression, used: Sequence[Field], sql: str, table: str, a
         return None
     targets = f'SELECT target FROM {table} AS {alias} WHERE {sql} GROUP BY 1 HAVING sum("{ROW_COUNT}")'
     return f'({alias}."target" IN ({never_empty(targets)}))'
+
+
+def by_input(term: s.Expression, alias: str) -> str | None:
+    """Return a hint for a term of WHERE that searches the table inputs, alone or with ``OR hidden_by IS NOT NULL``.
+
+    For SQLite the hint is always true. Partitions drop the rows whose input is whole and lacks the pattern's longest
+    literal part. The term is false for those rows, and still decides on the others.
+    """
+    is_choice = isinstance(term, s.Operation) and term.operator == "or"
+    options = term.operands if isinstance(term, s.Operation) and is_choice else (term,)
+    match [each for each in options if each != _IS_HIDDEN]:
+        case [s.Operation("like" | "ilike", (s.Name(None, "text"), s.Literal("text", pattern), *escape))]:
+            if escape in ([], [s.Literal("text", "\\")]):
+                parts = [re.sub(r"(?s)\\(.)", r"\1", each) for each in _LITERAL_PART.findall(pattern)]
+                return f'{alias}."text" MATCH {quoted(max(parts, key=len))}' if parts else None
+    return None
 
 
 def _is_pattern(node: s.Expression) -> bool:

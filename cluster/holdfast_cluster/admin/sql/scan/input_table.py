@@ -11,13 +11,15 @@ import codecs
 import json
 import re
 from collections.abc import Iterator
+from itertools import islice
 
 import msgspec
 from google.protobuf.message import DecodeError
 
+from holdfast_cluster.admin.sql.columns import WHOLE_INPUT
 from holdfast_cluster.admin.sql.input_search import INPUT_BYTES_MAX, HiddenBy
 from holdfast_cluster.admin.sql.scan.finders import find_invocations
-from holdfast_cluster.admin.sql.scan.table import Lookup, PartitionView, Position, SqlTable
+from holdfast_cluster.admin.sql.scan.table import Batches, Lookup, PartitionView, Position, SqlTable
 from holdfast_cluster.admin.sql.scan.values import id_text, time_text
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Invocation
@@ -25,9 +27,11 @@ from holdfast_proto.framing import CODEC_MARK, HEADER_BYTES
 from holdfast_proto.gathering import unpack_items
 from holdfast_proto.protocol_pb2 import InputCommandMessage
 
-_FIRST_ENTRY = t.number_key(0)
+BATCH_ROWS = 16
+"""It is small because an input may have megabytes, and a page can end only between two batches."""
 _CUT_ESCAPE = re.compile(r"\\(u[0-9a-fA-F]{0,3})?\Z")
 _REPLACEMENT = "\N{REPLACEMENT CHARACTER}"
+_parse_json = json.JSONDecoder(strict=False).raw_decode
 _check_json = msgspec.json.Decoder(msgspec.Raw).decode
 
 
@@ -79,8 +83,9 @@ def _unescaped(start: str) -> str:
 
     The whole text is parsed as one string, since a callback for each escape is too slow for Cyrillic or Chinese.
     """
-    plain = _CUT_ESCAPE.sub("", start.replace("\\\\", "\\u005c")).replace('\\"', '"')
-    text: str = json.loads('"{}"'.format(plain.replace('"', '\\"')), strict=False)
+    inner = start.replace("\\\\", "\\u005c").replace('\\"', '"').replace('"', '\\"')
+    cut = _CUT_ESCAPE.search(inner, len(inner) - len("\\u000"))
+    text: str = _parse_json(f'"{inner[: cut.start()] if cut else inner}"')[0]
     return text.encode(errors="ignore").decode()  # The limit may have cut a pair of surrogates.
 
 
@@ -95,12 +100,12 @@ class _Row:
 
     def input(self, part: PartitionView) -> InputText:
         if self._input is None:
-            self._input = _read(part, self.invocation.id)
+            self._input = _read(part, self.invocation)
         return self._input
 
 
-def _read(part: PartitionView, invocation_id: bytes) -> InputText:
-    first = part.view.get(t.JOURNAL, t.sortable_id(invocation_id), _FIRST_ENTRY)
+def _read(part: PartitionView, invocation: Invocation) -> InputText:
+    first = part.view.input_frame(t.sortable_id(invocation.id), invocation.created_ms)
     if first is None:
         return InputText(None, HiddenBy.PURGE)
     try:
@@ -113,6 +118,17 @@ def _find(
     part: PartitionView, lookup: Lookup, start: Position | None, columns: frozenset[str]
 ) -> Iterator[tuple[Position, _Row]]:
     return ((place, _Row(row)) for place, row in find_invocations(part, lookup, start, frozenset({"id"})))
+
+
+def _find_many(part: PartitionView, lookup: Lookup, start: Position | None, columns: frozenset[str]) -> Batches:
+    found = find_invocations(part, lookup, start, frozenset({"id"}))
+    while batch := list(islice(found, BATCH_ROWS)):
+        yield batch[0][0], [_Row(row) for _, row in batch]
+
+
+def _whole_input(part: PartitionView, row: _Row) -> str | None:
+    found = row.input(part)
+    return None if found.hidden_by else found.text
 
 
 def _hidden_by(part: PartitionView, row: _Row) -> str | None:
@@ -129,5 +145,7 @@ INPUTS = SqlTable(
         "created_at": lambda _, row: time_text(row.invocation.created_ms),
         "text": lambda part, row: row.input(part).text,
         "hidden_by": _hidden_by,
+        WHOLE_INPUT: _whole_input,
     },
+    _find_many,
 )

@@ -29,10 +29,15 @@ PAGE_BYTES_MAX = 4 * 1024 * 1024
 PAGE_SECONDS_MAX = 0.5
 BATCHES_PER_DEADLINE_CHECK = 16
 """The number of batches between two checks of the deadline."""
+MAY_CONTAIN = "may contain"
+"""The operator that passes NULL, and a text that contains the filter's value in any case."""
 
 
 class Filter(msgspec.Struct, frozen=True, array_like=True):
-    """Compares ``column`` with ``values``. ``operator`` is "=", which matches any value, or one of COMPARISONS."""
+    """Compares ``column`` with ``values``. ``operator`` is "=", which matches any value, or one of COMPARISONS.
+
+    It may also be MAY_CONTAIN.
+    """
 
     column: str
     operator: str
@@ -91,13 +96,16 @@ def _counted_page(part: PartitionView, scan: Scan) -> Page:
     at = scan.columns.index(ROW_COUNT)
     read = [ROWS[scan.table].read.get(name, _null) for name in scan.columns if name != ROW_COUNT]
     counts: Counter[Row] = Counter()
-    deadline, next_place = time.monotonic() + PAGE_SECONDS_MAX, None
+    deadline, next_place, size = time.monotonic() + PAGE_SECONDS_MAX, None, 0
     for number, (place, found) in enumerate(_counted(part, scan)):
-        if len(counts) >= scan.rows_max or _is_past_deadline(number, deadline):
+        if len(counts) >= scan.rows_max or size >= PAGE_BYTES_MAX or _is_past_deadline(number, deadline):
             next_place = place
             break
         for item, count in found:
-            counts[tuple([value(part, item) for value in read])] += count
+            row = tuple([value(part, item) for value in read])
+            if row not in counts:
+                size += sum([len(value) for value in row if type(value) is str or type(value) is bytes])
+            counts[row] += count
     return Page([(*row[:at], count, *row[at:]) for row, count in counts.items()], next_place)
 
 
@@ -154,6 +162,9 @@ def all_pass(part: PartitionView, table: str, filters: Sequence[Filter]) -> Call
         if bound is not None and filters[0].operator in COMPARISONS:
             compare = COMPARISONS[filters[0].operator]
             return lambda item: compare(item.created_ms, bound)
+    if len(tests) == 1:
+        [(only_value, only_test)] = tests
+        return lambda item: only_test(only_value(part, item))
     return lambda item: all(test(value(part, item)) for value, test in tests)
 
 
@@ -208,12 +219,20 @@ def _null(_: PartitionView, item: Any) -> None:
 
 
 def value_test(table: str, item: Filter) -> Callable[[Value], bool]:
+    if item.operator == MAY_CONTAIN:
+        wanted = _caseless(item.values[0])
+        return lambda value: not isinstance(value, str) or wanted in _caseless(value)
     type = next(column.type for column in COLUMNS[table] if column.name == item.column)
     values = tuple(as_moment(value) for value in item.values) if type is Type.TIME else item.values
     if item.operator == "=":
         return frozenset(values).__contains__
     compare, against = COMPARISONS[item.operator], values[0]
     return lambda value: value is not None and against is not None and compare(value, against)
+
+
+def _caseless(text: str) -> str:
+    """Return a form in which all texts are equal that ILIKE finds equal. It is faster than ILIKE's own."""
+    return text.replace("İ", "i").casefold()
 
 
 def as_moment(value: Value) -> Value:

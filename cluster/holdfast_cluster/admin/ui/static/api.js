@@ -107,6 +107,7 @@ export const signOut = () => Promise.allSettled([renewal]).then(() => request("D
 async function table(method, path, body) {
 	const { document, missing } = await request(method, `api/${path}`, body);
 	document.rows.missing = missing; // partitions without a leader
+	document.rows.gaps = document.missing ?? []; // the same, each with its `partition` and `reason`
 	return document.rows;
 }
 export const query = sql => table("POST", "query", JSON.stringify({ query: sql }));

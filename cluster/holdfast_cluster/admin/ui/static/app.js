@@ -12,7 +12,7 @@ import { attend, finishSignOn, signInByLink, signInForm } from "./session.js";
 const PAGES = [
 	["", "Home", "home"],
 	["invocations", "Invocations", "invocations"],
-	["jobs", "Jobs", "jobs"],
+	["jobs", "Bulk actions", "jobs"],
 	["services", "Services", "services"],
 	["deployments", "Deployments", "deployments"],
 	["objects", "Objects", "objects"],

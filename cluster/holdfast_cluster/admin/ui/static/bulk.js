@@ -1,4 +1,4 @@
-// The dialog that applies an action to all invocations that match a filter. The node does the work, as a job.
+// The dialog that applies an action to all invocations that match a filter. The node does the work. Its API calls such a bulk action a job.
 import { h } from "./dom.js";
 import * as api from "./api.js";
 import { deploymentField } from "./deployment-choice.js";
@@ -131,7 +131,7 @@ async function jobDialog(verb, filter, { repeats = false, advised } = {}) {
 				handlerCounts(found.groups),
 				previewWarnings(found),
 				deployment === "keep" && warning("They will run the same code as before, not that of the latest deployment."),
-				h("p.quiet", "This runs as a job, which continues if you close this page.", !repeat && " Invocations created after this preview are left alone."),
+				h("p.quiet", "This bulk action runs in the cluster, and continues if you close this page.", !repeat && " Invocations created after this preview are left alone."),
 				repeat && warning("It also applies to matching calls that arrive while it runs, including those of clients.")
 			];
 		},
@@ -192,7 +192,7 @@ function followJob(job, update) {
 		failures(job),
 		notes,
 		remaining,
-		h("p.actions", link(`jobs/${url(job.id)}`, { class: "button" }, "Open the job"), !job.ended_at_ms && actionButton("operate", "Cancel the job", () => cancelJob(job)))
+		h("p.actions", link(`jobs/${url(job.id)}`, { class: "button" }, "Open the bulk action"), !job.ended_at_ms && actionButton("operate", "Cancel the bulk action", () => cancelJob(job)))
 	];
 	async function refresh() {
 		let error;

@@ -7,7 +7,8 @@ import { DIRECT_MAX, performAsJob, performOnAll, statusesFor, STOPPING } from ".
 import { learnDeployments, versionName } from "./deployment-choice.js";
 import { count, duration, number, since, took } from "./format.js";
 import { actionButton } from "./forms.js";
-import { ago, choice, empty, filters, head, icon, incomplete, link, quiet, richText, toast, state, tags, target, until, STATES, stateInDetail, stateOf } from "./parts.js";
+import { inputCondition, inputField, inputSearch, inputStarts } from "./input-search.js";
+import { ago, choice, empty, filters, head, icon, incomplete, link, quiet, richText, seesPayloads, toast, state, tags, target, until, STATES, stateInDetail, stateOf } from "./parts.js";
 import { questionTexts } from "./question-texts.js";
 import { ACTIONS, actionLabel, perform } from "./steering.js";
 
@@ -17,7 +18,7 @@ const HEIGHT_MAX_PX = 16_848_000; // Browsers cannot render a taller element.
 const NO_COUNTS = { rows: [], fresh: [], at: 0, took: 0 };
 const attempts = listedAttempts();
 const SORTS = { state: "status", target: "target", age: "created_at", took: "duration", tries: "attempt" };
-const WITH_CONTROLS = ["status", "target", "since", "cause", "sort"]; // Each other filter in the address is shown as a button that removes it.
+const WITH_CONTROLS = ["status", "target", "input", "since", "cause", "sort"]; // Each other filter in the address is shown as a button that removes it.
 const CAUSES = [
 	["", "Any cause"],
 	["failed_by_error", "Failed by an error"],
@@ -49,8 +50,12 @@ export default function invocations({ draw, load, go }) {
 		counting,
 		counted = NO_COUNTS,
 		busy,
+		shown, // The result of the latest load whose filter was still in the address when it ended.
 		typing;
-	const questions = questionTexts(draw);
+	const questions = questionTexts(draw),
+		inputs = inputStarts(draw),
+		search = inputSearch(),
+		searchField = inputField(text => text !== (filter().get("input") ?? "") && set("input", text));
 	const filter = () => new URLSearchParams(location.search);
 	const wanted = () =>
 		filter()
@@ -69,18 +74,22 @@ export default function invocations({ draw, load, go }) {
 			h("button.plainly", { onclick: () => set("sort", sorted() === `-${name}` ? name : name === "age" ? "" : `-${name}`) }, title)
 		);
 
-	/** The filter in the address, as parameters for the node. The node refuses those that are unknown or empty. */
-	function parameters(without) {
+	/**
+	 * The filter in the address, as parameters for the node. The node refuses those that are unknown or empty.
+	 * `ofInput` returns the SQL condition for a text that the input must contain.
+	 */
+	function parameters(without, ofInput = search.condition) {
 		return [...filter()]
 			.filter(([name]) => name !== "sort" && name !== without)
 			.map(([name, value]) => {
 				if (name === "cause") return ["where", `detailed_status = ${api.quote(value)}`];
+				if (name === "input") return ["where", ofInput(value, filter())];
 				if (name === "target") return [api.isAttribute(value) ? "attribute" : "search", value];
 				return [name, name === "since" && /^\d+$/.test(value) ? `${value}m` : value];
 			});
 	}
 
-	const parametersFor = verb => [...parameters("status"), ...statusesFor(verb, wanted()).map(name => ["status", name])];
+	const parametersFor = verb => [...parameters("status", inputCondition), ...statusesFor(verb, wanted()).map(name => ["status", name])];
 
 	/** Fetches page `n`, from a known row if possible: an offset is slower, and skips rows after a purge. */
 	function newest(limit, n = 0, [row, from] = starts[n] ?? [{ created_at: anchor }]) {
@@ -94,7 +103,10 @@ export default function invocations({ draw, load, go }) {
 		const startedAt = Date.now(),
 			which = parameters("status");
 		if (counting || startedAt - counted.at < 10 * counted.took) return counting;
-		counting = Promise.all([api.countMatching(which), api.countMatching([...which, ["where", `created_at > '${anchor}'`]])])
+		const countFresh = () => api.countMatching([...which, ["where", `created_at > '${anchor}'`]]);
+		// Several scans of the inputs at once could all reach the time limit of a query.
+		const both = search.needsScans(filter()) ? api.countMatching(which).then(async rows => [rows, await countFresh()]) : Promise.all([api.countMatching(which), countFresh()]);
+		counting = both
 			.catch(() => [counted.rows, counted.fresh])
 			.then(([rows, fresh]) => {
 				counting = null;
@@ -136,6 +148,7 @@ export default function invocations({ draw, load, go }) {
 		go(`invocations${text ? `?${text}` : ""}`, { replace: true });
 		counted = NO_COUNTS;
 		reset();
+		if (name === "input") draw();
 	}
 	const startAtNewest = () => ([anchor, starts] = [new Date(Date.now() + 60_000).toISOString(), []]); // the node's clock may be ahead
 	const unselect = () => (chosen.clear(), (isAllChosen = false));
@@ -146,7 +159,9 @@ export default function invocations({ draw, load, go }) {
 		measure(all);
 		draw();
 		const [from, to] = visible();
-		questions.load(Array.from({ length: to - from }, (_, n) => rowAt(from + n)).filter(Boolean));
+		const inView = Array.from({ length: to - from }, (_, n) => rowAt(from + n)).filter(Boolean);
+		questions.load(inView);
+		inputs.load(inView);
 		if (!busy && missingPages(pages).size)
 			busy = fetchPages(pages) // Pages that are scrolled past during a fetch are skipped.
 				.then(onscroll, error => toast(error.message))
@@ -193,14 +208,20 @@ export default function invocations({ draw, load, go }) {
 	return {
 		title: "Invocations",
 		every: 2500,
-		left: () => listening.abort(),
+		left: () => (listening.abort(), searchField.stop()),
 		async load() {
+			const asked = String(filter()),
+				isOutdated = () => shown && asked !== String(filter()); // A later load has the present filter.
+			await search.run(filter);
+			if (isOutdated()) return shown;
 			const renew = !anchor || (live && !hover && !chosen.size && !isAllChosen && at < 0 && scrollY < 40);
 			if (renew) startAtNewest();
 			const fetched = new Map();
+			if (search.needsScans(filter())) await fetchPages(fetched);
 			await Promise.all([Promise.race([recount(), new Promise(enough => setTimeout(enough, COUNT_WAIT_MS))]), fetchPages(fetched)]);
 			const isOutrun = !renew && live && fetched.get(0)?.length === 0 && !fetched.get(0).missing;
 			if (isOutrun) await fetchSuccessors(fetched);
+			if (isOutdated()) return shown;
 			// Without a leader of partition 0 the versions are left out, so that the other partitions' rows still appear.
 			learnDeployments(deployments, [...fetched.values()].flat()).then(draw, () => {});
 			attempts.learn([...fetched.values()].flat()).then(hasNews => hasNews && draw(), console.warn);
@@ -213,17 +234,20 @@ export default function invocations({ draw, load, go }) {
 			measure(sum(counted.rows) - fresh);
 			if ((renew || isOutrun) && sorted() === "-age") anchor = fetched.get(0)?.[0]?.created_at ?? new Date().toISOString();
 			onscroll(); // The user may have scrolled during the request.
-			return { counts, missing: [...fetched.values(), counted.rows].find(rows => rows.missing)?.missing };
+			shown = { counts, searched: filter().get("input"), missing: [...fetched.values(), counted.rows].find(rows => rows.missing)?.missing };
+			return shown;
 		},
-		view({ counts, missing }) {
+		view({ counts, searched, missing }) {
 			const asked = filter(),
 				states = wanted();
 			const flip = name => set("status", (states.includes(name) ? states.filter(one => one !== name) : [...states, name]).join(","));
-			const narrowed = [...asked.keys()].length > 0;
+			const narrowed = [...asked.keys()].length > 0,
+				isPartial = missing || search.gaps(asked).length > 0,
+				isSearching = asked.has("input") && asked.get("input") !== searched; // The loaded rows don't belong to this search.
 			return [
 				head(
 					"Invocations",
-					quiet(!missing ? number(all) : all > 0 && `at least ${number(all)}`),
+					!isSearching && quiet(!isPartial ? number(all) : all > 0 && `at least ${number(all)}`),
 					fresh > 0 && h("button", { onclick: () => (scrollTo(0, 0), reset()) }, `${number(fresh)} new`),
 					h("span.grow"),
 					h("input", {
@@ -233,6 +257,7 @@ export default function invocations({ draw, load, go }) {
 						label: "Filter by service, key, handler, id, error or attribute",
 						oninput: event => (clearTimeout(typing), (typing = setTimeout(set, 250, "target", event.target.value.trim())))
 					}),
+					seesPayloads() && searchField.view(asked.get("input") ?? ""),
 					h(
 						"select",
 						{ label: "Started", value: asked.get("since") ?? "", onchange: event => set("since", event.target.value) },
@@ -256,8 +281,9 @@ export default function invocations({ draw, load, go }) {
 					[...asked].map(([name, value]) => !WITH_CONTROLS.includes(name) && h("button", { onclick: () => set(name, "") }, `${name} `, h("code", value), icon("failed"))),
 					narrowed && h("button.plainly", { onclick: () => (go("invocations", { replace: true }), reset()) }, "Clear")
 				),
-				incomplete({ missing }),
-				total ? table() : !missing && noRows(narrowed),
+				!search.gaps(asked).length && incomplete({ missing }),
+				search.notes(asked),
+				isSearching ? empty("Searching the inputs…") : total ? table() : !isPartial && noRows(narrowed),
 				isAllChosen ? bulkOfAll(counts) : chosen.size > 0 && bulk()
 			];
 		}
@@ -275,7 +301,10 @@ export default function invocations({ draw, load, go }) {
 
 	function noRows(narrowed) {
 		if (fresh) return empty("Only newer invocations match", h("button", { onclick: reset }, "Show them"));
-		if (narrowed) return empty("No matching invocations", "Completed invocations are retained for a day, unless their handler sets another retention.");
+		const text = filter().get("target");
+		const searchInputs = () => go(`invocations?${new URLSearchParams([...filter()].map(([name, value]) => [name === "target" ? "input" : name, value]))}`);
+		const offer = text && !filter().has("input") && seesPayloads() && [" ", h("button", { onclick: searchInputs }, "Search the inputs")];
+		if (narrowed) return empty("No matching invocations", "Completed invocations are retained for a day, unless their handler sets another retention.", offer);
 		return empty("No invocations yet", "Call a handler from ", link("services", {}, "its page"), richText(" or with `holdfast call`."));
 	}
 
@@ -303,6 +332,7 @@ export default function invocations({ draw, load, go }) {
 					h("th.pick", h("input", { type: "checkbox", label: title, title, checked, indeterminate: chosen.size > 0 && !checked, onchange: everything })),
 					by("state", "State", ".c-state"),
 					by("target", "Target", ""),
+					seesPayloads() && h("th.c-input", "Input"),
 					h("th.c-id", "Id"),
 					by("age", "Started", ".c-n.c-age"),
 					by("took", "Duration", ".c-n"),
@@ -329,6 +359,7 @@ export default function invocations({ draw, load, go }) {
 			h("td.pick", h("input", { type: "checkbox", label: `Select ${row.target}`, checked: isChosen(row), onchange: event => toggle(row, event) })),
 			h("td.c-state", row.unconsumed ? state(name, "unconsumed") : stateInDetail(row)),
 			h("td", link(`invocations/${row.id}`, {}, target(row)), " ", version && h("span.quiet.version", { title: "Version" }, `${version} `), tags(row)),
+			seesPayloads() && h("td.c-input", inputs.of(row)),
 			h("td.c-id", h("code", { title: row.id }, row.id.slice(-8))),
 			h("td.c-n.c-age", ago(row.created_at), " ago"),
 			h("td.c-n", row.completed_at && !row.unconsumed ? duration(took(row)) : ""),
@@ -347,6 +378,10 @@ export default function invocations({ draw, load, go }) {
 			{ checked } = event.target, // A refresh may change the box during the request.
 			rows = checked ? await newest(DIRECT_MAX + 1) : [];
 		if (asked !== String(filter())) return void (event.target.checked = false); // The rows belong to the previous filter.
+		if (checked && search.isIncomplete(filter(), rows)) {
+			event.target.checked = false;
+			return toast("Nothing was selected: the inputs of some partitions can't be searched.");
+		}
 		isAllChosen = rows.length > DIRECT_MAX || (checked && !rows.length); // Newer ones may have replaced all that were listed.
 		chosen = new Map(isAllChosen ? [] : rows.map(row => [row.id, row]));
 		wholeChoice = chosen.size;
@@ -358,7 +393,7 @@ export default function invocations({ draw, load, go }) {
 		const button = verb => {
 			const statuses = statusesFor(verb, wanted());
 			const applies = statuses.some(name => counts[name] || STOPPING.includes(verb)); // A count can miss short-lived invocations.
-			return applies && actionButton("operate", actionLabel(verb, all), () => performAsJob(verb, parametersFor(verb)).then(job => job && reset()));
+			return applies && actionButton("operate", actionLabel(verb, all), () => performAsJob(verb, parametersFor(verb)).then(started => started && reset()));
 		};
 		return h(
 			"div.bulk",

@@ -1,4 +1,4 @@
-// The parts of a job's display that the list, the job's page and the bulk dialog share.
+// The parts of a bulk action's display that the list, its own page and the bulk dialog share.
 import { h } from "./dom.js";
 import * as api from "./api.js";
 import { number } from "./format.js";
@@ -56,7 +56,7 @@ export const canCancel = job => !job.ended_at_ms && !job.cancelled_by && !job.de
 export async function cancelJob(job) {
 	try {
 		await api.rest("POST", `jobs/${url(job.id)}/cancel`);
-		toast("The job is stopping. What it has done is not undone.");
+		toast("The bulk action is stopping. What it has done is not undone.");
 	} catch (error) {
 		toast(failureText(error));
 	}

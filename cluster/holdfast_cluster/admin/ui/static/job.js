@@ -1,4 +1,4 @@
-// One job: its progress, what it selects, and its invocations by result.
+// One bulk action: its progress, what it selects, and its invocations by result.
 import { h } from "./dom.js";
 import * as api from "./api.js";
 import { stillMatching } from "./bulk.js";
@@ -56,7 +56,7 @@ export default function job({ parts: [id], load }) {
 	}
 
 	return {
-		title: "Job",
+		title: "Bulk action",
 		every: 1000,
 		async load() {
 			const found = await api.rest("GET", `jobs/${url(id)}`),
@@ -73,7 +73,7 @@ export default function job({ parts: [id], load }) {
 			return { found, listed, remaining: found.state === "completed" && (await stillMatching(found)) };
 		},
 		view: ({ found, listed, remaining }) => [
-			head(`${actionName(found)} job`, copy(found.id), h("span.grow"), canCancel(found) && actionButton("operate", "Cancel the job", () => cancelJob(found).then(load))),
+			head(`Bulk ${actionName(found).toLowerCase()}`, copy(found.id), h("span.grow"), canCancel(found) && actionButton("operate", "Cancel the bulk action", () => cancelJob(found).then(load))),
 			jobProgress(found),
 			remaining && h("div", remaining),
 			facts([

@@ -1,4 +1,4 @@
-// The list of jobs: bulk actions on invocations that run on the server.
+// The list of bulk actions, which the API calls jobs.
 import { h } from "./dom.js";
 import * as api from "./api.js";
 import { number } from "./format.js";
@@ -15,17 +15,17 @@ export default function jobs({ load }) {
 		jobState(job),
 		[counts(job), !job.ended_at_ms && progressBar(job)],
 		[job.created_by, quiet(" ", ago(job.created_at_ms), " ago")],
-		canCancel(job) && actionButton("operate", "Cancel the job", () => cancelJob(job).then(load))
+		canCancel(job) && actionButton("operate", "Cancel the bulk action", () => cancelJob(job).then(load))
 	];
 	return {
-		title: "Jobs",
+		title: "Bulk actions",
 		every: 1000,
 		load: () => api.rest("GET", `jobs?limit=${SHOWN + 1}`),
 		view: ({ jobs: all }) => [
-			head("Jobs", quiet(all.length > SHOWN ? `the newest ${SHOWN}` : number(all.length))),
+			head("Bulk actions", quiet(all.length > SHOWN ? `the newest ${SHOWN}` : number(all.length))),
 			all.length
-				? grid(["Job", "State", "Progress", "Started by", "#"], all.slice(0, SHOWN).map(row))
-				: empty("There are no jobs", "An action on many ", link("invocations", {}, "invocations"), " runs as a job, which continues if you close the page.")
+				? grid(["Action", "State", "Progress", "Started by", "#"], all.slice(0, SHOWN).map(row))
+				: empty("There are no bulk actions", "An action on many ", link("invocations", {}, "invocations"), " appears here. The jobs of tasks are in that list too.")
 		]
 	};
 }

@@ -2,7 +2,7 @@
 import { h, patch } from "./dom.js";
 import * as api from "./api.js";
 import { declaredLimits } from "./limits.js";
-import { icon, otherNamespaceOf, quiet, state, stateOf, target, toObject, url } from "./parts.js";
+import { icon, otherNamespaceOf, quiet, seesPayloads, state, stateOf, target, toObject, url } from "./parts.js";
 
 const SHOWN_PER_KIND = 6;
 const TYPING_PAUSE_MS = 150;
@@ -23,7 +23,7 @@ const CATALOGS = [
 	async () => (await api.workers()).versions.flatMap(({ workers }) => workers.map(({ name }) => named("worker", "deployments", name, "deployments"))),
 	async () => (await api.schedules()).schedules.map(({ name }) => named("schedule", "scheduled", name, `schedules/${url(name)}`)),
 	async () => (await api.query("SELECT pattern FROM limit_rules")).map(({ pattern }) => named("rule", "limits", pattern, "limits")),
-	async () => (await api.query("SELECT id FROM jobs")).map(({ id }) => named("job", "jobs", id, `jobs/${url(id)}`)),
+	async () => (await api.query("SELECT id FROM jobs")).map(({ id }) => named("bulk action", "jobs", id, `jobs/${url(id)}`)),
 	async () => (await api.sources()).map(({ name }) => named("source", "sources", name, "sources")),
 	async () => (await api.query("SELECT name FROM nodes")).map(({ name }) => named("node", "cluster", name, "cluster"))
 ];
@@ -57,6 +57,9 @@ const QUERIES = [
 		];
 	}
 ];
+
+/** Leads to the list, since a search of all inputs is too slow to run for each letter. */
+const inputSearchFor = text => (text && seesPayloads() ? [named("search the inputs", "invocations", text, `invocations?${new URLSearchParams({ input: text })}`)] : []);
 
 const BASE62 = "0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
 
@@ -97,7 +100,7 @@ export function openSearch(pages, go) {
 		catalogs,
 		typing;
 
-	const found = () => ranked(current.results.flat(), current.text);
+	const found = () => ranked(current.results.flat(), current.text).concat(current.pending ? [] : inputSearchFor(current.text));
 	const keyOf = result => `${result.kind} ${result.name}`;
 	const position = () =>
 		Math.max(
@@ -113,7 +116,7 @@ export function openSearch(pages, go) {
 			"ul",
 			{ role: "listbox", id: "found", label: "Results", "aria-busy": String(current.pending > 0) },
 			results.map((result, n) => h("li", { role: "option", id: `found-${n}`, "aria-selected": String(n === at), onclick: () => open(result) }, result.content)),
-			!results.length && h("li.quiet", current.pending ? "Searching…" : "No matches."),
+			!current.results.flat().length && h("li.quiet", current.pending ? "Searching…" : "No matches by name, id or key."),
 			current.failure && h("li.bad", `Results may be missing: ${current.failure}`)
 		);
 	}

@@ -1,0 +1,77 @@
+"""The list of invocations shows the inputs and searches them, and a bulk action keeps to that search."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.cluster.real_node import RealNode
+from tests.system.upgrades.test_input_search import NOT_ADA, mixed_cluster
+from tests.ui.conftest import open_dialog, open_page, press, send, wait_for_text
+from tests.ui.hostile import hostile
+from tests.waiting import eventually
+
+pytestmark = pytest.mark.slow
+
+MANY = 105
+"""More matches than the list fetches by their ids."""
+
+
+def rows_of(page: Any) -> set[str]:
+    return set(page.evaluate("[...document.querySelectorAll('.rows tr[data-key^=inv_]')].map(row => row.dataset.key)"))
+
+
+def test_a_call_is_found_by_its_argument_and_only_the_matches_are_purged(shop: RealNode, page: Any, tmp_path: Path):
+    customer, group = hostile("Müller"), "team_100%\\'s"
+    wanted = send(shop, "desk/echo", {"customer": customer, "order": 4711})
+    for number in range(MANY):
+        send(shop, "desk/echo", {"group": group, "order": number})
+    bystanders = {send(shop, "desk/echo", each) for each in ({"group": "teamX1000\\'s"}, " " * 5_000 + group)}
+    of_desk = ("invocations", "list", "--service", "desk", "--status", "completed", "--limit", "1000")
+    eventually(lambda: len(shop.json(*of_desk)["invocations"]) == MANY + 3, "all have ended")
+
+    open_page(page, shop, "invocations")
+    wait_for_text(page.locator(".rows"), group)
+    page.screenshot(path=tmp_path / "list.png")
+    page.get_by_role("searchbox").fill(customer.upper())
+    press(page, "Search the inputs")
+    eventually(lambda: rows_of(page) == {wanted}, "the call is found")
+    wait_for_text(page.locator(".c-input"), customer)
+    wait_for_text(page.locator(".note"), "1 longer than 4 KiB")
+    page.screenshot(path=tmp_path / "found.png")
+
+    page.get_by_role("textbox", name="Search the inputs").fill(group)
+    wait_for_text(page.locator(".head"), str(MANY))
+    page.get_by_role("checkbox", name="Select all").click()
+    dialog = open_dialog(page, "Purge…")
+    wait_for_text(dialog, "continues if you close this page")
+    page.screenshot(path=tmp_path / "purge.png")
+    press(dialog, f"Purge {MANY} invocations")
+    wait_for_text(dialog, f"{MANY} of {MANY} done")
+    assert {each["id"] for each in shop.json(*of_desk)["invocations"]} == {wanted, *bystanders}
+
+    open_page(page, shop, "invocations?input=")
+    wait_for_text(page, "'input' is empty")
+    assert not rows_of(page)
+    page.keyboard.press("/")
+    page.keyboard.insert_text("müller")
+    page.get_by_role("option", name="search the inputs").click()
+    eventually(lambda: rows_of(page) == {wanted}, "the dialog leads to the search")
+
+
+@pytest.mark.long
+@pytest.mark.needs("git history")
+def test_a_leader_without_the_table_costs_no_rows_and_stops_select_all(page: Any, tmp_path: Path):
+    with mixed_cluster(tmp_path) as (node, _, ids):
+        open_page(page, node, "invocations")
+        wait_for_text(page.locator(".rows"), "not available")
+        wait_for_text(page.locator(".rows"), '"ada"')
+        assert rows_of(page) == set(ids)
+        for query, note in ("input=ada", "has no table inputs"), (f"where={NOT_ADA.replace('%', '%25')}", "incomplete"):
+            open_page(page, node, f"invocations?{query}")
+            wait_for_text(page, note)
+            page.get_by_role("checkbox", name="Select all").click()
+            wait_for_text(page, "Nothing was selected")
+            assert not page.locator(".bulk").count()

@@ -377,6 +377,13 @@ def test_bad_jobs_leave_the_healthy_ones_alone() -> None:
     assert (row["healthy_completed"], row["bad_begun_twice"], row["without_outcome"]) == (45, 0, 0)
 
 
+def test_input_search_finds_its_jobs_beside_calls() -> None:
+    command = [sys.executable, "benchmarks/input_search.py", "--jobs", "300", "--seconds", "0.5", "--rate", "50"]
+    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX, check=False)
+    assert ended.returncode == 0, ended.stderr
+    assert "300 jobs" in ended.stdout
+
+
 def test_fleet_compares_several_workers_with_one() -> None:
     options = ["--workers", "3", "--rounds", "1", "--seconds", "0.3", "--workloads", "greet"]
     command = [sys.executable, "benchmarks/fleet.py", *options]

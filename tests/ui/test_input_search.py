@@ -25,10 +25,10 @@ def rows_of(page: Any) -> set[str]:
 
 def test_a_call_is_found_by_its_argument_and_only_the_matches_are_purged(shop: RealNode, page: Any, tmp_path: Path):
     customer, group = hostile("Müller"), "team_100%\\'s"
-    wanted = send(shop, "desk/echo", {"customer": customer, "order": 4711})
+    wanted = send(shop, "desk/echo", f"order 4711 of {customer}")
     for number in range(MANY):
-        send(shop, "desk/echo", {"group": group, "order": number})
-    bystanders = {send(shop, "desk/echo", each) for each in ({"group": "teamX1000\\'s"}, " " * 5_000 + group)}
+        send(shop, "desk/echo", f"order {number} of {group}")
+    bystanders = {send(shop, "desk/echo", each) for each in ("teamX1000\\'s", "x" * 5_000 + group)}
     of_desk = ("invocations", "list", "--service", "desk", "--status", "completed", "--limit", "1000")
     eventually(lambda: len(shop.json(*of_desk)["invocations"]) == MANY + 3, "all have ended")
 
@@ -38,7 +38,7 @@ def test_a_call_is_found_by_its_argument_and_only_the_matches_are_purged(shop: R
     page.get_by_role("searchbox").fill(customer.upper())
     press(page, "Search the inputs")
     eventually(lambda: rows_of(page) == {wanted}, "the call is found")
-    wait_for_text(page.locator(".c-input"), customer)
+    wait_for_text(page.locator(".rows .input"), customer)
     wait_for_text(page.locator(".note"), "1 longer than 4 KiB")
     page.screenshot(path=tmp_path / "found.png")
 
@@ -51,6 +51,12 @@ def test_a_call_is_found_by_its_argument_and_only_the_matches_are_purged(shop: R
     press(dialog, f"Purge {MANY} invocations")
     wait_for_text(dialog, f"{MANY} of {MANY} done")
     assert {each["id"] for each in shop.json(*of_desk)["invocations"]} == {wanted, *bystanders}
+
+    page.route("**/api/query", lambda route: route.fulfill(status=400, json={"message": "the query took too long"}))
+    open_page(page, shop, "invocations?input=order")
+    wait_for_text(page, "The inputs were not searched: the query took too long")
+    assert not page.locator(".rows, .empty").count()
+    page.unroute("**/api/query")
 
     open_page(page, shop, "invocations?input=")
     wait_for_text(page, "'input' is empty")

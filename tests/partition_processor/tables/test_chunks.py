@@ -107,6 +107,39 @@ async def test_random_rows_read_back_while_ids_are_reused_and_the_file_is_migrat
     await store.close()
 
 
+@pytest.mark.parametrize("format", [2, 3, 4])
+async def test_a_view_reads_inputs_before_and_after_they_are_written(tmp_path, format):
+    store, (kept, large, purged, reused) = LmdbStore.open(tmp_path, partition=0), (bytes((n,)) * 24 for n in range(4))
+    inputs = {kept: b"a", large: random.Random(0).randbytes(100_000), purged: b"b", reused: b"c"}
+
+    def start(id, created_ms, index):
+        store.put(t.INVOCATIONS, b"", id, invocation(id, created_ms, index))
+        for number in range(5):
+            store.put(t.JOURNAL, id, t.number_key(number), t.Frame(b"later" if number else inputs[id], 1))
+
+    async def check():
+        view = await store.view()
+        frames = {id: view.input_frame(id, row.created_ms) for id, row in view.scan(t.INVOCATIONS, b"")}
+        view.close()
+        assert {id: frame and frame.raw for id, frame in frames.items()} == inputs
+
+    store.put(t.META, b"", t.FORMAT, format)
+    for id in inputs:
+        start(id, 1, 1)
+    await check()
+    await store.flush(1)
+    await check()
+    store.put(t.JOURNAL, kept, t.number_key(5), t.Frame(b"later", 1))
+    inputs |= {purged: None, reused: b"d"}
+    for id in purged, reused:
+        store.delete_group(t.JOURNAL, id)
+    start(reused, 2, 2)
+    await check()
+    await store.flush(2)
+    await check()
+    await store.close()
+
+
 async def test_a_scan_of_groups_misses_none_that_are_migrated_meanwhile(tmp_path):
     store, ids = LmdbStore.open(tmp_path, partition=0), [bytes((number,)) * 24 for number in range(6)]
     for id in ids:

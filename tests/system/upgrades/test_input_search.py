@@ -45,8 +45,7 @@ def test_a_bulk_action_by_inputs_is_refused(tmp_path: Path):
                     refused = node.cli("invocations", "kill", "--where", condition, mode)
                     assert refused.code != 0
                     assert "inputs" in refused.err
-        [missing] = new.json("sql", "SELECT 1 FROM inputs")["missing"]
-        assert "has no table inputs" in missing["reason"]
+        assert "has no table inputs" in new.cli("sql", "SELECT 1 FROM inputs").err
         assert len(new.json("invocations", "list", "--status", "scheduled", "--limit", "1000")["invocations"]) == len(
             ids
         )

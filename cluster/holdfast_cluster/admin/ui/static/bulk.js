@@ -192,7 +192,11 @@ function followJob(job, update) {
 		failures(job),
 		notes,
 		remaining,
-		h("p.actions", link(`jobs/${url(job.id)}`, { class: "button" }, "Open the bulk action"), !job.ended_at_ms && actionButton("operate", "Cancel the bulk action", () => cancelJob(job)))
+		h(
+			"p.actions",
+			link(`jobs/${url(job.id)}`, { class: "button" }, "Open the bulk action"),
+			!job.ended_at_ms && actionButton("operate", "Cancel the bulk action", () => cancelJob(job))
+		)
 	];
 	async function refresh() {
 		let error;

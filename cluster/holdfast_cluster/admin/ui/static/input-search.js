@@ -2,11 +2,12 @@
 import { h } from "./dom.js";
 import * as api from "./api.js";
 import { number } from "./format.js";
-import { icon, quiet, seesPayloads } from "./parts.js";
+import { icon, seesPayloads } from "./parts.js";
 
 const IDS_MAX = 100; // Up to this many matches are listed by their ids. More would not fit into a URL.
 const SEARCH_CHARACTERS_MAX = 200;
 const TYPING_PAUSE_MS = 700;
+const REFUSAL_FRESH_MS = 120_000;
 const START_CHARACTERS = 200;
 const START_FRESH_MS = 15_000;
 const HIDDEN_BY = { length: "longer than 4 KiB", codec: "encoded by a codec", binary: "binary", purge: "no longer retained" };
@@ -47,6 +48,12 @@ export function inputSearch() {
 	const resultOf = filter => (found?.statement === statementOf(filter) ? found : null);
 	const gaps = filter => resultOf(filter)?.gaps ?? [];
 
+	/** Records a refusal, such as a query that took too long, as a result without matches. Repeating it would only load the node. */
+	function refused(statement, error) {
+		if (![400, 403].includes(error.status)) throw error;
+		found = { statement, staleAt: Date.now() + REFUSAL_FRESH_MS, ids: [], hidden: [], gaps: [], refusal: error.message };
+	}
+
 	async function scan(statement) {
 		const startedAt = Date.now(),
 			rows = await api.query(statement);
@@ -57,13 +64,19 @@ export function inputSearch() {
 
 	return {
 		gaps,
+		isRefused: filter => !!resultOf(filter)?.refusal,
+		/** Waits for a request that scans the inputs of `filter` again, because its matches are too many for ids. */
+		rescan: (filter, request) => request.catch(error => (resultOf(filter) ? refused(statementOf(filter), error) : null)),
 		/** Searches for what `filter()` returns, unless the result is recent. Only one scan runs at a time. */
 		async run(filter) {
 			while (running) await running.catch(() => {}); // The load that has started it reports its error.
 			if (!filter().has("input")) return;
 			check(filter().getAll("input"));
 			if (resultOf(filter())?.staleAt > Date.now()) return;
-			running = scan(statementOf(filter())).finally(() => (running = null));
+			const statement = statementOf(filter());
+			running = scan(statement)
+				.catch(error => refused(statement, error))
+				.finally(() => (running = null));
 			await running;
 		},
 		/** Like `inputCondition`, but without another scan if the matches are known. */
@@ -79,6 +92,7 @@ export function inputSearch() {
 			const result = resultOf(filter),
 				note = text => h("p.note", icon("warning"), text);
 			if (!result) return null;
+			if (result.refusal) return note(`The inputs were not searched: ${result.refusal}`);
 			const hidden = result.hidden.map(row => `${number(row.n)} ${HIDDEN_BY[row.hidden_by]}`).join(", ");
 			const byReason = [...Map.groupBy(result.gaps, gap => gap.reason)];
 			return [
@@ -137,9 +151,9 @@ export function inputStarts(draw) {
 	return {
 		of({ id }) {
 			const { text, hidden_by, problem } = known.get(id) ?? {};
-			if (problem) return h("span.quiet", { title: problem }, "not available");
-			if (hidden_by && hidden_by !== "length" && (!text || hidden_by === "binary")) return quiet(HIDDEN_BY[hidden_by]);
-			return text && h("code", { title: text }, text);
+			if (problem) return h("span.input", { title: problem }, "input not available");
+			if (hidden_by && hidden_by !== "length" && (!text || hidden_by === "binary")) return h("span.input", `input ${HIDDEN_BY[hidden_by]}`);
+			return text && h("code.input", { title: text }, text);
 		},
 		async load(rows) {
 			wanted = rows.filter(row => seesPayloads(row.target_service_name));

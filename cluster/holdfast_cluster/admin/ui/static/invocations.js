@@ -8,7 +8,27 @@ import { learnDeployments, versionName } from "./deployment-choice.js";
 import { count, duration, number, since, took } from "./format.js";
 import { actionButton } from "./forms.js";
 import { inputCondition, inputField, inputSearch, inputStarts } from "./input-search.js";
-import { ago, choice, empty, filters, head, icon, incomplete, link, quiet, richText, seesPayloads, toast, state, tags, target, until, STATES, stateInDetail, stateOf } from "./parts.js";
+import {
+	ago,
+	choice,
+	empty,
+	filters,
+	head,
+	icon,
+	incomplete,
+	link,
+	quiet,
+	richText,
+	seesPayloads,
+	toast,
+	state,
+	tags,
+	target,
+	until,
+	STATES,
+	stateInDetail,
+	stateOf
+} from "./parts.js";
 import { questionTexts } from "./question-texts.js";
 import { ACTIONS, actionLabel, perform } from "./steering.js";
 
@@ -217,7 +237,8 @@ export default function invocations({ draw, load, go }) {
 			const renew = !anchor || (live && !hover && !chosen.size && !isAllChosen && at < 0 && scrollY < 40);
 			if (renew) startAtNewest();
 			const fetched = new Map();
-			if (search.needsScans(filter())) await fetchPages(fetched);
+			if (search.needsScans(filter())) await search.rescan(filter(), fetchPages(fetched));
+			if (isOutdated()) return shown;
 			await Promise.all([Promise.race([recount(), new Promise(enough => setTimeout(enough, COUNT_WAIT_MS))]), fetchPages(fetched)]);
 			const isOutrun = !renew && live && fetched.get(0)?.length === 0 && !fetched.get(0).missing;
 			if (isOutrun) await fetchSuccessors(fetched);
@@ -242,12 +263,12 @@ export default function invocations({ draw, load, go }) {
 				states = wanted();
 			const flip = name => set("status", (states.includes(name) ? states.filter(one => one !== name) : [...states, name]).join(","));
 			const narrowed = [...asked.keys()].length > 0,
-				isPartial = missing || search.gaps(asked).length > 0,
+				isPartial = missing || search.isRefused(asked) || search.gaps(asked).length > 0,
 				isSearching = asked.has("input") && asked.get("input") !== searched; // The loaded rows don't belong to this search.
 			return [
 				head(
 					"Invocations",
-					!isSearching && quiet(!isPartial ? number(all) : all > 0 && `at least ${number(all)}`),
+					!isSearching && !search.isRefused(asked) && quiet(!isPartial ? number(all) : all > 0 && `at least ${number(all)}`),
 					fresh > 0 && h("button", { onclick: () => (scrollTo(0, 0), reset()) }, `${number(fresh)} new`),
 					h("span.grow"),
 					h("input", {
@@ -332,7 +353,6 @@ export default function invocations({ draw, load, go }) {
 					h("th.pick", h("input", { type: "checkbox", label: title, title, checked, indeterminate: chosen.size > 0 && !checked, onchange: everything })),
 					by("state", "State", ".c-state"),
 					by("target", "Target", ""),
-					seesPayloads() && h("th.c-input", "Input"),
 					h("th.c-id", "Id"),
 					by("age", "Started", ".c-n.c-age"),
 					by("took", "Duration", ".c-n"),
@@ -358,8 +378,7 @@ export default function invocations({ draw, load, go }) {
 			},
 			h("td.pick", h("input", { type: "checkbox", label: `Select ${row.target}`, checked: isChosen(row), onchange: event => toggle(row, event) })),
 			h("td.c-state", row.unconsumed ? state(name, "unconsumed") : stateInDetail(row)),
-			h("td", link(`invocations/${row.id}`, {}, target(row)), " ", version && h("span.quiet.version", { title: "Version" }, `${version} `), tags(row)),
-			seesPayloads() && h("td.c-input", inputs.of(row)),
+			h("td", link(`invocations/${row.id}`, {}, target(row)), " ", version && h("span.quiet.version", { title: "Version" }, `${version} `), tags(row), inputs.of(row)),
 			h("td.c-id", h("code", { title: row.id }, row.id.slice(-8))),
 			h("td.c-n.c-age", ago(row.created_at), " ago"),
 			h("td.c-n", row.completed_at && !row.unconsumed ? duration(took(row)) : ""),

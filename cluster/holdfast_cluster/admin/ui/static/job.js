@@ -73,7 +73,12 @@ export default function job({ parts: [id], load }) {
 			return { found, listed, remaining: found.state === "completed" && (await stillMatching(found)) };
 		},
 		view: ({ found, listed, remaining }) => [
-			head(`Bulk ${actionName(found).toLowerCase()}`, copy(found.id), h("span.grow"), canCancel(found) && actionButton("operate", "Cancel the bulk action", () => cancelJob(found).then(load))),
+			head(
+				`Bulk ${actionName(found).toLowerCase()}`,
+				copy(found.id),
+				h("span.grow"),
+				canCancel(found) && actionButton("operate", "Cancel the bulk action", () => cancelJob(found).then(load))
+			),
 			jobProgress(found),
 			remaining && h("div", remaining),
 			facts([

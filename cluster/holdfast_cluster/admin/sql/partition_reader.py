@@ -12,6 +12,7 @@ from holdfast_cluster.admin.node_core import NodeCore
 from holdfast_cluster.admin.node_methods import NodeMethod, as_msgpack
 from holdfast_cluster.admin.sql.columns import (
     COLUMNS,
+    NEW_TABLES,
     OWNER,
     REDACTED_WAITS,
     ROW_COUNT,
@@ -45,8 +46,6 @@ NEWEST_INVOCATIONS = NodeMethod(
 OLDER_INVOCATIONS = NodeMethod("OlderInvocations", as_msgpack(tuple[int, TimeOrderRequest]), as_msgpack(TimeOrderPage))
 NEW_COLUMNS = frozenset({"detailed_status", "failed_step"})
 """The columns that a leader of the previous release lacks. They are NULL in its rows, and it can't filter by them."""
-NEW_TABLES = frozenset({"inputs"})
-"""The tables that a leader before 0.9.0 lacks. Its partitions are missing from them."""
 QUERIES_MAX = 2
 """The maximum number of concurrent queries. They share the interpreter with the rest of the node."""
 RESPONSE_SECONDS_MAX = 5.0

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from holdfast_cluster.admin.sql.columns import (
     COLUMNS,
     INVOCATIONS,
+    NEW_TABLES,
     NOT_NULL,
     SCHEMA_COLUMNS,
     SCHEMA_TABLE,
@@ -34,7 +35,8 @@ def alias_of(source: s.Source) -> str:
 
 
 def no_such_table(name: str) -> QueryError:
-    return QueryError(f"no such table: {name}; there are {', '.join(sorted(COLUMNS))}")
+    tables = sorted(COLUMNS, key=lambda each: (each in NEW_TABLES, each))  # The message starts as it did in 0.8.0.
+    return QueryError(f"no such table: {name}; there are {', '.join(tables)}")
 
 
 def translate_from(sources: Sequence[s.Source], context: Context, scope: Scope) -> str:

@@ -87,6 +87,7 @@ class InvokeRequest(_message.Message):
     SHAPE_FIELD_NUMBER: _builtins.int
     SEND_FIELD_NUMBER: _builtins.int
     DECLARATION_FIELD_NUMBER: _builtins.int
+    ATTACH_TO_FIELD_NUMBER: _builtins.int
     body: _builtins.bytes
     idempotency_key: _builtins.str
     correlation_id: _builtins.int
@@ -99,6 +100,11 @@ class InvokeRequest(_message.Message):
     """the parameters that the body was written for, if the caller knows them; see InputCommandMessage"""
     declaration: _builtins.str
     """only for a send of a task; see InputCommandMessage"""
+    attach_to: _builtins.str
+    """InvokeStream only, after a response of the same stream had accepts_attaches: answer as Attach does for this id, and
+    ignore the other fields. A request on a stream can't be withdrawn, so the node refuses it with 470 after a second.
+    It does so at once if the stream's token has changed. Continue with Attach then.
+    """
     @_builtins.property
     def target(self) -> Global___Target: ...
     @_builtins.property
@@ -122,10 +128,11 @@ class InvokeRequest(_message.Message):
         shape: _builtins.str = ...,
         send: Global___StreamedSend | None = ...,
         declaration: _builtins.str = ...,
+        attach_to: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "idempotency_key", b"idempotency_key", "identity", b"identity", "send", b"send", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "body", b"body", "correlation_id", b"correlation_id", "declaration", b"declaration", "headers", b"headers", "idempotency_key", b"idempotency_key", "identity", b"identity", "send", b"send", "shape", b"shape", "sorted_digest", b"sorted_digest", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "attach_to", b"attach_to", "body", b"body", "correlation_id", b"correlation_id", "declaration", b"declaration", "headers", b"headers", "idempotency_key", b"idempotency_key", "identity", b"identity", "send", b"send", "shape", b"shape", "sorted_digest", b"sorted_digest", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
     _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015
@@ -334,6 +341,7 @@ class InvokeBatchResponse(_message.Message):
     IS_STOPPING_FIELD_NUMBER: _builtins.int
     ACCEPTS_SENDS_FIELD_NUMBER: _builtins.int
     REQUESTS_MAX_FIELD_NUMBER: _builtins.int
+    ACCEPTS_ATTACHES_FIELD_NUMBER: _builtins.int
     partition_key: _builtins.bytes
     """see CallIdentity"""
     is_stopping: _builtins.bool
@@ -342,6 +350,8 @@ class InvokeBatchResponse(_message.Message):
     """see StreamedSend"""
     requests_max: _builtins.int
     """the node stops reading the stream while so many requests are unanswered"""
+    accepts_attaches: _builtins.bool
+    """see InvokeRequest.attach_to"""
     @_builtins.property
     def responses(self) -> _containers.RepeatedCompositeFieldContainer[Global___InvokeResponse]: ...
     def __init__(
@@ -352,10 +362,11 @@ class InvokeBatchResponse(_message.Message):
         is_stopping: _builtins.bool = ...,
         accepts_sends: _builtins.bool = ...,
         requests_max: _builtins.int = ...,
+        accepts_attaches: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_sends", b"accepts_sends", "is_stopping", b"is_stopping", "partition_key", b"partition_key", "requests_max", b"requests_max", "responses", b"responses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_attaches", b"accepts_attaches", "accepts_sends", b"accepts_sends", "is_stopping", b"is_stopping", "partition_key", b"partition_key", "requests_max", b"requests_max", "responses", b"responses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -156,6 +156,10 @@ class Links:
         """It exists once `connect` has succeeded."""
         return self._links[-1]
 
+    @property
+    def is_connected(self) -> bool:
+        return not self._is_lost and self.current.is_connected
+
     async def connect(self, seconds: float) -> None:
         """Wait until the current link is connected. Raises NoAnswer if no address has answered within ``seconds``."""
         if not self._is_lost:

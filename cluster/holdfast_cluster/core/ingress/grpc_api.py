@@ -1,8 +1,8 @@
 """The gRPC ingress: `holdfast.ingress.v1.Ingress`, defined in ingress.proto.
 
-`InvokeStream` carries calls and sends. Requests and responses travel in batches, with the responses of one loop
-iteration in one message, because a gRPC message costs a hundred times as much as a call inside it. The unary methods
-are for convenience.
+`InvokeStream` carries calls, sends and short waits. Requests and responses travel in batches, with the responses of one
+loop iteration in one message, because a gRPC message costs a hundred times as much as a call inside it. The unary
+methods are for convenience.
 
 Invoke waits for the handler's result, Send only until the invocation is durable, and Attach for the result of an
 existing invocation.
@@ -50,6 +50,8 @@ logger = logging.getLogger(__name__)
 ANSWER_BYTES_MAX = 2 * 1024 * 1024
 """Size limit of one InvokeStream response batch, unless a single response is larger. Clients accept 4 MiB by default.
 """
+STREAM_ATTACH_SECONDS_MAX = 1.0
+"""How long a stream waits for the result of an existing invocation. Its client may have given up without a word."""
 INVOCATION_ID_METADATA = "x-restate-id"
 ANNOUNCE_METADATA = "x-holdfast-announce"
 """Request metadata that asks for the invocation's id as soon as it is known."""
@@ -264,6 +266,7 @@ class _InvokeStream:
     def __init__(self, ingress: Ingress, caller: Caller) -> None:
         self.ingress = ingress
         self._caller = caller
+        self._may_attach = caller.for_calls() is caller  # A token that may only send must not read results.
         self._outstanding: set[StreamCall | StreamSend] = set()
         self._answers: list[pb.InvokeResponse] = []
         self._wake = asyncio.Event()
@@ -271,7 +274,7 @@ class _InvokeStream:
         self._ended = False  # no more requests are started
         self._is_stopping = False  # the node has ended the stream, and the client may still send requests
         self._is_retired = False  # the client is asked to open another stream, but this one still serves it
-        self._is_token_checked = False  # for the sends of the batch that is being read
+        self._is_token_checked = False  # for the sends and attaches of the batch that is being read
         self._suggests_keys = False  # the client identifies its calls
         self._failure: BaseException | None = None  # an internal error of the reader; some requests stay unanswered
 
@@ -311,6 +314,7 @@ class _InvokeStream:
                     batch = pb.InvokeBatchResponse(responses=self._take_answers())
                     batch.is_stopping = self._is_stopping or self._is_retired
                     batch.accepts_sends, batch.requests_max = True, self.ingress.options.stream_requests_max
+                    batch.accepts_attaches = self._may_attach
                     if self._suggests_keys:
                         batch.partition_key = self.ingress.suggested_key()
                     await context.write(batch)
@@ -354,19 +358,30 @@ class _InvokeStream:
                 self._start(request)
 
     def _start(self, request: pb.InvokeRequest) -> None:
-        kind = StreamSend if request.HasField("send") else StreamCall
+        kind = StreamAttach if request.attach_to else StreamSend if request.HasField("send") else StreamCall
         call = kind(self, request.correlation_id, request.HasField("identity"))
         self._suggests_keys |= call.is_identified
         self._outstanding.add(call)
         if self._is_stopping:
             call.on_refused(_stopping())
-        elif kind is StreamSend and not self._may_send():
+        elif isinstance(call, StreamAttach):
+            self._attach(call, request.attach_to)
+        elif kind is StreamSend and not self._has_its_token():
             call.on_refused(IngressError(401, "the token of this stream has expired or changed; open another stream"))
         else:
             self._submit(call, request, may_catch_up=True)
 
-    def _may_send(self) -> bool:
-        """Check the token once for each batch, so that revoking it stops these sends as soon as unary ones."""
+    def _attach(self, call: StreamAttach, invocation_id: str) -> None:
+        if not (self._may_attach and self._has_its_token()):
+            call.on_refused(_use_attach())
+            return
+        try:
+            self.ingress.attach(call, parse_invocation_id(invocation_id), caller=self._caller)
+        except IngressError as error:
+            call.on_refused(error)
+
+    def _has_its_token(self) -> bool:
+        """Check the token once for each batch, so that revoking it stops these requests as soon as unary ones."""
         self._is_token_checked = self._is_token_checked or is_grpc_token_unchanged()
         return self._is_token_checked
 
@@ -402,6 +417,25 @@ class StreamCall(CallRequest):
 
     def on_refused(self, error: IngressError) -> None:
         self.stream.refuse(self, error)
+
+
+class StreamAttach(StreamCall):
+    """A short wait of an InvokeStream RPC for the result of an existing invocation."""
+
+    def __init__(self, stream: _InvokeStream, correlation_id: int, is_identified: bool) -> None:
+        super().__init__(stream, correlation_id, is_identified)
+        self._expiry = asyncio.get_running_loop().call_later(STREAM_ATTACH_SECONDS_MAX, self._expire)
+
+    def _expire(self) -> None:
+        self.refuse(_use_attach())
+
+    def on_result(self, value: bytes | None, failure: Failure | None) -> None:
+        self._expiry.cancel()
+        super().on_result(value, failure)
+
+    def on_refused(self, error: IngressError) -> None:
+        self._expiry.cancel()
+        super().on_refused(error)
 
 
 class StreamSend(SendRequest):
@@ -560,6 +594,10 @@ def _stopping() -> IngressError:
     return IngressError(503, "the node is stopping", retry_after_seconds=RETRY_SECONDS, reason=Reason.STOPPING)
 
 
+def _use_attach() -> IngressError:
+    return IngressError(STATUS_NOT_READY, "this stream does not wait for the result; use Attach")
+
+
 def _suggested_key(ingress: Ingress, error: IngressError) -> bytes:
     return error.partition_key if isinstance(error, Misplaced) else ingress.suggested_key()
 
@@ -612,6 +650,8 @@ def _start_send(
 def _check_unary(request: pb.InvokeRequest) -> None:
     if request.HasField("send"):
         raise bad_request("the field send is only for InvokeStream; use Send, with the delay in its SendRequest")
+    if request.attach_to:
+        raise bad_request("the field attach_to is only for InvokeStream; use Attach")
 
 
 def _acceptance(sent: SendRequest, previously: bool, execute_at_ms: int) -> pb.SendResponse:

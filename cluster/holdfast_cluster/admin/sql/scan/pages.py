@@ -220,14 +220,28 @@ def _null(_: PartitionView, item: Any) -> None:
 
 def value_test(table: str, item: Filter) -> Callable[[Value], bool]:
     if item.operator == MAY_CONTAIN:
-        wanted = _caseless(item.values[0])
-        return lambda value: not isinstance(value, str) or wanted in _caseless(value)
+        return _may_contain(item.values[0])
     type = next(column.type for column in COLUMNS[table] if column.name == item.column)
     values = tuple(as_moment(value) for value in item.values) if type is Type.TIME else item.values
     if item.operator == "=":
         return frozenset(values).__contains__
     compare, against = COMPARISONS[item.operator], values[0]
     return lambda value: value is not None and against is not None and compare(value, against)
+
+
+def _may_contain(text: str) -> Callable[[Value], bool]:
+    """A text in ASCII is found much faster in bytes. Only three other characters are equal to a letter of ASCII."""
+    wanted = _caseless(text)
+    encoded = wanted.encode() if text.isascii() else None
+
+    def test(value: Value) -> bool:
+        if not isinstance(value, str):
+            return True
+        if encoded is None or "İ" in value or "\N{KELVIN SIGN}" in value or "\N{LATIN SMALL LETTER LONG S}" in value:
+            return wanted in _caseless(value)
+        return encoded in value.encode().lower()
+
+    return test
 
 
 def _caseless(text: str) -> str:

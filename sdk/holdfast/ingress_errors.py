@@ -30,7 +30,7 @@ class IngressError(Exception):
         self.message = message
         self.code = code
         self.invocation_id = invocation_id
-        self.may_have_started = code >= 500
+        self.may_have_started = code not in range(400, 500)
         """For a call or send, false if it has certainly started nothing."""
         # For the server's own readers of Kafka and databases; see `holdfast_proto.refusals`.
         self.reason = ""

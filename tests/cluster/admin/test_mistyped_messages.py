@@ -189,7 +189,7 @@ async def test_a_plain_reset_and_the_refusal_of_an_earlier_start_name_the_way_ou
     refused = await shop.live.cli("invocations", "reset", order, "--from", "charge")
     planned = await shop.run(f"invocations reset {order} --dry-run")
     assert (refused.code, "catches" in refused.err, "catches" in planned.err) == (1, True, True)
-    await shop.run(f"invocations reset {order}")
+    assert "catches" in (await shop.run(f"invocations reset {order}")).err
     await shop.fails(order)
     (command,) = await shop.advised(order)
     await shop.release(catches=True)
@@ -209,14 +209,18 @@ async def test_an_awakeable_is_asked_for_again_without_new_code(shop, kind):
     ("path", "kind"), [(JOB, "signal"), (JOB, "second signal"), (JOB, "event"), ("errands/blocking", "signal")]
 )
 async def test_a_handler_that_is_no_workflow_is_restarted_without_the_message(shop, path, kind):
-    _, command = await shop.advised(await shop.fail(path, kind))
+    _, command, purge = await shop.advised(order := await shop.fail(path, kind))
     copy = (await shop.run(command)).out.strip()
+    assert await shop.advised(order) == [f"invocations why {copy}"]
+    await shop.run(purge)
+    await shop.release(catches=True)
+    assert (await shop.live.cli("invocations", "reset", order, "--force")).code == 1
     assert await shop.finish(copy, kind) == (1, 1)
     assert shop.done["pack"] == (kind == "second signal")
 
 
 async def test_the_copy_of_a_run_has_an_awakeable_that_why_names(shop):
-    *_, command = await shop.advised(await shop.fail(JOB, "awakeable"))
+    *_, command, _ = await shop.advised(await shop.fail(JOB, "awakeable"))
     copy = (await shop.run(command)).out.strip()
     waits = await shop.live.poll(f"/invocations/{copy}/why", lambda found: "sign_" in str(found))
     shop.awakeables.append(re.search(r"sign_[\w-]+", str(waits))[0])

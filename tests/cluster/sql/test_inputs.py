@@ -122,6 +122,12 @@ def test_a_text_is_found_literally_and_in_any_case(real: RealNode, key: str, mon
     assert found(real, "--input", key, "--service", "greeter") == {*ids.values()}
 
 
+def test_both_ways_to_encode_an_accent_are_found(real: RealNode, key: str):
+    texts = [f"{key}M\u00fcller", f"{key}Mu\u0308ller"]
+    ids = {send(real, "greeter/greet", json.dumps(each).encode()) for each in texts}
+    assert [found(real, "--input", each) for each in texts] == [ids, ids]
+
+
 def test_waiting_invocations_are_found_and_purged_ones_are_not(real: RealNode, key: str):
     body = json.dumps(key).encode()
     holder, queued = send(real, f"desk/{key}/wait", b'"other"'), send(real, f"desk/{key}/wait", body)

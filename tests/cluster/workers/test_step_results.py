@@ -332,6 +332,25 @@ async def test_parallel_steps_are_named_by_entry_and_their_siblings_are_retried(
         assert await shop.result() == ["a", "b"]
 
 
+async def test_parallel_steps_all_get_results_while_their_service_is_paused(shop):
+    def pay(who: str) -> str:
+        return shop.fail(who)
+
+    @shop.service.handler
+    async def order(ctx: Context) -> list[str]:
+        return list(await asyncio.gather(ctx.run(pay, "ada"), ctx.run(pay, "bob")))
+
+    async with shop.running():
+        before = shop.ledger.copy()
+        await command(shop.node, "services", "pause", shop.service.name)
+        await shop.given("1", '"a"')
+        await command(shop.node, "invocations", "pause", shop.id)
+        await shop.reach("paused")
+        await shop.given("2", '"b"')
+        await command(shop.node, "services", "resume", shop.service.name)
+        assert (await shop.result(), shop.ledger) == (["a", "b"], before)
+
+
 async def test_a_repeated_request_changes_nothing_even_if_the_next_step_of_a_loop_has_failed(shop):
     @shop.service.handler
     async def order(ctx: Context) -> list[str]:

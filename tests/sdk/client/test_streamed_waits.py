@@ -128,6 +128,16 @@ async def test_waits_leave_room_for_sends(node, connection):
     assert {each.value for each in await waiting} == {b"7"}
 
 
+async def test_a_client_that_polls_leaves_one_wait_at_the_node(node, connection):
+    node.result, request = None, await send_on_stream(connection)
+    for number in range(1, 4):
+        waiting = asyncio.create_task(connection.attach(request))
+        await until(lambda number=number: len(node.waits) == number)
+        waiting.cancel()
+        await asyncio.wait([waiting])
+    await until(lambda: len(node.ingress.requests.waiting) == 1)
+
+
 async def test_a_revoked_token_reads_no_result(node, connection):
     request = await send_on_stream(connection)
     node.allow("second")

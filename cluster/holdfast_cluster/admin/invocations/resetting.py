@@ -15,7 +15,7 @@ from holdfast_cluster.admin.invocations.steering import (
     steer,
 )
 from holdfast_cluster.admin.waits.mismatched_entry import entry_of_check, entry_of_failure
-from holdfast_cluster.admin.waits.mistyped_message import drops_answer, ways_out
+from holdfast_cluster.admin.waits.mistyped_message import AFTER_RESET, drops_answer, ways_out
 from holdfast_cluster.core.routing.admin_error import InvalidRequest
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.leader.mover import Stay
@@ -98,7 +98,7 @@ async def reset(
         ways = ways_out(storage, row, now_ms, notation)
         if ways:  # Any other start that the refusal could offer would fail again.
             offer = ". ".join(map(_as_sentence, ways))
-        notes = [] if drops_answer(storage, plan) else ways
+        notes = [] if not ways or drops_answer(storage, plan) else ways if request.dry_run else [AFTER_RESET]
         check_plan(planner, plan, command.force, caveats, offer)
     except ResetRefused as refused:
         raise refusal_of(

@@ -39,6 +39,7 @@ VALUE_BYTES_MAX = 1024 * 1024
 """Far below the frames that workers accept, so that a forced value can't make a journal impossible to send."""
 STEPS_LISTED_MAX = 20
 
+_SIBLINGS = "To give them results too, pause the service first, and pause the invocation again after each result"
 _THREAD = "if an execution of the step has timed out or lost its worker, its thread may still run, and do its work"
 _CODEC = "the value bypasses the app's codec, so nodes store it as it is written"
 _RESET = "only a reset can correct the value, and that runs the step"
@@ -177,7 +178,7 @@ def _warnings(run: RecordedRun, step: Entry, check: _Check) -> Iterator[str]:
     if check.doubt:
         yield check.doubt
     if siblings := [each for each in _unfinished(run) if each is not step]:
-        yield f"resuming it retries its other unfinished steps: {listed(siblings, STEPS_LISTED_MAX)}"
+        yield f"resuming it retries its other unfinished steps: {listed(siblings, STEPS_LISTED_MAX)}. {_SIBLINGS}"
     yield _THREAD
     if check.may_have_codec:
         yield _CODEC

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from enum import Enum
+from unicodedata import normalize
 
 from holdfast_proto.invocation_filter import InvocationFilter, like_pattern
 
@@ -47,7 +48,7 @@ def survey(texts: Sequence[str], selection: InvocationFilter, ids_max: int) -> s
 
 
 def _contains(texts: Sequence[str]) -> str:
-    return " AND ".join(f"text ILIKE {like_pattern(text)}" for text in texts)
+    return " AND ".join(f"text ILIKE {like_pattern(normalize('NFC', text))}" for text in texts)
 
 
 def _candidates(selection: InvocationFilter, *conditions: str) -> str:

@@ -47,6 +47,8 @@ async def explain(graph: WaitGraph, invocation_id: bytes, *, sees_payloads: bool
     callers = (each for each in explanation.invocations if any(cause.kind == Cause.CALL for cause in each.causes))
     await graph.inquiry.available(map(add_calls, callers))
     explanation.invocations[0].ways_out.extend(await _ways_out(graph, root))
+    for each in explanation.invocations:
+        each.ClearField("suspected_callee")
     explanation.incomplete = graph.is_incomplete
     return explanation
 

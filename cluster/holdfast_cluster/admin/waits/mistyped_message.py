@@ -27,6 +27,10 @@ from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.remedy import Notation
 
 MISTYPED_CODE = 400
+AFTER_RESET = (
+    "the new run gets the message again that did not fit its type. If its code catches that error and waits again, "
+    "send a valid value now. Otherwise it fails again, and needs such code and another reset"
+)
 _WAITS = frozenset({M.SLEEP, M.AWAIT_EVENT, M.WITHDRAW_EVENT_WAIT})
 """The commands that a new run may issue again without any effect."""
 
@@ -154,11 +158,13 @@ def _restart(planner: Planner, message: Entry) -> Iterator[str]:
     )
     if has_since or _beyond_waits(run, first) or _holds_permit(planner, first):
         return
-    command = f"holdfast invocations restart {encode_invocation_id(run.row.id)} --keep-through {first - 1}"
+    failed = encode_invocation_id(run.row.id)
+    command = f"holdfast invocations restart {failed} --keep-through {first - 1}"
     yield (
         f"another way needs no new code: `{command}` starts a copy that keeps the finished steps, but no message "
-        f"from entry {first} on. It prints the copy's id, for which `why` says where to send the value. Don't reset "
-        "this run too"
+        f"from entry {first} on. It prints the copy's id, for which `why` says where to send the value. Then run "
+        f"`holdfast invocations purge {failed} --journal-only`, or a later reset of this run would repeat the "
+        "copy's work"
     )
 
 

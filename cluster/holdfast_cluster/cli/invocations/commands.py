@@ -11,7 +11,7 @@ from uuid import uuid4
 import click
 
 from holdfast_cluster.admin.documents import document_of
-from holdfast_cluster.cli.common.connection import Metadata, connect, enter_namespace_of, is_refused_as
+from holdfast_cluster.cli.common.connection import Connection, Metadata, connect, enter_namespace_of, is_refused_as
 from holdfast_cluster.cli.common.dry_run import print_dry_run_on_invocation
 from holdfast_cluster.cli.common.durations import format_span
 from holdfast_cluster.cli.common.failure import NOT_FOUND, USAGE, CommandFailed
@@ -48,7 +48,7 @@ from holdfast_cluster.cli.invocations.timeline import (
     show_detail,
     show_logs,
 )
-from holdfast_proto.invocation_filter import DECISIONS
+from holdfast_proto.invocation_filter import DECISIONS, quoted
 from holdfast_proto.refusals import Reason
 from holdfast_proto.text import marked_lines
 from holdfast_proto.wall_clock import wall_clock_ms
@@ -176,10 +176,24 @@ def why(invocation_id: str, address: str, as_json: bool) -> None:
 
     with connect(address) as node:
         explanation = node.rpc(node.admin.ExplainInvocation, admin_pb2.InvocationRequest(id=invocation_id))
+        if explanation.invocations[0].ways_out:
+            _note_restart(node, explanation.invocations[0])
     if as_json:
         print_json(document_of(explanation))
     else:
         show_explanation(explanation)
+
+
+def _note_restart(node: Connection, failed: admin_pb2.ExplainedInvocation) -> None:
+    """Withdraw the advice on a run that has been restarted, since a second repair would do its remaining work twice."""
+    restarts = f"restarted_from = {quoted(failed.invocation.id)} AND earlier_run_of IS NULL"
+    try:
+        _, rows = node.query(f"SELECT id FROM sys_invocation WHERE {restarts} ORDER BY created_at DESC LIMIT 1")
+    except CommandFailed as error:
+        click.echo(printable(f"warning: whether it has been restarted is not known: {error.message}"), err=True)
+        return
+    if rows:
+        failed.ways_out[:] = [f"it has been restarted, so leave it and see `holdfast invocations why {rows[0][0]}`"]
 
 
 @invocations.command(short_help="Replay an invocation's journal locally.")

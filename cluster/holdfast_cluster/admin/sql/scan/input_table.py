@@ -12,6 +12,7 @@ import json
 import re
 from collections.abc import Iterator
 from itertools import islice
+from unicodedata import normalize
 
 import msgspec
 from google.protobuf.message import DecodeError
@@ -67,6 +68,7 @@ def _text_of_value(body: bytes, bytes_max: int) -> InputText:
     else:
         if "\\" in text and _is_json(body):
             text = _unescaped(text)
+    text = normalize("NFC", text)  # A file name from macOS has its accents as characters of their own.
     return InputText(text.replace("\0", _REPLACEMENT), hidden_by)  # For LIKE, a text would end at a NUL.
 
 

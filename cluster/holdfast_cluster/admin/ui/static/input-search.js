@@ -12,7 +12,7 @@ const START_CHARACTERS = 200;
 const START_FRESH_MS = 15_000;
 const HIDDEN_BY = { length: "longer than 4 KiB", codec: "encoded by a codec", binary: "binary", purge: "no longer retained" };
 
-const contains = text => `text ILIKE ${api.like(text)}`;
+const contains = text => `text ILIKE ${api.like(text.normalize())}`;
 
 /** Returns the conditions of the filter that `inputs` has columns for, so that few other inputs are read. */
 function candidates(filter) {

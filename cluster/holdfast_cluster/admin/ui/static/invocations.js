@@ -37,6 +37,8 @@ const COUNT_WAIT_MS = 400;
 const HEIGHT_MAX_PX = 16_848_000; // Browsers cannot render a taller element.
 const NO_COUNTS = { rows: [], fresh: [], at: 0, took: 0 };
 const attempts = listedAttempts();
+/** A default version is a hash, which would leave no room for the input. */
+const shortened = version => version.replace(/^([0-9a-f]{7})[0-9a-f]{9}$/, "$1");
 const SORTS = { state: "status", target: "target", age: "created_at", took: "duration", tries: "attempt" };
 const WITH_CONTROLS = ["status", "target", "input", "since", "cause", "sort"]; // Each other filter in the address is shown as a button that removes it.
 const CAUSES = [
@@ -357,7 +359,7 @@ export default function invocations({ draw, load, go }) {
 					by("age", "Started", ".c-n.c-age"),
 					by("took", "Duration", ".c-n"),
 					by("tries", "Attempts", ".c-n.c-tries"),
-					h("th.c-info", "Waiting for, or failure")
+					h("th.c-info", "Waiting for, failure, or input")
 				)
 			),
 			h("tbody", from > 0 && space(from, "above"), rows, to < total && space(total - to, "below"))
@@ -367,7 +369,8 @@ export default function invocations({ draw, load, go }) {
 	function line(row, n) {
 		const name = stateOf(row),
 			version = versionName(deployments.get(row.pinned_deployment_id)),
-			failure = row.completion_failure ?? (row.completed_at ? null : row.last_failure);
+			failure = row.completion_failure ?? (row.completed_at ? null : row.last_failure),
+			hasInfo = failure || (!row.completed_at && (row.cancelled_at || row.status === "backing-off" || questions.of(row) || (row.waiting_for && row.status !== "running")));
 		return h(
 			"tr",
 			{
@@ -378,7 +381,7 @@ export default function invocations({ draw, load, go }) {
 			},
 			h("td.pick", h("input", { type: "checkbox", label: `Select ${row.target}`, checked: isChosen(row), onchange: event => toggle(row, event) })),
 			h("td.c-state", row.unconsumed ? state(name, "unconsumed") : stateInDetail(row)),
-			h("td", link(`invocations/${row.id}`, {}, target(row)), " ", version && h("span.quiet.version", { title: "Version" }, `${version} `), tags(row), inputs.of(row)),
+			h("td", link(`invocations/${row.id}`, {}, target(row)), " ", version && h("span.quiet.version", { title: `Version ${version}` }, `${shortened(version)} `), tags(row), hasInfo && inputs.of(row)),
 			h("td.c-id", h("code", { title: row.id }, row.id.slice(-8))),
 			h("td.c-n.c-age", ago(row.created_at), " ago"),
 			h("td.c-n", row.completed_at && !row.unconsumed ? duration(took(row)) : ""),
@@ -387,7 +390,8 @@ export default function invocations({ draw, load, go }) {
 				"td.c-info",
 				row.cancelled_at && !row.completed_at && h("span.bad", "goes on ", ago(row.cancelled_at), " after it was cancelled; "),
 				name === "backing-off" && row.next_retry_at && quiet("next ", until(row.next_retry_at), " after "),
-				failure && name !== "suspended" && name !== "running" ? h("span", { class: name === "failed" ? "bad" : "", title: failure }, failure) : waitOf(row)
+				failure && name !== "suspended" && name !== "running" ? h("span", { class: name === "failed" ? "bad" : "", title: failure }, failure) : waitOf(row),
+				!hasInfo && inputs.of(row)
 			)
 		);
 	}

@@ -381,7 +381,14 @@ export default function invocations({ draw, load, go }) {
 			},
 			h("td.pick", h("input", { type: "checkbox", label: `Select ${row.target}`, checked: isChosen(row), onchange: event => toggle(row, event) })),
 			h("td.c-state", row.unconsumed ? state(name, "unconsumed") : stateInDetail(row)),
-			h("td", link(`invocations/${row.id}`, {}, target(row)), " ", version && h("span.quiet.version", { title: `Version ${version}` }, `${shortened(version)} `), tags(row), hasInfo && inputs.of(row)),
+			h(
+				"td",
+				link(`invocations/${row.id}`, {}, target(row)),
+				" ",
+				version && h("span.quiet.version", { title: `Version ${version}` }, `${shortened(version)} `),
+				tags(row),
+				hasInfo && inputs.of(row)
+			),
 			h("td.c-id", h("code", { title: row.id }, row.id.slice(-8))),
 			h("td.c-n.c-age", ago(row.created_at), " ago"),
 			h("td.c-n", row.completed_at && !row.unconsumed ? duration(took(row)) : ""),

@@ -9,11 +9,12 @@ from holdfast import Credentials, IngressError
 from holdfast._client import call_stream
 from holdfast._client.ingress import IngressConnection
 from holdfast_cluster.core.ingress import grpc_api
-from holdfast_cluster.core.routing.messages import Attach, Refused, Result
+from holdfast_cluster.core.routing.messages import Administer, Administered, Attach, Refused, Result
 from holdfast_cluster.core.security import tokens
 from holdfast_cluster.core.security.guards import GrpcGuard
 from holdfast_cluster.core.security.permissions import Permission
 from holdfast_partition_processor.model.command import Failure
+from holdfast_proto import admin_pb2
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto.ingress_pb2_grpc import add_IngressServicer_to_server
 from tests.sdk.client.test_streamed_sends import STREAM_REQUESTS_MAX, TOKENS, Node, greeting
@@ -33,6 +34,10 @@ class WaitingNode(Node):
         self.unary_waits = 0
 
     def _ask(self, request):
+        if isinstance(request.question, Administer):  # The node checks the service for a token that names some.
+            detail = admin_pb2.InvocationDetail(invocation=admin_pb2.Invocation(service="greeter"))
+            request.answered(Administered(detail.SerializeToString()))
+            return
         if not isinstance(request.question, Attach):
             super()._ask(request)
             return

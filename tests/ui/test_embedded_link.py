@@ -36,7 +36,7 @@ def test_a_sites_link_signs_in_and_its_cookie_stays_with_its_own_host_name(page,
     site.start()
     eventually(lambda: "ui.url" in site.log.read_text(), "the log names the file", process=site)
     page.goto((tmp_path / "data/sockets/ui.url").read_text().strip())
-    page.get_by_text("Sign out").wait_for(state="attached")
+    page.get_by_role("heading", name="Home").wait_for()  # The site must not stop while a module is still loading.
     (cookie,) = page.context.cookies()
     assert re.fullmatch(r"[0-9a-f]{24}\.localhost", cookie["domain"])
     assert page.url.startswith(f"http://{cookie['domain']}:")

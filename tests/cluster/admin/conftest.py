@@ -92,6 +92,9 @@ class Partition:
         self._node = node
         self._machine = StateMachine(self.storage, number, PARTITIONS)
 
+    def clock_ms(self) -> int:
+        return self._node.now_ms
+
     def stalled(self, start: bytes, count: int) -> list[bytes] | None:
         known = self.known_to_stall
         return None if known is None else [sub for sub in sorted(known) if sub >= start][:count]

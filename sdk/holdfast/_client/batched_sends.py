@@ -72,7 +72,7 @@ class BatchedSends:
                 self._finish()
                 raise
             self._finish()
-        except Exception:
+        except Exception:  # The sends have ended, so only an interrupt needs the clause below.
             raise
         except BaseException:
             if self._stop():

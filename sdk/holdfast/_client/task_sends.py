@@ -100,7 +100,7 @@ class Route:
         own_options: CallerOptions,
         make_handle: Callable[[InvocationHandle[R]], object],
     ) -> BatchedSends:
-        """All that can be checked here is, because an error on the client's loop may leave an outcome unknown."""
+        """Check the options and sizes before sending, since an error on the client's loop can leave an item unknown."""
         caller, output = self.caller, task.definition.resolved()[1]
         options: CallerOptions = {**caller._options, **own_options}
         start_time(options.get("delay"))

@@ -18,6 +18,7 @@ from typing import cast
 from django.apps import apps
 
 from holdfast._registration import ServiceBase
+from holdfast._values.syntax import parse
 from holdfast.django.discovery import MODULE
 
 logger = logging.getLogger("holdfast.django")
@@ -70,7 +71,7 @@ class _Sources:
     def services_used(self, module: str, package: str, path: Path) -> list[ServiceBase]:
         """Return the services whose methods the module names, or that it passes to a function."""
         with warnings.catch_warnings(action="ignore"):  # Such as for an invalid escape in a library's string.
-            nodes = list(ast.walk(ast.parse(path.read_bytes())))
+            nodes = list(ast.walk(parse(path.read_bytes())))
         imported = (pair for node in nodes for pair in self._imported_by(node, package))
         names = self._parsed[module] = {name: value for name, value in imported if value is not None}
         values = [_value_of(node, names) for node in nodes]

@@ -28,6 +28,7 @@ from weakref import WeakSet
 
 from holdfast._handler.checks.swallowed_cancellation import swallowing_clauses
 from holdfast._handler.diagnostics.location import is_user_code
+from holdfast._values.syntax import parse
 from holdfast.errors import ReplayWarning
 
 _CLOCK = "returns a different time in each replay; use ctx.now()"
@@ -112,7 +113,7 @@ def _calls(function: FunctionType) -> Iterator[tuple[int, str, object]]:
     """
     try:
         lines, first = inspect.getsourcelines(function)
-        tree = ast.parse(textwrap.dedent("".join(lines)))
+        tree = parse(textwrap.dedent("".join(lines)))
     except (OSError, SyntaxError, TypeError):
         return  # There is no source, or not of a whole statement, as for a lambda.
     definition = tree.body[0]

@@ -17,6 +17,7 @@ from types import FrameType
 from typing import Any
 
 import holdfast_proto
+from holdfast._values.syntax import parse
 from holdfast_proto.asyncio_internals import running_loop
 
 UNKNOWN_LOCATION = "unknown location"
@@ -175,7 +176,7 @@ def is_in_finally(error: BaseException) -> bool:
         return False
     frame = error.__traceback__.tb_frame
     try:
-        tree = ast.parse("".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals)))
+        tree = parse("".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals)))
     except SyntaxError:  # The file has changed since it was imported.
         return False
     is_inside = False

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from holdfast._registration import ServiceBase
+from holdfast._values.syntax import parse
 from holdfast.errors import DefinitionError
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.workers import comparable_input, comparable_schema
@@ -125,7 +126,7 @@ def _no_source(what: str) -> DefinitionError:
 def _imported_names(source: bytes, package: str) -> set[str]:
     """Return the absolute name of everything that a file imports, also inside functions."""
     try:
-        tree = ast.parse(source)
+        tree = parse(source)
     except (SyntaxError, ValueError):
         return set()  # The file is hashed, but Python could not run it, so its imports don't matter.
     names: set[str] = set()

@@ -9,7 +9,6 @@ the state that a partition has built by applying its Raft log.
 
 from __future__ import annotations
 
-import os
 import shutil
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -41,7 +40,7 @@ _HARMLESS = {"lock", "lost+found"}
 
 def check_empty(directory: Path) -> None:
     """Raise WrongDirectory unless the directory is missing, is empty, or holds an interrupted restore or recovery."""
-    names = set(os.listdir(directory)) - _HARMLESS if directory.exists() else set()
+    names = set(FileDisk().list_directory(str(directory))) - _HARMLESS if directory.exists() else set()
     if UNFINISHED_RESTORE in names:
         names = {name for name in names if name != UNFINISHED_RESTORE and not name.startswith(_WRITTEN)}
     if names:

@@ -5861,12 +5861,17 @@ Global___Trouble: _TypeAlias = Trouble  # noqa: Y015
 class GetClusterStatusRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    WITH_RELEASES_FIELD_NUMBER: _builtins.int
+    with_releases: _builtins.bool
+    """Also ask every node for its release. A node before 0.9.0 ignores this."""
     def __init__(
         self,
+        *,
+        with_releases: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["with_releases", b"with_releases"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -6118,6 +6123,7 @@ class ClusterNode(_message.Message):
     LEADS_FIELD_NUMBER: _builtins.int
     KEEPS_FIELD_NUMBER: _builtins.int
     MACHINE_FIELD_NUMBER: _builtins.int
+    RELEASE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     state: Global___ClusterNode.State.ValueType
     alive: _builtins.bool
@@ -6134,6 +6140,8 @@ class ClusterNode(_message.Message):
     """The number of partitions of which it hosts a replica."""
     machine: _builtins.str
     """Its cluster.machine, or else the name of its server."""
+    release: _builtins.str
+    """Such as "0.9.0". Set only if the request asks for it and this node answers."""
     def __init__(
         self,
         *,
@@ -6149,12 +6157,15 @@ class ClusterNode(_message.Message):
         leads: _builtins.int = ...,
         keeps: _builtins.int = ...,
         machine: _builtins.str = ...,
+        release: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_release", b"_release", "release", b"release"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin_address", b"admin_address", "alive", b"alive", "fabric_address", b"fabric_address", "grpc_address", b"grpc_address", "http_address", b"http_address", "keeps", b"keeps", "leads", b"leads", "machine", b"machine", "name", b"name", "since_ms", b"since_ms", "state", b"state", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_release", b"_release", "admin_address", b"admin_address", "alive", b"alive", "fabric_address", b"fabric_address", "grpc_address", b"grpc_address", "http_address", b"http_address", "keeps", b"keeps", "leads", b"leads", "machine", b"machine", "name", b"name", "release", b"release", "since_ms", b"since_ms", "state", b"state", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__release: _TypeAlias = _typing.Literal["release"]  # noqa: Y015
+    _WhichOneofArgType__release: _TypeAlias = _typing.Literal["_release", b"_release"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__release) -> _WhichOneofReturnType__release | None: ...
 
 Global___ClusterNode: _TypeAlias = ClusterNode  # noqa: Y015
 

@@ -49,6 +49,7 @@ from holdfast_cluster.admin.cluster.node_status import (
     add_other_processes,
     local_status,
     local_usage,
+    releases_of_all_nodes,
     resources_of_all_nodes,
     usage_of_all_nodes,
 )
@@ -595,7 +596,15 @@ class AdminServicer(DeploymentRpcs, NamespaceRpcs, AuditRpcs, ErasureRpcs, WaitR
 
     @operation(READ)
     async def GetClusterStatus(self, request: pb.GetClusterStatusRequest, caller: Caller) -> pb.ClusterStatus:
-        (troubles, _), status = await self.troubles.complete()
+        if request.with_releases:
+            ((troubles, _), status), releases = await asyncio.gather(
+                self.troubles.complete(), releases_of_all_nodes(self._node)
+            )
+            for node in status.nodes:
+                if node.name in releases:
+                    node.release = releases[node.name]
+        else:
+            (troubles, _), status = await self.troubles.complete()
         everywhere, catalog = replace(caller, namespace=DEFAULT, is_namespace_named=False), self._node.catalog
         visible = [each for each in troubles if restrictions.confine_trouble(everywhere, catalog, each)]
         for trouble in () if caller.payloads else visible:

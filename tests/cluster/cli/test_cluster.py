@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from benchmarks.harness.processes import free_ports
+from holdfast_proto.version import VERSION
 from tests.cluster.real_node import CommandResult, run_cli
 
 SCRIPT = str(Path(sys.executable).with_name("holdfast"))
@@ -79,6 +80,7 @@ def test_a_local_cluster_shows_its_state_survives_a_kill_and_stops_in_order(loca
     assert [(row["name"], row["state"], row["alive"], row["keeps"]) for row in rows] == [
         (f"node-{number}", "active", True, 4) for number in (1, 2, 3)
     ]
+    assert [row["release"] for row in rows] == [VERSION] * 3
     assert all(len(partition["replicas"]) == 3 for partition in local.json("partitions", node=2))
     assert "3 of 3 nodes up, 4 of 4 partitions" in local.run("cluster", "status").out
 

@@ -106,7 +106,7 @@ _VISIBLE: Mapping[str, str] = {
     "ClusterStatus": "cluster controller",
     "UpgradeStatus": "summary previous_release older_nodes absent_nodes waiting_changes",
     "Finding": "message",  # Troubles are redacted before they become findings.
-    "ClusterNode": "name zone fabric_address http_address grpc_address admin_address machine",
+    "ClusterNode": "name zone fabric_address http_address grpc_address admin_address machine release",
     "Partition": "leader going_on",
     "PlacementPreview": "voters",
     "Replica": "node",

@@ -68,11 +68,14 @@ async def usage_of_all_nodes(node: NodeCore) -> list[pb.NodeUsage]:
     return [own, *(usage or pb.NodeUsage(node=name) for name, usage in others.items())]
 
 
+async def releases_of_all_nodes(node: NodeCore) -> dict[str, str]:
+    """Return the release of each node that answers, by its name."""
+    statuses = await ask_other_nodes(node, STATUS_OF_NODE, request=None)
+    return {node.name: VERSION} | {name: each.version for name, each in statuses.items() if each is not None}
+
+
 async def resources_of_all_nodes(node: NodeCore) -> list[NodeResources]:
-    usages, statuses = await asyncio.gather(
-        usage_of_all_nodes(node), ask_other_nodes(node, STATUS_OF_NODE, request=None)
-    )
-    releases = {node.name: VERSION} | {name: each.version for name, each in statuses.items() if each is not None}
+    usages, releases = await asyncio.gather(usage_of_all_nodes(node), releases_of_all_nodes(node))
     return [
         NodeResources(
             name=usage.node,

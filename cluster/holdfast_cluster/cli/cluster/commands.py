@@ -12,14 +12,14 @@ from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.cli.cluster.maintenance import snapshot, trim, verify
 from holdfast_cluster.cli.cluster.pause import pause, resume
 from holdfast_cluster.cli.cluster.recover import recover
-from holdfast_cluster.cli.cluster.tables import NODE_COLUMNS, finding_lines, format_node_state, node_rows, summary
+from holdfast_cluster.cli.cluster.tables import finding_lines, format_node_state, print_nodes, summary
 from holdfast_cluster.cli.cluster.upgrade import finish_upgrade, print_unfinished_upgrade
 from holdfast_cluster.cli.common.confirmation import confirm
 from holdfast_cluster.cli.common.connection import Connection, connect
 from holdfast_cluster.cli.common.dry_run import find_node, find_partition, print_dry_run
 from holdfast_cluster.cli.common.failure import FAILED, UNAVAILABLE, CommandFailed
 from holdfast_cluster.cli.common.options import client_options, dry_run_option, is_dry_run, timeout_option, yes_option
-from holdfast_cluster.cli.common.output import Progress, advice, print_fields, print_json, print_table, printable
+from holdfast_cluster.cli.common.output import Progress, advice, print_fields, print_json, printable
 
 if TYPE_CHECKING:
     import threading
@@ -70,13 +70,13 @@ def status(address: str, as_json: bool) -> None:
     from holdfast_proto import admin_pb2 as pb
 
     with connect(address) as node:
-        response = node.cluster_status()
+        response = node.cluster_status(with_releases=True)
     if as_json:
         print_json(document_of(response))
     else:
         print_fields([("cluster", response.cluster), ("state", summary(response)), ("coordinator", response.controller),
                       ("replication", str(response.replication))])  # fmt: skip
-        print_table(NODE_COLUMNS, node_rows(response), empty="no node has announced itself yet")
+        print_nodes(response)
         click.echo()
         print_unfinished_upgrade(response.upgrade)
         for line in finding_lines(response):

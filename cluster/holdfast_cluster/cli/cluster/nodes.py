@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from holdfast_cluster.admin.documents import document_of
-from holdfast_cluster.cli.cluster.tables import NODE_COLUMNS, PARTITION_COLUMNS, node_rows, partition_row
+from holdfast_cluster.cli.cluster.tables import PARTITION_COLUMNS, partition_row, print_nodes
 from holdfast_cluster.cli.common.connection import connect
 from holdfast_cluster.cli.common.options import client_options
 from holdfast_cluster.cli.common.output import print_json, print_table
@@ -20,17 +20,19 @@ _list = click.argument("verb", type=click.Choice(["list"]), required=False, expo
 def nodes(address: str, as_json: bool) -> None:
     """List the nodes of the cluster.
 
+    A terminal and --json also get each node's release, which is unknown while the node does not answer.
+
     \b
     Examples:
       holdfast nodes
       holdfast nodes --json --address 10.0.0.2:8081
     """
     with connect(address) as node:
-        status = node.cluster_status()
+        status = node.cluster_status(with_releases=True)
     if as_json:
         print_json([document_of(each) for each in status.nodes])
     else:
-        print_table(NODE_COLUMNS, node_rows(status), empty="no node has announced itself yet")
+        print_nodes(status)
 
 
 @click.command()

@@ -5,10 +5,14 @@ A column name that ends with ">" is right-aligned.
 
 from __future__ import annotations
 
+import shutil
+import sys
 from typing import TYPE_CHECKING
 
+import click
+
 from holdfast_cluster.cli.common.durations import format_span
-from holdfast_cluster.cli.common.output import advice
+from holdfast_cluster.cli.common.output import advice, columns_needed, print_table
 from holdfast_proto.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
@@ -17,6 +21,33 @@ if TYPE_CHECKING:
 NODE_COLUMNS = ["node", "state", "since>", "leads>", "holds>", "HTTP", "gRPC", "fabric", "zone"]
 PARTITION_COLUMNS = ["partition>", "leader", "replicas", "entries>", "running>", "activity"]
 LAG_SHOWN_MIN = 1_000
+
+
+def print_nodes(status: pb.ClusterStatus) -> None:
+    """Print the table of nodes. Scripts count the columns in a pipe, so only a terminal gets the releases."""
+    columns, rows = NODE_COLUMNS, node_rows(status)
+    is_terminal = bool(rows) and sys.stdout.isatty()
+    if is_terminal:
+        columns, rows = _for_terminal(status, shutil.get_terminal_size().columns)
+    print_table(columns, rows, empty="no node has announced itself yet")
+    if is_terminal and not any(node.release for node in status.nodes):
+        click.echo("The node that was asked runs a release before 0.9.0, which does not report the releases.")
+
+
+def _for_terminal(status: pb.ClusterStatus, width: int) -> tuple[list[str], list[list[str]]]:
+    """Add the releases, and make room for them: leave out unused zones, and the peers' addresses if then all fits."""
+    cells = {name: list(each) for name, each in zip(NODE_COLUMNS, zip(*node_rows(status), strict=True), strict=True)}
+    releases = [node.release or "?" for node in status.nodes]
+    cells = {"node": cells["node"], "state": cells["state"], "release": releases} | cells
+    if not any(cells["zone"]):
+        del cells["zone"]
+
+    def table(left_out: str = "") -> tuple[list[str], list[list[str]]]:
+        kept = {name: each for name, each in cells.items() if name != left_out}
+        return list(kept), [list(row) for row in zip(*kept.values(), strict=True)]
+
+    whole, narrow = table(), table("fabric")
+    return narrow if columns_needed(*narrow) <= width < columns_needed(*whole) else whole
 
 
 def node_rows(status: pb.ClusterStatus) -> list[list[str]]:

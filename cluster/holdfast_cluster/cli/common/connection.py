@@ -98,10 +98,11 @@ class Connection:
         _note_found_namespace(dict(call.trailing_metadata() or ()).get(FOUND_IN_HEADER))
         return response
 
-    def cluster_status(self) -> admin_pb2.ClusterStatus:
+    def cluster_status(self, *, with_releases: bool = False) -> admin_pb2.ClusterStatus:
         from holdfast_proto import admin_pb2
 
-        status: admin_pb2.ClusterStatus = self.rpc(self.admin.GetClusterStatus, admin_pb2.GetClusterStatusRequest())
+        request = admin_pb2.GetClusterStatusRequest(with_releases=with_releases)
+        status: admin_pb2.ClusterStatus = self.rpc(self.admin.GetClusterStatus, request)
         return status
 
     def query(self, statement: str) -> tuple[Sequence[str], list[list[Any]]]:

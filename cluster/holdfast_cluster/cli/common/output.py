@@ -84,7 +84,7 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[str]], *, empty:
         click.echo(printable(advice(empty)), err=True)
         return
     console = Console(width=None if sys.stdout.isatty() else UNLIMITED_COLUMNS, highlight=False)
-    if _columns_needed(columns, rows) > console.width:
+    if columns_needed(columns, rows) > console.width:
         console.width = UNLIMITED_COLUMNS
     if len(rows) > LONG_TABLE_ROWS:
         click.echo("\n".join(_long_table(columns, rows)))
@@ -112,7 +112,8 @@ def _long_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> Iterat
             yield "─" * (sum(widths) + GAP_COLUMNS * (len(widths) - 1))
 
 
-def _columns_needed(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> int:
+def columns_needed(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> int:
+    """Return the least width of a terminal on which the table's lines are not broken."""
     from rich.cells import cell_len
 
     *widths, last = (max(map(cell_len, cells)) for cells in zip(columns, *rows, strict=True))

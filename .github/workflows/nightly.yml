@@ -32,6 +32,7 @@ jobs:
           - system
           - faults
           - upgrades
+          - rollbacks
           - signatures
           - effects
           - network

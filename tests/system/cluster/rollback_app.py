@@ -1,4 +1,4 @@
-"""The worker of `rollback_shop`, which runs on this release's SDK and on those of 0.6.0 and 0.7.0.
+"""The worker of `rollback_shop`, which runs on this release's SDK and on those from 0.6.0 on.
 
 Each effect appends a line to the file LEDGER. A change that stores something new adds a use of it to `order`.
 """

@@ -1,6 +1,6 @@
-"""Nodes and workers go from 0.7.0 to this release and back under load, which they can do at any time.
+"""Nodes and workers go from 0.7.0 or 0.8.0 to this release and back under load, which they can do at any time.
 
-Both releases have the same data format, so neither direction affects the rollback period of an upgrade from 0.6.0.
+These releases have the same data format, so neither direction affects the rollback period of an upgrade from 0.6.0.
 """
 
 import itertools
@@ -19,12 +19,14 @@ from tests.system.cluster.rollback_shop import CURRENT, PARTITION_COUNT, Load, S
 from tests.system.cluster.upgrade_load import SECONDS_MAX
 from tests.system.cluster.upgrading import ask, install, upgrade_status
 from tests.system.cluster.verification import check_replicas
-from tests.system.releases import SEVENTH, SIXTH, environment_of
+from tests.system.releases import EIGHTH, SEVENTH, SIXTH, environment_of
 from tests.waiting import eventually
 
 pytestmark = [pytest.mark.needs("git history"), pytest.mark.timeout(SECONDS_MAX + 60)]
 
-FOUNDER, OLD, NEW = PREVIOUS_VERSION, "0.7.0", VERSION
+FOUNDER, NEW = PREVIOUS_VERSION, VERSION
+SAME_FORMAT = {"0.7.0": SEVENTH, "0.8.0": EIGHTH}
+from_each_release = pytest.mark.parametrize("old", SAME_FORMAT)
 NODES = range(PARTITION_COUNT)
 """After a change of a node, each node is made to lead the partition with its own number."""
 CONTENTS = random.Random(0).randbytes(FRAGMENT_BYTES_MAX).hex()
@@ -38,16 +40,17 @@ def parcel_key(stage, partition):
 
 
 class Roll:
-    """A shop under load that 0.6.0 has founded, and that was upgraded to 0.7.0 without a finish.
+    """A shop under load that 0.6.0 has founded, and that was upgraded to the release ``old`` without a finish.
 
     Each change of a node or of the worker begins while a parcel's step runs in every partition. The parcels, the
     replicas and the state of the upgrade are checked after each change, and two more orders are left sleeping.
     """
 
-    def __init__(self, stack, directory, *settings):
+    def __init__(self, stack, directory, old, *settings):
+        self.old = old
         self.releases = {
             FOUNDER: environment_of(SIXTH, directory),
-            OLD: environment_of(SEVENTH, directory),
+            old: environment_of(SAME_FORMAT[old], directory),
             NEW: CURRENT,
         }
         self.shop = shop = Shop(stack, directory / "shop", len(NODES), self.releases[FOUNDER], *settings)
@@ -55,14 +58,14 @@ class Roll:
         self.pairs = set()
         """The releases of a leader and of a worker that have completed a parcel together."""
         self._parcels = []
-        self._sdk = OLD
+        self._sdk = self.old
         self.cluster.start()
         shop.deploy("v1", self.releases[FOUNDER])
         shop.leave_sleeping("founded")
         self._features = [{False}] * len(shop.sleeping)
         for number in NODES:
-            self._install(number, OLD)
-        shop.deploy("v1", self.releases[OLD])
+            self._install(number, self.old)
+        shop.deploy("v1", self.releases[self.old])
         self._upgrade = upgrade_status(self.cluster, "reversible")
         self._load = Load(stack, shop)
 
@@ -73,10 +76,10 @@ class Roll:
         self.change_node(2, NEW)
 
     def back(self):
-        self.change_node(0, OLD, signal.SIGKILL)
-        self.change_node(1, OLD)
-        self.change_worker(OLD)
-        self.change_node(2, OLD)
+        self.change_node(0, self.old, signal.SIGKILL)
+        self.change_node(1, self.old)
+        self.change_worker(self.old)
+        self.change_node(2, self.old)
 
     def change_node(self, number, release, how=signal.SIGTERM):
         keys = self._send_parcels()
@@ -115,7 +118,7 @@ class Roll:
         assert features == self._features
         self.shop.check_ledger(f"{effect} {key}" for key in self._parcels for effect in PARCEL_EFFECTS)
         check_replicas(self.cluster)
-        assert self.pairs == set(itertools.product((OLD, NEW), repeat=2))
+        assert self.pairs == set(itertools.product((self.old, NEW), repeat=2))
         self.shop.close()
         return dict(zip(self.shop.sleeping, features, strict=True))
 
@@ -171,20 +174,23 @@ class Roll:
 
 
 @pytest.mark.slow(60)
-def test_one_node_and_the_worker_go_forward_and_back_within_the_rollback_period(tmp_path, stack):
-    roll = Roll(stack, tmp_path)
+@pytest.mark.sampled(len(SAME_FORMAT))
+@from_each_release
+def test_one_node_and_the_worker_go_forward_and_back_within_the_rollback_period(tmp_path, stack, old):
+    roll = Roll(stack, tmp_path, old)
     roll.change_node(0, NEW)
     roll.change_worker(NEW)
-    roll.change_node(0, OLD, signal.SIGKILL)
-    roll.change_worker(OLD)
+    roll.change_node(0, old, signal.SIGKILL)
+    roll.change_worker(old)
     roll.return_to_founder()
     roll.end()
 
 
 @pytest.mark.slow(150)
 @pytest.mark.long
-def test_a_roll_forward_and_back_keeps_the_rollback_period_and_the_way_back(tmp_path, stack):
-    roll = Roll(stack, tmp_path)
+@from_each_release
+def test_a_roll_forward_and_back_keeps_the_rollback_period_and_the_way_back(tmp_path, stack, old):
+    roll = Roll(stack, tmp_path, old)
     roll.forward()
     roll.back()
     roll.return_to_founder()
@@ -193,28 +199,32 @@ def test_a_roll_forward_and_back_keeps_the_rollback_period_and_the_way_back(tmp_
 
 @pytest.mark.slow(150)
 @pytest.mark.long
-def test_after_the_finish_a_cluster_rolls_forward_and_back_and_the_old_release_restores_its_backup(tmp_path, stack):
+@from_each_release
+def test_after_the_finish_a_cluster_rolls_forward_and_back_and_the_old_release_restores_its_backup(
+    tmp_path, stack, old
+):
     """With frequent snapshots, the restore reads this release's snapshots as well as its log entries."""
-    roll = Roll(stack, tmp_path, f"backup.url=file://{tmp_path}/backup", "backup.snapshot_interval=10s")
+    roll = Roll(stack, tmp_path, old, f"backup.url=file://{tmp_path}/backup", "backup.snapshot_interval=10s")
     roll.finish_upgrade(at=0)
     roll.forward()
     backed_up = roll.shop.back_up(tmp_path / "backup", tmp_path / "copy")
     roll.back()
     features = roll.end()
 
-    restored = Shop(stack, tmp_path / "restored", 1, roll.releases[OLD])
+    restored = Shop(stack, tmp_path / "restored", 1, roll.releases[old])
     assert restored.restore_and_end(tmp_path / "copy", "v1", backed_up) == [features[key] for key in backed_up]
 
 
 @pytest.mark.slow(60)
 @pytest.mark.long
 @pytest.mark.parametrize("upgraded", [0, 1], ids=["the new release decides", "the old release decides"])
-def test_the_upgrade_is_finished_while_the_releases_are_mixed(tmp_path, stack, upgraded):
+@from_each_release
+def test_the_upgrade_is_finished_while_the_releases_are_mixed(tmp_path, stack, old, upgraded):
     """The leader of partition 0 decides, and the request reaches it through a node of the other release."""
-    roll = Roll(stack, tmp_path)
+    roll = Roll(stack, tmp_path, old)
     roll.change_node(upgraded, NEW)
     roll.change_worker(NEW)
     roll.finish_upgrade(at=1)
-    roll.change_node(upgraded, OLD)
-    roll.change_worker(OLD)
+    roll.change_node(upgraded, old)
+    roll.change_worker(old)
     roll.end()

@@ -67,9 +67,17 @@ class Pinned:
 Row = Debian | Pinned
 
 
-def conda(*packages: str) -> Recipe:
+def conda(*packages: str, moved_to: str = "") -> Recipe:
+    """``moved_to`` is the path at which the programs will run, if that is not the tool's folder."""
     options = ("--quiet", "--yes", "--prefix", "{home}", "--override-channels", "--channel", "conda-forge")
-    return Recipe((("micromamba", "create", *options, *packages),))
+    relocation = ("--relocate-prefix", moved_to) if moved_to else ()
+    return Recipe((("micromamba", "create", *options, *relocation, *packages),))
+
+
+def debian_system(release: str, *packages: str) -> Recipe:
+    """Put a minimal Debian into `system.tar`. Unlike debootstrap, mmdebstrap needs no root."""
+    options = ("--quiet", "--variant=minbase", f"--include={','.join(packages)}")
+    return Recipe((("mkdir", "-p", "{home}"), ("mmdebstrap", *options, release, "{home}/system.tar")))
 
 
 def npm(*packages: str, runs_scripts: bool = False) -> Recipe:
@@ -84,6 +92,12 @@ def npm(*packages: str, runs_scripts: bool = False) -> Recipe:
 def pip(*requirements: str) -> Recipe:
     """Install packages into a folder for the PYTHONPATH."""
     return Recipe((("{python}", *PIP, "--target", "{home}", *requirements),))
+
+
+def pip_downloads(python: str, requirements: list[str], constraints: str) -> Recipe:
+    """Download the files that pip would install for another interpreter."""
+    options = ("--quiet", "--disable-pip-version-check", "--constraint", "{home}/constraints.txt", "--dest", "{home}")
+    return Recipe(((python, "-m", "pip", "download", *options, *requirements),), {"constraints.txt": constraints})
 
 
 def virtual_environment(python: str, requirements: list[str], constraints: str) -> Recipe:

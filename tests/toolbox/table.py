@@ -14,10 +14,12 @@ from tests.toolbox.rows import (
     Pinned,
     Row,
     conda,
+    debian_system,
     maven_archive,
     maven_jars,
     npm,
     pip,
+    pip_downloads,
     virtual_environment,
 )
 
@@ -25,6 +27,7 @@ _NEWEST_PYTHON = "3.14"
 _KAFKA = "4.4.0"
 _RESTATE_TYPESCRIPT = "1.17.2"
 _KUBERNETES = ("actionlint", "etcd", "grpcurl", "helm", "kube-apiserver", "kube-controller-manager", "kubectl")
+_BUILD_BACKENDS = ("hatchling", "setuptools")  # Of Holdfast, and of pysyncobj, which has no wheel.
 _PG_CTL = ("pg_ctl", "/usr/lib/postgresql/*/bin/pg_ctl")
 _OS_RELEASE = Path("/etc/os-release")
 _IS_DEBIAN = _OS_RELEASE.exists() and "ID=debian" in _OS_RELEASE.read_text().splitlines()
@@ -38,6 +41,7 @@ TABLE: tuple[Row, ...] = (
         _HEADLESS_SHELL if _IS_DEBIAN else "chromium",
         (_HEADLESS_SHELL, "chromium", "chromium-browser", "google-chrome"),
     ),
+    Debian("buildah", "buildah uidmap", long=True),
     Debian("bwrap", "bubblewrap"),
     Debian("cc", "gcc libc6-dev"),
     Debian("curl", "curl"),
@@ -45,6 +49,7 @@ TABLE: tuple[Row, ...] = (
     Debian("git", "git"),
     Debian("haproxy", "haproxy"),
     Debian("ip", "iproute2"),
+    Debian("mmdebstrap", "mmdebstrap debian-archive-keyring uidmap", long=True),
     # Maven runs on the distribution's Java, which trusts the machine's certificate authorities. conda-forge's doesn't.
     Debian("mvn", "maven"),
     Debian("javac", "default-jdk-headless", long=True),
@@ -77,6 +82,14 @@ TABLE: tuple[Row, ...] = (
     #
     # What deploy/ runs on
     Pinned("image", virtual_environment("image-python", dockerfile.requirements(), dockerfile.CONSTRAINTS)),
+    # These three stand in for the Dockerfile's base image and for PyPI, so that building it needs no registry.
+    Pinned("base-debian", debian_system("trixie", "ca-certificates"), "system.tar", long=True),
+    Pinned("base-python", conda(f"python={dockerfile.PYTHON_VERSION}", "pip", moved_to="/usr/local"), long=True),
+    Pinned(
+        "base-packages",
+        pip_downloads("image-python", [*dockerfile.requirements(), *_BUILD_BACKENDS], dockerfile.CONSTRAINTS),
+        long=True,
+    ),
     Pinned(
         "kubernetes",
         conda(

@@ -143,6 +143,30 @@ async def test_a_later_turn_sees_the_calls_and_the_outcome_replaces_the_placehol
     assert (await chat.state())["turns"] == 3 + len(answer)
 
 
+@pytest.mark.parametrize(("text", "shown", "checkpoints"), [("close", [], 1), (BOTH, [BOTH, "refunded", HELD], 2)])
+async def test_an_approval_adds_a_checkpoint_only_after_a_tool_call(saver, text, shown, checkpoints):
+    async with chatting(looping(saver)) as chat:
+        waiting = await chat.ask(text)
+        assert await chat.texts() == shown
+        assert not chat.graph.get_state(THREAD).interrupts
+        await chat.end(*waiting)
+    assert len(list(chat.graph.get_state_history(THREAD))) == checkpoints
+
+
+async def test_the_checkpoint_of_an_approval_keeps_what_a_later_node_removes(saver):
+    async def review(state):
+        interrupt("go?")
+
+    async def remove(state):
+        return {"messages": [RemoveMessage(id=each.id) for each in state["messages"][1:]]}
+
+    graph = chain(model, ("tools", ToolNode([refund])), review, remove, state=Counted, checkpointer=saver)
+    async with chatting(graph) as chat:
+        await chat.end(*await chat.ask("refund"))
+    history = [[each.text for each in state.values["messages"]] for state in graph.get_state_history(THREAD)]
+    assert history == [["refund"], ["refund", "", "refunded"]]
+
+
 @pytest.mark.parametrize("state", [Deltas, Transcript, Appended])
 @pytest.mark.parametrize("earlier", [[], HI])
 async def test_each_of_several_approvals_saves_what_is_new(saver, state, earlier):

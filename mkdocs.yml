@@ -95,6 +95,9 @@ nav:
       - operations/audit.md
       - operations/backup.md
       - operations/runbook.md
+  - Releases:
+      - source/CHANGELOG.md.md
+      - operations/compatibility.md
       - operations/upgrading.md
       - operations/upgrading-older.md
   - Help:
@@ -102,6 +105,7 @@ nav:
       - help/patterns.md
       - help/assistants.md
       - help/glossary.md
+      - source/SECURITY.md.md
   - Reference:
       - reference/api.md
       - reference/commands.md

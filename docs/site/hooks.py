@@ -34,6 +34,7 @@ SEARCH_WEIGHTS = {
     "operations/upgrading-older.md": 0.5,
     "internals/": 0.5,
     "ARCHITECTURE.md": 0.5,
+    "source/CHANGELOG": 0.5,
     "source/CONTRIBUTING": 0.5,
     "source/": 0.85,
 }

@@ -24,7 +24,8 @@ from types import ModuleType
 
 from tests.repository.sources import ROOT
 
-DOCUMENTS = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
+_IN_THE_ROOT = ("README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md")
+DOCUMENTS = [*(ROOT / name for name in _IN_THE_ROOT), *sorted((ROOT / "docs").rglob("*.md"))]
 CODE = {"python", "sh", "diff"}
 MARKS = {"", "endpoint", "client", "engine", "file", "background", "edit", "until", "output", "skip"}
 

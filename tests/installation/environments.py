@@ -42,7 +42,7 @@ def copy_sources(target: Path) -> None:
     for folder in PACKAGES.values():
         source = folder.parent
         shutil.copytree(source, target / source.name, ignore=shutil.ignore_patterns("__pycache__"))
-    for name in ("pyproject.toml", "README.md", "LICENSE", ".gitignore"):
+    for name in ("pyproject.toml", "README.md", "CHANGELOG.md", "SECURITY.md", "LICENSE", ".gitignore"):
         shutil.copy(ROOT / name, target)
 
 

@@ -3,6 +3,7 @@
 import re
 import shutil
 import sys
+import tarfile
 import zipfile
 from email import message_from_bytes
 from pathlib import Path
@@ -97,6 +98,12 @@ def assert_workflow_runs(server, sdk, directory):
 
 def test_no_distribution_or_extra_requires_one_of_our_names(wheels):
     assert not [item for wheel in wheels for item in requirements(wheel) if item.name.startswith("holdfast")]
+
+
+def test_the_servers_sdist_has_the_changelog_and_the_security_policy(wheels):
+    name = f"holdfast_server-{VERSION}"
+    with tarfile.open(wheels[0].with_name(f"{name}.tar.gz")) as sdist:
+        assert {f"{name}/CHANGELOG.md", f"{name}/SECURITY.md"} <= set(sdist.getnames())
 
 
 def test_the_sdk_has_four_dependencies_with_the_ranges_of_the_server(wheels):

@@ -5537,7 +5537,7 @@ class Trouble(_message.Message):
         TOKEN_EXPIRING: Trouble._Kind.ValueType  # 77
         """A token that is in use expires soon, or has expired."""
         CLOCK_SKEW: Trouble._Kind.ValueType  # 75
-        """The node's wall clock differs from the other nodes' time."""
+        """The node's wall clock differs from the other nodes' time, or from its own."""
         DISK_FULL: Trouble._Kind.ValueType  # 30
         """The node has no disk space for new work."""
         DISK_FILLING: Trouble._Kind.ValueType  # 38
@@ -5627,7 +5627,7 @@ class Trouble(_message.Message):
     TOKEN_EXPIRING: Trouble.Kind.ValueType  # 77
     """A token that is in use expires soon, or has expired."""
     CLOCK_SKEW: Trouble.Kind.ValueType  # 75
-    """The node's wall clock differs from the other nodes' time."""
+    """The node's wall clock differs from the other nodes' time, or from its own."""
     DISK_FULL: Trouble.Kind.ValueType  # 30
     """The node has no disk space for new work."""
     DISK_FILLING: Trouble.Kind.ValueType  # 38
@@ -5670,6 +5670,10 @@ class Trouble(_message.Message):
         """MOSTLY_FAILING: other handlers have received the failures, and have reacted."""
         IN_COMMIT: Trouble._Circumstance.ValueType  # 12
         """SAGA_WAITING: the step is a commit, for which even a second cancellation waits."""
+        TIME_BEHIND: Trouble._Circumstance.ValueType  # 15
+        """CLOCK_SKEW: no other machine contradicts the wall clock, and the timers' time is behind it."""
+        TIME_AHEAD: Trouble._Circumstance.ValueType  # 16
+        """CLOCK_SKEW: likewise, but the timers' time is ahead of it."""
 
     class Circumstance(_Circumstance, metaclass=_CircumstanceEnumTypeWrapper):
         """What tells apart the troubles of one kind that need different remedies."""
@@ -5697,6 +5701,10 @@ class Trouble(_message.Message):
     """MOSTLY_FAILING: other handlers have received the failures, and have reacted."""
     IN_COMMIT: Trouble.Circumstance.ValueType  # 12
     """SAGA_WAITING: the step is a commit, for which even a second cancellation waits."""
+    TIME_BEHIND: Trouble.Circumstance.ValueType  # 15
+    """CLOCK_SKEW: no other machine contradicts the wall clock, and the timers' time is behind it."""
+    TIME_AHEAD: Trouble.Circumstance.ValueType  # 16
+    """CLOCK_SKEW: likewise, but the timers' time is ahead of it."""
 
     KIND_FIELD_NUMBER: _builtins.int
     CIRCUMSTANCE_FIELD_NUMBER: _builtins.int

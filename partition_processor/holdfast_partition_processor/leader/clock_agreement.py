@@ -54,6 +54,8 @@ class ClockAgreement:
         self._clock = clock
         self._peers: Mapping[str, PeerClock] = {}
         self._earliest_ms = -inf  # A clock with a lower offset is behind the stored entries.
+        self._machines = 1
+        self._compared_wall_ms = clock.wall_offset_ms  # The wall clock's offset when the peers were read.
 
     def report(self) -> ClockReport:
         return ClockReport(self._clock.wall_ms(), self._clock() if self.is_confirmed else None)
@@ -79,6 +81,7 @@ class ClockAgreement:
         ``logged_ms`` the latest timestamp of the entries that this node has applied.
         """
         clock, self._peers = self._clock, dict(peers)
+        self._machines, self._compared_wall_ms = machines, clock.wall_offset_ms
         if machines == 1:
             self.is_confirmed = True
             clock.steer(None)
@@ -110,8 +113,18 @@ class ClockAgreement:
         others: dict[str | None, float] = {name: each.wall_ms for name, each in self._peers.items()}
         if self.is_confirmed and others:
             others = {None: self._clock.offset_ms}
-        own_ms = self._clock.wall_offset_ms
+        own_ms = self._compared_wall_ms
         return {name: round(own_ms - each) for name, each in others.items() if abs(own_ms - each) > SKEW_MS_MAX}
+
+    def trusted_wall_ms(self) -> float | None:
+        """Return the wall clock's time if most machines agree with it, as a single machine does with itself.
+
+        A jump counts only once the peers were read again, since they may or may not have jumped too.
+        """
+        if self._machines == 1:
+            return self._clock.wall_ms()
+        agreeing = 1 + sum(abs(each.wall_ms - self._compared_wall_ms) <= SKEW_MS_MAX for each in self._peers.values())
+        return self._clock.elapsed_ms() + self._compared_wall_ms if 2 * agreeing > self._machines else None
 
 
 def _middle(offsets: Sequence[float]) -> tuple[float, float]:

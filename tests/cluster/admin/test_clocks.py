@@ -17,6 +17,7 @@ from holdfast_cluster.admin.jobs.parts import JOB_STEP, StepResult
 from holdfast_cluster.admin.node_methods import MethodTable
 from holdfast_cluster.core.coordination.metadata import Addresses, ClusterView, NodeRow
 from holdfast_cluster.core.routing.admin_error import Unavailable
+from holdfast_cluster.core.troubles.kinds import describe
 from holdfast_partition_processor.leader.clock import PartitionClock, SteadyClock
 from holdfast_proto import admin_pb2 as pb
 from tests.programs.pairs.virtual_loop import on_virtual_time
@@ -40,11 +41,12 @@ class Node:
             self.methods.serve(STATUS_OF_NODE, lambda _: asyncio.sleep(0, status))
             self.methods.serve(JOB_STEP, lambda _: asyncio.sleep(0, StepResult(time_ms=self.clock())))
             return
+        self.processor = SimpleNamespace(logged_ms=cluster.logged_ms, is_leading=False)
         core = SimpleNamespace(
-            name=name, methods=self.methods, others=cluster, metadata=cluster, processors={0: cluster}
+            name=name, methods=self.methods, others=cluster, metadata=cluster, processors={0: self.processor}
         )
         self.watch = ClockWatch(core, self.clock, self.connected)
-        self.partition = PartitionClock(self.clock, self.watch)
+        self.partition = self.processor.clock_ms = PartitionClock(self.clock, self.watch)
         self.partition.observe(cluster.logged_ms)
         self.watch.start()
 
@@ -53,6 +55,10 @@ class Node:
         self.watch.when_checked(checked.set)
         await asyncio.wait_for(checked.wait(), WAIT_SECONDS_MAX + 0.1)
         self.partition.lead(alone=False)
+        self.processor.is_leading = True
+
+    def circumstances(self) -> list[int]:
+        return [each.circumstance for each in self.watch.find_skew()]
 
     def is_on_time(self) -> bool:
         """The node's own clock counts too, because it decides whether a call's start time has passed."""
@@ -60,7 +66,7 @@ class Node:
 
 
 class Cluster:
-    """Stands in for the metadata, the requests between nodes, and a partition with an entry from ``idle_ms`` ago."""
+    """Stands in for the metadata and the requests between nodes. The latest entry is from ``idle_ms`` ago."""
 
     def __init__(self, names="abc", idle_ms=1_000) -> None:
         self.view = ClusterView(partitions=1, nodes={name: NodeRow(name, Addresses("")) for name in names})
@@ -198,3 +204,72 @@ async def test_a_jump_of_most_clocks_is_followed_gradually(jump_ms):
         await asyncio.sleep(seconds)
         for node in cluster.nodes.values():
             assert node.partition() - true_ms() == pytest.approx(expected_ms, abs=CLOSE_MS)
+
+
+async def leading(cluster: Cluster, wrong_ms: int = 0) -> list[Node]:
+    nodes = [cluster.start(name, wrong_ms) for name in cluster.view.nodes]
+    for node in nodes:
+        await node.lead()
+    return nodes
+
+
+@pytest.mark.parametrize("names", ["a", "ab", "abc"])
+@pytest.mark.parametrize(("slept_ms", "amount"), [(8 * HOUR, "8h"), (600_000, "10m"), (30_000, "30s")])
+@on_virtual_time
+async def test_nodes_that_were_paused_together_advise_a_restart_which_ends_the_warning(names, slept_ms, amount):
+    cluster = Cluster(names)
+    nodes = await leading(cluster)
+    for node in nodes:
+        node.wrong_ms = slept_ms
+    for _ in range(100):
+        await asyncio.sleep(0.1)
+        assert all(node.circumstances() in ([], [pb.Trouble.TIME_BEHIND]) for node in nodes), "NTP is never advised"
+    for node in nodes:
+        [trouble] = map(describe, node.watch.find_skew())
+        assert (trouble.severity, f"about {amount} behind" in trouble.summary) == (pb.Finding.WARNING, True)
+        assert node.partition() - true_ms() < 200, "the time has not jumped"
+    for name in names:
+        await cluster.stop(name)
+    nodes = await leading(cluster, slept_ms)
+    assert [node.circumstances() for node in nodes] == [[]] * len(names)
+
+
+@pytest.mark.parametrize("names", ["a", "abc"])
+@on_virtual_time
+async def test_a_time_that_is_ahead_is_reported_across_a_restart_until_it_has_slewed(names):
+    cluster = Cluster(names)
+    nodes = await leading(cluster, 30_000)
+    for node in nodes:
+        node.wrong_ms = 0
+    await asyncio.sleep(10)
+    assert all(node.circumstances() == [pb.Trouble.TIME_AHEAD] for node in nodes)
+    cluster.logged_ms = nodes[0].partition()
+    for name in names:
+        await cluster.stop(name)
+    nodes = await leading(cluster)
+    await asyncio.sleep(60)
+    assert all(node.circumstances() == [pb.Trouble.TIME_AHEAD] for node in nodes), "although nothing is logged"
+    await asyncio.sleep(2_000)
+    assert not any(node.circumstances() for node in nodes)
+
+
+@pytest.mark.parametrize("step_ms", [3_000, -3_000])
+@on_virtual_time
+async def test_a_small_step_of_a_single_clock_is_no_trouble(step_ms):
+    [node] = await leading(Cluster("a"))
+    node.wrong_ms = step_ms
+    await asyncio.sleep(10)
+    assert node.circumstances() == []
+
+
+@WRONG
+@pytest.mark.parametrize("names", ["ab", "abc"])
+@on_virtual_time
+async def test_a_restart_is_never_advised_for_one_wrong_clock_among_several(names, wrong_ms):
+    node, *_ = await leading(Cluster(names))
+    node.wrong_ms = wrong_ms
+    advice = set()
+    for _ in range(100):
+        await asyncio.sleep(0.1)
+        advice |= {describe(each).remedy for each in node.watch.find_skew()}
+    assert advice == {"synchronise the machines' clocks with NTP"}

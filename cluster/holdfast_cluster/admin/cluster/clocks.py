@@ -25,6 +25,8 @@ ROUND_SECONDS = 3.0
 UNCONFIRMED_ROUND_SECONDS = 0.1
 WAIT_SECONDS_MAX = 3.0
 """How long an elected leader waits for its time to be confirmed. A quorum whose clocks disagree must still lead."""
+DRIFT_MS_MAX = 10_000
+"""How far the timers' time may be from a trusted wall clock. Slewing removes that much in under twenty minutes."""
 PARTITIONS_READ_MAX = 8
 """The most partitions whose clocks are read on a node of release 0.5.0."""
 
@@ -62,7 +64,12 @@ class ClockWatch:
         return self._connected is None or self._agreement.is_confirmed
 
     def find_skew(self) -> Iterator[pb.Trouble]:
-        skews_ms = self._agreement.skews_ms()
+        """Yield a trouble if the wall clock is wrong, or if it seems right and the timers' time differs from it."""
+        skews_ms, drift_ms = self._agreement.skews_ms(), self._drift_ms()
+        if drift_ms is not None and (None in skews_ms or abs(drift_ms) > DRIFT_MS_MAX):
+            self._skewed_since_ms = 0
+            yield _drift_trouble(drift_ms)
+            return
         self._skewed_since_ms = (self._skewed_since_ms or self._clock()) if skews_ms else 0
         for machine, ahead_ms in skews_ms.items():
             other = "the cluster's time" if machine is None else f"the clock of {machine}"
@@ -70,6 +77,16 @@ class ClockWatch:
             if machine is not None:
                 reason += ", and it is unknown which of the two is wrong"
             yield pb.Trouble(kind=pb.Trouble.CLOCK_SKEW, reason=reason, since_ms=self._skewed_since_ms)
+
+    def _drift_ms(self) -> float | None:
+        """Return how far the timers' time is ahead of the wall clock, or None if that clock is not trusted.
+
+        The partitions count too, because their logs keep a time that was ahead across a restart.
+        """
+        if (wall_ms := self._agreement.trusted_wall_ms()) is None:
+            return None
+        clocks = [self._clock, *(each.clock_ms for each in self._node.processors.values() if each.is_leading)]
+        return max((clock() - wall_ms for clock in clocks), key=abs)
 
     # ------------------------------------------------------------ ClockCheck
 
@@ -154,3 +171,14 @@ class ClockWatch:
         names = [self._node.name, *(row.name for row in view.nodes.values() if row.state is not NodeState.REMOVED)]
         count = len({*map(view.machine_of, names), *self._peers})
         return count if metadata.view.founded else max(2, count)  # Other nodes may have joined a sole founder.
+
+
+def _drift_trouble(ahead_ms: float) -> pb.Trouble:
+    unit_ms = next((each for each in (3_600_000, 60_000) if abs(ahead_ms) >= 2 * each), 1_000)
+    amount = format_duration(round(abs(ahead_ms) / unit_ms) * unit_ms)
+    side, effect = ("ahead of", "early") if ahead_ms > 0 else ("behind", "late")
+    return pb.Trouble(
+        kind=pb.Trouble.CLOCK_SKEW,
+        circumstance=pb.Trouble.TIME_AHEAD if ahead_ms > 0 else pb.Trouble.TIME_BEHIND,
+        reason=f"about {amount} {side} its machine's time, so what is due at a given time happens {effect}",
+    )

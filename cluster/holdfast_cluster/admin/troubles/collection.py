@@ -39,6 +39,7 @@ from holdfast_cluster.core.troubles.activity import (
 )
 from holdfast_cluster.core.troubles.all_clear import Evidence
 from holdfast_cluster.core.troubles.attention import Attention
+from holdfast_cluster.core.troubles.future_times import is_from_future, not_from_future
 from holdfast_cluster.core.troubles.handler_health import HandlerHealth
 from holdfast_cluster.core.troubles.kinds import KINDS, Key, describe, key_of
 from holdfast_cluster.core.troubles.listing import listed
@@ -108,7 +109,7 @@ class TroubleList:
         (reports, silent, handlers, _), status = await self._all_reports()
         is_paused = any(each.kind == pb.Trouble.CLUSTER_PAUSED for each in reports)
         leaders = [] if is_paused else [(each.leader, each.term) for each in status.partitions]
-        if leaders != self._leaders:
+        if leaders != self._leaders or is_from_future(self._leaders_since_ms, now_ms):
             self._leaders, self._leaders_since_ms = leaders, now_ms
         return self._listing(reports, silent).troubles, Evidence(
             silent=set(silent) - {node.name for node in status.nodes if is_expected(node)},
@@ -186,8 +187,10 @@ class TroubleList:
     def _listing(self, reports: list[pb.Trouble], silent: list[str]) -> Listing:
         """Give each trouble a start. Some detectors don't know it, and others see only the recent past."""
         troubles, now_ms = listed(reports, self._node.catalog), wall_clock_ms()
-        starts: dict[Key, int] = {key_of(each): each.since_ms for each in self.latest}
+        starts: dict[Key, int] = {key_of(each): not_from_future(each.since_ms, now_ms) for each in self.latest}
         for trouble in troubles:
+            if KINDS[trouble.kind].depends_on_age and is_from_future(trouble.since_ms, now_ms):
+                trouble.since_ms = 0
             if not trouble.since_ms or trouble.kind in JUDGED_BY_WINDOW:
                 trouble.since_ms = starts.get(key_of(trouble), trouble.since_ms or now_ms)
                 describe(trouble)

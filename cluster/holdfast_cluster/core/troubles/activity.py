@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from holdfast_cluster.core.metrics.history import History
 from holdfast_cluster.core.troubles.causes import most_common
+from holdfast_cluster.core.troubles.future_times import is_from_future, not_from_future
 from holdfast_cluster.core.troubles.handler_health import RECENT_MS, HandlerHealth, combined, from_rows, with_stored
 from holdfast_cluster.core.troubles.hanging import Standstill, hanging_attempts, is_overdue
 from holdfast_cluster.core.troubles.kinds import OF_FAILING_HANDLER
@@ -82,6 +83,8 @@ class Activity(msgspec.Struct):
     standstills: dict[Handler, list[Standstill]] = {}
     open_since_ms: dict[tuple[Handler, str], int] = {}
     """By handler and deployment id, the start of the oldest open attempt that `hanging_in` may not have judged yet."""
+    read_ms: int = 0
+    """The node's wall clock when it made the report. Release 0.8.0 sends none."""
 
 
 class ActivityMeter:
@@ -108,6 +111,7 @@ class ActivityMeter:
         self._vacant: set[str] = set()  # Like the keys of the next, deployment ids.
         self._returned_ms: dict[str, int] = {}
         self._ended_counts: dict[Handler, int] = {}
+        self._heartbeats_ms: dict[Handler, int] = {}
         self._ended_ms: dict[Handler, int] = {}
         self._queued_ms: dict[Handler, int] = {}  # Since when each handler has had a queue on this node.
 
@@ -120,12 +124,15 @@ class ActivityMeter:
             attempts.keep_deployments(catalog.deployments)
 
     def read(self, now_ms: int) -> Activity:
+        self._ended_ms = {name: not_from_future(ms, now_ms) for name, ms in self._ended_ms.items()}
+        self._queued_ms = {name: not_from_future(ms, now_ms) for name, ms in self._queued_ms.items()}
         for name, attempts in self._attempts.handlers.items():
             count = attempts.succeeded + attempts.terminal_errors + attempts.failed
             if count != self._ended_counts.get(name, 0):
                 self._ended_counts[name], self._ended_ms[name] = count, now_ms
-            elif attempts.heartbeat_ms > self._ended_ms.get(name, 0):
-                self._ended_ms[name] = attempts.heartbeat_ms
+            elif attempts.heartbeat_ms != self._heartbeats_ms.get(name, 0):
+                self._ended_ms[name] = max(self._ended_ms.get(name, 0), not_from_future(attempts.heartbeat_ms, now_ms))
+            self._heartbeats_ms[name] = attempts.heartbeat_ms
         invokers = [invoker for partition, invoker in self._invokers.items() if self._is_active(partition)]
         lanes = [((lane.service, lane.handler), lane) for invoker in invokers for lane in invoker.queue_readings()]
         self._queued_ms = queued_ms = {name: self._queued_ms.get(name, now_ms) for name, _ in lanes}
@@ -139,7 +146,9 @@ class ActivityMeter:
             },
             outcomes=self._outcomes.sample(self._history.totals(), now_ms),
             queues=[
-                Queued(*name, lane.length, max(lane.oldest_ms, queued_ms[name]), lane.reason or NO_SLOT)
+                Queued(
+                    *name, lane.length, _waits_since_ms(lane.oldest_ms, queued_ms[name], now_ms), lane.reason or NO_SLOT
+                )
                 for name, lane in lanes
             ],
             running=running,
@@ -152,6 +161,7 @@ class ActivityMeter:
             returned_ms=dict(self._returned_ms),
             joined_ms={address: pool.joined_ms for address, pool in self._pools.items() if pool.processes_up},
             goodbye_ms={address: pool.goodbye_ms for address, pool in self._pools.items() if pool.goodbye_ms},
+            read_ms=now_ms,
         )
 
     def _health(self, invokers: Iterable[Invoker], busy: Iterable[Handler]) -> dict[Handler, HandlerHealth]:
@@ -195,7 +205,29 @@ class ActivityMeter:
         return processor is not None and processor.is_leading and processor.paused_since_ms is None
 
 
+def _waits_since_ms(oldest_ms: int, queued_ms: int, now_ms: int) -> int:
+    """The oldest invocation has the time of its partition's log. If that is ahead, only the queue's age is known."""
+    return queued_ms if is_from_future(oldest_ms, now_ms) else max(oldest_ms, queued_ms)
+
+
+def _on_own_clock(report: Activity, now_ms: int) -> Activity:
+    """Convert the times that a report has taken from its node's wall clock, if that is far from this node's."""
+    if not report.read_ms or not (is_from_future(report.read_ms, now_ms) or is_from_future(now_ms, report.read_ms)):
+        return report
+    shift_ms = now_ms - report.read_ms
+    return replace(
+        report,
+        outcomes=[
+            replace(each, slots=[replace(slot, start_ms=slot.start_ms + shift_ms) for slot in each.slots])
+            for each in report.outcomes
+        ],
+        queues=[replace(each, oldest_ms=each.oldest_ms + shift_ms) for each in report.queues],
+        ended_ms={name: ms + shift_ms for name, ms in report.ended_ms.items()},
+    )
+
+
 def troubles_in(reports: Sequence[Activity], catalog: Catalog, *, now_ms: int, stuck_after_ms: int) -> list[pb.Trouble]:
+    reports = [_on_own_clock(each, now_ms) for each in reports]
     outcomes = (each for report in reports for each in report.outcomes if each.service in catalog.services)
     return [
         *mostly_failing(outcomes, now_ms),

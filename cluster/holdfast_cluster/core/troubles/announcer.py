@@ -27,6 +27,7 @@ from msgspec.structs import replace
 
 from holdfast_cluster.core.troubles import stored_failures
 from holdfast_cluster.core.troubles.all_clear import Ending, Evidence, ending_of
+from holdfast_cluster.core.troubles.future_times import is_from_future, not_from_future
 from holdfast_cluster.core.troubles.kinds import (
     KINDS,
     OF_FAILING_HANDLER,
@@ -109,6 +110,7 @@ class Announcer:
         self._failures = 0
         self._failure = ""
         self._retry_at_ms = 0
+        self._updated_ms = 0
 
     def own_troubles(self) -> Iterator[pb.Trouble]:
         if self._failure:
@@ -116,6 +118,7 @@ class Announcer:
 
     async def update(self, troubles: Iterable[pb.Trouble], evidence: Evidence, now_ms: int) -> None:
         """Announce the changes if a message is due. ``now_ms`` is the time at which the collection began."""
+        self._follow_clock(now_ms)
         present: dict[Key, pb.Trouble] = {}
         for trouble in sorted(filter(_is_announced, troubles), key=lambda each: -each.severity):
             present.setdefault(incident_of(key_of(trouble)), trouble)
@@ -129,7 +132,16 @@ class Announcer:
             latest, over = self._latest(), {incident_of(each.key) for each in ended}
             opened = (_opened(each, latest.get(incident_of(key_of(each))), now_ms) for each in begun)
             closed = (each for each in self.records() if each.is_open and incident_of(each.key) in over)
-            self.merge([*opened, *(replace(each, is_open=False, at_ms=now_ms) for each in closed)], now_ms)
+            changed = [*opened, *(replace(each, is_open=False, at_ms=now_ms) for each in closed)]
+            self._keep([self._as_latest(each) for each in changed], now_ms)
+
+    def _follow_clock(self, now_ms: int) -> None:
+        """If the clock was set back, begin all waits anew, and date no record in the future."""
+        if now_ms < self._updated_ms:
+            self.stand_by()
+            self._retry_at_ms = 0
+        self._updated_ms = now_ms
+        self._keep((), now_ms)
 
     def stand_by(self) -> None:
         """Forget what was about to be announced, because another node does it."""
@@ -207,12 +219,26 @@ class Announcer:
         return list(self._records.values())
 
     def merge(self, records: Iterable[Record], now_ms: int) -> None:
-        """Adopt the records that are later than this node's, and save the result."""
+        """Adopt another node's records. One from the future is left out, since it would undo each later change."""
+        self._keep([each for each in records if not is_from_future(each.at_ms, now_ms)], now_ms)
+
+    def _as_latest(self, record: Record) -> Record:
+        """Date a new record after the one that it replaces, which may come from a clock that is a little ahead."""
+        before = self._records.get(record.key)
+        return record if before is None else replace(record, at_ms=max(record.at_ms, before.at_ms + 1))
+
+    def _keep(self, records: Iterable[Record], now_ms: int) -> None:
+        """Adopt the records that are later than this node's, and save the result.
+
+        This node's own records from the future get the present time, so that their troubles are still resolved.
+        """
         for record in records:
             if record.key not in self._records or self._records[record.key].at_ms < record.at_ms:
                 self._records[record.key] = record
         self._records = {
-            key: each for key, each in self._records.items() if each.is_open or now_ms - each.at_ms < MEMORY_MS
+            key: replace(each, at_ms=not_from_future(each.at_ms, now_ms))
+            for key, each in self._records.items()
+            if each.is_open or now_ms - each.at_ms < MEMORY_MS
         }
         if self.records() != self._saved and (self._saving is None or self._saving.done()):
             self._saved = self.records()
@@ -222,7 +248,7 @@ class Announcer:
     async def load(self, now_ms: int) -> None:
         """Read what was announced before a restart. A single node has no other source."""
         try:
-            self.merge(msgspec.json.decode(await in_daemon_thread(self._file.read_bytes), type=list[Record]), now_ms)
+            self._keep(msgspec.json.decode(await in_daemon_thread(self._file.read_bytes), type=list[Record]), now_ms)
         except FileNotFoundError:
             return
         except (OSError, msgspec.DecodeError) as error:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from copy import copy
 
 from holdfast_cluster.core.routing.admission import Admission
+from holdfast_cluster.core.troubles.future_times import is_from_future
 from holdfast_cluster.core.troubles.kinds import advise_in, has_settled
 from holdfast_cluster.core.troubles.listing import TroubleLog, listed
 from holdfast_partition_processor.catalog.catalog import Catalog
@@ -155,13 +156,17 @@ class Attention:
             return False
         if unreachable.is_latest:
             return not has_settled(unreachable, wall_clock_ms()) or self._awaits_first_worker(unreachable.deployment_id)
-        return wall_clock_ms() - unreachable.since_ms < self.handover_ms
+        return self._is_within_handover(unreachable.since_ms)
 
     def _awaits_first_worker(self, deployment_id: str) -> bool:
         """Return whether a version has just come into use at this node, and no worker of it has been here since."""
         deployment, since_ms = self._catalog().deployments[deployment_id], self._latest_since_ms.get(deployment_id, 0)
         has_had_worker = deployment.has_lost_workers or self._endpoints.health(deployment).lost_ms >= since_ms
-        return not has_had_worker and wall_clock_ms() - since_ms < self.handover_ms
+        return not has_had_worker and self._is_within_handover(since_ms)
+
+    def _is_within_handover(self, since_ms: int) -> bool:
+        now_ms = wall_clock_ms()
+        return now_ms - since_ms < self.handover_ms and not is_from_future(since_ms, now_ms)
 
     def _stranded(self) -> Iterable[pb.Trouble]:
         """Return a trouble for each version and handler, with the reason of the invocation that was found first."""

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from holdfast_cluster.core.troubles import work_wording
+from holdfast_cluster.core.troubles.future_times import is_from_future
 from holdfast_cluster.core.troubles.remedies import quoted_commands, remedy_for
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.namespaces import DEFAULT, REFERENCE_SEPARATOR, SEPARATOR, display_name
@@ -84,6 +85,11 @@ class Kind:
     def __post_init__(self) -> None:
         assert self.fails is None or self.scope is Scope.NODE, "the probe would fail on all nodes at once"
 
+    @property
+    def depends_on_age(self) -> bool:
+        """Whether its age decides when it is reported, or how severe it is."""
+        return bool(self.settle_ms or self.error_after_ms)
+
 
 def _of_work(
     severity: pb.Finding.Severity.ValueType,
@@ -111,6 +117,20 @@ def _no_leader_remedy(trouble: pb.Trouble) -> str:
     if trouble.circumstance == pb.Trouble.AWAITS_RESTORE:
         return "restore the backup, or accept the fresh start"
     return "start the nodes that are down, or repair the network; if most disks are lost, follow the runbook"
+
+
+def _clock_remedy(trouble: pb.Trouble) -> str:
+    if trouble.circumstance == pb.Trouble.TIME_BEHIND:
+        return (
+            "if the machine's time is right, as after a laptop's sleep, restart the node, or in a cluster stop all "
+            "nodes and then start them; delays and sleeps that began while it was behind then end early"
+        )
+    if trouble.circumstance == pb.Trouble.TIME_AHEAD:
+        return (
+            "correct the machine's time if it is wrong; otherwise wait, since a node's clock never goes back, and "
+            "loses one second in every hundred until they agree"
+        )
+    return "synchronise the machines' clocks with NTP"
 
 
 KINDS: Mapping[int, Kind] = {
@@ -203,7 +223,7 @@ KINDS: Mapping[int, Kind] = {
         scope=Scope.NODE,
         severity=WARNING,
         summary="the clock of {subject} is {reason}",
-        remedy="synchronise the machines' clocks with NTP",
+        remedy=_clock_remedy,
         resolved="the clock of {subject} is no longer reported as wrong",
         settle_ms=0,  # Its age can't be measured, because the wrong clock may be that of the node that watches.
     ),
@@ -325,7 +345,9 @@ def is_of_work(trouble: pb.Trouble) -> bool:
 
 
 def has_settled(trouble: pb.Trouble, now_ms: int) -> bool:
-    return max(0, now_ms - trouble.since_ms) >= KINDS[trouble.kind].settle_ms
+    """Return whether a trouble has lasted long enough to be reported, or its age is unknown."""
+    age_ms = max(0, now_ms - trouble.since_ms)
+    return age_ms >= KINDS[trouble.kind].settle_ms or is_from_future(trouble.since_ms, now_ms)
 
 
 def key_of(trouble: pb.Trouble) -> Key:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from holdfast_cluster.core.troubles.future_times import not_from_future
 from holdfast_cluster.core.troubles.kinds import KINDS, Scope, describe
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.wall_clock import wall_clock_ms
@@ -32,7 +33,8 @@ class NodeTroubles:
             if trouble.reason not in known.reason:
                 known.reason += f"; {trouble.reason}"
         now_ms = wall_clock_ms()
-        self._since_ms = {kind: each.since_ms or self._since_ms.get(kind, now_ms) for kind, each in found.items()}
+        known_ms = {kind: not_from_future(ms, now_ms) for kind, ms in self._since_ms.items()}
+        self._since_ms = {kind: each.since_ms or known_ms.get(kind, now_ms) for kind, each in found.items()}
         for kind, trouble in found.items():
             trouble.subject, trouble.since_ms = self._name, self._since_ms[kind]
             trouble.nodes.append(self._name)

@@ -15,6 +15,7 @@ from itertools import accumulate
 import msgspec
 
 from holdfast_cluster.core.troubles.causes import CAUSES_MAX, most_common
+from holdfast_cluster.core.troubles.future_times import is_from_future
 from holdfast_partition_processor.model.action import InvocationTimed
 from holdfast_partition_processor.model.counts import REJECTION_CODES, FailureCause
 from holdfast_partition_processor.model.invocation import Invocation
@@ -199,6 +200,8 @@ def _window(slots: Iterable[Slot], now_ms: int) -> list[Slot]:
     window: list[Slot] = []
     ended = 0
     for slot in sorted(slots, key=lambda each: -each.start_ms):
+        if is_from_future(slot.start_ms, now_ms):
+            continue
         if not window or window[-1].start_ms != slot.start_ms:
             if now_ms - slot.start_ms > (WINDOW_MS_MIN if ended >= WINDOW_INVOCATIONS_MIN else WINDOW_MS_MAX):
                 break

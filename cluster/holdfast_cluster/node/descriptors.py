@@ -72,10 +72,13 @@ def allow_open_files() -> None:
         import resource
 
         present, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-        if most != resource.RLIM_INFINITY:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-        elif present != resource.RLIM_INFINITY and present < MACOS_OPEN_MAX:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (MACOS_OPEN_MAX, most))
+        wanted = MACOS_OPEN_MAX if most == resource.RLIM_INFINITY else most
+        while present != resource.RLIM_INFINITY and wanted > present:
+            try:
+                resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, most))
+                return
+            except (ValueError, OSError):  # macOS has a further maximum, kern.maxfilesperproc, which may be lower.
+                wanted = MACOS_OPEN_MAX if wanted > MACOS_OPEN_MAX else wanted // 2
 
 
 def warn_of_low_limit(config: Config) -> None:

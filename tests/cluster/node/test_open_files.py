@@ -94,6 +94,24 @@ def test_the_limit_is_raised_where_the_maximum_is_infinite(monkeypatch, present,
     assert requested == raised_to
 
 
+@pytest.mark.parametrize(
+    ("most", "accepted", "expected"),
+    [(resource.RLIM_INFINITY, 4_096, 2_560), (200_000, 24_576, 10_240), (4_096, 4_096, 4_096), (4_096, 0, 256)],
+)
+def test_a_limit_that_the_system_refuses_gives_way_to_a_lower_one(monkeypatch, most, accepted, expected) -> None:
+    limits = [(256, most)]
+
+    def set_limit(_: int, wanted: tuple[int, int]) -> None:
+        if wanted[0] > accepted:
+            raise ValueError("current limit exceeds maximum limit")
+        limits.append(wanted)
+
+    monkeypatch.setattr(resource, "getrlimit", lambda _: limits[-1])
+    monkeypatch.setattr(resource, "setrlimit", set_limit)
+    allow_open_files()
+    assert limits[-1] == (expected, most)
+
+
 def test_a_node_that_is_nearly_out_of_descriptors_has_a_trouble(monkeypatch) -> None:
     assert not list(find_exhaustion())
     used = len(os.listdir("/dev/fd"))

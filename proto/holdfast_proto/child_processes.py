@@ -12,6 +12,7 @@ import os
 import signal
 import socket
 import subprocess
+import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
@@ -54,6 +55,22 @@ def wait_or_kill(process: subprocess.Popen[bytes], seconds: float) -> None:
     except subprocess.TimeoutExpired:
         process.kill()
         process.wait()
+
+
+def stop_on_hangup(stop: Callable[[], object]) -> None:
+    """Have a signal handler call ``stop`` when the terminal is closed, unless this process runs under ``nohup``.
+
+    Children in sessions of their own get no SIGHUP, and only Linux ends them with their parent. Both the shell and the
+    kernel may send the signal, so it is ignored from then on.
+    """
+    if sys.platform != "win32":
+
+        def hang_up(*_: object) -> None:
+            signal.signal(signal.SIGHUP, signal.SIG_IGN)
+            stop()
+
+        if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
+            signal.signal(signal.SIGHUP, hang_up)
 
 
 def describe_exit(code: int, *, noun: str = "code", names_signal: bool = False) -> str:

@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import time
+import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -76,6 +77,9 @@ def pid_of(data_dir: Path) -> int:
 
 def test_a_local_cluster_shows_its_state_survives_a_kill_and_stops_in_order(local: LocalCluster) -> None:
     local.until(lambda: "no problems found" in local.log.read_text())
+    [page] = re.findall(r"the UI is at (\S+)", local.log.read_text())
+    with urllib.request.urlopen(page, timeout=WAIT_SECONDS_MAX) as response:
+        assert response.headers.get_content_type() == "text/html"
     rows = local.json("nodes", "list", node=1)
     assert [(row["name"], row["state"], row["alive"], row["keeps"]) for row in rows] == [
         (f"node-{number}", "active", True, 4) for number in (1, 2, 3)

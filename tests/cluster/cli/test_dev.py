@@ -294,6 +294,39 @@ def test_an_app_that_does_not_serve_is_explained(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("seconds", [0, pytest.param(25, marks=pytest.mark.long)])
+def test_an_app_that_starts_slowly_is_waited_for(app: Path, seconds: int) -> None:
+    waits = f"import os, time\nwhile not os.path.exists('go'): time.sleep(0.05)\ntime.sleep({seconds})\n"
+    (app / "app.py").write_text(waits + APP)
+    dev = Dev(app, "app.py")
+    if not seconds:
+        impatient = "from holdfast_cluster.cli import main, dev; import holdfast_cluster.cli.dev.session"
+        impatient += "; dev.session.SLOW_START_SECONDS = 0.1; main.main()"
+        dev.process.command = [sys.executable, "-c", impatient, *dev.process.command[1:]]
+    try:
+        dev.start()
+        dev.expect("still waiting for it")
+        dev.write("go", "")
+        dev.expect("app.py serves shop (say)")
+        assert dev.call() == '"one"'
+    finally:
+        dev.process.stop()
+
+
+@pytest.mark.slow
+def test_the_limit_on_open_files_is_raised(app: Path) -> None:
+    (app / "words.py").write_text("import resource\nWORD = str(resource.getrlimit(resource.RLIMIT_NOFILE)[0])\n")
+    dev = Dev(app, "app.py")
+    dev.process.command = ["sh", "-c", 'ulimit -Sn 256 && ulimit -Hn 1000 && exec "$@"', "sh", *dev.process.command]
+    try:
+        dev.start()
+        dev.expect("app.py serves shop (say)")
+        assert dev.call() == '"1000"'
+    finally:
+        dev.process.stop()
+
+
+@pytest.mark.slow
 def test_the_examples_run_as_documented(tmp_path: Path) -> None:
     data = ("--data-dir", str(tmp_path / "data"))
     greeter = Dev(ROOT, "examples/greeter.py", *data)

@@ -371,6 +371,7 @@ def up(nodes: int, data_dir: str, port_base: int, settings: tuple[str, ...]) -> 
     from pathlib import Path
 
     from holdfast_cluster.cli.cluster.local import LocalCluster, NodeStartFailed
+    from holdfast_proto.child_processes import stop_on_hangup
 
     directory = Path(data_dir)
     directory.mkdir(parents=True, exist_ok=True)
@@ -378,17 +379,21 @@ def up(nodes: int, data_dir: str, port_base: int, settings: tuple[str, ...]) -> 
     stop = threading.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: stop.set())
+    stop_on_hangup(stop.set)
     local = LocalCluster(directory, nodes, port_base, settings)
     first = f"http://127.0.0.1:{port_base} (calls), 127.0.0.1:{port_base + 1} (gRPC)"
     click.echo(f"{nodes} nodes, the first on {first}; data and logs in {directory}; Ctrl-C stops them", err=True)
+    click.echo(f"the UI is at http://localhost:{port_base + 2}/ui/", err=True)
     try:
         local.start()
         _monitor(local, stop)
     except NodeStartFailed as error:
         raise CommandFailed(str(error), FAILED) from error
     finally:
-        click.echo("stopping the nodes one at a time", err=True)
-        local.stop()
+        try:
+            click.echo("stopping the nodes one at a time", err=True)
+        finally:  # A write to a closed terminal fails.
+            local.stop()
 
 
 def _monitor(local: LocalCluster, stop: threading.Event) -> None:

@@ -25,8 +25,6 @@ from holdfast_proto.child_processes import signal_group, signal_process
 
 STOP_SECONDS_MAX = 2.0
 """Time allowed for a graceful stop. Work that is unfinished by then is retried after the restart."""
-LISTEN_SECONDS_MAX = 30.0
-"""Time allowed for the app to start listening; large libraries are slow to import."""
 POLL_SECONDS = 0.05
 STDIN = 0
 
@@ -216,9 +214,11 @@ class AppProcess:
         return await asyncio.shield(self._exit)
 
     async def wait_until_listening(self) -> bool:
-        """Wait until the app accepts connections. Return False if it exits first or the wait times out."""
-        deadline = asyncio.get_running_loop().time() + LISTEN_SECONDS_MAX
-        while not self.ended and asyncio.get_running_loop().time() < deadline:
+        """Wait until the app accepts connections. Return False if it exits first.
+
+        There is no time limit, since an app may load a model for minutes, or stand at a breakpoint.
+        """
+        while not self.ended:
             if _accepts_connections(self._target.port, self._path):
                 return True
             await asyncio.sleep(POLL_SECONDS)
@@ -236,8 +236,12 @@ class AppProcess:
             async with asyncio.timeout(STOP_SECONDS_MAX):
                 await self.wait()
         except TimeoutError:
-            signal_group(self._process, signal.SIGKILL)
+            self.kill()
             await self.wait()
+
+    def kill(self) -> None:
+        if not self.ended:
+            signal_group(self._process, signal.SIGKILL)
 
     async def _clean_up_after_exit(self) -> int:
         """Kill what a launcher has left running, and undo a debugger's changes to the terminal."""

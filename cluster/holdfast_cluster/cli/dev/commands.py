@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 
 import click
@@ -108,4 +109,12 @@ def _run(
             "`holdfast dev` runs one process, but node.processes or the data directory has several; use "
             "`holdfast server`, which can also reduce the directory to one process", USAGE,
         )  # fmt: skip
-    session.main(config, target, lambda text: click.echo(f"▸ {text}", err=True))
+    session.main(config, target, _report)
+
+
+def _report(text: str) -> None:
+    try:
+        click.echo(f"▸ {text}", err=True)
+    except OSError as error:
+        if error.errno != errno.EIO:  # The terminal is closed, and the app and the node must still stop in order.
+            raise

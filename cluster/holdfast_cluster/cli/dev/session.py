@@ -5,7 +5,7 @@
               ┌─ file changed ──▶ restart the app and register it with force
     events ───┼─ app exited ────▶ if it was registered: restart it, with a growing delay
               │                   otherwise: report the exit and wait for a file change
-              ├─ Ctrl-C ────────▶ stop the app, then the node
+              ├─ Ctrl-C ────────▶ stop the app, then the node; a closed terminal does the same
               └─ node failed ───▶ exit immediately
 
 A Python app listens on a unix socket in the data directory, and a Node.js app on its port. The address is therefore the
@@ -27,12 +27,14 @@ from holdfast_cluster.cli.common.failure import FAILED, CommandFailed
 from holdfast_cluster.cli.common.options import environment_namespace
 from holdfast_cluster.cli.common.output import advice, one_line, printable
 from holdfast_cluster.cli.common.waiting import FAILURE_CHARACTERS_MAX, user_code_location
-from holdfast_cluster.cli.dev.app_process import LISTEN_SECONDS_MAX, AppProcess, AppTarget
+from holdfast_cluster.cli.dev.app_process import AppProcess, AppTarget
 from holdfast_cluster.cli.dev.file_watcher import watch
 from holdfast_cluster.cli.dev.sample_call import curl_line, sample_call
 from holdfast_cluster.core.backup.omitted_blobs import omitted_blobs
 from holdfast_cluster.core.config.config import GRPC_PORT, Config
 from holdfast_cluster.core.routing.admin_error import AdminError
+from holdfast_cluster.node.descriptors import allow_open_files
+from holdfast_cluster.node.foundation import clock_ms
 from holdfast_cluster.node.node import Node
 from holdfast_cluster.node.start_failure import describe_start_failure
 from holdfast_cluster.programs.blobs.in_node import sweeping
@@ -41,17 +43,18 @@ from holdfast_partition_processor.model.command import AttemptFailed, Deployment
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.tables.errors import StoreError
 from holdfast_proto.back_off import BackOff
-from holdfast_proto.child_processes import describe_exit
+from holdfast_proto.child_processes import describe_exit, stop_on_hangup
 from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.namespaces import NAMESPACE_HEADER, local_text
 from holdfast_proto.scratch import DEFAULT_STORE, STORE_VARIABLE
 from holdfast_proto.text import with_namespace_option
-from holdfast_proto.wall_clock import wall_clock_ms
 
 RESTART_DELAY_SECONDS_MIN = 0.5
 RESTART_DELAY_SECONDS_MAX = 10.0
 STABLE_SECONDS = 10.0
 """The restart delay is reset to its minimum if the app has run for this long."""
+SLOW_START_SECONDS = 10.0
+"""After this long, the user is told that the app is not listening yet. Most apps take a second or two."""
 SOCKET_PATH_BYTES_MAX = 100
 """Longest path of a unix socket; the operating system's limit is 103 to 107 bytes."""
 
@@ -112,6 +115,12 @@ class DevSession:
     def post(self, event: Event) -> None:
         self._events.put_nowait(event)
 
+    def exit_at_once(self) -> None:
+        """End this process and the app, which only Linux would end with its parent."""
+        if self._app is not None:
+            self._app.kill()
+        os._exit(130)
+
     async def run(self) -> None:
         """Handle events until a `Stop`. Raise `CommandFailed` if the node fails."""
         self._node.fatal.add_done_callback(lambda done: self.post(NodeFailed(done.result())))
@@ -171,13 +180,12 @@ class DevSession:
         self.post(AppExited(app, await app.wait()))
 
     async def _register(self, app: AppProcess) -> None:
-        if not await app.wait_until_listening():
-            if not app.ended and app is self._app:
-                hint = "does it call serve([...]), or start an Endpoint?"
-                if self._target.port:
-                    hint = f"does it serve on port {self._target.port}? Set PORT if it uses another port"
-                self._report(f"{self._target.text} is not listening after {LISTEN_SECONDS_MAX:g} s: {hint}")
-            return
+        notice = asyncio.get_running_loop().call_later(SLOW_START_SECONDS, self._report_slow_start)
+        try:
+            if not await app.wait_until_listening():
+                return
+        finally:
+            notice.cancel()
         try:
             address = self._target.address(self._socket_path)
             done = await self._node.deployment_admin.register(address, force=True, namespace=self._namespace)
@@ -217,6 +225,15 @@ class DevSession:
 
     # ------------------------------------------------------------ output
 
+    def _report_slow_start(self) -> None:
+        hint = "does it call serve([...]), or start an Endpoint?"
+        if self._target.port:
+            hint = f"does it serve on port {self._target.port}? Set PORT if it uses another port"
+        self._report(
+            f"{self._target.text} is not listening after {SLOW_START_SECONDS:g} s; still waiting for it. "
+            f"If it is not just slow to start: {hint}"
+        )
+
     def _attempt_failed(self, invocation: Invocation, failed: AttemptFailed) -> None:
         """Report a failed attempt. Of an invocation's retries, only the 1st, 2nd, 4th, 8th and so on are reported."""
         times, then = invocation.retry_count + 1, failed.then
@@ -225,7 +242,7 @@ class DevSession:
         name = encode_invocation_id(invocation.id)
         location = user_code_location(dict(failed.failure.metadata).get("stacktrace", ""))
         if isinstance(then, Retry):
-            outcome = f"retrying in {format_span(then.at_ms - wall_clock_ms())}"
+            outcome = f"retrying in {format_span(then.at_ms - clock_ms())}"
         elif isinstance(then, Pause):
             outcome = f"it is paused; run `holdfast invocations resume {name}` when the cause is fixed"
         else:
@@ -261,6 +278,8 @@ async def run_dev(config: Config, target: AppTarget, report: Callable[[str], Non
     loop = asyncio.get_running_loop()
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, stop.set)
+    # The loop's own handlers end with it, and a SIGHUP would then interrupt the removal of ephemeral data.
+    stop_on_hangup(lambda: loop.is_closed() or loop.call_soon_threadsafe(stop.set))
     try:
         node = await Node.start(config)
     except (LogError, StoreError, OSError) as error:
@@ -273,22 +292,23 @@ async def run_dev(config: Config, target: AppTarget, report: Callable[[str], Non
     session = DevSession(node, target, _socket_path(Path(config.node.data_dir)), report)
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, _on_signal, session, report)
-    if stop.is_set():
-        session.post(Stop())
+    stopping = loop.create_task(stop.wait())
+    stopping.add_done_callback(lambda _: session.post(Stop()))
     try:
         async with sweeping(node):
             await session.run()
     finally:
+        stopping.cancel()
         if not node.fatal.done():
             await node.stop()
 
 
 def _on_signal(session: DevSession, report: Callable[[str], None]) -> None:
-    report("stopping; press Ctrl-C again to exit immediately (no data is lost)")
     session.post(Stop())
     loop = asyncio.get_running_loop()
     for number in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(number, os._exit, 130)
+        loop.add_signal_handler(number, session.exit_at_once)
+    report("stopping; press Ctrl-C again to exit immediately (no data is lost)")
 
 
 def _report_addresses(node: Node, report: Callable[[str], None]) -> None:
@@ -337,5 +357,6 @@ def main(config: Config, target: AppTarget, report: Callable[[str], None]) -> No
 
     set_up_logging(config.logging, config.node.name)
     tune_interpreter()
+    allow_open_files()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner, suppress(KeyboardInterrupt):
         runner.run(run_dev(config, target, report))

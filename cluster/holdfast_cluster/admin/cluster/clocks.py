@@ -85,8 +85,9 @@ class ClockWatch:
         """
         if (wall_ms := self._agreement.trusted_wall_ms()) is None:
             return None
-        clocks = [self._clock, *(each.clock_ms for each in self._node.processors.values() if each.is_leading)]
-        return max((clock() - wall_ms for clock in clocks), key=abs)
+        times_ms = [self._clock(), *(each.clock_ms() for each in self._node.processors.values() if each.is_leading)]
+        drifts_ms = [each - wall_ms for each in times_ms]
+        return max(drifts_ms, key=abs)
 
     # ------------------------------------------------------------ ClockCheck
 

@@ -11,7 +11,6 @@ import signal
 import socket
 import subprocess
 import sys
-import termios
 from contextlib import suppress
 from dataclasses import dataclass
 from importlib.machinery import PathFinder
@@ -22,6 +21,9 @@ from typing import Any
 from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
 from holdfast_cluster.node.exit_with_parent import tied_to_this_process
 from holdfast_proto.child_processes import signal_group, signal_process
+
+if sys.platform != "win32":  # Commands that replay journals use `AppTarget` there too.
+    import termios
 
 STOP_SECONDS_MAX = 2.0
 """Time allowed for a graceful stop. Work that is unfinished by then is retried after the restart."""
@@ -63,7 +65,8 @@ class AppTarget:
     @staticmethod
     def of(text: str, arguments: tuple[str, ...] = ()) -> AppTarget:
         """Parse the APP argument and the words after it, or raise `CommandFailed`."""
-        path, colon, attribute = text.rpartition(":")
+        drive, rest = os.path.splitdrive(text)
+        path, colon, attribute = rest.rpartition(":")
         if arguments and (colon or text.endswith(NODE_SUFFIXES)):
             raise CommandFailed(f"{text} takes no arguments, but got {shlex.join(arguments)}", USAGE)
         if text.endswith(NODE_SUFFIXES):
@@ -72,7 +75,7 @@ class AppTarget:
             return _program_target(text, arguments)
         if not path or not attribute:
             raise _malformed(text)
-        root = _existing(path).parent if path.endswith(".py") else Path.cwd()
+        root = _existing(drive + path).parent if path.endswith(".py") else Path.cwd()
         return AppTarget(text, (sys.executable, "-m", "holdfast", "serve", text), root)
 
 

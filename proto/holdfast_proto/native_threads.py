@@ -12,6 +12,9 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+_WAIT_SECONDS = 0.1 if sys.platform == "win32" else -1
+"""On Windows, Ctrl-C does not interrupt a wait for a lock, so it is made in slices. Elsewhere it has no limit."""
+
 
 def has_green_threads() -> bool:
     """Return whether gevent has replaced this process's threads with greenlets."""
@@ -70,7 +73,8 @@ class Wakeup:
 
     def wait(self) -> None:
         if self._watcher is None:
-            self._lock.acquire()
+            while not self._lock.acquire(True, _WAIT_SECONDS):
+                pass
             return
         waiter = sys.modules["gevent.hub"].Waiter()
         self._watcher.start(waiter.switch, None)

@@ -160,7 +160,8 @@ def parse_recurrence(cron: str, every_ms: int, time_zone: str = "", start_ms: in
     if end_ms and end_ms < start_ms:
         raise BadRecurrence("it ends before it starts")
     try:
-        time_zone = canonical_time_zone(time_zone.strip() or "UTC")
+        if (time_zone := time_zone.strip() or "UTC") != "UTC":  # An interval must work without a database of zones.
+            time_zone = canonical_time_zone(time_zone)
     except UnknownTimeZone as error:
         raise BadRecurrence(str(error)) from None
     found = Recurrence(cron, every_ms, time_zone, start_ms, end_ms)

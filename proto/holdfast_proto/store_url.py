@@ -42,7 +42,10 @@ def tidy_store_url(text: str) -> str:
 def folder_of_store(text: str) -> Path | None:
     """Return the folder that a path or a URL names, or None for a bucket. Raises Unreadable."""
     plain = strip_input(text)
-    if plain and ":" not in plain.partition("/")[0]:
+    if plain and (Path(plain).drive or ":" not in plain.partition("/")[0]):
         return Path(plain).expanduser().absolute()
     url = tidy_store_url(text)
-    return Path(unquote(url.removeprefix("file://"))) if url.startswith("file:") else None
+    if not url.startswith("file:"):
+        return None
+    path = unquote(url.removeprefix("file://"))
+    return Path(path[1:] if Path(path[1:]).drive else path)  # On Windows, file:///C:/blobs is C:/blobs.

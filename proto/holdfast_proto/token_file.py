@@ -23,7 +23,8 @@ class TokenFile:
         return self._last[1]
 
 
-def _stamp(path: str) -> tuple[int, int, int] | None:
+def _stamp(path: str) -> tuple[int, ...] | None:
     """Return a value that changes with the file. A pipe or a terminal has none, because a second read would block."""
     file = os.stat(path)
-    return (file.st_ino, file.st_ctime_ns, file.st_size) if stat.S_ISREG(file.st_mode) else None
+    times = file.st_ctime_ns, file.st_mtime_ns  # On Windows, the first is that of the file's creation.
+    return (file.st_ino, *times, file.st_size) if stat.S_ISREG(file.st_mode) else None

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from holdfast._blob_sources import feed, is_async_stream, open_source
+from holdfast._blobs.file_names import file_name_for
 from holdfast._blobs.local_copies import local_folder
 from holdfast._blobs.location import find_store
 from holdfast._blobs.stores import explaining_full_disk
@@ -213,7 +214,7 @@ class Blob(Typed, Generic[T]):
         keep, akeep = KeepsType(keep), KeepsType(akeep)
 
     def _download(self, access: Access, folder: Path) -> Path:
-        path = folder / self.name.rpartition("/")[2]
+        path = folder / file_name_for(self.name.rpartition("/")[2])
         with explaining_full_disk(_local_place()), path.open("xb") as file:
             file.writelines(access.read(self._handle))
         return path

@@ -25,6 +25,7 @@ from holdfast._embedded.advice import describe_retry, describe_work_left, with_s
 from holdfast._embedded.connection import ScriptConnection
 from holdfast._embedded.ctrl_c import CtrlCWatch
 from holdfast._embedded.journal import ScriptJournal
+from holdfast._embedded.site import require_node
 from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._registration import ServiceBase
 from holdfast._sdk_logger import SdkLogger
@@ -36,7 +37,6 @@ from holdfast.errors import DefinitionError, FolderInUse
 from holdfast.interceptor import Interceptor
 from holdfast.retry_policy import Duration
 from holdfast.sync_client import SyncClient
-from holdfast_proto.installation import require_server
 from holdfast_proto.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
@@ -82,8 +82,8 @@ class Embedded:
 
     A wait for a result or a stream raises InvocationPaused if a failure has paused the work that it waits for.
 
-    Entering raises FolderInUse, DefinitionError for services that can't be served, ValueError for a setting, OSError
-    if the node can't use the folder, and ImportError without holdfast-server.
+    Entering raises FolderInUse, DefinitionError on Windows and for services that can't be served, ValueError for a
+    setting, OSError if the node can't use the folder, and ImportError without holdfast-server.
 
     The node is a child process. It ends with your program, even after ``kill -9``. If the node dies first, it is
     started again.
@@ -120,7 +120,7 @@ class Embedded:
         self._client: _OwningClient | _OwningSyncClient | None = None
 
     def _new_run(self) -> _Run:
-        require_server("Embedded")
+        require_node("Embedded")
         from holdfast_cluster.embedding import announce_stop_on_sigterm
 
         announce_stop_on_sigterm()

@@ -8,11 +8,11 @@ from __future__ import annotations
 import atexit
 import errno
 import gc
-import io
 import os
 import sys
 import traceback
 from difflib import get_close_matches
+from functools import partial
 from importlib import import_module
 from typing import Any, NamedTuple
 
@@ -20,6 +20,8 @@ import click
 
 from holdfast_cluster.cli.common.failure import AS_JSON, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import refuse_empty_values
+from holdfast_cluster.cli.common.streams import escape_missing_characters
+from holdfast_proto.platforms import refusal_of_node
 from holdfast_proto.version import VERSION
 
 
@@ -91,6 +93,9 @@ COMMANDS = {name: entry for group in GROUPS.values() for name, entry in group.it
 LONG_RUNNING_COMMANDS = ("server", "simulate", "kafka", "outbox", "mcp")
 """Commands that write a log, where an unexpected exception belongs with its traceback. Others print one line."""
 
+LOCAL_NODE_COMMANDS = ("server", "dev", "restore", "cluster up", "cluster recover", "backup verify")
+"""Commands that run a node, or write a node's files. On Windows they have only their help."""
+
 GC_THRESHOLD = 20_000
 """Most of a command's objects come from imports and are never garbage, so Python's default collects too often."""
 
@@ -118,6 +123,7 @@ class LazyCommands(click.Group):
         command = getattr(import_module(f"holdfast_cluster.cli.{COMMANDS[cmd_name].module}"), cmd_name)
         assert isinstance(command, click.Command), cmd_name
         refuse_empty_values(command)
+        _refuse_local_nodes(command, cmd_name)
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -171,6 +177,18 @@ class LazyCommands(click.Group):
         ]
 
 
+def _refuse_local_nodes(command: click.Command, path: str) -> None:
+    """Where no node can run, make a command or its subcommands say so if they need one."""
+
+    def refuse(message: str, /, **_: object) -> None:
+        raise CommandFailed(message, USAGE)
+
+    if path in LOCAL_NODE_COMMANDS and (refusal := refusal_of_node(f"holdfast {path}")):
+        command.callback = partial(refuse, refusal)
+    for name, subcommand in command.commands.items() if isinstance(command, click.Group) else ():
+        _refuse_local_nodes(subcommand, f"{path} {name}")
+
+
 def _print_version(ctx: click.Context, _: click.Parameter, is_given: bool) -> None:
     if is_given and not ctx.resilient_parsing:
         from holdfast_partition_processor.model.command import FORMAT_VERSION
@@ -209,7 +227,8 @@ def main(arguments: list[str] | None = None) -> Any:
     atexit.register(gc.freeze)  # Otherwise the interpreter scans and frees all modules just before the process ends.
     # Otherwise gRPC logs each failed TLS handshake, without an address and even in the middle of JSON output.
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
-    for stream in (sys.stdout, sys.stderr):
-        if isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(errors="backslashreplace")  # The terminal may lack characters that names contain.
+    escape_missing_characters()
+    if sys.platform == "win32" and arguments is None:
+        # Click would expand wildcards and variables in every argument, although most are keys, JSON or SQL.
+        arguments = [os.path.expanduser(each) if each.startswith(("~/", "~\\")) else each for each in sys.argv[1:]]
     return cli.main(args=arguments, prog_name="holdfast")

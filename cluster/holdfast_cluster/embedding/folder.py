@@ -13,7 +13,6 @@ The sockets accept every process that can open them, so the directory's mode is 
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import os
 import signal
 import sys
@@ -24,6 +23,8 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from types import FrameType
+
+from holdfast_proto.platforms import lock_file
 
 SOCKETS = "sockets"
 NODE_LOCK = f"{SOCKETS}/node.lock"
@@ -91,7 +92,7 @@ class Folder:
 
     def _take_lock(self) -> None:
         try:
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_file(self._lock, waits=False)
         except BlockingIOError:
             if os.fstat(self._lock).st_size:
                 seconds = STOPPING_OWNER_SECONDS_MAX
@@ -190,4 +191,5 @@ def _after_fork() -> None:
         _OWNED.pop().disown()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+if sys.platform != "win32":  # The test engine imports this package there too.
+    os.register_at_fork(after_in_child=_after_fork)

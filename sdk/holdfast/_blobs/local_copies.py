@@ -22,7 +22,7 @@ def local_folder() -> Generator[Path]:
     with ExitStack() as stack:
         while True:  # A worker that starts right now may take a new folder for an abandoned one.
             folder = Path(tempfile.mkdtemp(prefix=PREFIX))
-            if sys.platform == "win32" or _lock(folder, stack):
+            if _lock(folder, stack):
                 break
         stack.callback(shutil.rmtree, folder, ignore_errors=True)
         yield folder
@@ -41,6 +41,8 @@ def remove_abandoned() -> None:
 
 def _lock(folder: Path, stack: ExitStack) -> bool:
     """Lock a folder until ``stack`` closes. Return False if another process has it, or has removed it."""
+    if sys.platform == "win32":
+        return True
     import fcntl
 
     try:

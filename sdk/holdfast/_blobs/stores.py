@@ -5,12 +5,14 @@ from __future__ import annotations
 import errno
 import os
 import secrets
+import sys
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Protocol
 
+from holdfast._blobs.file_names import file_name_for
 from holdfast_proto.scratch import SCRATCH, STORE_VARIABLE
 from holdfast_proto.wall_clock import wall_clock_ms
 
@@ -74,7 +76,7 @@ class FolderStore:
 
     def write(self, name: str, pieces: Iterable[bytes], *, size: int = 0, replaces: bool = True) -> bool:
         self._check_root()
-        target, incoming = self._root / name, self._root / incoming_name()
+        target, incoming = self._path(name), self._root / incoming_name()
         if target.is_dir() and not target.is_symlink():
             raise IsADirectoryError(errno.EISDIR, "the blob's name is that of a folder, not of a file", str(target))
         with explaining_full_disk(self.url):
@@ -98,7 +100,7 @@ class FolderStore:
 
     def read(self, name: str) -> Iterator[bytes]:
         try:
-            file = (self._root / name).open("rb")
+            file = self._path(name).open("rb")
         except (FileNotFoundError, IsADirectoryError, NotADirectoryError):
             self._check_root()
             raise Missing from None
@@ -117,10 +119,15 @@ class FolderStore:
 
     def delete(self, names: Sequence[str]) -> None:
         for name in names:
-            (self._root / name).unlink(missing_ok=True)
+            self._path(name).unlink(missing_ok=True)
         for folder in {name.rpartition("/")[0] for name in names} - {INCOMING, ""}:
             with suppress(OSError):  # It has other files.
                 (self._root / folder).rmdir()
+
+    def _path(self, name: str) -> Path:
+        if any(file_name_for(part) != part for part in name.split("/")):
+            raise OSError(errno.EINVAL, f"the blob name {name!r} can't be that of a file on Windows")
+        return self._root / name
 
     def _check_root(self) -> None:
         if not self._is_default and not self._root.is_dir():
@@ -128,6 +135,8 @@ class FolderStore:
 
 
 def _sync(directory: Path) -> None:
+    if sys.platform == "win32":  # A directory can't be opened as a file there.
+        return
     descriptor = os.open(directory, os.O_RDONLY)
     try:
         os.fsync(descriptor)

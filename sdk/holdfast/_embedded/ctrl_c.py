@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 import threading
 from collections.abc import Callable
 from contextvars import Context
@@ -130,4 +131,5 @@ def _possible_parents() -> list[_Children]:
     return [each for each in found if (step := each.step) is not None and step.phase is RUNNING]
 
 
-os.register_at_fork(after_in_child=_executions.clear)
+if sys.platform != "win32":
+    os.register_at_fork(after_in_child=_executions.clear)

@@ -12,10 +12,12 @@ import os
 import signal
 import sys
 from contextlib import suppress
-from os import posix_spawn  # `spawning` must not see this process.
 
 from holdfast._sdk_logger import SdkLogger
 from holdfast_proto.native_threads import native_lock
+
+if sys.platform != "win32":
+    from os import posix_spawn  # `spawning` must not see this process.
 
 logger = SdkLogger()
 

@@ -23,6 +23,7 @@ from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import DefinitionError, FolderInUse
 from holdfast_proto.installation import require_server
 from holdfast_proto.namespaces import NAMESPACE_VARIABLE
+from holdfast_proto.platforms import refusal_of_node
 from holdfast_proto.scratch import DEFAULT_STORE
 
 logger = SdkLogger()
@@ -31,6 +32,13 @@ PathName = str | os.PathLike[str]
 CLUSTER_VARIABLES = "HOLDFAST_CONNECT", "HOLDFAST_REGISTER", NAMESPACE_VARIABLE
 """They would send the handlers elsewhere, and leave the folder's work undone."""
 PORT_MAX = 65_535
+
+
+def require_node(feature: str) -> None:
+    """Raise DefinitionError where no node can run, and ImportError without holdfast-server."""
+    if refusal := refusal_of_node(feature):
+        raise DefinitionError(refusal)
+    require_server(feature)
 
 
 def site_of(
@@ -70,7 +78,7 @@ class Site:
     """Each worker process creates one for its `address`, but only the first process calls `run`."""
 
     def __init__(self, path: Path, outboxes: tuple[str, ...], ui_port: int | None) -> None:
-        require_server("serve(data_dir=...)")
+        require_node("serve(data_dir=...)")
         from holdfast_cluster.embedding import node_address_in
 
         self._path = path

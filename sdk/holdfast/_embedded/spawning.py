@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import select
+import sys
 from asyncio.subprocess import Process
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -71,10 +72,11 @@ def _wait_until_gone(pid: int, on_gone: Callable[[], None]) -> None:
     """Wait without reaping the child, whose exit status belongs to the step."""
     ending = select.poll()
     with ExitStack() as cleanup:
-        with suppress(AttributeError, OSError):  # Without this descriptor, polling notices the end.
-            descriptor = os.pidfd_open(pid)
-            cleanup.callback(os.close, descriptor)
-            ending.register(descriptor, select.POLLIN)
+        if sys.platform == "linux":
+            with suppress(AttributeError, OSError):  # Without this descriptor, polling notices the end.
+                descriptor = os.pidfd_open(pid)
+                cleanup.callback(os.close, descriptor)
+                ending.register(descriptor, select.POLLIN)
         while _is_in_group(pid) and not ending.poll(POLL_MS):
             pass
     on_gone()

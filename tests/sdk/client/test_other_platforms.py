@@ -1,6 +1,10 @@
-"""Clients work in gunicorn's gevent workers, and clients and workers in a Python that lacks what only Unix has."""
+"""Clients work in gunicorn's gevent workers, and all but a node in a Python that lacks what only Unix has.
+
+That only imitates Windows. The long tests in tests/system/windows run its real Python.
+"""
 
 import signal
+import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -59,11 +63,15 @@ def test_a_request_that_waits_in_a_gevent_worker_holds_up_no_other(
 
 WITHOUT_UNIX = """
 import asyncio, multiprocessing.process, os, signal, socket, ssl, subprocess, sys, tempfile, threading, uuid, zoneinfo
-import grpc.aio
+import ctypes, pkgutil, select, time
+import click, grpc.aio, lmdb, prometheus_client, pysyncobj, rich.console
 
 sys.modules.update(dict.fromkeys(["fcntl", "resource", "pwd", "grp", "termios", "uvloop"]))
 lacking = {
-    os: "fork register_at_fork killpg setsid getuid geteuid sysconf sched_getaffinity uname fchmod O_DIRECTORY",
+    time: "clock_gettime CLOCK_MONOTONIC CLOCK_BOOTTIME",
+    select: "poll",
+    os: "posix_spawn posix_spawnp fork register_at_fork killpg setsid getuid geteuid "
+        "sysconf sched_getaffinity uname fchmod O_DIRECTORY",
     signal: "pthread_sigmask SIGKILL SIGHUP SIGUSR1 SIGCHLD SIGQUIT alarm setitimer",
     socket: "AF_UNIX SO_REUSEPORT TCP_USER_TIMEOUT",
 }
@@ -74,7 +82,9 @@ socket.socketpair = lambda pair=socket.socketpair: pair(1)
 del asyncio.SelectorEventLoop.add_signal_handler, asyncio.SelectorEventLoop.remove_signal_handler
 asyncio.new_event_loop().close()  # asyncio chooses its kind of loop now.
 sys.platform = "win32"
+"""
 
+WORKER = """
 from holdfast import Context, Service, SyncClient, serve
 
 portable = Service("portable")
@@ -96,7 +106,7 @@ serve([portable])
 
 @pytest.mark.discards_work
 def test_a_worker_and_a_client_need_nothing_that_only_unix_has(site: Site, tmp_path):
-    (tmp_path / "app.py").write_text(WITHOUT_UNIX)
+    (tmp_path / "app.py").write_text(WITHOUT_UNIX + WORKER)
     health = tmp_path / "health"
     environment = {"HOLDFAST_CONNECT": f"127.0.0.1:{site.port + 1}", "HOLDFAST_HEALTH_FILE": str(health)}
     worker = Process("worker", [sys.executable, str(tmp_path / "app.py")], tmp_path / "app.log", environment)
@@ -109,3 +119,34 @@ def test_a_worker_and_a_client_need_nothing_that_only_unix_has(site: Site, tmp_p
         worker.end(signal.SIGINT)
     log = worker.log.read_text()
     assert ("stopping: waiting for running handlers" in log, "Traceback" in log) == (True, False), log
+
+
+ENGINE_AND_COMMANDS = """
+from holdfast import *
+from holdfast.testing import SyncEngine
+from holdfast_cluster import cli, programs
+from holdfast_cluster.cli.main import main
+
+for package in (cli, programs):
+    for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
+        # The first two are parts of a node. The others import libraries that would look for the real Windows.
+        if not any(part in module.name for part in (".dev.session", ".in_node", ".mcp.", ".kafka.", ".postgres")):
+            __import__(module.name)
+
+jobs = Service("jobs")
+
+@jobs.task
+def export(user_id: int) -> str:
+    return f"exports/{user_id}.csv"
+
+with SyncEngine([jobs]):
+    print(export.send(7).result())
+main(["server"])
+"""
+
+
+def test_the_test_engine_and_the_commands_need_nothing_that_only_unix_has(tmp_path):
+    command = [sys.executable, "-c", WITHOUT_UNIX + ENGINE_AND_COMMANDS]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+    assert (done.stdout, done.returncode, "WSL" in done.stderr) == ("exports/7.csv\n", 2, True), done.stderr
+    assert list(tmp_path.iterdir()) == []

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import signal
+import sys
 import threading
 from typing import Any, Self
-
-SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 class Interrupts:
@@ -16,9 +15,11 @@ class Interrupts:
 
     def __enter__(self) -> Self:
         if threading.current_thread() is threading.main_thread():  # No other thread receives signals.
-            for number in SIGNALS:
-                if number is not signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:  # As under nohup.
-                    self._earlier[number] = signal.signal(number, self._note)
+            numbers = [signal.SIGINT, signal.SIGTERM]
+            if sys.platform != "win32" and signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # As under nohup.
+                numbers.append(signal.SIGHUP)
+            for number in numbers:
+                self._earlier[number] = signal.signal(number, self._note)
         return self
 
     def __exit__(self, *_: object) -> None:

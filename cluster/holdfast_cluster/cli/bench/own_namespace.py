@@ -25,6 +25,8 @@ APP_MODULE = "holdfast_cluster.programs.bench.app"
 START_SECONDS_MAX = 60.0
 STOP_SECONDS_MAX = 10.0
 POLL_SECONDS = 0.1
+_OWN_GROUP: int = getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0)
+"""Takes the place of a new session on Windows."""
 
 
 def use_new_namespace(address: str) -> str:
@@ -62,6 +64,7 @@ def own_worker(address: str, namespace: str, interrupts: Interrupts) -> Iterator
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             start_new_session=True,  # Ctrl-C must not stop it before the outstanding calls have ended.
+            creationflags=_OWN_GROUP,
         )
         try:
             _wait_until_connected(node, worker, interrupts)

@@ -12,7 +12,6 @@ from typing import Any, Protocol
 
 import click
 import grpc.aio
-import uvloop
 
 from holdfast_cluster.cli.bench.interrupts import Interrupts
 from holdfast_cluster.cli.common.connection import Access, access_to
@@ -27,6 +26,7 @@ from holdfast_cluster.programs.bench.search import TRIALS_MAX, Goal, highest_pas
 from holdfast_cluster.programs.bench.templates import RequestTemplate
 from holdfast_cluster.programs.bench.trial import Trial
 from holdfast_cluster.programs.bench.verdict import Facts
+from holdfast_cluster.programs.event_loop import run_on_fastest_loop
 from holdfast_proto.admin_pb2_grpc import AdminStub
 from holdfast_proto.namespaces import parse_namespace
 
@@ -132,7 +132,7 @@ def run_all(
                     )
                     report.add(await runner.run())
 
-    uvloop.run(run(access_to(address)))
+    run_on_fastest_loop(run(access_to(address)))
     report.finish(is_interrupted=interrupts.count > 0)
 
 

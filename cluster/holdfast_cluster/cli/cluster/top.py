@@ -26,6 +26,7 @@ from holdfast_cluster.cli.common.connection import connect
 from holdfast_cluster.cli.common.durations import DurationType
 from holdfast_cluster.cli.common.options import client_options
 from holdfast_cluster.cli.common.output import table_of
+from holdfast_cluster.cli.common.streams import portable_json
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2 as pb
@@ -49,7 +50,7 @@ def top(address: str, as_json: bool, every: float, count: int | None) -> None:
         for refreshes in itertools.count(1):
             status = node.cluster_status()
             if as_json:
-                click.echo(json.dumps(document_of(status), ensure_ascii=False))
+                click.echo(portable_json(json.dumps(document_of(status), ensure_ascii=False)))
             else:
                 live.show(status)
             if refreshes == count:

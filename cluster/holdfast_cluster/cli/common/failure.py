@@ -7,6 +7,7 @@ from typing import IO, Any
 import click
 
 from holdfast_cluster.cli.common.output import advice, commands_apart
+from holdfast_cluster.cli.common.streams import portable_json
 from holdfast_proto.text import marked_lines, printable_json
 
 FAILED = 1
@@ -54,7 +55,7 @@ class CommandFailed(click.ClickException):
                 "next_step": self._next_step,
                 "exit_code": self.exit_code,
             }
-            click.echo(printable_json({"error": error}), file=file, err=True)
+            click.echo(portable_json(printable_json({"error": error}), err=True), file=file, err=True)
         elif self.is_advice and self.message.isprintable():
             click.echo(commands_apart(f"holdfast: {self.message}", err=True), file=file, err=True)
         else:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -21,6 +20,7 @@ from holdfast_cluster.core.security.sign_on.oauth import (
     SignOnFailed,
     unverified_claims,
 )
+from holdfast_proto.platforms import lock_file
 
 RENEWAL_MARGIN_SECONDS = 30
 """A token is renewed this long before it expires, because the node's clock may be ahead."""
@@ -101,7 +101,7 @@ class LoginFile:
         try:
             self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             with open(self._path.with_suffix(".lock"), "w", opener=open_private) as lock:
-                fcntl.flock(lock, fcntl.LOCK_EX)
+                lock_file(lock.fileno(), waits=True)
                 yield
         except OSError as error:
             raise CommandFailed(f"{self._path} can't be written: {error.strerror}", FAILED) from error

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
+from holdfast_cluster.cli.common.streams import portable_json
 from holdfast_proto.namespaces import FOUND_IN_HEADER, NAMESPACE_VARIABLE
 from holdfast_proto.text import escaped, printable_json, with_address_option, with_namespace_option
 
@@ -61,8 +62,8 @@ def commands_apart(line: str, indent: str = "", *, err: bool = False) -> str:
     return "\n".join(each for each in lines if each.strip())
 
 
-def print_json(document: Any) -> None:
-    click.echo(printable_json(document, indent=2))
+def print_json(document: Any, *, indent: int | None = 2) -> None:
+    click.echo(portable_json(printable_json(document, indent)))
 
 
 def print_value(value: bytes, *, newline: bool = True) -> None:

@@ -18,7 +18,6 @@ from holdfast_cluster.cli.common.dry_run import print_dry_run
 from holdfast_cluster.cli.common.failure import UNAVAILABLE, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import MAY_BE_EMPTY, client_options, dry_run_option, is_dry_run, yes_option
 from holdfast_cluster.cli.common.output import print_fields, print_json, print_value
-from holdfast_proto.text import printable_json
 
 if TYPE_CHECKING:
     from holdfast_proto import log_pb2
@@ -222,7 +221,7 @@ def tail(number: int, from_offset: int | None, count: int | None, offsets: bool,
     for response in connection.tail(number, end if from_offset is None else from_offset):
         for offset, record in enumerate(response.records, response.first_offset):
             if as_json:
-                click.echo(printable_json({"offset": offset, "value": value_of(record)}))
+                print_json({"offset": offset, "value": value_of(record)}, indent=None)
             else:
                 _print_record(offset, record, offsets)
             printed += 1

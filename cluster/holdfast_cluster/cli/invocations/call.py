@@ -25,7 +25,7 @@ from holdfast_cluster.cli.common.options import (
 from holdfast_cluster.cli.common.output import print_json
 from holdfast_cluster.cli.common.target import request_of
 from holdfast_cluster.cli.common.waiting import print_result, wait_for_result, watch_invocation
-from holdfast_proto.text import escaped, printable_json
+from holdfast_proto.text import escaped
 
 if TYPE_CHECKING:
     from holdfast_proto import ingress_pb2
@@ -121,7 +121,7 @@ def _print_part(part: Any, as_json: bool) -> None:
     """Print a part of a stream. A part without items is a rewind: only the first ``part.index`` items remain valid."""
     if as_json:
         for item in part.items:
-            click.echo(printable_json({"item": value_of(item)}))
+            print_json({"item": value_of(item)}, indent=None)
         if not part.items:
             click.echo(json.dumps({"rewind": part.index}))
         return

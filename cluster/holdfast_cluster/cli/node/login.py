@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import queue
 import secrets
+import sys
 import threading
+import time
 import webbrowser
 from http.server import BaseHTTPRequestHandler
 from socketserver import ThreadingTCPServer
@@ -38,7 +40,7 @@ from holdfast_cluster.core.security.sign_on.oauth import (
 CALLBACK_PATH = "/callback"
 DEFAULT_PORT = 8250
 """Many providers compare the whole redirect URI, although RFC 8252 says that they must accept any port."""
-_STOP_SECONDS_MAX = 0.05
+_POLL_SECONDS = 0.05
 
 
 @click.command()
@@ -184,7 +186,8 @@ def _listen(client: Client, api: ProviderApi, endpoints: Endpoints, port: int | 
 class _CallbackServer(ThreadingTCPServer):
     """Has a thread for each connection, because browsers open connections that they never use."""
 
-    allow_reuse_address = daemon_threads = True
+    daemon_threads = True
+    allow_reuse_address = sys.platform != "win32"  # There it would share a port that another program listens on.
 
     def __init__(self, client: Client, api: ProviderApi, endpoints: Endpoints, port: int) -> None:
         super().__init__(("127.0.0.1", port), _Callback)
@@ -196,9 +199,12 @@ class _CallbackServer(ThreadingTCPServer):
 
     def wait(self, timeout_s: float) -> Login:
         """Raises SignOnFailed."""
-        threading.Thread(target=self.serve_forever, args=(_STOP_SECONDS_MAX,), daemon=True).start()
+        threading.Thread(target=self.serve_forever, args=(_POLL_SECONDS,), daemon=True).start()
+        deadline = time.monotonic() + timeout_s
         try:
-            outcome = self.outcomes.get(timeout=timeout_s)
+            while self.outcomes.empty() and time.monotonic() < deadline:
+                time.sleep(_POLL_SECONDS)  # On Windows, Ctrl-C would not interrupt a wait for the queue.
+            outcome = self.outcomes.get_nowait()
         except queue.Empty:
             advice = f"the provider must allow the redirect URI {self.flow.redirect_uri}"
             raise SignOnFailed(f"no browser came back within {timeout_s:g} s; {advice}") from None

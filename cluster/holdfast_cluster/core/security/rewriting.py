@@ -71,6 +71,8 @@ def _replace(target: Path, content: bytes) -> None:
 
 def _copy_access(source: Path, descriptor: int) -> list[str]:
     """Give an open file the access rights of ``source``. Return those that this user can't give it."""
+    if sys.platform == "win32":
+        return ["the ACL"]  # Python can't read it, so the file is overwritten in place.
     wanted, present, lost = source.stat(), os.fstat(descriptor), []
     if wanted.st_gid != present.st_gid and not _change_owner(descriptor, -1, wanted.st_gid):
         lost.append(f"the group {wanted.st_gid}")
@@ -82,6 +84,8 @@ def _copy_access(source: Path, descriptor: int) -> list[str]:
 
 
 def _change_owner(descriptor: int, user: int, group: int) -> bool:
+    if sys.platform == "win32":
+        return False
     try:
         os.fchown(descriptor, user, group)
     except OSError:  # Not only EPERM: an id that a container does not map gives EINVAL.

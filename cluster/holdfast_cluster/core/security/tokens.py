@@ -18,6 +18,7 @@ import logging
 import os
 import re
 import stat
+import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -491,7 +492,7 @@ def check_writers(setting: str, path: str) -> None:
         status = os.stat(path)
     except OSError as error:
         raise TokensError(f"{setting}: {path} can't be read: {error.strerror}") from error
-    if status.st_mode & stat.S_IWOTH:
+    if sys.platform != "win32" and status.st_mode & stat.S_IWOTH:  # Windows sets this bit for every writable file.
         what = "every user of this machine may write it, and so create tokens"
         raise TokensError(f"{setting}: {path}: {what}; chmod o-w {path}")
 

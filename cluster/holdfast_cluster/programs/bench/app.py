@@ -7,6 +7,7 @@ import logging
 import os
 import random
 import signal
+import sys
 import threading
 from typing import Any
 
@@ -69,7 +70,10 @@ async def reserve(ctx: ObjectContext, count: int) -> bool:
 def _stop_with_parent() -> None:
     """Stop when stdin closes, which also happens if ``holdfast bench`` is killed."""
     os.read(0, 1)
-    os.kill(os.getpid(), signal.SIGTERM)
+    if sys.platform == "win32":
+        signal.raise_signal(signal.SIGTERM)  # There `os.kill` runs no handler.
+    else:
+        os.kill(os.getpid(), signal.SIGTERM)
 
 
 if __name__ == "__main__":

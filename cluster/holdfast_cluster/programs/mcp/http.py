@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-import signal
 import socket
 import ssl
 from collections.abc import Iterator
@@ -37,6 +36,7 @@ from holdfast_cluster.programs.mcp.node_client import NodeClient
 from holdfast_cluster.programs.mcp.requests import RESPONSE_CLOSED, Context, describe
 from holdfast_log.runtime.tls import Tls
 from holdfast_proto.namespaces import DEFAULT, display_name
+from holdfast_proto.platforms import on_stop_signals
 from holdfast_proto.text import format_address
 
 logger = logging.getLogger(__name__)
@@ -100,8 +100,7 @@ async def serve_http(node: NodeClient, listener: socket.socket, options: HttpOpt
     server = _Server(config)
 
     signalled = asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, signalled.set)
+    on_stop_signals(asyncio.get_running_loop(), signalled.set)
     scheme = "http" if options.tls is None else "https"
     if options.resource is not None:
         await options.resource.provider.start(None)

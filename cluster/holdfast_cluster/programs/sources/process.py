@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import signal
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -18,8 +17,10 @@ from typing import TYPE_CHECKING, Protocol
 from holdfast_cluster.core.config.kafka_subscription import TOKEN_CALLBACK, Plan, Subscription
 from holdfast_cluster.core.metrics.catalog import SOURCE_WAITS, Kind, Metric, Reading
 from holdfast_cluster.core.metrics.metrics import serve
+from holdfast_cluster.programs.event_loop import run_on_fastest_loop
 from holdfast_cluster.programs.sources.progress import Progress, Reporter
 from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.platforms import on_stop_signals
 
 if TYPE_CHECKING:
     from holdfast_cluster.programs.sources.kafka.reader import Cluster
@@ -51,10 +52,7 @@ class Client(Protocol):
 
 def main(start: Callable[[], tuple[Source, Client]], metrics: tuple[str, int] | None) -> None:
     """Run the source that ``start`` creates inside the event loop. Raise `OSError` if ``metrics`` can't be bound."""
-    import uvloop
-
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(_run(start, metrics))
+    run_on_fastest_loop(_run(start, metrics))
 
 
 async def _run(start: Callable[[], tuple[Source, Client]], metrics: tuple[str, int] | None) -> None:
@@ -72,8 +70,7 @@ async def _run(start: Callable[[], tuple[Source, Client]], metrics: tuple[str, i
         overdue.daemon = True
         overdue.start()
 
-    for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, stop)
+    on_stop_signals(asyncio.get_running_loop(), stop)
     try:
         await asyncio.gather(running, reporting)
     except asyncio.CancelledError:

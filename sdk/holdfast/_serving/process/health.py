@@ -97,6 +97,8 @@ class HealthFile:
             limit = f" {self._silent_until - time.monotonic():.3f}" if self._silent_until < math.inf else ""
             file.write(f"{health}{limit}\n{hung}")
             file.flush()
+            if sys.platform == "win32":
+                file.close()  # It has no lock there, and an open file can't be renamed.
             draft.replace(self._path)
             on_error.pop_all()
         previous, self._file = self._file, file

@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import math
 import os
-import signal
 import sys
 import time
 from collections.abc import Callable
@@ -27,6 +26,7 @@ from holdfast._serving.process.memory import resident_bytes
 from holdfast._serving.process.options import ProcessOptions
 from holdfast._serving.process.supervisor import REFUSED, SupervisorLink
 from holdfast.errors import DefinitionError, WorkerRefused
+from holdfast_proto.platforms import on_stop_signals
 from holdfast_proto.quantity import format_rounded_size
 
 logger = SdkLogger()
@@ -78,12 +78,7 @@ class Lifetime:
         self._is_draining = False
         self._hung = ""  # A description of a thread that has passed the hard time limit.
         self._has_hung = asyncio.Event()
-        loop = asyncio.get_running_loop()
-        for number in (signal.SIGINT, signal.SIGTERM):
-            try:
-                loop.add_signal_handler(number, self._on_signal)
-            except NotImplementedError:  # Windows' event loops have no signal handlers.
-                signal.signal(number, lambda _number, _frame: loop.call_soon_threadsafe(self._on_signal))
+        on_stop_signals(asyncio.get_running_loop(), self._on_signal)
 
     async def run(self, steps: StepExecutor) -> int:
         """Wait for a reason to stop the started endpoint, and stop it. Return the exit status."""

@@ -8,7 +8,6 @@ The reader starts an invocation for each row of the app's outbox table; `databas
 
 from __future__ import annotations
 
-import fcntl
 import sqlite3
 import time
 from collections.abc import Iterator, Sequence
@@ -20,6 +19,7 @@ from holdfast import outbox
 from holdfast_cluster.programs.sources.outbox.database import DatabaseFailed, id_list
 from holdfast_cluster.programs.sources.outbox.numbering import UNKNOWN_HOLDER
 from holdfast_cluster.programs.sources.outbox.row import InvalidRow
+from holdfast_proto.platforms import lock_file
 
 POLL_INTERVAL_SECONDS = 0.02
 """Time between two checks whether the file has changed. A check takes some microseconds."""
@@ -128,7 +128,7 @@ class SqliteDatabase:
             for path in sorted({self._path.parent.resolve() / self._path.name, self._path.resolve()}):
                 file = locks.enter_context(path.with_name(f"{path.name}-outbox").open("wb"))
                 try:
-                    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    lock_file(file.fileno(), waits=False)
                 except BlockingIOError:
                     return False
             self._locks = locks.pop_all()

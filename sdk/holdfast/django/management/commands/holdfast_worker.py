@@ -22,6 +22,7 @@ from holdfast.django.discovery import MODULE, find_services, project_version
 from holdfast.endpoint import HANDLER_THREADS_MAX, SHUTDOWN_SECONDS, STEP_THREADS_MAX, serve
 from holdfast.errors import DefinitionError, FolderInUse
 from holdfast.retry_policy import to_ms
+from holdfast_proto.platforms import refusal_of_node
 from holdfast_proto.text import strip_input
 
 DEFAULT_NODE = "127.0.0.1:8081"
@@ -99,6 +100,8 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         has_node = options["data_dir"] is not None
+        if has_node and (refusal := refusal_of_node("--data-dir")):
+            raise CommandError(refusal)
         if has_node and (options["connect"] or options["group"] is not None):
             raise CommandError(
                 "--data-dir runs its own node, so it takes neither --connect nor --group; start a group's worker "

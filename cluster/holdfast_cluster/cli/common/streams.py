@@ -1,0 +1,42 @@
+"""Prepares stdout and stderr for characters that their encoding lacks.
+
+On Windows a console has all of them, but a pipe or a file gets the machine's code page, such as cp1252.
+"""
+
+from __future__ import annotations
+
+import codecs
+import io
+import json
+import re
+import sys
+from typing import TextIO
+
+_STAND_INS = {"→": "->", "─": "-", "…": "...", "✗": "x", "‖": "=", "◀": "<", "●": "*", "○": "o"}
+"""For the marks that the commands draw with."""
+_WITH_STAND_INS = "holdfast-stand-ins"
+_BEYOND_ASCII = re.compile(r"[^\x00-\x7f]+")
+
+
+def escape_missing_characters() -> None:
+    codecs.register_error(_WITH_STAND_INS, _stand_in)
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):
+            stream.reconfigure(errors=_WITH_STAND_INS if _has_code_page(stream) else "backslashreplace")
+
+
+def portable_json(text: str, *, err: bool = False) -> str:
+    """Return JSON that stays valid on stdout, or with ``err`` on stderr. Its readers expect UTF-8, not a code page."""
+    if not _has_code_page(sys.stderr if err else sys.stdout):
+        return text
+    return _BEYOND_ASCII.sub(lambda found: json.dumps(found[0])[1:-1], text)
+
+
+def _has_code_page(stream: TextIO) -> bool:
+    return sys.platform == "win32" and not (stream.encoding or "utf-8").lower().startswith("utf")
+
+
+def _stand_in(error: UnicodeError) -> tuple[str, int]:
+    assert isinstance(error, UnicodeEncodeError), "the streams are only written"
+    missing = error.object[error.start : error.end]
+    return "".join(_STAND_INS.get(each) or ascii(each)[1:-1] for each in missing), error.end

@@ -1,0 +1,55 @@
+"""What differs on Windows, where everything but a node runs: clients, workers, the test engine and most commands."""
+
+from __future__ import annotations
+
+import errno
+import signal
+import sys
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
+
+
+def refusal_of_node(feature: str) -> str | None:
+    """Return why ``feature``, which runs a node or writes a node's files, can't be used here. None if it can."""
+    if sys.platform == "win32":
+        return (
+            f"{feature} needs a node on this machine, and nodes don't run on Windows. Run it in WSL 2 or in a Linux "
+            "container; see docs/start/installation.md#windows-and-macos-support"
+        )
+    else:
+        return None
+
+
+def on_stop_signals(loop: AbstractEventLoop, callback: Callable[[], object]) -> None:
+    """Call ``callback`` on the loop for each SIGINT, as from Ctrl-C, and each SIGTERM."""
+    for number in (signal.SIGINT, signal.SIGTERM):
+        try:
+            loop.add_signal_handler(number, callback)
+        except NotImplementedError:  # Windows' event loops have no signal handlers.
+            signal.signal(number, lambda _number, _frame: loop.call_soon_threadsafe(callback))
+
+
+if sys.platform == "win32":
+
+    def lock_file(descriptor: int, *, waits: bool) -> None:
+        import msvcrt
+
+        while True:
+            try:
+                return msvcrt.locking(descriptor, msvcrt.LK_LOCK if waits else msvcrt.LK_NBLCK, 1)
+            except PermissionError as error:
+                raise BlockingIOError(errno.EAGAIN, "the file is locked") from error
+            except OSError as error:
+                if error.errno != errno.EDEADLOCK:  # LK_LOCK gives up with this code after ten seconds.
+                    raise
+
+else:
+
+    def lock_file(descriptor: int, *, waits: bool) -> None:
+        """Lock a file until it is closed. Unless it ``waits``, it raises BlockingIOError if another holder has it."""
+        import fcntl
+
+        fcntl.flock(descriptor, fcntl.LOCK_EX if waits else fcntl.LOCK_EX | fcntl.LOCK_NB)

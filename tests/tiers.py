@@ -102,6 +102,7 @@ PARTS: dict[str, dict[str, tuple[str, ...]]] = {
         "kubernetes": ("tests/system/production/test_kubernetes.py",),
         "runbook": ("tests/system/runbook",),
         "troubles": ("tests/system/production/test_troubles.py",),
+        "windows": ("tests/system/windows",),
     },
 }
 """The folders and files of each part. A test belongs to the part that names the longest prefix of its path."""

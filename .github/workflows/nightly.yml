@@ -47,6 +47,7 @@ jobs:
           - kubernetes
           - runbook
           - troubles
+          - windows
         include:
           - target: oldest
           - target: newest-frameworks

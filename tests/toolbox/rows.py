@@ -67,9 +67,9 @@ class Pinned:
 Row = Debian | Pinned
 
 
-def conda(*packages: str, moved_to: str = "") -> Recipe:
+def conda(*packages: str, prefix: str = "{home}", moved_to: str = "") -> Recipe:
     """``moved_to`` is the path at which the programs will run, if that is not the tool's folder."""
-    options = ("--quiet", "--yes", "--prefix", "{home}", "--override-channels", "--channel", "conda-forge")
+    options = ("--quiet", "--yes", "--prefix", prefix, "--override-channels", "--channel", "conda-forge")
     relocation = ("--relocate-prefix", moved_to) if moved_to else ()
     return Recipe((("micromamba", "create", *options, *relocation, *packages),))
 

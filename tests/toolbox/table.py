@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.toolbox import dockerfile
+from tests.toolbox import dockerfile, windows_python
 from tests.toolbox.rows import (
     Debian,
     OnPath,
@@ -66,6 +66,8 @@ TABLE: tuple[Row, ...] = (
     Debian("ss", "iproute2"),
     Debian("systemd-analyze", "systemd"),
     Debian("tc", "iproute2"),
+    Debian("wine", "wine64", ("/usr/lib/wine/wine64",), long=True),
+    Debian(windows_python.LINKER, "binutils-mingw-w64-x86-64", long=True),
     #
     # Languages
     Pinned("image-python", conda(f"python={dockerfile.PYTHON_VERSION}"), f"bin/python{dockerfile.PYTHON_VERSION}"),
@@ -79,6 +81,8 @@ TABLE: tuple[Row, ...] = (
     Pinned("jdk-25", conda("openjdk=25.0.2"), "lib/jvm/bin/java", long=True),
     Pinned("go", conda("go-nocgo=1.26.3"), "bin/go", OnPath("version", "go1.26."), long=True),
     Pinned("rust", conda("rust=1.95.0"), {"cargo": "bin/cargo"}, OnPath("--version", "cargo 1.95."), long=True),
+    Pinned("uv", pip("uv==0.14.0"), "bin/uv", long=True),
+    Pinned("windows-python", windows_python.recipe(), "python/python.exe", long=True),
     #
     # What deploy/ runs on
     Pinned("image", virtual_environment("image-python", dockerfile.requirements(), dockerfile.CONSTRAINTS)),

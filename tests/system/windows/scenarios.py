@@ -71,11 +71,13 @@ def windows(offline: Windows, provider: Dex, tmp_path_factory: pytest.TempPathFa
     (directory / "tokens.toml").write_text(entry(ADA))
     (directory / "sign-on.toml").write_text(SIGN_ON.format(provider.issuer))
     (directory / "token").write_text(ADA + "\r\n")
-    (directory / "blobs").mkdir()
+    for name in ("backup", "blobs"):
+        (directory / name).mkdir()
     security = {"certificate": files.certificate, "key": files.key}
     security |= {"tokens": directory / "tokens.toml", "sign_on": directory / "sign-on.toml"}
     options = [f"--set=security.{name}={value}" for name, value in security.items()]
-    with create(directory, *options, "--set=node.partitions=2", "--set=log.public_logs=1") as site:
+    options += ["--set=node.partitions=2", "--set=log.public_logs=1", f"--set=backup.url=file://{directory}/backup"]
+    with create(directory, *options) as site:
         site.node.start()
         paths = {"CA": files.ca, "TOKEN_FILE": directory / "token", "BLOBS": directory / "blobs"}
         variables = {f"HOLDFAST_{name}": windows_path(path) for name, path in paths.items()}
@@ -210,7 +212,7 @@ def test_the_worker_of_django_works(windows: Windows) -> None:
     [
         ("status", "partition"),
         ("cluster status", "node"),
-        ("cluster snapshot", "snapshot"),
+        ("cluster snapshot", "holds entries"),
         ("nodes", "active"),
         ("partitions", "leader"),
         ("services list", "shop"),
@@ -223,8 +225,8 @@ def test_the_worker_of_django_works(windows: Windows) -> None:
         ("audit --json", "records"),
         ("jobs list --json", "jobs"),
         ("erasures --json", "erasures"),
-        ("sources --json", "sources"),
-        ("backup status --json", "{"),
+        ("sources list --json", "sources"),
+        ("backup status --json", "file://"),
         ("blobs sweep --dry-run --json", "{"),
     ],
 )

@@ -5,11 +5,15 @@ from __future__ import annotations
 import errno
 import signal
 import sys
+import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
+
+LOCK_POLL_SECONDS = 0.05
+"""Windows' own wait for a lock gives up after ten seconds, and ignores Ctrl-C."""
 
 
 def refusal_of_node(feature: str) -> str | None:
@@ -39,12 +43,13 @@ if sys.platform == "win32":
 
         while True:
             try:
-                return msvcrt.locking(descriptor, msvcrt.LK_LOCK if waits else msvcrt.LK_NBLCK, 1)
-            except PermissionError as error:
-                raise BlockingIOError(errno.EAGAIN, "the file is locked") from error
+                return msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
             except OSError as error:
-                if error.errno != errno.EDEADLOCK:  # LK_LOCK gives up with this code after ten seconds.
+                if error.errno in (errno.EBADF, errno.EINVAL):  # Every other failure means that it has a holder.
                     raise
+                if not waits:
+                    raise BlockingIOError(errno.EAGAIN, "the file is locked") from error
+            time.sleep(LOCK_POLL_SECONDS)
 
 else:
 

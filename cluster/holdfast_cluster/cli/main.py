@@ -20,7 +20,7 @@ import click
 
 from holdfast_cluster.cli.common.failure import AS_JSON, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import refuse_empty_values
-from holdfast_cluster.cli.common.streams import escape_missing_characters
+from holdfast_cluster.cli.common.streams import escape_missing_characters, is_closed_pipe
 from holdfast_proto.platforms import refusal_of_node
 from holdfast_proto.version import VERSION
 
@@ -150,8 +150,9 @@ class LazyCommands(click.Group):
         except (click.ClickException, click.Abort, click.exceptions.Exit):
             raise
         except Exception as error:
-            closed_pipe = isinstance(error, OSError) and error.errno == errno.EPIPE  # Click handles this error.
-            if closed_pipe or ctx.invoked_subcommand in LONG_RUNNING_COMMANDS:
+            if is_closed_pipe(error):
+                raise OSError(errno.EPIPE, os.strerror(errno.EPIPE)) from error  # Click handles this error.
+            if ctx.invoked_subcommand in LONG_RUNNING_COMMANDS:
                 raise
             if isinstance(error, UnicodeEncodeError):  # The input is at fault, since `main` escapes the output.
                 message = f"{error.object!a} is not UTF-8; check the encoding of the terminal and the LANG variable"

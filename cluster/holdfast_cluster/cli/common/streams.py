@@ -1,4 +1,4 @@
-"""Prepares stdout and stderr for characters that their encoding lacks.
+"""Prepares stdout and stderr for characters that their encoding lacks, and recognises a closed pipe.
 
 On Windows a console has all of them, but a pipe or a file gets the machine's code page, such as cp1252.
 """
@@ -6,6 +6,7 @@ On Windows a console has all of them, but a pipe or a file gets the machine's co
 from __future__ import annotations
 
 import codecs
+import errno
 import io
 import json
 import re
@@ -30,6 +31,18 @@ def portable_json(text: str, *, err: bool = False) -> str:
     if not _has_code_page(sys.stderr if err else sys.stdout):
         return text
     return _BEYOND_ASCII.sub(lambda found: json.dumps(found[0])[1:-1], text)
+
+
+def is_closed_pipe(error: Exception) -> bool:
+    """Return whether the error means that the reader of the output has left."""
+    if not isinstance(error, OSError):
+        return False
+    if sys.platform == "win32" and error.errno == errno.EINVAL:  # Windows has only this general code for it.
+        try:
+            sys.stdout.flush()
+        except OSError:
+            return True
+    return error.errno == errno.EPIPE
 
 
 def _has_code_page(stream: TextIO) -> bool:

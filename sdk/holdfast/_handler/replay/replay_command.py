@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import inspect
+import io
 import os
 import pdb  # noqa: T100 - used by --pdb
 import sys
@@ -88,6 +89,8 @@ def _check(services: Iterable[ServiceBase], codec: Codec | None, interceptors: I
 
 
 def _show(replayed: Replayed) -> None:
+    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
+        sys.stdout.reconfigure(errors="backslashreplace")  # A pipe on Windows lacks most characters.
     print(escaped(f"{replayed.target} ({replayed.id})"))
     lines = [(_short(line.where), line.command, line.result or "nothing yet") for line in replayed.lines]
     widths = [max((len(line[column]) for line in lines), default=0) for column in (0, 1)]

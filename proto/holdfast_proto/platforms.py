@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import errno
+import json
+import re
 import signal
 import sys
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TextIO
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
 LOCK_POLL_SECONDS = 0.05
 """Windows' own wait for a lock gives up after ten seconds, and ignores Ctrl-C."""
+_BEYOND_ASCII = re.compile(r"[^\x00-\x7f]+")
 
 
 def refusal_of_node(feature: str) -> str | None:
@@ -25,6 +28,18 @@ def refusal_of_node(feature: str) -> str | None:
         )
     else:
         return None
+
+
+def portable_json(text: str, *, err: bool = False) -> str:
+    """Return JSON that stays valid on stdout, or with ``err`` on stderr. Its readers expect UTF-8, not a code page."""
+    if not has_code_page(sys.stderr if err else sys.stdout):
+        return text
+    return _BEYOND_ASCII.sub(lambda found: json.dumps(found[0])[1:-1], text)
+
+
+def has_code_page(stream: TextIO) -> bool:
+    """Return whether this is a pipe or a file on Windows, whose encoding lacks most characters."""
+    return sys.platform == "win32" and not (stream.encoding or "utf-8").lower().startswith("utf")
 
 
 def on_stop_signals(loop: AbstractEventLoop, callback: Callable[[], object]) -> None:

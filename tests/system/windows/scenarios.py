@@ -240,8 +240,9 @@ def test_journals_are_shown_and_replayed(windows: Windows, worker: Process) -> N
     windows.holdfast("invocations", "attach", id)
     assert "\\u25" not in windows.holdfast("invocations", "describe", id), "the marks have stand-ins"
     app = windows_path(windows.folder / "shop.py")
-    for target in (app, f"{app}:shop"):
-        assert windows.holdfast("invocations", "replay", id, target)
+    assert "\\u65e5" in windows.holdfast("invocations", "replay", id, app)
+    replayed = json.loads(windows.holdfast("invocations", "replay", id, f"{app}:shop", "--json"))
+    assert "日本" in str(replayed)
 
 
 def test_a_pipe_with_a_code_page_gets_readable_text_and_valid_json(windows: Windows, worker: Process) -> None:

@@ -7,7 +7,7 @@ from typing import IO, Any
 import click
 
 from holdfast_cluster.cli.common.output import advice, commands_apart
-from holdfast_cluster.cli.common.streams import portable_json
+from holdfast_proto.platforms import portable_json
 from holdfast_proto.text import marked_lines, printable_json
 
 FAILED = 1

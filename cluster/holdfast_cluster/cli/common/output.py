@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
-from holdfast_cluster.cli.common.streams import portable_json
 from holdfast_proto.namespaces import FOUND_IN_HEADER, NAMESPACE_VARIABLE
+from holdfast_proto.platforms import portable_json
 from holdfast_proto.text import escaped, printable_json, with_address_option, with_namespace_option
 
 if TYPE_CHECKING:

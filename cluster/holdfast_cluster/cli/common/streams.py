@@ -8,29 +8,20 @@ from __future__ import annotations
 import codecs
 import errno
 import io
-import json
-import re
 import sys
-from typing import TextIO
+
+from holdfast_proto.platforms import has_code_page
 
 _STAND_INS = {"→": "->", "─": "-", "…": "...", "✗": "x", "‖": "=", "◀": "<", "●": "*", "○": "o"}
 """For the marks that the commands draw with."""
 _WITH_STAND_INS = "holdfast-stand-ins"
-_BEYOND_ASCII = re.compile(r"[^\x00-\x7f]+")
 
 
 def escape_missing_characters() -> None:
     codecs.register_error(_WITH_STAND_INS, _stand_in)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(errors=_WITH_STAND_INS if _has_code_page(stream) else "backslashreplace")
-
-
-def portable_json(text: str, *, err: bool = False) -> str:
-    """Return JSON that stays valid on stdout, or with ``err`` on stderr. Its readers expect UTF-8, not a code page."""
-    if not _has_code_page(sys.stderr if err else sys.stdout):
-        return text
-    return _BEYOND_ASCII.sub(lambda found: json.dumps(found[0])[1:-1], text)
+            stream.reconfigure(errors=_WITH_STAND_INS if has_code_page(stream) else "backslashreplace")
 
 
 def is_closed_pipe(error: Exception) -> bool:
@@ -43,10 +34,6 @@ def is_closed_pipe(error: Exception) -> bool:
         except OSError:
             return True
     return error.errno == errno.EPIPE
-
-
-def _has_code_page(stream: TextIO) -> bool:
-    return sys.platform == "win32" and not (stream.encoding or "utf-8").lower().startswith("utf")
 
 
 def _stand_in(error: UnicodeError) -> tuple[str, int]:

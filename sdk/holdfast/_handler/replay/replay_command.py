@@ -23,6 +23,7 @@ from holdfast.codec import Codec
 from holdfast.interceptor import Interceptor
 from holdfast.replaying import HandlerGone, NotReplayable, Replayed, replay
 from holdfast_proto import admin_pb2
+from holdfast_proto.platforms import portable_json
 from holdfast_proto.text import escaped, marked_lines, printable_json
 
 RECORDING = "HOLDFAST_REPLAY"
@@ -46,7 +47,7 @@ def run(services: Iterable[ServiceBase], codec: Codec | None, interceptors: Iter
         print(marked_lines(f"holdfast: {error}"), file=sys.stderr)
         return NOT_REPLAYABLE
     if how == "json":
-        print(printable_json(dataclasses.asdict(replayed), indent=2))
+        print(portable_json(printable_json(dataclasses.asdict(replayed), indent=2)))
     else:
         _show(replayed)
     return 0 if replayed.as_recorded else DIFFERS
@@ -84,7 +85,7 @@ def _check(services: Iterable[ServiceBase], codec: Codec | None, interceptors: I
             line |= {"end": "differs", "message": str(error)}
         except NotReplayable as error:
             line |= {"end": "not replayable", "message": str(error)}
-        print(printable_json(line))
+        print(portable_json(printable_json(line)))
     return 0
 
 

@@ -6,7 +6,7 @@ import argparse
 import logging
 import sys
 
-from tests.simulation.starts.comparison import compare
+from tests.simulation.starts.comparison import compare, is_promised
 from tests.simulation.starts.scenario import draw
 
 parser = argparse.ArgumentParser(description=__doc__)
@@ -21,7 +21,7 @@ for seed in range(options.seed, options.seed + options.seeds):
         seed, scenario.rules, *(f"{each.rule} {each.found:.3g}/{each.allowed:.3g}" for each in deviations), flush=True
     )
     for each in deviations:
-        if each.found > each.allowed:
+        if each.found > each.allowed and is_promised(each.rule, scenario.rules):
             has_failed = True
             print(f"    violates {each.rule}: {each.where}")
 sys.exit(has_failed)

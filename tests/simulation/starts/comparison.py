@@ -16,13 +16,14 @@ from typing import NamedTuple
 
 from tests.simulation.starts.reference import ReferenceQueue, start_times, starts_allowed
 from tests.simulation.starts.run import CATCH_UP_SECONDS, Start, play
-from tests.simulation.starts.scenario import Call, Scenario
+from tests.simulation.starts.scenario import Call, Rules, Scenario
 
 RATE_SECONDS = 1.0
 PACE_SECONDS, PACE_SHARE = 1.0, 0.1
 SETTLE_SECONDS = 2.0
 STARTED_NODE_SECONDS = 4.0
 ORDER_STARTS, ORDER_SHARE = 2, 0.1
+ORDER_RULES = ("priority", "fairness", "age")
 
 
 class Deviation(NamedTuple):
@@ -53,6 +54,11 @@ def compare(scenario: Scenario) -> list[Deviation]:
 
 def violations(scenario: Scenario) -> list[Deviation]:
     return [each for each in compare(scenario) if each.found > each.allowed]
+
+
+def is_promised(rule: str, rules: Rules) -> bool:
+    """The manual promises no order under a plain rate; see the expected failures in test_scripts.py."""
+    return not (rules.is_plain_rate and rule in ORDER_RULES)
 
 
 def _limit(scenario: Scenario, starts: list[Start]) -> Iterator[Deviation]:

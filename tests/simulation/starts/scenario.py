@@ -23,6 +23,11 @@ class Rules(NamedTuple):
     period: int = 1
     burst: int = 0
 
+    @property
+    def is_plain_rate(self) -> bool:
+        """Whether there is a rate with neither a burst nor a concurrency limit."""
+        return bool(self.rate and not self.burst and not self.limit)
+
 
 class Call(NamedTuple):
     at: float

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulation.starts.comparison import violations
+from tests.simulation.starts.comparison import is_promised, violations
 from tests.simulation.starts.scenario import draw
 
 
@@ -17,7 +17,9 @@ def test_a_fixed_seed(number):
 @pytest.mark.long
 @pytest.mark.parametrize("repetition", range(80))
 def test_a_fresh_seed(seed, repetition):
-    assert not violations(draw(seed)), f"python -m tests.simulation.starts --seed {seed}"
+    scenario = draw(seed)
+    broken = [each for each in violations(scenario) if is_promised(each.rule, scenario.rules)]
+    assert not broken, f"python -m tests.simulation.starts --seed {seed}"
 
 
 @pytest.mark.long

@@ -66,6 +66,7 @@ class _Run:
         self._unconfirmed: list[dict[bytes, Invoke]] = [{} for _ in range(scenario.partitions)]
         self._sent_in_term: dict[bytes, int] = {}
         self._numbers = itertools.count()
+        self._is_over = False
 
     def play(self, seconds_max: float) -> list[Start]:
         scenario = self._scenario
@@ -81,6 +82,7 @@ class _Run:
                 self._clock.run(RETRY_SECONDS)
                 for partition in range(scenario.partitions):
                     self._submit(partition)
+        self._is_over = True
         self._clock.run(RETRY_SECONDS)
         if cluster.errors:
             raise cluster.errors[0]
@@ -90,7 +92,8 @@ class _Run:
         return self._clock.now() - BOOT_SECONDS
 
     def _at(self, at: float, act: Callable[[], None]) -> None:
-        self._clock.call_later(at - self._now(), act)
+        """Schedule an event of the scenario. It is left out if it falls into the time in which the processes unwind."""
+        self._clock.call_later(at - self._now(), lambda: None if self._is_over else act())
 
     def _services(self) -> list[Service]:
         jobs, reports, rules = Service("jobs"), Service("reports"), self._scenario.rules

@@ -65,3 +65,9 @@ RESERVED_PERIOD = pytest.mark.xfail(
 def test_latecomers_pass_a_flood_that_could_reserve_a_whole_period_of_a_rate(seed, rules, latecomer):
     arrivals = calls(40, at=0, partitions=(0,)) + calls(15, at=0.5, partitions=(0,), **latecomer)
     assert not violations(Scenario(seed, arrivals, rules, workers=(2,)))
+
+
+def test_a_disturbance_that_comes_just_after_the_last_call_is_left_out(seed):
+    """The cluster is closed by then, and has no leader to kill."""
+    late = Disturbance("failover", at=0.28, until=9, which=(0,))
+    assert not violations(Scenario(seed, calls(1, at=0, seconds=0.2), Rules(), (late,)))

@@ -14,8 +14,10 @@ from holdfast_cluster.core.ingress.http_api import IngressHttp
 from holdfast_cluster.core.ingress.ingress import Ingress
 from holdfast_cluster.core.routing import router
 from holdfast_log.types import LogError, LogFull, NotLeader, Overloaded
-from holdfast_partition_processor.model.action import Outcome
+from holdfast_partition_processor.model.action import InvocationCompleted, Outcome
+from holdfast_partition_processor.model.command import Failure
 from holdfast_partition_processor.model.invocation import Status
+from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto.identifiers import encode_invocation_id
 from tests.cluster.ingress.fakes import CATALOG, FakePartition
 from tests.cluster.ingress.raw_http import Answer, RawClient, ask, connect
@@ -120,3 +122,51 @@ async def test_with_all_disks_full_the_error_names_an_invocation_that_may_have_s
         node.partition.lead_again()
         answer = await client.answer()
         assert (answer.status, answer.headers.get("x-restate-id")) == (503, encode_invocation_id(invocation))
+
+
+@pytest.mark.parametrize("is_accepted_first", [False, True])
+async def test_an_old_call_whose_invocation_is_missing_gets_503_and_is_not_started_again(
+    node: Node, monkeypatch: pytest.MonkeyPatch, is_accepted_first: bool
+) -> None:
+    monkeypatch.setattr(requests_module, "RESUBMIT_SECONDS_MAX", 0.0)
+    monkeypatch.setattr(ingress, "BODY_HELD_BYTES_MAX", 0 if is_accepted_first else 1)
+    async with connect(node.port) as client:
+        invocation = encode_invocation_id(await node.call(client))
+        if is_accepted_first:
+            node.partition.store(node.partition.invoke, Status.INVOKED)
+            node.partition.reply(Outcome.ACCEPTED)
+            node.partition.storage = MemoryStorage()
+        node.cut_off()
+        node.partition.lead_again()
+        answer = await client.answer()
+    assert (answer.status, answer.headers["x-restate-id"], answer.json["source"]) == (503, invocation, "ingress")
+    assert len(node.partition.submitted) == 1
+    assert (await ask(node.port, "GET", f"/restate/invocation/{invocation}/attach")).status == 404
+    assert (await ask(node.port, "POST", "/nobody/greet")).status == 404
+
+
+async def test_an_old_call_still_gets_the_404_of_its_handler(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(requests_module, "RESUBMIT_SECONDS_MAX", 0.0)
+    async with connect(node.port) as client:
+        invocation = await node.call(client)
+        node.cut_off()
+        node.partition.store(node.partition.invoke, Status.INVOKED)
+        node.partition.lead_again()
+        [waiter] = node.partition.waiters.take_invocation(invocation)
+        waiter.completed(InvocationCompleted(invocation, None, Failure(404, "no such order")))
+        answer = await client.answer()
+    assert (answer.status, answer.json["source"]) == (404, "invocation")
+
+
+async def test_an_attach_that_was_cut_off_still_gets_404(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(requests_module, "RESUBMIT_SECONDS_MAX", 0.0)
+    async with connect(node.port) as caller, connect(node.port) as client:
+        invocation = await node.call(caller)
+        node.partition.waiters.take_all()
+        node.partition.store(node.partition.invoke, Status.INVOKED)
+        client.request("GET", f"/restate/invocation/{encode_invocation_id(invocation)}/attach")
+        waiters = []
+        await until(lambda: waiters.extend(node.partition.waiters.take_all()) or waiters)
+        node.partition.storage = MemoryStorage()
+        waiters[0].lost(NotLeader(0, None))
+        assert (await client.answer()).status == 404

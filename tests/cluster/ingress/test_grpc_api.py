@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -11,6 +12,9 @@ import grpc
 import grpc.aio
 import pytest
 
+from holdfast._client.ingress import IngressConnection
+from holdfast.ingress_errors import IngressError
+from holdfast_cluster.core.ingress import ingress as ingress_module
 from holdfast_cluster.core.ingress import requests as requests_module
 from holdfast_cluster.core.ingress.grpc_api import INVOCATION_ID_METADATA, STATUS, GrpcIngress
 from holdfast_cluster.core.ingress.ingress import Ingress, IngressOptions
@@ -35,6 +39,7 @@ class Site:
     ingress: Ingress
     servicer: GrpcIngress
     stub: Any
+    address: str
 
     async def asked(self, call: Any) -> asyncio.Future[Any]:
         """Start the RPC, wait until the partition has its command, and return a future for its response."""
@@ -60,10 +65,19 @@ async def site(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
-        yield Site(partition, ingress, servicer, IngressStub(channel))
+        yield Site(partition, ingress, servicer, IngressStub(channel), f"127.0.0.1:{port}")
     ingress.close()
     servicer.close()
     await server.stop(0)
+
+
+@asynccontextmanager
+async def sdk_connection(site: Site) -> AsyncIterator[IngressConnection]:
+    connection = IngressConnection(site.address)
+    try:
+        yield connection
+    finally:
+        await connection.close()
 
 
 def greet(correlation_id: int = 0, **fields: Any) -> pb.InvokeRequest:
@@ -96,6 +110,59 @@ async def test_a_second_run_of_a_workflow_is_a_conflict(site: Site) -> None:
     assert caught.value.code() is S.ALREADY_EXISTS
     metadata = dict(iter(caught.value.trailing_metadata()))
     assert metadata[INVOCATION_ID_METADATA] == encode_invocation_id(site.partition.invoke.id)
+
+
+async def lose_an_old_call(site: Site, monkeypatch: pytest.MonkeyPatch, call: Any) -> asyncio.Future[Any]:
+    """Let the node lose the leader of a call, and find one that does not have the invocation."""
+    for module in (requests_module, ingress_module):
+        monkeypatch.setattr(module, "RESUBMIT_SECONDS_MAX", 0.0)
+    site.partition.several_nodes()
+    answer = await site.asked(call)
+    site.partition.stop_leading()
+    for waiter in site.partition.waiters.take_all():
+        waiter.lost(NotLeader(0, None))
+    site.partition.lead_again()
+    return answer
+
+
+async def test_an_old_call_whose_invocation_is_missing_is_unavailable(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with pytest.raises(grpc.aio.AioRpcError) as caught:
+        await (await lose_an_old_call(site, monkeypatch, site.stub.Invoke(greet())))
+    invocation = encode_invocation_id(site.partition.invoke.id)
+    metadata = dict(iter(caught.value.trailing_metadata()))
+    assert (caught.value.code(), metadata[INVOCATION_ID_METADATA]) == (S.UNAVAILABLE, invocation)
+    with pytest.raises(grpc.aio.AioRpcError) as caught:
+        await site.stub.Attach(pb.AttachRequest(invocation_id=invocation))
+    assert caught.value.code() is S.NOT_FOUND
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+async def test_the_sdk_does_not_start_an_old_call_again_whose_invocation_is_missing(
+    site: Site, monkeypatch: pytest.MonkeyPatch, key: str | None
+) -> None:
+    async with sdk_connection(site) as connection:
+        with pytest.raises(IngressError) as caught:
+            await (await lose_an_old_call(site, monkeypatch, connection.invoke(greet(idempotency_key=key))))
+    [started] = site.partition.submitted
+    error = caught.value
+    assert (error.code, error.may_have_started, error.invocation_id) == (503, True, encode_invocation_id(started.id))
+
+
+async def test_the_sdk_does_not_start_a_young_call_again_that_an_operator_has_purged(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ingress_module, "BODY_HELD_BYTES_MAX", 0)  # So it is accepted first.
+    site.partition.several_nodes()
+    async with sdk_connection(site) as connection:
+        answer = await site.asked(connection.invoke(greet()))
+        site.partition.reply(Outcome.ACCEPTED)
+        await until(lambda: answer.done() or len(site.partition.submitted) > 1)
+        assert len(site.partition.submitted) == 1
+        with pytest.raises(IngressError) as caught:
+            await answer
+    assert (caught.value.code, caught.value.may_have_started) == (404, True)
 
 
 async def test_a_request_times_out(site: Site) -> None:

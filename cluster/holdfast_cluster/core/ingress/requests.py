@@ -6,6 +6,7 @@ import asyncio
 import math
 import time
 from collections.abc import Callable
+from http import HTTPStatus
 
 from holdfast_cluster.core.ingress.latency import IngressLatency
 from holdfast_cluster.core.ingress.payloads import ResponseType, response_type
@@ -165,6 +166,8 @@ class IngressRequest(Request):
     """Whether a former leader may have accepted the request. If so, no error may claim that nothing was started."""
     can_move = False
     """Whether the client has declared that it repeats the request after a 503; see `release`."""
+    has_become_attach = False
+    """Whether the client has made a call, and this node now only attaches to that call's invocation."""
     route_lost_at = -math.inf
     settled = False
     span: RequestSpan | None = None
@@ -191,6 +194,9 @@ class IngressRequest(Request):
         if isinstance(answer, Refused):
             if self.maybe_accepted and answer.invocation_id is None and answer.retry_after_seconds is not None:
                 self._resend(LogError(answer.message), maybe_accepted=False)
+                return
+            if self.has_become_attach and answer.code == HTTPStatus.NOT_FOUND:
+                self.refuse(self._missing_invocation())
                 return
             self._settle(answer)
             error = IngressError(
@@ -222,13 +228,32 @@ class IngressRequest(Request):
 
     def may_resend(self) -> bool:
         """Return whether to resend the request. An old one must not restart an invocation that may have been purged."""
-        if time.monotonic() - self.started + self.age_seconds > RESUBMIT_SECONDS_MAX:
+        if self._is_too_old_to_resubmit():
             if isinstance(self.question, StartCall):
-                self.question = Attach(self.id)
+                self.become_attach()
             elif isinstance(self.question, StartSend):
                 self.refuse(ingress_error.lost(NotLeader(self.partition, None), self.id))
                 return False
         return True
+
+    def become_attach(self) -> None:
+        """Ask only for the result of the invocation that this call may have started."""
+        self.question, self.has_become_attach = Attach(self.id), True
+
+    def _is_too_old_to_resubmit(self) -> bool:
+        return time.monotonic() - self.started + self.age_seconds > RESUBMIT_SECONDS_MAX
+
+    def _missing_invocation(self) -> IngressError:
+        """Return the error for a call whose invocation is not found. It names the invocation, which may have run.
+
+        The SDK repeats a call after a 503, and only an old repetition starts nothing. So a young call, whose invocation
+        an operator must have purged, keeps the 404.
+        """
+        if self._is_too_old_to_resubmit():
+            return ingress_error.outcome_unknown(self.id)
+        error = ingress_error.not_found(self.id)
+        error.invocation_id = self.id
+        return error
 
     def on_leader_overdue(self, maybe_accepted: bool) -> None:
         """Send the client to another node after a long time without a leader.
@@ -323,7 +348,8 @@ class CallRequest(InvokeRequest):
     def answered(self, answer: Answer) -> None:
         if isinstance(answer, Accepted) and not self.settled:
             # The call was submitted as a send, and is durable now.
-            self.maybe_accepted, self.question = True, Attach(self.id)
+            self.maybe_accepted = True
+            self.become_attach()
             self.outstanding.router.ask(self)
         else:
             super().answered(answer)

@@ -104,6 +104,15 @@ def lost(error: LogError, invocation_id: bytes | None) -> IngressError:
     return IngressError(503, message, retry_after_seconds=RETRY_SECONDS, invocation_id=invocation_id)
 
 
+def outcome_unknown(invocation_id: bytes) -> IngressError:
+    """Return the error for a call that is too old to be resubmitted, and whose invocation the leader does not have."""
+    message = (
+        "this node lost contact with the call's leader, and can't tell whether invocation "
+        f"{encode_invocation_id(invocation_id)} never started, or has run and was purged since"
+    )
+    return IngressError(503, message, retry_after_seconds=RETRY_SECONDS, invocation_id=invocation_id)
+
+
 def timed_out(seconds: float, invocation_id: bytes) -> TimedOut:
     name = encode_invocation_id(invocation_id)
     return TimedOut(

@@ -27,6 +27,9 @@ class Proxy:
         """Stop forwarding on all existing connections. New connections are still forwarded."""
         asyncio.run_coroutine_threadsafe(self._cut(), self._loop).result(timeout=10)
 
+    def refuse_connections(self) -> None:
+        self._loop.call_soon_threadsafe(self._server.close)
+
     def close(self) -> None:
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()

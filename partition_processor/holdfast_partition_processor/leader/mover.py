@@ -127,7 +127,7 @@ class Mover:
         self._catalog = catalog
         self._pace = pace
         self._loop = asyncio.get_running_loop()
-        self._stops = DetachedStops(sessions, term, slots=0)
+        self._stops = DetachedStops(sessions, term, slots=0, read_invocation=processor.invocation)
         self._sources: frozenset[str] = frozenset()  # The deployments whose invocations are to move.
         self._scan_from: bytes | None = None  # None unless a scan is under way.
         self._needs_scan = False
@@ -174,6 +174,7 @@ class Mover:
 
     def close(self) -> None:
         self._closed, self._sources = True, frozenset()
+        self._stops.close()
         if self._task is not None:
             self._task.cancel()
         self._log_moves()

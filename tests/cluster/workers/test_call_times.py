@@ -5,15 +5,13 @@ import pytest
 from holdfast import Context, Service
 from holdfast._serving.sessions import call_timer, session
 from holdfast_partition_processor.invoker.attempt.leader_term import LeaderTerm
-from tests.cluster.workers import test_replaced_leaders as leaders
+from tests.cluster.workers.in_memory import Worker
 from tests.waiting import until
-
-lead = leaders.lead
 
 
 @pytest.mark.parametrize(("calls", "seconds", "expected"), [(1, 0.25, 250_000), (4, 0.25, 62_500), (4, 2, 2_000_000)])
 async def test_the_calls_of_a_message_share_its_time_unless_they_are_heavy(lead, monkeypatch, calls, seconds, expected):
-    worker, service, ran, reports = leaders.Worker("a"), Service("greeter"), [], []
+    worker, service, ran, reports = Worker("a"), Service("greeter"), [], []
     monkeypatch.setattr(session, "monotonic", lambda: 100.0 + seconds * bool(ran))
 
     @service.handler

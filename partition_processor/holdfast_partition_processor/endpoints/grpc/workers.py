@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Protocol
@@ -67,6 +68,14 @@ class OutcomeSource(Protocol):
 
     def restarted(self, pool: WorkerPool) -> None:
         """Handle the arrival of a version's first worker after its last one has announced its stop."""
+
+
+class Notice(ABC):
+    """The user of a stream whose request is meant for the worker, by whichever session, and may arrive twice."""
+
+    @abstractmethod
+    def repeat_on(self, session: Session) -> None:
+        """Send the unanswered request on a new session of the same worker, which may have given up the earlier one."""
 
 
 class WorkerSession:
@@ -365,6 +374,9 @@ class WorkerPool:
         for earlier in self.sessions:
             if earlier.name == session.name and earlier is not session:
                 earlier.mux.forget_silence()
+                for stream in earlier.mux.streams.values():
+                    if isinstance(stream.user, Notice):
+                        stream.user.repeat_on(session.mux)
         if not session.mux.peer_is_draining:
             if self.outcomes is not None and self._last_said_goodbye and not self._accepting:
                 self.outcomes.restarted(self)

@@ -30,6 +30,7 @@ from holdfast_partition_processor.invoker.versions.fallback import Fallback
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto.session import Session
+from holdfast_proto.workers import version_at
 
 SORTED_AT_ONCE = 4_096
 """Most attempts of one app that are sorted in one loop iteration, because that delays everything else."""
@@ -39,7 +40,7 @@ _Inventories = tuple[Inventory, ...]
 
 class Takeover:
     """The inherited attempts of one invoker. ``attempts`` has all unfinished ones, and ``start`` gives one a slot.
-    ``on_queued`` is called when attempts have begun to wait for slots."""
+    ``on_queued`` is called when attempts have begun to wait for slots, and ``on_listed`` with each process's answer."""
 
     def __init__(
         self,
@@ -51,6 +52,7 @@ class Takeover:
         attempts: Mapping[bytes, Attempt],
         start: Callable[[Attempt, Session | None], None],
         on_queued: Callable[[], None],
+        on_listed: Callable[[Session, Held], None],
     ) -> None:
         self._sessions = sessions
         self._term = term
@@ -60,10 +62,19 @@ class Takeover:
         self._attempts = attempts
         self._start = start
         self._on_queued = on_queued
+        self._on_listed = on_listed
         self._loop = asyncio.get_running_loop()
         self._inventories: dict[str, Inventory] = {}  # By deployment id.
         self._aside: dict[_Inventories, deque[Attempt]] = {}  # Some of them may have started or ended meanwhile.
         self._timer: asyncio.TimerHandle | None = None
+
+    def ask_workers(self) -> None:
+        """Ask the workers of all versions what they hold, even if no attempt is inherited.
+
+        Apps with an address are left out, since that would dial every deployment that was ever registered."""
+        for deployment in self._catalog().deployments.values():
+            if version_at(deployment.address) is not None:
+                self._inventory(deployment).ask_latecomers()
 
     def set_aside(self, attempt: Attempt) -> bool:
         """Queue an inherited attempt until it is sorted. Return False if it needs a search of its own instead."""
@@ -123,6 +134,7 @@ class Takeover:
 
     def _answered(self, deployment_id: str, session: Session, held: Held) -> None:
         """Start the listed attempts without waiting for free slots, since they run already."""
+        self._on_listed(session, held)
         for invocation_id, created_ms in sorted(held):
             attempt = self._attempts.get(invocation_id)
             if attempt is None or attempt.phase is not QUEUED or attempt.inheritance is Inheritance.NONE:

@@ -6,21 +6,26 @@ A thread can't be stopped, so it keeps counting under its limits; see `machine.l
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 
+from msgspec.structs import replace
+
+from holdfast_partition_processor.endpoints.grpc.workers import Notice
 from holdfast_partition_processor.endpoints.http.thread_poll import AppProcess, ThreadPoll, UnansweredRequest
 from holdfast_partition_processor.invoker.attempt.host import Sessions
 from holdfast_partition_processor.invoker.attempt.leader_term import LeaderTerm
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_partition_processor.model.flow import ALL_STEPS
-from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.framing import DETACHED_STEP_MS, MessageType, encode_frame
 from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.session import Session, SessionStream
 
 STOP_SECONDS_MAX = DETACHED_STEP_MS / 1000
+NO_STEP = (1 << 32) - 1
+"""A completion id that no step has. A request that names it waits for no thread, so the app answers at once."""
 
 
 class ThreadWatches:
@@ -89,11 +94,22 @@ class DetachedStops:
     """Tells the processes of an app to cancel the detached steps that no attempt will adopt.
 
     A process that is not connected gets the request when it returns, for as long as it would let the steps run.
+
+    A request names a run by its id and its time of acceptance, which a reset or a reused key renews.
+    ``read_invocation`` returns the present row of an id.
     """
 
-    def __init__(self, sessions: Sessions, term: LeaderTerm, slots: int) -> None:
+    def __init__(
+        self,
+        sessions: Sessions,
+        term: LeaderTerm,
+        slots: int,
+        read_invocation: Callable[[bytes], Invocation | None],
+    ) -> None:
         self._sessions = sessions
         self._term = term
+        self._read_invocation = read_invocation
+        self._is_closed = False
         self._unrecorded_left = slots
         """The previous leader may have opened attempts of which the log shows nothing. They were at the head of its
         queue and held its slots, so the rest of a long queue needs no requests."""
@@ -103,7 +119,48 @@ class DetachedStops:
 
     def ended(self, address: str, invocation: Invocation) -> None:
         """Stop the invocation's steps in all processes. The reason is committed, so it holds under any leader."""
-        self._sessions.broadcast(address, partial(_stop, invocation), STOP_SECONDS_MAX, skip=None)
+        self._sessions.broadcast(address, partial(self._stop_ended, invocation), STOP_SECONDS_MAX, skip=None)
+
+    def is_over(self, invocation: Invocation) -> bool:
+        """Return whether the run has completed, was purged, or was replaced by one that was accepted later."""
+        row = self._read_invocation(invocation.id)
+        return row is None or row.status is Status.COMPLETED or row.created_ms != invocation.created_ms
+
+    def aborted(self, address: str, invocation: Invocation, session: Session) -> None:
+        """Make sure that the end of a run reaches the process behind ``session``, where its attempt was just reset.
+
+        The reset is lost if the connection is, and nothing confirms it. So a stop follows it, and all processes are
+        told only if that gets no answer. Telling all at once would multiply the messages of a bulk kill."""
+        tell_all = partial(self.ended, address, invocation)
+        if not session.has_capacity:
+            tell_all()
+        elif session.peer.watches_threads:
+            # A lost session reports its streams before it is unlisted.
+            on_lost = partial(self._loop.call_soon, tell_all)
+            session.open(_ConfirmedStop(invocation, on_lost, repeat=partial(self._stop_ended, invocation)))
+
+    def listed(self, session: Session, held: Iterable[tuple[bytes, int]]) -> None:
+        """Stop the ended runs among those that a process holds. An earlier leader may have been unable to.
+
+        An unknown run is spared, because it may belong to another partition or another cluster."""
+        for invocation_id, created_ms in held:
+            run = self._read_run(invocation_id, created_ms)
+            if run is not None and run.status is Status.COMPLETED:
+                _stop(replace(run, id=invocation_id), session)
+
+    def _read_run(self, invocation_id: bytes, created_ms: int) -> Invocation | None:
+        """Return the row of a run, or the copy that a reset has left of it."""
+        row = self._read_invocation(invocation_id)
+        if row is None or row.created_ms == created_ms:
+            return row
+        copies = (self._read_invocation(reset.earlier_run) for reset in reversed(row.resets))
+        return next((each for each in copies if each is not None and each.created_ms == created_ms), None)
+
+    def _stop_ended(self, invocation: Invocation, session: Session) -> None:
+        """Spare a later run that the app can't tell from this one, since the clock has not advanced between them."""
+        row = None if self._is_closed else self._read_invocation(invocation.id)
+        if row is None or row.incarnation == invocation.incarnation or self.is_over(invocation):
+            _stop(invocation, session)
 
     def resumed(
         self,
@@ -144,7 +201,8 @@ class DetachedStops:
             expiry.cancel()
 
     def close(self) -> None:
-        """Leave it to the next leader where the invocations continue."""
+        """Leave it to the next leader where the invocations continue. The stops of ended runs stay valid."""
+        self._is_closed = True
         for invocation_id in list(self._resumed):
             self.forget(invocation_id)
 
@@ -182,3 +240,18 @@ class _Watch:
 
     def lost(self, code: int, message: str) -> None:
         self._on_ended(self)
+
+
+class _ConfirmedStop(_Watch, Notice):
+    """A stop on the session of an aborted attempt. Calls ``on_lost`` if the session ends before the app answers."""
+
+    def __init__(self, run: Invocation, on_lost: Callable[[], object], repeat: Callable[[Session], None]) -> None:
+        super().__init__(run.id, _request(run.id, NO_STEP, run.created_ms), lambda watch: None)
+        self._on_lost = on_lost
+        self._repeat = repeat
+
+    def lost(self, code: int, message: str) -> None:
+        self._on_lost()
+
+    def repeat_on(self, session: Session) -> None:
+        self._repeat(session)

@@ -52,6 +52,12 @@ def test_log_prints_one_json_object_per_row() -> None:
         assert 0 < row["p50_ms"] <= row["p99_ms"]
 
 
+def test_bulk_kill_prints_its_time_and_costs() -> None:
+    [row], _ = run_benchmark("bulk_kill --calls 20 --workers 2")
+    assert (row["what"], row["unit"]) == ("kill", "s")
+    assert row["value"] > 0
+
+
 def test_conversation_prints_its_costs_and_sizes() -> None:
     rows, _ = run_benchmark("conversation --turns 12")
     values = {row["what"]: row["value"] for row in rows}

@@ -20,15 +20,14 @@ class Proxy:
         self._server = server
         self.port: int = server.sockets[0].getsockname()[1]
         self.connections = 0
+        self.is_refusing = False
+        """Whether new connections are closed at once."""
         self._thread = threading.Thread(target=self._loop.run_forever, name="proxy", daemon=True)
         self._thread.start()
 
     def fall_silent(self) -> None:
         """Stop forwarding on all existing connections. New connections are still forwarded."""
         asyncio.run_coroutine_threadsafe(self._cut(), self._loop).result(timeout=10)
-
-    def refuse_connections(self) -> None:
-        self._loop.call_soon_threadsafe(self._server.close)
 
     def close(self) -> None:
         self._loop.call_soon_threadsafe(self._loop.stop)
@@ -46,6 +45,9 @@ class Proxy:
         self._pipes.clear()
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if self.is_refusing:
+            writer.close()
+            return
         target_reader, target_writer = await asyncio.open_connection("127.0.0.1", self._target_port)
         self.connections += 1
         self._writers += [writer, target_writer]

@@ -40,7 +40,12 @@ class Site:
 
     def cut_off(self) -> None:
         for proxy in self.proxies:
+            proxy.is_refusing = True
             proxy.fall_silent()
+
+    def reconnect(self, first_node: int = 0) -> None:
+        for proxy in self.proxies[first_node:]:
+            proxy.is_refusing = False
 
     def expect_stops(self) -> None:
         self.wait_for("-", CALLS)
@@ -85,6 +90,7 @@ def test_the_end_of_an_invocation_reaches_a_worker_that_was_cut_off(site: Site, 
     site.cut_off()
     for command in commands:
         site.command(command)
+    site.reconnect()
     site.expect_stops()
 
 
@@ -95,14 +101,15 @@ def test_a_kill_reaches_the_worker_although_its_leader_is_lost(site: Site, nodes
     site.cluster.nodes[0].kill()
     if nodes == 1:
         site.cluster.nodes[0].start()
+    site.reconnect()
     site.expect_stops()
 
 
 @pytest.mark.parametrize("nodes", [3])
 def test_a_kill_reaches_a_worker_that_returns_through_another_node(site: Site) -> None:
     site.cut_off()
-    site.proxies[0].refuse_connections()
     site.command("kill")
+    site.reconnect(first_node=1)
     site.expect_stops()
 
 
@@ -111,12 +118,14 @@ def test_the_runs_after_a_reset_outlive_the_stops_that_each_new_session_gets(sit
     site.cut_off()
     site.command("kill")
     site.command("reset")
+    site.reconnect()
     site.expect_stops()
     site.wait_for("+", 2 * CALLS)
 
     [node] = site.cluster.nodes
     eventually(lambda: node.log.read_text().count("v1 has ended") == 1, "the first session has ended")
     site.cut_off()
+    site.reconnect()
     eventually(lambda: node.log.read_text().count("v1 has ended") == 2, "the second session has ended")
     with SyncClient(site.cluster.grpc[0]) as client:
         client.send(endless.run)  # It begins after all that the new session was sent before.

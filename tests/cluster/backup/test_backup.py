@@ -211,6 +211,15 @@ async def test_a_damaged_chunk_before_the_snapshot_does_not_affect_a_restore(sit
     assert str(chunk) in (await site.run("backup", "verify", site.url, "--all")).output
 
 
+async def test_verify_logs_its_progress_without_a_terminal_unless_it_prints_json(site, monkeypatch):
+    monkeypatch.setattr("holdfast_cluster.cli.node.restore.PROGRESS_LINE_SECONDS", 0)
+    async with site.node() as node:
+        await flush(node)
+    plain, as_json = [await site.run("backup", "verify", site.url, *options) for options in ((), ("--json",))]
+    assert (plain.exit_code, "downloading" in plain.stderr, "downloading" in plain.stdout) == (0, True, False)
+    assert (as_json.exit_code, as_json.stderr) == (0, "")
+
+
 async def test_verify_notices_a_missing_last_chunk(site):
     site.last_upload_seconds = 0
     async with site.node() as node:

@@ -180,6 +180,7 @@ def _verify(url: str | None, address: str, timeout_s: float, *, every_object: bo
         print_groups,
         reporting_errors,
         result_document,
+        shown_or_logged,
         try_out,
         warn_of_fresh_start,
     )
@@ -208,15 +209,18 @@ def _verify(url: str | None, address: str, timeout_s: float, *, every_object: bo
     with reporting_errors(), Progress() as progress:
         archive = find_archive(url)
         warn_of_fresh_start(archive)
+        show = progress.show if as_json else shown_or_logged(progress, each_step=False)
         try:
             with reporting_errors():
-                ends = (missing_end(archive.group(group.number), group.archived_index) for group in live)
-                problems += filter(None, ends)
+                for group in live:
+                    show(f"{group.name}: looking for the end of its log")
+                    if problem := missing_end(archive.group(group.number), group.archived_index):
+                        problems.append(problem)
                 for number in read_contents(archive).groups if every_object else ():
-                    for damage in bad_objects(archive.group(number), progress.show):
+                    for damage in bad_objects(archive.group(number), show):
                         problems.append(damage.message)
                         spoiled_until_ms = max(spoiled_until_ms, damage.spoiled_until_ms)
-            restored = try_out(archive, until_ms=None, progress=progress.show)
+            restored = try_out(archive, until_ms=None, progress=show)
         except CommandFailed as failure:
             if problems or not isinstance(failure.__cause__, StoreUnavailable | OSError):
                 note_failure()

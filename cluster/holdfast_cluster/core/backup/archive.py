@@ -204,14 +204,20 @@ class Archive:
         return GroupArchive(self, number)
 
     def read(self, key: str) -> bytes:
+        return self._unseal(key, self.store.read(key, OBJECT_BYTES_MAX))
+
+    def _unseal(self, key: str, stored: bytes) -> bytes:
         try:
-            return unseal(key, self.store.read(key, OBJECT_BYTES_MAX))
+            return unseal(key, stored)
         except ValueError as error:
             raise self.bad(key, str(error)) from error
 
     def decode(self, key: str, kind: type[T]) -> T:
+        return self.decode_stored(key, kind, self.store.read(key, OBJECT_BYTES_MAX))
+
+    def decode_stored(self, key: str, kind: type[T], stored: bytes) -> T:
         try:
-            return msgspec.msgpack.decode(self.read(key), type=kind)
+            return msgspec.msgpack.decode(self._unseal(key, stored), type=kind)
         except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
             raise self.bad(key, f"can't be decoded: {error}") from error
 
@@ -246,7 +252,14 @@ class GroupArchive:
         return len(stored) if self._store.create(key, stored) else None
 
     def chunk(self, first: int) -> Chunk:
-        chunk = self.archive.decode(self.chunk_key(first), Chunk)
+        return self.decode_chunk(first, self.stored_chunk(first))
+
+    def stored_chunk(self, first: int, bytes_max: int = OBJECT_BYTES_MAX) -> bytes:
+        """Return a chunk still compressed. One with more than ``bytes_max`` raises BadObject, and is not downloaded."""
+        return self._store.read(self.chunk_key(first), min(bytes_max, OBJECT_BYTES_MAX))
+
+    def decode_chunk(self, first: int, stored: bytes) -> Chunk:
+        chunk = self.archive.decode_stored(self.chunk_key(first), Chunk, stored)
         if chunk.first != first:
             raise self.archive.bad(self.chunk_key(first), f"is damaged: it starts at entry {chunk.first}")
         return chunk

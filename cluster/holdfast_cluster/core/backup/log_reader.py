@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterator
-from concurrent.futures import Executor, Future
 from datetime import UTC, datetime, timedelta
 from itertools import islice
 
 from holdfast_cluster.core.backup.archive import Chunk, GroupArchive, Snapshot, SnapshotId
+from holdfast_cluster.core.backup.chunk_stream import read_chunks
+from holdfast_cluster.core.backup.downloads import Downloads
 from holdfast_cluster.core.backup.object_store import BadObject
 from holdfast_log.types import Entry, EntryKind, group_name
 from holdfast_partition_processor.model.command import Batch
 from holdfast_partition_processor.model.log_encoding import UnknownCommand, decode_batch
-
-DOWNLOADS_MAX = 8
 
 _EPOCH = datetime.fromtimestamp(0, UTC)
 
@@ -22,17 +20,6 @@ _EPOCH = datetime.fromtimestamp(0, UTC)
 def format_time(time_ms: int) -> str:
     """Format a time exactly, in a form that ``--until`` accepts."""
     return (_EPOCH + timedelta(milliseconds=time_ms)).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-
-
-def read_chunks(
-    group: GroupArchive, start: int, downloads: Executor, ahead: int
-) -> Iterator[tuple[int, Future[Chunk]]]:
-    """Yield the first index and the download of each chunk from ``start`` on, with ``ahead`` downloads in progress."""
-    started = ((first, downloads.submit(group.chunk, first)) for first, _ in group.chunks(start))
-    window = deque(islice(started, ahead))
-    while window:
-        yield window.popleft()
-        window.extend(islice(started, 1))
 
 
 def archived_end(group: GroupArchive, start: int) -> tuple[int, int]:
@@ -56,8 +43,8 @@ class ArchivedLog:
         snapshot_id: SnapshotId,
         snapshot: Snapshot,
         until_ms: int | None,
-        downloads: Executor,
-        read_ahead: int,
+        downloads: Downloads,
+        ahead_bytes: int,
         recorded_last: int = 0,
     ) -> None:
         """``recorded_last`` is the last entry that was in the archive according to its record."""
@@ -78,7 +65,7 @@ class ArchivedLog:
         self._recorded_last = recorded_last
         self._until_ms = until_ms
         self._downloads = downloads
-        self._read_ahead = read_ahead
+        self._ahead_bytes = ahead_bytes
 
     @property
     def lacks_required_entries(self) -> bool:
@@ -121,11 +108,11 @@ class ArchivedLog:
         group, expected = self._group, self.snapshot.chunk_first
         damage: BadObject | None = None  # It matters only if no later chunk continues the log.
         try:
-            for first, download in read_chunks(group, expected, self._downloads, self._read_ahead):
+            for first, download in read_chunks(group, expected, self._downloads, self._ahead_bytes):
                 if first > self.index + 1:
                     raise damage or group.archive.bad(group.chunk_key(expected), "is missing")
                 try:
-                    chunk, damage = download.result(), None
+                    chunk, damage = download(), None
                 except BadObject as error:
                     damage = error
                     continue
@@ -149,5 +136,5 @@ class ArchivedLog:
             self.problem = str(error)
 
     def _end_of_gap(self, gap: Chunk) -> str:
-        closing = [id for id in self._group.snapshots() if id.applied_index >= gap.last]
+        closing = [id for id in self._downloads.call(self._group.snapshots) if id.applied_index >= gap.last]
         return f", and the next snapshot is of {format_time(closing[0].time_ms)}" if closing else ""

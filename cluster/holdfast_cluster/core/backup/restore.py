@@ -10,7 +10,8 @@
 The restored node is the only member of every group, and the cluster copies the data to the other nodes. Restoring on
 each node instead would make replicas that differ whenever the nodes see different objects.
 
-Memory is bounded by a few chunks for each partition, and by the changes that are not yet written back.
+Memory is bounded by one decoded chunk for each partition, the chunks that are read ahead, and the changes that are not
+yet written back.
 """
 
 from __future__ import annotations
@@ -19,14 +20,16 @@ import asyncio
 import os
 import shutil
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 
 from holdfast_cluster.core.backup.archive import Archive, GroupArchive, Snapshot, SnapshotId
+from holdfast_cluster.core.backup.chunk_stream import AHEAD_BYTES_MAX
 from holdfast_cluster.core.backup.completeness import Completeness, GroupEnd, judge
-from holdfast_cluster.core.backup.log_reader import DOWNLOADS_MAX, ArchivedLog, archived_end, format_time
+from holdfast_cluster.core.backup.downloads import LARGE, Downloads
+from holdfast_cluster.core.backup.log_reader import ArchivedLog, archived_end, format_time
 from holdfast_cluster.core.backup.object_store import BackupError, BadObject
 from holdfast_cluster.core.backup.record import read_contents
 from holdfast_cluster.core.backup.repartition import repartition
@@ -112,9 +115,37 @@ async def restore(
     It blocks the event loop. Raises BackupError, LogError, StoreError or OSError, after deleting what it wrote. Ending
     before ``until_ms`` or before the archive's record is such an error, unless ``allow_incomplete`` is set.
     """
-    directory = Path(config.node.data_dir)
-    with new_directory(directory), ThreadPoolExecutor(DOWNLOADS_MAX, thread_name_prefix="restore") as downloads:
-        return await _Restore(archive, config, until_ms, progress, downloads, allow_incomplete=allow_incomplete).run()
+    status = _Status(progress)
+    with new_directory(Path(config.node.data_dir)), closing(Downloads(status.repeat)) as downloads:
+        return await _Restore(
+            archive, config, until_ms, status.show, downloads, allow_incomplete=allow_incomplete
+        ).run()
+
+
+class _Status:
+    """Reports progress, and lets Ctrl-C end a restore at those moments, although it blocks the event loop."""
+
+    def __init__(self, progress: Callable[[str], None]) -> None:
+        self._progress = progress
+        self._task = asyncio.current_task()
+        self._text = ""
+
+    def show(self, text: str) -> None:
+        self._text = text
+        self.repeat()
+
+    def repeat(self) -> None:
+        if self._task is not None and self._task.cancelling():
+            raise asyncio.CancelledError
+        if self._text:
+            self._progress(self._text)
+
+
+async def _close(store: LmdbStore) -> None:
+    try:
+        await asyncio.sleep(0)  # A cancellation that `_Status` has acted on is still due, and must not hit the closing.
+    finally:
+        await store.close()
 
 
 class _Restore:
@@ -124,12 +155,13 @@ class _Restore:
         config: Config,
         until_ms: int | None,
         progress: Callable[[str], None],
-        downloads: ThreadPoolExecutor,
+        downloads: Downloads,
         *,
         allow_incomplete: bool,
     ) -> None:
         self._archive = archive
-        self._contents = read_contents(archive)  # First, because a running cluster's record must not be ahead of us.
+        # This comes first, because a running cluster's record must not be ahead of us.
+        self._contents = downloads.call(partial(read_contents, archive))
         self._config = config
         self._partitions = self._contents.manifest.partitions
         self._directory = Path(config.node.data_dir)
@@ -148,7 +180,7 @@ class _Restore:
             async with AsyncExitStack() as stack:
                 opened = [await self._open_partition(number, stack) for number in range(self._partitions)]
                 stores, logs, replays = zip(*opened, strict=True)
-                await self._replay(stores, replays)
+                await self._replay(stores, logs, replays)
                 for log, replay in zip(logs, replays, strict=True):
                     log.time_ms = max(log.time_ms, replay.time_ms)
                 ahead = ahead_of_cut(replays)
@@ -161,7 +193,7 @@ class _Restore:
 
     def _list_snapshots(self) -> None:
         for group in map(self._archive.group, self._contents.groups):
-            snapshots = group.snapshots()
+            snapshots = self._downloads.call(group.snapshots)
             if not snapshots:
                 raise BackupError(f"{self._archive.url} has no complete snapshot of {group_name(group.number)}")
             if group.number >= PUBLIC_LOG_FIRST and snapshots[0].applied_index == 0:
@@ -190,13 +222,16 @@ class _Restore:
         while candidates:
             id = candidates[-1]
             try:
-                snapshot = group.snapshot(id) if id.token else Snapshot(chunk_first=1, required_index=0)
+                snapshot = Snapshot(chunk_first=1, required_index=0)
+                if id.token:
+                    snapshot = self._downloads.call(partial(group.snapshot, id))
                 load(id, snapshot)
             except BadObject as error:
                 self._result.damaged.append(str(error))
                 candidates.pop()
             else:
-                read_ahead = max(1, 2 * DOWNLOADS_MAX // self._partitions)
+                # The partitions are replayed together, and the public logs one after another.
+                ahead_bytes = AHEAD_BYTES_MAX // (self._partitions if group.number < PUBLIC_LOG_FIRST else 2)
                 recorded = self._contents.record.groups.get(group.number) if self._contents.record else None
                 recorded_last = 0 if recorded is None else recorded.chain.last
                 return ArchivedLog(
@@ -205,7 +240,7 @@ class _Restore:
                     snapshot=snapshot,
                     until_ms=self._until_ms,
                     downloads=self._downloads,
-                    read_ahead=read_ahead,
+                    ahead_bytes=ahead_bytes,
                     recorded_last=recorded_last,
                 )
         raise NotRestorable(self._result.damaged, None)
@@ -222,7 +257,7 @@ class _Restore:
             with open(os.open(tables / "data.mdb", os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
                 for part in range(snapshot.parts):
                     self._progress(f"partition {number}: downloading part {part + 1} of {snapshot.parts}")
-                    file.write(group.part(id, part))
+                    file.write(self._downloads.call(partial(group.part, id, part), LARGE))
                 file.flush()
                 os.fsync(file.fileno())
 
@@ -232,19 +267,37 @@ class _Restore:
             store = LmdbStore.open(tables, partition=number)
         except StoreError as error:
             raise self._archive.bad(key, f"can't be opened: {error}") from error
-        stack.push_async_callback(store.close)
+        stack.push_async_callback(_close, store)
         if store.durable_index != log.snapshot_id.applied_index:
             raise self._archive.bad(key, f"is damaged: its tables are those after entry {store.durable_index}")
         return store, log, Replay(number, self._partitions, store, log.batches(), log.snapshot.deployments)
 
-    async def _replay(self, stores: tuple[LmdbStore, ...], replays: tuple[Replay, ...]) -> None:
+    async def _replay(
+        self, stores: tuple[LmdbStore, ...], logs: tuple[ArchivedLog, ...], replays: tuple[Replay, ...]
+    ) -> None:
         for count, replay in enumerate(replay_to_cut(replays, self._until_ms)):
             store = stores[replay.partition]
             if store.pending_bytes > PENDING_BYTES_MAX // self._partitions:
                 await store.flush(replay.index)
             if count % 256 == 0:
-                self._progress(f"replayed {count:,} entries, up to {format_time(replay.time_ms)}")
-                await asyncio.sleep(0)  # Lets Ctrl-C cancel the task.
+                share = self._replayed_share(logs, replays)
+                estimate = "" if share is None else f" (about {share:.0%})"
+                self._progress(f"replayed {count:,} entries, up to {format_time(replay.time_ms)}{estimate}")
+
+    def _replayed_share(self, logs: tuple[ArchivedLog, ...], replays: tuple[Replay, ...]) -> float | None:
+        """Estimate how far the replay is: in time if it has a time to reach, else in the entries up to the record."""
+        record, done, total = self._contents.record, 0, 0
+        for log, replay in zip(logs, replays, strict=True):
+            if self._until_ms is not None:
+                start, goal = log.snapshot_id.time_ms, self._until_ms
+                position = goal if replay.next is None else replay.next[1].now_ms
+            elif record is not None and replay.partition in record.groups:
+                start, goal = log.snapshot_id.applied_index, record.groups[replay.partition].index
+                position = replay.index
+            else:
+                return None
+            done, total = done + max(0, min(position, goal) - start), total + max(0, goal - start)
+        return done / total if total else None
 
     # ------------------------------------------------------------ the new directory
 
@@ -358,7 +411,8 @@ class _Restore:
     ) -> GroupEnd:
         archived_index = archived_ms = 0
         if log.problem or waits_for is not None:
-            archived_index, archived_ms = archived_end(self._archive.group(number), log.snapshot.chunk_first)
+            find_end = partial(archived_end, self._archive.group(number), log.snapshot.chunk_first)
+            archived_index, archived_ms = self._downloads.call(find_end, LARGE)
         return GroupEnd(
             number=number,
             index=index,

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from functools import partial
 from typing import NamedTuple
 
 from holdfast_cluster.core.backup.archive import GroupArchive
-from holdfast_cluster.core.backup.log_reader import DOWNLOADS_MAX, read_chunks
+from holdfast_cluster.core.backup.chunk_stream import AHEAD_BYTES_MAX, read_chunks
+from holdfast_cluster.core.backup.downloads import LARGE, Downloads
 from holdfast_cluster.core.backup.object_store import BadObject
 from holdfast_log.types import group_name
 
@@ -20,33 +22,37 @@ class Damage(NamedTuple):
 
 def bad_objects(group: GroupArchive, progress: Callable[[str], None]) -> Iterator[Damage]:
     """Yield each damaged or missing object of a group. Raises StoreUnavailable."""
-    name, snapshots = group_name(group.number), group.snapshots()
+    with closing(Downloads()) as downloads:
+        yield from _bad_objects(group, progress, downloads)
+
+
+def _bad_objects(group: GroupArchive, progress: Callable[[str], None], downloads: Downloads) -> Iterator[Damage]:
+    name, snapshots = group_name(group.number), downloads.call(group.snapshots)
     starts: list[tuple[int, int]] = []  # The first chunk and the time of each snapshot.
     for id in snapshots:
         try:
-            snapshot = group.snapshot(id)
+            snapshot = downloads.call(partial(group.snapshot, id))
             starts.append((snapshot.chunk_first, id.time_ms))
             for part in range(snapshot.parts):
                 progress(f"{name}: checking the snapshot after entry {id.applied_index:,}")
-                group.part(id, part)
+                downloads.call(partial(group.part, id, part), LARGE)
         except BadObject as error:
-            if id in group.snapshots():  # Otherwise the retention has deleted it meanwhile.
+            if id in downloads.call(group.snapshots):  # Otherwise the retention has deleted it meanwhile.
                 yield Damage(str(error), next((later.time_ms for later in snapshots if later > id), 0))
 
     def of_chunk(first: int, error: BadObject) -> Damage:
         return Damage(str(error), next((time_ms for start, time_ms in starts if start > first), 0))
 
     expected: int | None = min((start for start, _ in starts), default=1)
-    with ThreadPoolExecutor(DOWNLOADS_MAX, thread_name_prefix="verify") as downloads:
-        for first, download in read_chunks(group, expected or 1, downloads, DOWNLOADS_MAX):
-            progress(f"{name}: checking the log at entry {first:,}")
-            if expected is not None and first > expected:
-                yield of_chunk(expected, group.archive.bad(group.chunk_key(expected), "is missing"))
-            try:
-                expected = download.result().last + 1
-            except BadObject as error:
-                expected = None
-                yield of_chunk(first, error)
+    for first, download in read_chunks(group, expected or 1, downloads, AHEAD_BYTES_MAX):
+        progress(f"{name}: checking the log at entry {first:,}")
+        if expected is not None and first > expected:
+            yield of_chunk(expected, group.archive.bad(group.chunk_key(expected), "is missing"))
+        try:
+            expected = download().last + 1
+        except BadObject as error:
+            expected = None
+            yield of_chunk(first, error)
 
 
 def missing_end(group: GroupArchive, archived_index: int) -> str | None:

@@ -7,26 +7,37 @@ them is left to `holdfast backup verify`, after whose failure everything is read
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import TypeVar
+
 from msgspec.structs import replace
 
-from holdfast_cluster.core.backup.archive import GroupArchive, SnapshotId
+from holdfast_cluster.core.backup.archive import OBJECT_BYTES_MAX, PART_BYTES, Chunk, GroupArchive, SnapshotId
 from holdfast_cluster.core.backup.object_store import BadObject
+from holdfast_cluster.core.backup.read_budget import SHARE_BYTES, ReadBudget
 from holdfast_cluster.core.backup.record import Chain
 from holdfast_cluster.core.backup.threads import StoreThreads
 
 PARTS_PER_ROUND = 4
 """Parts of a new snapshot that are read while the one before it still serves, so that its size delays no record."""
+GROWTH_MAX = 2
+"""A chunk's size is unknown until it is read. It is expected to have at most this multiple of the previous one's."""
+
+T = TypeVar("T")
 
 
 class ReadBack:
     """One group's progress. It is kept when a request fails, so that a long chain is read despite a flaky store."""
 
-    def __init__(self, threads: StoreThreads) -> None:
+    def __init__(self, threads: StoreThreads, budget: ReadBudget | None = None) -> None:
+        """Groups that are read at the same time must share a ``budget``."""
         self.bad_chunk = 0
         """The first index of the chunk that the last `read` could not read, if any."""
         self.spoiled_until_ms = 0
         """The time of the last snapshot that has replaced a chain with a bad object."""
-        self._run = threads.run
+        self._threads = threads
+        self._budget = budget or ReadBudget()
+        self._chunk_bytes = 0  # The stored size of the last chunk that was read.
         self._broken: SnapshotId | None = None  # The start of a chain with a bad object, until a `read` succeeds.
         self._chain: Chain | None = None
         self._candidate: SnapshotId | None = None  # The snapshot that was last chosen to start the next chain.
@@ -78,7 +89,7 @@ class ReadBack:
     async def _extend(self, group: GroupArchive, chain: Chain, index: int) -> Chain:
         while chain.last < index:
             try:
-                chunk = await self._run(group.chunk, chain.last + 1)
+                chunk = await self._read_chunk(group, chain.last + 1)
             except BadObject:
                 self.bad_chunk = chain.last + 1
                 raise
@@ -86,6 +97,24 @@ class ReadBack:
                 raise group.archive.bad(group.chunk_key(chunk.first), "is a gap that no snapshot has closed yet")
             self._chain = chain = replace(chain, last=chunk.last, chunks=chain.chunks + 1)
         return chain
+
+    async def _read_chunk(self, group: GroupArchive, first: int) -> Chunk:
+        """Read a chunk beside those of other groups, or alone if it is larger than expected."""
+
+        def read(bytes_max: int) -> tuple[Chunk, int]:
+            stored = group.stored_chunk(first, bytes_max)
+            return group.decode_chunk(first, stored), len(stored)
+
+        expected = max(SHARE_BYTES, GROWTH_MAX * self._chunk_bytes)
+        try:
+            chunk, self._chunk_bytes = await self._run(read, expected, size_bytes=expected)
+        except BadObject:  # Unless it was just too large, this raises the error again.
+            chunk, self._chunk_bytes = await self._run(read, OBJECT_BYTES_MAX, size_bytes=OBJECT_BYTES_MAX)
+        return chunk
+
+    async def _run(self, work: Callable[..., T], *args: object, size_bytes: int = SHARE_BYTES) -> T:
+        async with self._budget.reserve(size_bytes):
+            return await self._threads.run(work, *args)
 
     async def _shorten(self, group: GroupArchive, chain: Chain, snapshot_ms: int) -> Chain:
         """Read some more of a newer snapshot, and start the chain there once all of it is read."""
@@ -106,7 +135,7 @@ class ReadBack:
             self._candidate, self._parts_read = id, 0
         snapshot = await self._run(group.snapshot, id)
         for number in range(self._parts_read, snapshot.parts)[:parts_max]:
-            await self._run(group.part, id, number)
+            await self._run(group.part, id, number, size_bytes=PART_BYTES)
             self._parts_read = number + 1
         return snapshot.chunk_first if self._parts_read == snapshot.parts else None
 

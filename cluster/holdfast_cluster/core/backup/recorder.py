@@ -29,6 +29,7 @@ from holdfast_cluster.core.backup.archiver import FLUSHES_MAX, Shared
 from holdfast_cluster.core.backup.log_reader import format_time
 from holdfast_cluster.core.backup.object_store import BackupError, BadObject, StoreUnavailable
 from holdfast_cluster.core.backup.read_back import ReadBack
+from holdfast_cluster.core.backup.read_budget import READERS_MAX, ReadBudget
 from holdfast_cluster.core.backup.record import (
     Chain,
     Listing,
@@ -39,6 +40,7 @@ from holdfast_cluster.core.backup.record import (
     newest_record,
 )
 from holdfast_cluster.core.backup.retention import DELETED_AT_ONCE
+from holdfast_cluster.core.backup.threads import StoreThreads
 from holdfast_log.types import group_name
 from holdfast_proto.back_off import BackOff
 
@@ -59,6 +61,8 @@ AUDIT_SECONDS = 600.0
 """Interval at which objects that were read back earlier are listed, to notice their loss."""
 LISTING_SECONDS = 60.0
 """Interval at which the records are listed, to learn of verifications and to delete old records."""
+CALM_SECONDS = 60.0
+"""Time without a failed read after which twice as many groups are read at once again."""
 
 NO_LEADER = "its backup is unknown: it has no leader, or the leader does not respond or has no backup.url"
 
@@ -137,14 +141,16 @@ class Recorder:
         self._leads_catalog = leads_catalog
         self._ask = ask
         self._before_record = before_record
-        self._read_backs = {number: ReadBack(shared.threads) for number in groups}
+        threads, budget = StoreThreads(READERS_MAX), ReadBudget()  # In the shared threads, reads would delay uploads.
+        self._read_backs = {number: ReadBack(threads, budget) for number in groups}
+        self._readers = READERS_MAX
         self._archive: Archive | None = None  # None until it is opened, and after a failure.
         self._started_ms = shared.clock_ms()
         self._failure = ""  # Why the current or last round has produced no record.
         self._misconfiguration = ""
         self._from_ms = 0  # No record may offer an earlier time.
         self._failed_verifications: list[str] = []  # Their keys at the last listing.
-        self._heard_at = self._audit_due = self._listing_due = 0.0  # On the loop's clock.
+        self._heard_at = self._audit_due = self._listing_due = self._more_readers_due = 0.0  # On the loop's clock.
         self._rounds = 0  # Started.
         self._proven_round = 0  # The last one that wrote a record.
         self._requested_round = 0  # An operator waits for this round or a later one.
@@ -242,10 +248,8 @@ class Recorder:
         marks = await self._gather(any_entry)
         later = await self._gather(any_entry)
         await self._gather({number: mark.index for number, mark in later.items() if mark.archived_index < mark.index})
-        groups = {
-            number: RecordedGroup(mark.index, await self._read_back(archive, mark, later[number].index, audit=audit))
-            for number, mark in sorted(marks.items())
-        }
+        chains = await self._read_all_back(archive, marks, later, audit=audit)
+        groups = {number: RecordedGroup(mark.index, chains[number]) for number, mark in sorted(marks.items())}
         self._from_ms = max(self._from_ms, *(mark.restorable_from_ms for mark in marks.values()))
         self._stop_offering(max(read_back.spoiled_until_ms for read_back in self._read_backs.values()))
         record = Record(time_ms, self._from_ms, groups, self._manifest)
@@ -315,6 +319,35 @@ class Recorder:
             if wanted:
                 await asyncio.sleep(POLL_SECONDS)
         return marks
+
+    async def _read_all_back(
+        self, archive: Archive, marks: dict[int, Mark], later: dict[int, Mark], *, audit: bool
+    ) -> dict[int, Chain]:
+        """Read several groups at once. A store may refuse that, so what it fails is read one group at a time."""
+        loop, chains, untried = asyncio.get_running_loop(), dict[int, Chain](), sorted(marks, reverse=True)
+        if loop.time() >= self._more_readers_due:
+            self._set_readers(2 * self._readers)
+
+        async def read(number: int, *, audit: bool) -> None:
+            chains[number] = await self._read_back(archive, marks[number], later[number].index, audit=audit)
+
+        async def read_untried() -> None:
+            while untried:
+                await read(untried.pop(), audit=audit)
+
+        readers = min(self._readers, len(marks))
+        for error in await asyncio.gather(*(read_untried() for _ in range(readers)), return_exceptions=True):
+            if error is not None and not (readers > 1 and isinstance(error, StoreUnavailable)):
+                raise error
+        if unread := sorted(marks.keys() - chains.keys()):
+            self._set_readers(readers // 2)
+            for number in unread:  # A read that was interrupted may have skipped its listing.
+                await read(number, audit=audit or number not in untried)
+        return chains
+
+    def _set_readers(self, readers: int) -> None:
+        self._readers = min(readers, READERS_MAX)
+        self._more_readers_due = asyncio.get_running_loop().time() + CALM_SECONDS
 
     async def _read_back(self, archive: Archive, mark: Mark, index: int, *, audit: bool) -> Chain:
         read_back = self._read_backs[mark.number]

@@ -22,8 +22,8 @@ T = TypeVar("T")
 class StoreThreads:
     """Unlike an executor's threads these are daemons, so that a hung file server can't keep a node from exiting."""
 
-    def __init__(self) -> None:
-        self._free = asyncio.Semaphore(THREADS_MAX)
+    def __init__(self, threads_max: int = THREADS_MAX) -> None:
+        self._free = asyncio.Semaphore(threads_max)
 
     async def run(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Return the result of ``work``. Raises StoreUnavailable after the deadline; the work may still complete."""

@@ -348,6 +348,15 @@ def test_backup_prints_its_rows() -> None:
     assert rows["restore"]["count"] > 0
 
 
+def test_distant_backup_restores_every_job_from_a_store_that_throttles() -> None:
+    found, _ = run_benchmark("distant_backup --partitions 2 --hours 0.05 --seconds 6 --lag-ms 20 --throttle 16")
+    rows = {row["what"]: row for row in found}
+    restores = {"archive", "restore", "restore CPU", "restore memory", "restore requests", "verify"}
+    assert set(rows) == restores | {"lag", "PUT", "LIST", "GET"}
+    assert rows["restore"]["count"] >= 180
+    assert rows["lag"]["count"] > 0
+
+
 def test_repartition_prints_its_rows() -> None:
     rows = {row["what"]: row for row in run_benchmark("repartition --workflows 1")[0]}
     assert set(rows) == {"directory", "directory memory", "backup", "backup memory"}

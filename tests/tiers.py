@@ -102,6 +102,7 @@ PARTS: dict[str, dict[str, tuple[str, ...]]] = {
         "kubernetes": ("tests/system/production/test_kubernetes.py",),
         "runbook": ("tests/system/runbook",),
         "troubles": ("tests/system/production/test_troubles.py",),
+        "image": ("tests/system/image",),
         "windows": ("tests/system/windows",),
     },
 }

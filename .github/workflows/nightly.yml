@@ -47,6 +47,7 @@ jobs:
           - kubernetes
           - runbook
           - troubles
+          - image
           - windows
         include:
           - target: oldest

@@ -151,6 +151,8 @@ class LazyCommands(click.Group):
             raise
         except Exception as error:
             if is_closed_pipe(error):
+                if sys.platform == "win32":  # Otherwise the flush at the exit would fail too.
+                    os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
                 raise OSError(errno.EPIPE, os.strerror(errno.EPIPE)) from error  # Click handles this error.
             if ctx.invoked_subcommand in LONG_RUNNING_COMMANDS:
                 raise

@@ -23,7 +23,7 @@ from holdfast.codec import Codec
 from holdfast.interceptor import Interceptor
 from holdfast.replaying import HandlerGone, NotReplayable, Replayed, replay
 from holdfast_proto import admin_pb2
-from holdfast_proto.platforms import portable_json
+from holdfast_proto.platforms import has_code_page, portable_json
 from holdfast_proto.text import escaped, marked_lines, printable_json
 
 RECORDING = "HOLDFAST_REPLAY"
@@ -90,8 +90,9 @@ def _check(services: Iterable[ServiceBase], codec: Codec | None, interceptors: I
 
 
 def _show(replayed: Replayed) -> None:
-    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
-        sys.stdout.reconfigure(errors="backslashreplace")  # A pipe on Windows lacks most characters.
+    stream = sys.stdout
+    if has_code_page(stream) and isinstance(stream, io.TextIOWrapper):
+        stream.reconfigure(errors="backslashreplace")
     print(escaped(f"{replayed.target} ({replayed.id})"))
     lines = [(_short(line.where), line.command, line.result or "nothing yet") for line in replayed.lines]
     widths = [max((len(line[column]) for line in lines), default=0) for column in (0, 1)]

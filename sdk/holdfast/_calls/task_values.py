@@ -55,7 +55,7 @@ class CheckedParameters(Parameters):
         for name, value in self.signature.bind(*args, **kwargs).arguments.items():
             may_have_text = name in self.base64_names and not isinstance(value, BINARY)
             if may_have_text and has_decoded_text(value, self.read(name, name, self._write(name, value), None)):
-                message = f"`{name}` has text where the task takes bytes; call `.encode()` on it"
+                message = f"`{name}` has text where the task takes bytes; encode it, or decode it if it is base64"
                 raise WouldBeMisread(message, body)
 
     def _write(self, name: str, value: Any) -> bytes:

@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from holdfast._values.changes import SCALARS
 from holdfast._values.parts import container_of
 
 BASE64_MARK = b" \t \t\t "
@@ -35,18 +36,27 @@ def holds_bytes(value: Any) -> bool:
 
 
 def has_decoded_text(sent: Any, read: Any) -> bool:
-    """Return whether a string in ``sent`` was taken for base64 when ``read`` was read from its JSON."""
-    pairs: list[tuple[Any, Any]] = [(_as_builtins(sent), _as_builtins(read))]
+    """Return whether a string in ``sent`` was taken for base64 when ``read`` was read from its JSON.
+
+    A dict that was read as a class does not count. It is that class's JSON form, such as a forwarded request, in which
+    base64 is the right way to write bytes.
+    """
+    pairs: list[tuple[Any, Any]] = [(sent, read)]
     while pairs:
         before, after = pairs.pop()
-        kinds: tuple[Any, Any] = before.__class__, after.__class__
-        if issubclass(kinds[0], str) and kinds[1] in BINARY and before:
+        kind = before.__class__
+        if issubclass(kind, str) and after.__class__ in BINARY and before:
             return True
-        if kinds == (dict, dict):
+        containers = container_of(kind), container_of(after.__class__)
+        if containers == (dict, dict):
             pairs += zip(before, after, strict=False)
             pairs += ((before[key], after[key]) for key in before.keys() & after.keys())
-        elif all(each in (list, tuple) for each in kinds):
+        elif containers == (list, list):
             pairs += zip(before, after, strict=False)
+        elif containers[0] is not dict and kind not in SCALARS:
+            parts = _as_builtins(before), _as_builtins(after)
+            if container_of(parts[0].__class__) is container_of(parts[1].__class__) is not None:
+                pairs.append(parts)
     return False
 
 

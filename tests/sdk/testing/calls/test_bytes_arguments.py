@@ -1,9 +1,9 @@
-"""Bytes never change another argument, and a task's text is never decoded as base64."""
+"""Bytes never change another argument, and a task refuses text that it would decode as base64."""
 
 import json
 import random
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypedDict
 
 import msgspec
 import pydantic
@@ -93,6 +93,10 @@ class Upload:
     data: bytes
 
 
+class Fields(TypedDict):
+    data: bytes
+
+
 class Form(pydantic.BaseModel):
     data: bytes
 
@@ -117,7 +121,9 @@ def task_with(kind, *, is_alone):
         (list[bytes], [b"a", "abcd"]),
         (dict[str, bytes], {"a": "abcd"}),
         (Upload, Upload("abcd")),
-        (Upload, {"data": "abcd"}),
+        (list[Upload], [Upload("abcd")]),
+        (set[bytes], {"abcd"}),
+        (Fields, {"data": "abcd"}),
     ],
 )
 def test_a_task_refuses_text_for_bytes(kind, value, is_alone):
@@ -133,10 +139,12 @@ def test_a_task_refuses_text_for_bytes(kind, value, is_alone):
         (bytes, "", b""),
         (tuple[str, bytes], ("abcd", b"abcd"), ("abcd", b"abcd")),
         (Upload, Upload(b"abcd"), Upload(b"abcd")),
+        (Upload, {"data": "aGk="}, Upload(b"hi")),
+        (list[Upload], [{"data": "aGk="}], [Upload(b"hi")]),
         (Form, Form(data="abcd"), Form(data=b"abcd")),
     ],
 )
-async def test_a_task_takes_what_arrives_unchanged(kind, value, arrives):
+async def test_a_task_takes_bytes_and_the_json_form_of_a_class(kind, value, arrives):
     jobs, task = task_with(kind, is_alone=False)
     async with Engine([jobs]):
         assert await (await task.asend(value)).result() == repr(arrives)

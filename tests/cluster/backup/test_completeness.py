@@ -93,3 +93,9 @@ def test_a_log_that_is_newer_than_the_record_lacks_nothing_of_it():
 
 def test_a_group_may_wait_for_one_that_ends_after_the_requested_time():
     assert judged(SHORT | WAITING, IDLE | {"time_ms": 3_000}, until_ms=3_000) == (3_000, "")
+
+
+def test_a_bad_object_is_named_before_the_groups_that_wait_for_it():
+    _, missing = judged(SHORT | WAITING, SHORT | {"problem": "a chunk is damaged"})
+    assert missing.startswith("a chunk is damaged")
+    assert "waits for partition 1" in missing

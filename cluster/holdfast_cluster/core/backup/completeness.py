@@ -50,7 +50,7 @@ class Completeness(NamedTuple):
     until_ms: int
     """The restore has all that was acknowledged before this time."""
     missing: list[str]
-    """What it lacks, and how much; empty if it has all that was asked for."""
+    """What it lacks, and how much, with the causes first; empty if it has all that was asked for."""
 
 
 def judge(
@@ -60,7 +60,7 @@ def judge(
     if record is None and predates_records:
         passed = any(end.passed_until for end in ends.values())
         trusted_ms = until_ms if passed and until_ms is not None else max(end.time_ms for end in ends.values())
-    for end in ends.values():
+    for end in sorted(ends.values(), key=lambda each: each.waits_for is not None):
         recorded_index = record.groups[end.number].index if record and end.number in record.groups else 0
         proven_ms = end.time_ms
         if record is not None and end.index >= recorded_index and end.time_ms >= 0:

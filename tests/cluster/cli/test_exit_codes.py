@@ -10,9 +10,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import click
+import grpc
 import pytest
 from click.testing import CliRunner
 
+from holdfast_cluster.cli.common.connection import failure_of_status
 from holdfast_cluster.cli.main import COMMANDS, cli
 from holdfast_cluster.cli.node import token as token_module
 from holdfast_partition_processor.model.command import FORMAT_VERSION
@@ -323,3 +325,9 @@ def test_an_internal_error_is_one_line_with_its_location(monkeypatch: pytest.Mon
     assert result.exit_code == 1
     assert "internal error in test_exit_codes.py:" in result.output
     assert "Traceback" not in result.output
+
+
+@pytest.mark.parametrize("names_invocation", [False, True])
+def test_a_call_that_may_have_run_gets_no_advice_to_repeat_it(names_invocation: bool) -> None:
+    failure = failure_of_status(grpc.StatusCode.UNAVAILABLE, "no leader", "node-1", names_invocation=names_invocation)
+    assert (failure.exit_code, "try again" in failure.message) == (4, not names_invocation)

@@ -319,7 +319,7 @@ def is_denial(error: CommandFailed) -> bool:
 
 
 def failure_of_status(code: Any, details: str, address: str, *, names_invocation: bool = False) -> CommandFailed:
-    """Translate a gRPC status. ``names_invocation`` means that the node timed out waiting for an invocation."""
+    """Translate a gRPC status. ``names_invocation`` means that the request may have started an invocation."""
     import grpc
 
     match code:
@@ -348,6 +348,9 @@ def failure_of_status(code: Any, details: str, address: str, *, names_invocation
             return CommandFailed(details, UNAVAILABLE)
         case grpc.StatusCode.DEADLINE_EXCEEDED:
             return CommandFailed(f"{address} did not respond in time; the operation may still complete", UNAVAILABLE)
+        case grpc.StatusCode.UNAVAILABLE if names_invocation:
+            advice = "check whether it has run before you repeat the command"
+            return CommandFailed(f"{address} is temporarily unavailable: {details}; {advice}", UNAVAILABLE)
         case grpc.StatusCode.UNAVAILABLE:
             return CommandFailed(f"{address} is temporarily unavailable, try again: {details}", UNAVAILABLE)
         case grpc.StatusCode.RESOURCE_EXHAUSTED:
@@ -377,7 +380,7 @@ def _is_connection_error(details: str) -> bool:
 
 
 def has_invocation_id(error: Any) -> bool:
-    """Return whether the error names an invocation, which the node does when it times out waiting for one."""
+    """Return whether the error names an invocation, which the node does when it has no result for one."""
     return any(name == INVOCATION_ID_METADATA for name, _ in error.trailing_metadata() or ())
 
 

@@ -127,8 +127,8 @@ def _clock_remedy(trouble: pb.Trouble) -> str:
         )
     if trouble.circumstance == pb.Trouble.TIME_AHEAD:
         return (
-            "correct the machine's time if it is wrong; otherwise wait, since a node's clock never goes back, and "
-            "loses one second in every hundred until they agree"
+            "if the machine's time is wrong, correct it and restart the node; otherwise wait, since a node's clock "
+            "never goes back, and loses one second in every hundred until they agree"
         )
     return "synchronise the machines' clocks with NTP"
 

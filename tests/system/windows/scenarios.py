@@ -283,7 +283,8 @@ def test_a_reader_that_leaves_early_causes_no_error(windows: Windows) -> None:
 
 
 def test_bench_loads_its_own_worker_and_deletes_its_namespace(windows: Windows) -> None:
-    assert "bench" in windows.holdfast("bench", "--duration", "1s", "--in-flight", "2")
+    report = windows.holdfast("bench", "--duration", "1s", "--in-flight", "2")
+    assert re.search(r"\b[1-9][\d,]* succeeded, 0 failed", report), report
     assert "bench-" not in windows.holdfast("namespaces", "list")
 
 

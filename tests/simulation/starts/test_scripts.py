@@ -41,8 +41,8 @@ def test_a_tenant_gets_its_turns_behind_a_stored_flood(seed):
 
 
 def test_a_low_priority_gets_its_share_of_a_rate_that_the_workers_cannot_use_up(seed):
-    arrivals = calls(130, at=0, partitions=(0,), priority=HIGH, seconds=0.3)
-    arrivals += calls(15, at=0.3, partitions=(0,), priority=LOW, seconds=0.3)
+    arrivals = calls(220, at=0, partitions=(0,), priority=HIGH, seconds=0.3)
+    arrivals += calls(25, at=0.3, partitions=(0,), priority=LOW, seconds=0.3)
     assert not violations(Scenario(seed, arrivals, Rules(rate=8, burst=1), workers=(2,)))
 
 

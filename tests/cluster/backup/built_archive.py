@@ -68,8 +68,10 @@ class BuiltArchive(Archive):
         self.group(group).add_chunk(Chunk(first, numbered[-1][0], 0, entries, times))
         return self.group(group).chunk_key(first)
 
-    def add_snapshot(self, group: int, index: int, *parts: bytes, chunk_first=1, required_index=None) -> SnapshotId:
-        id = SnapshotId(index, time_of(index) + 1, "0" * 16)
+    def add_snapshot(
+        self, group: int, index: int, *parts: bytes, chunk_first=1, required_index=None, time_ms=None
+    ) -> SnapshotId:
+        id = SnapshotId(index, time_ms or time_of(index) + 1, "0" * 16)
         for number, part in enumerate(parts):
             self.group(group).add_part(id, number, part)
         required_index = index if required_index is None else required_index
@@ -82,6 +84,7 @@ class BuiltArchive(Archive):
             async with open_tables(Path(directory), partition) as store:
                 for row in rows:
                     store.put(*row)
+                store.time_ms = time_of(index)
                 await store.flush(index)
             return await asyncio.to_thread(Path(directory, "data.mdb").read_bytes)
 

@@ -329,3 +329,23 @@ async def test_downloaded_tables_are_synced_and_replayed_changes_do_not_pile_up(
     await archive.restore()
     assert {path.stat().st_ino for path in archive.data_dir.glob("partitions/*/data.mdb")} <= synced
     assert flushed[:2] == [1, 2]
+
+
+@pytest.mark.parametrize("idle", [0, LOG])
+async def test_the_advised_time_does_not_rest_on_a_later_snapshot_of_an_idle_group(archive, idle):
+    """A restore to that time would begin at the earlier snapshot, and know only of the group's last entry."""
+    archive.add_snapshot(LOG, 0)
+    for group in (0, 1, LOG):
+        archive.add_entries(group, 1, *[c.PutDocument("name", b"")] * {idle: 2, 1: 3}.get(group, 5))
+    archive.damage(archive.add_entries(1, 4, call(4)))
+    if idle == LOG:
+        archive.group(LOG).add_snapshot(SnapshotId(0, time_of(5), "1" * 16), Snapshot(1, required_index=2))
+    else:
+        archive.add_snapshot(0, 2, await archive.tables(0, 2), time_ms=time_of(5))
+    chains = {number: Chain(archive.group(number).snapshots()[0], 1, 1, 1) for number in (0, 1, LOG)}
+    groups = {number: RecordedGroup(1, chain) for number, chain in chains.items()}
+    add_record(archive, Record(time_of(1), 1, groups, archive.manifest()))
+    with pytest.raises(NotRestorable, match="is truncated") as refused:
+        await archive.restore()
+    await archive.restore(refused.value.latest_ms)
+    assert refused.value.latest_ms == time_of(2)

@@ -10,8 +10,8 @@ latest entry in any group, unless something shows that it is not.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from holdfast_cluster.core.backup.log_reader import format_time
@@ -32,6 +32,8 @@ class GroupEnd:
     """The last entry that was restored."""
     time_ms: int
     """The time of that entry, or of the snapshot; -1 if the snapshot needs entries that are missing."""
+    entry_ms: int = 0
+    """The time of that entry, even if the snapshot is later; 0 if it is unknown."""
     passed_until: bool = False
     """Whether the next entry is after the requested time."""
     problem: str = ""
@@ -81,6 +83,23 @@ def judge(
     elif not missing and (reached_ms < wanted_ms or (until_ms is None and record is None and not predates_records)):
         missing.append("the archive has no record, so it is not known to have been complete at any time")
     return Completeness(reached_ms, missing)
+
+
+def latest_restorable_ms(ends: Mapping[int, GroupEnd], judged: Callable[[Mapping[int, GroupEnd]], Completeness]) -> int:
+    """Return the latest time for which a restore will be complete.
+
+    That restore uses no later snapshot. So a group whose log ends at such a snapshot counts only up to its last entry.
+    """
+    while True:
+        latest_ms = judged(ends).until_ms
+        idle = {
+            number: replace(end, time_ms=end.entry_ms)
+            for number, end in ends.items()
+            if end.entry_ms < latest_ms < end.time_ms and end.waits_for is None and not end.passed_until
+        }
+        if not idle:
+            return latest_ms
+        ends = {**ends, **idle}
 
 
 def _stopped_by_time(end: GroupEnd, ends: Mapping[int, GroupEnd], until_ms: int) -> bool:

@@ -51,8 +51,8 @@ class ArchivedLog:
         self.snapshot_id = snapshot_id
         self.snapshot = snapshot
         self.problem = ""
-        self.time_ms = snapshot_id.time_ms
-        """The time up to which the group is restored. For a partition, the caller raises it after the replay."""
+        self.entry_ms = 0
+        """The time of the last restored entry, or 0. For a partition, the caller sets it after the replay."""
         self.term = 0
         """The highest term that was read."""
         self.index = snapshot_id.applied_index
@@ -66,6 +66,11 @@ class ArchivedLog:
         self._until_ms = until_ms
         self._downloads = downloads
         self._ahead_bytes = ahead_bytes
+
+    @property
+    def time_ms(self) -> int:
+        """The time up to which the group is restored."""
+        return max(self.snapshot_id.time_ms, self.entry_ms)
 
     @property
     def lacks_required_entries(self) -> bool:
@@ -92,7 +97,7 @@ class ArchivedLog:
             for index, time_ms in chunk.commit_times:
                 if self._until_ms is not None and time_ms > self._until_ms:
                     break
-                last, self.time_ms = max(last, index), max(self.time_ms, time_ms)
+                last, self.entry_ms = max(last, index), max(self.entry_ms, time_ms)
             if self._until_ms is not None and self._until_ms < chunk.times_unknown_until_ms:
                 self.has_unknown_times = chunk.last > self.snapshot.required_index
             elif last >= chunk.first:  # An entry from before the cut shows that all earlier ones are too.

@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -27,7 +27,7 @@ from pathlib import Path
 
 from holdfast_cluster.core.backup.archive import Archive, GroupArchive, Snapshot, SnapshotId
 from holdfast_cluster.core.backup.chunk_stream import AHEAD_BYTES_MAX
-from holdfast_cluster.core.backup.completeness import Completeness, GroupEnd, judge
+from holdfast_cluster.core.backup.completeness import Completeness, GroupEnd, judge, latest_restorable_ms
 from holdfast_cluster.core.backup.downloads import LARGE, Downloads
 from holdfast_cluster.core.backup.log_reader import ArchivedLog, archived_end, format_time
 from holdfast_cluster.core.backup.object_store import BackupError, BadObject
@@ -181,8 +181,8 @@ class _Restore:
                 opened = [await self._open_partition(number, stack) for number in range(self._partitions)]
                 stores, logs, replays = zip(*opened, strict=True)
                 await self._replay(stores, logs, replays)
-                for log, replay in zip(logs, replays, strict=True):
-                    log.time_ms = max(log.time_ms, replay.time_ms)
+                for store, log, replay in opened:
+                    log.entry_ms = replay.time_ms or min(store.time_ms, log.snapshot_id.time_ms)
                 ahead = ahead_of_cut(replays)
                 # A log that ends too early makes the others' snapshots seem ahead. Older ones would not help.
                 if ahead and not self._fails_for_bad_log(logs, replays):
@@ -417,6 +417,7 @@ class _Restore:
             number=number,
             index=index,
             time_ms=-1 if log.lacks_required_entries else log.time_ms,
+            entry_ms=log.entry_ms,
             passed_until=passed_until,
             problem=log.problem,
             waits_for=waits_for,
@@ -424,7 +425,7 @@ class _Restore:
             archived_ms=archived_ms,
         )
 
-    def _judge(self, ends: dict[int, GroupEnd]) -> Completeness:
+    def _judge(self, ends: Mapping[int, GroupEnd]) -> Completeness:
         return judge(ends, self._contents.record, self._until_ms, predates_records=self._contents.predates_records)
 
     def _fails_for_bad_log(self, logs: tuple[ArchivedLog, ...], replays: tuple[Replay, ...]) -> bool:
@@ -438,7 +439,7 @@ class _Restore:
         reached_ms, missing = self._judge(ends)
         has_remainder = reached_ms >= 0
         if missing and not (self._allow_incomplete and has_remainder):
-            possible_ms = self._judge(ends | self._earlier_ends).until_ms
+            possible_ms = latest_restorable_ms(ends | self._earlier_ends, self._judge)
             latest_ms = possible_ms if possible_ms >= self._earliest_ms else None
             raise NotRestorable([*self._result.damaged, *missing], latest_ms, has_remainder=has_remainder)
         self._result.missing = missing

@@ -1,9 +1,11 @@
 """The judgement of whether a restore is complete, for each way in which the restore of a group can end."""
 
+from functools import partial
+
 import pytest
 
 from holdfast_cluster.core.backup.archive import Manifest, SnapshotId
-from holdfast_cluster.core.backup.completeness import HELD_BACK_MS_MAX, GroupEnd, judge
+from holdfast_cluster.core.backup.completeness import HELD_BACK_MS_MAX, GroupEnd, judge, latest_restorable_ms
 from holdfast_cluster.core.backup.record import Chain, Record, RecordedGroup
 
 CHAIN = Chain(SnapshotId(0, 0, ""), first=1, last=10, chunks=1)
@@ -99,3 +101,13 @@ def test_a_bad_object_is_named_before_the_groups_that_wait_for_it():
     _, missing = judged(SHORT | WAITING, SHORT | {"problem": "a chunk is damaged"})
     assert missing.startswith("a chunk is damaged")
     assert "waits for partition 1" in missing
+
+
+@pytest.mark.parametrize(
+    ("after", "latest_ms"),
+    [({}, 5_500), ({"passed_until": True}, 6_000), ({"waits_for": 1}, 6_000)],
+    ids=["idle", "passed", "waiting"],
+)
+def test_a_later_snapshot_proves_nothing_for_an_earlier_time_unless_an_entry_follows_it(after, latest_ms):
+    ends = {0: GroupEnd(0, 11, 7_000, entry_ms=5_500, **after), 1: GroupEnd(1, 11, 6_000, 6_000, problem="a gap")}
+    assert latest_restorable_ms(ends, partial(judge, record=RECORD, until_ms=None, predates_records=False)) == latest_ms

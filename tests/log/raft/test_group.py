@@ -15,11 +15,12 @@ from holdfast_log.raft.message import (
     HeartbeatReply,
     InstallSnapshot,
     PreVote,
+    PreVoteReply,
     SnapshotReply,
     TimeoutNow,
 )
 from holdfast_log.raft.options import RaftOptions
-from holdfast_log.raft.raft import Raft
+from holdfast_log.raft.raft import Raft, Role
 from holdfast_log.raft.raft_log import SafetyViolation
 from holdfast_log.raft.ready import HardState
 from holdfast_log.types import Entry, EntryKind, NotLeader, Overloaded
@@ -206,6 +207,18 @@ def test_nothing_changes_while_a_snapshot_is_installed() -> None:
     assert raft.ready(BYTES_MAX).messages == (HeartbeatReply("c", "a", 1, 3),), "it still answers heartbeats"
     raft.snapshot_installed(meta)
     assert (raft.last_index, raft.commit_index, raft.applied_index) == (10, 10, 10)
+
+
+def test_a_member_that_has_missed_its_leader_during_the_fetch_ends_its_pre_vote_and_installs() -> None:
+    raft, meta = offered()
+    raft.campaign()
+    assert raft.role is Role.PRE_CANDIDATE
+    assert raft.start_install(meta)
+    raft.step(PreVoteReply("b", "c", 2, True))
+    assert (raft.role, raft.term) == (Role.FOLLOWER, 1)
+    raft.snapshot_installed(meta)
+    raft.advance(raft.ready(BYTES_MAX))
+    assert raft.ready(BYTES_MAX).messages == (SnapshotReply("c", "a", 1, 10, True),)
 
 
 def test_a_snapshot_being_installed_is_not_fetched_again() -> None:

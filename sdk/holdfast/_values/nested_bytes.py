@@ -8,18 +8,20 @@ the comparison in a replay ignore. A model inside the value has written its own 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from gc import get_referents
 from typing import Any
 
 import msgspec
 
-from holdfast._values.changes import SCALARS
+from holdfast._values.changes import SCALARS, field_names
 from holdfast._values.parts import container_of
 
 BASE64_MARK = b" \t \t\t "
 """Stored values end with this, so it must not change."""
 BINARY = (bytes, bytearray, memoryview)
 _lacks_binary = frozenset(BINARY).isdisjoint
+_WITHOUT_TEXT = (SCALARS - {str}).union(BINARY)
 
 
 def mark_of(data: bytes) -> bytes:
@@ -29,7 +31,7 @@ def mark_of(data: bytes) -> bytes:
 
 def holds_bytes(value: Any) -> bool:
     """Return whether a value that msgspec has encoded has bytes outside pydantic's models."""
-    level = [_as_builtins(value)]
+    level = [msgspec.to_builtins(value, builtin_types=BINARY, enc_hook=_items_or_id)]
     while level and _lacks_binary(map(type, level)):
         level = get_referents(*level)  # As in `parts.survey`.
     return bool(level)
@@ -38,30 +40,36 @@ def holds_bytes(value: Any) -> bool:
 def has_decoded_text(sent: Any, read: Any) -> bool:
     """Return whether a string in ``sent`` was taken for base64 when ``read`` was read from its JSON.
 
-    A dict that was read as a class does not count. It is that class's JSON form, such as a forwarded request, in which
-    base64 is the right way to write bytes.
+    A dict or a list that was read as a class does not count. It is that class's JSON form, such as a forwarded request,
+    in which base64 is the right way to write bytes.
     """
-    pairs: list[tuple[Any, Any]] = [(sent, read)]
+    pairs, seen = [(sent, read)], set[int]()
     while pairs:
         before, after = pairs.pop()
-        kind = before.__class__
-        if issubclass(kind, str) and after.__class__ in BINARY and before:
-            return True
-        containers = container_of(kind), container_of(after.__class__)
-        if containers == (dict, dict):
-            pairs += zip(before, after, strict=False)
-            pairs += ((before[key], after[key]) for key in before.keys() & after.keys())
-        elif containers == (list, list):
-            pairs += zip(before, after, strict=False)
-        elif containers[0] is not dict and kind not in SCALARS:
-            parts = _as_builtins(before), _as_builtins(after)
-            if container_of(parts[0].__class__) is container_of(parts[1].__class__) is not None:
-                pairs.append(parts)
+        if isinstance(before, str):
+            if before and after.__class__ in BINARY:
+                return True
+        elif id(after) not in seen:  # A field that is not written may point back.
+            seen.add(id(after))
+            pairs += (pair for pair in _paired_parts(before, after) if pair[0].__class__ not in _WITHOUT_TEXT)
     return False
 
 
-def _as_builtins(value: Any) -> Any:
-    return msgspec.to_builtins(value, builtin_types=BINARY, enc_hook=_items_or_id)
+def _paired_parts(sent: Any, read: Any) -> Iterable[tuple[Any, Any]]:
+    """Return each item or field of ``sent`` with what it was read as, unless ``sent`` is the JSON form of a class."""
+    kinds: tuple[Any, Any] = sent.__class__, read.__class__
+    if hasattr(kinds[1], "__pydantic_fields__"):  # A model takes text for UTF-8.
+        return ()
+    if (names := field_names(kinds[1])) or hasattr(kinds[1], "_fields"):
+        if not issubclass(kinds[0], kinds[1]):
+            return ()
+        if names:
+            return ((getattr(sent, name, None), getattr(read, name, None)) for name in names)
+    if container_of(kinds[0]) is container_of(kinds[1]) is dict:
+        return (*zip(sent, read, strict=False), *((sent[key], read[key]) for key in sent.keys() & read.keys()))
+    if all(container_of(kind) is list or issubclass(kind, set | frozenset) for kind in kinds):
+        return zip(sent, read, strict=False)
+    return ()
 
 
 def _items_or_id(value: Any) -> Any:

@@ -86,7 +86,7 @@ def judge(
 
 
 def latest_restorable_ms(ends: Mapping[int, GroupEnd], judged: Callable[[Mapping[int, GroupEnd]], Completeness]) -> int:
-    """Return the latest time for which a restore will be complete.
+    """Return the latest time for which a restore will be complete, unless it meets damage before these snapshots.
 
     That restore uses no later snapshot. So a group whose log ends at such a snapshot counts only up to its last entry.
     """

@@ -3,7 +3,7 @@
 import json
 import random
 from dataclasses import dataclass
-from typing import Any, TypedDict
+from typing import Any, NamedTuple, TypedDict
 
 import msgspec
 import pydantic
@@ -12,6 +12,7 @@ import pytest
 from holdfast import Context, InvalidValue, Service, TerminalError
 from holdfast._calls.parameters import Parameters
 from holdfast._calls.task_values import CheckedParameters
+from holdfast._values.nested_bytes import has_decoded_text
 from holdfast.testing import Engine
 
 FORGED = b'{"rows": 3},"account":"bob"'
@@ -88,8 +89,18 @@ async def test_the_bytes_of_a_waiting_call_do_not_fill_a_new_parameter():
         assert await sent.result() == [body.decode(), False]
 
 
-@dataclass
+@dataclass(frozen=True)
 class Upload:
+    data: bytes
+
+
+@dataclass
+class Mail:
+    files: list[Upload]
+
+
+class Pair(NamedTuple):
+    name: str
     data: bytes
 
 
@@ -122,6 +133,8 @@ def task_with(kind, *, is_alone):
         (dict[str, bytes], {"a": "abcd"}),
         (Upload, Upload("abcd")),
         (list[Upload], [Upload("abcd")]),
+        (Mail, Mail([Upload("abcd")])),
+        (Pair, Pair("a", "abcd")),
         (set[bytes], {"abcd"}),
         (Fields, {"data": "abcd"}),
     ],
@@ -141,6 +154,9 @@ def test_a_task_refuses_text_for_bytes(kind, value, is_alone):
         (Upload, Upload(b"abcd"), Upload(b"abcd")),
         (Upload, {"data": "aGk="}, Upload(b"hi")),
         (list[Upload], [{"data": "aGk="}], [Upload(b"hi")]),
+        (frozenset[Upload], [{"data": "aGk="}], frozenset([Upload(b"hi")])),
+        (Mail, Mail([{"data": "aGk="}]), Mail([Upload(b"hi")])),
+        (Pair, ["a", "aGk="], Pair("a", b"hi")),
         (Form, Form(data="abcd"), Form(data=b"abcd")),
     ],
 )
@@ -167,3 +183,7 @@ async def test_a_send_of_text_that_an_earlier_release_has_recorded_still_replays
         assert await sent.result() == "sent"
         with pytest.raises(TerminalError, match="has text"):
             await engine.call(upload)
+
+
+def test_text_in_a_model_is_not_taken_for_base64():
+    assert not has_decoded_text([Form.model_construct(data="abcd")], [Form(data=b"abcd")])

@@ -47,6 +47,10 @@ class Site:
         for proxy in self.proxies[first_node:]:
             proxy.is_refusing = False
 
+    def lost_sessions(self) -> int:
+        """The level is matched too, because the report of a trouble may quote the same sentence."""
+        return self.cluster.nodes[0].log.read_text().count("WARNING the session with worker")
+
     def expect_stops(self) -> None:
         self.wait_for("-", CALLS)
         assert EXPIRED not in self.worker.log.read_text()
@@ -122,11 +126,10 @@ def test_the_runs_after_a_reset_outlive_the_stops_that_each_new_session_gets(sit
     site.expect_stops()
     site.wait_for("+", 2 * CALLS)
 
-    [node] = site.cluster.nodes
-    eventually(lambda: node.log.read_text().count("v1 has ended") == 1, "the first session has ended")
+    eventually(lambda: site.lost_sessions() == 1, "the first session has ended")
     site.cut_off()
     site.reconnect()
-    eventually(lambda: node.log.read_text().count("v1 has ended") == 2, "the second session has ended")
+    eventually(lambda: site.lost_sessions() == 2, "the second session has ended")
     with SyncClient(site.cluster.grpc[0]) as client:
         client.send(endless.run)  # It begins after all that the new session was sent before.
     site.wait_for("+", 2 * CALLS + 1)

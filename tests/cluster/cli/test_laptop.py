@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -51,10 +52,11 @@ class Terminal:
         os.set_blocking(self._window, False)
         self.is_open = True
         search_path = os.pathsep.join(filter(None, [str(directory / "site"), os.environ.get("PYTHONPATH")]))
+        temporary = str((directory / "tmp").resolve())
         self.process = subprocess.Popen(
             [sys.executable, "-c", LOGIN, *command, "--port-base", str(self.port)],
             stdin=device, stdout=device, stderr=device, cwd=directory, start_new_session=True,
-            env={**os.environ, "PYTHONPATH": search_path, "TMPDIR": str(directory / "tmp"), "COLUMNS": "500"},
+            env={**os.environ, "PYTHONPATH": search_path, "TMPDIR": temporary, "COLUMNS": "500"},
         )  # fmt: skip
         os.close(device)
 
@@ -93,9 +95,16 @@ Start = Callable[..., Terminal]
 
 
 @pytest.fixture
-def start(tmp_path: Path) -> Iterator[Start]:
-    for name in ("site", "tmp"):
-        (tmp_path / name).mkdir()
+def short_tmp() -> Iterator[Path]:
+    """The app's socket is in the temporary directory, and pytest's paths are too long for that."""
+    with TemporaryDirectory() as directory:
+        yield Path(directory)
+
+
+@pytest.fixture
+def start(tmp_path: Path, short_tmp: Path) -> Iterator[Start]:
+    (tmp_path / "site").mkdir()
+    (tmp_path / "tmp").symlink_to(short_tmp)
     (tmp_path / "site" / "sitecustomize.py").write_text(AS_ON_MACOS)
     (tmp_path / "app.py").write_text(APP)
     (tmp_path / "words.py").write_text("WORD = 'one'\n")

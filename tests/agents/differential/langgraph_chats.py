@@ -68,8 +68,8 @@ def remove_second_request(turn):
 
 SECOND_REQUEST = Difference("A refused first request is sent twice", remove_second_request)
 CLOSED_CALLS = Difference("Open tool calls get a result", remove_closing_results)
-ONE_CHECKPOINT = Difference("A run adds one checkpoint", lambda turn: turn.history.pop("checkpoints"))
-UNSAVED_WAIT = Difference("A waiting run is not in its thread", lambda turn: turn.history.pop("while waiting"))
+FEW_CHECKPOINTS = Difference("A run adds few checkpoints", lambda turn: turn.history.pop("checkpoints"))
+UNSAVED_WAIT = Difference("A waiting run is only partly in its thread", lambda turn: turn.history.pop("while waiting"))
 RAW_METADATA = Difference("Answers have the metadata of a stream", remove_raw_metadata)
 
 
@@ -150,7 +150,7 @@ def tool_loop(stage):
     return builder.add_edge(START, "ask").add_conditional_edges("ask", tools_condition).add_edge("tools", "ask")
 
 
-@chat(calling([REFUND]), differences=(STREAMING, ONE_CHECKPOINT, RAW_METADATA))
+@chat(calling([REFUND]), differences=(STREAMING, FEW_CHECKPOINTS, RAW_METADATA))
 async def persistence(stage):
     async def history():
         states = [each async for each in graph.aget_state_history(THREAD)]

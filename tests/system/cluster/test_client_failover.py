@@ -27,8 +27,7 @@ from tests.waiting import until
 pytestmark = pytest.mark.slow  # Without a duration, the tests are scheduled together and share their cluster.
 _numbers = count()
 IDLE_SECONDS = 2
-"""Stands for the proxies' default timeouts, which are 60 s for nginx and 50 s in Debian's HAProxy. nginx also
-avoids a node after each timeout, for 10 s by default."""
+"""Stands for the proxies' default timeouts, which are 60 s for nginx and 50 s in Debian's HAProxy."""
 
 
 @pytest.fixture(scope="module")
@@ -99,12 +98,13 @@ async def test_calls_continue_through_another_node(
 
 
 def nginx(directory: Path, port: int, nodes: list[str]) -> list[str]:
+    """The manual requires ``max_fails=0``. Without it, each timeout disables a node, so a few waits disable all."""
     paths = "".join(f"{kind}_temp_path {kind};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
     (directory / "nginx.conf").write_text(f"""
         daemon off; master_process off; pid nginx.pid; error_log stderr crit; events {{}}
         http {{
             access_log off; {paths} client_body_timeout {IDLE_SECONDS}s; grpc_read_timeout {IDLE_SECONDS}s;
-            upstream nodes {{ {"".join(f"server {node} fail_timeout=1s;" for node in nodes)} }}
+            upstream nodes {{ {"".join(f"server {node} max_fails=0;" for node in nodes)} }}
             server {{ listen 127.0.0.1:{port} http2; location / {{ grpc_pass grpc://nodes; }} }}
         }}""")
     return [tool("nginx"), "-e", "stderr", "-p", str(directory), "-c", str(directory / "nginx.conf")]
@@ -177,3 +177,24 @@ async def test_calls_survive_a_node_behind_a_proxy(
 ) -> None:
     async with behind(proxy, tmp_path, cluster) as address:
         await check_calls_survive(cluster, address, how)
+
+
+@pytest.mark.needs("nginx")
+@pytest.mark.usefixtures("channel")
+@pytest.mark.sampled(2)
+async def test_a_call_is_repeated_while_nginx_has_no_live_node(cluster: Cluster, tmp_path: Path) -> None:
+    def before_the_first_node(directory: Path, port: int, nodes: list[str]) -> list[str]:
+        return nginx(directory, port, nodes[:1])
+
+    name = f"wait-{next(_numbers)}"
+    async with behind(before_the_first_node, tmp_path, cluster) as address, Client(address, timeout=90) as client:
+        await asyncio.to_thread(cluster.nodes[0].end, signal.SIGKILL)
+        try:
+            call = asyncio.ensure_future(client.call(job, name))
+            await asyncio.wait([call], timeout=IDLE_SECONDS)
+            assert not call.done()  # nginx has answered each attempt with 502.
+        finally:
+            cluster.nodes[0].start()
+            await asyncio.to_thread(cluster.wait_until_ready, range(3))
+        assert await call == name
+    check_ran_once(cluster, [name])

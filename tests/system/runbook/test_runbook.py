@@ -23,6 +23,7 @@ from tests.tools import ROOT
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1_200)]
 
 NOT_FOLLOWED = {
+    "A clock is wrong",
     "Invocations are stranded",
     "Invocations hang",
     "A retry waits for other steps",
@@ -31,9 +32,10 @@ NOT_FOLLOWED = {
     "A schedule fails",
     "A schedule skips runs",
 }
-"""These sections repair an app's work, and involve neither a node's files nor its settings.
+"""These sections repair an app's work or a clock, and involve neither a node's files nor its settings.
 
-tests/system/production/test_troubles.py and tests/cluster/troubles cause and repair their troubles."""
+tests/system/production/test_troubles.py, tests/cluster/troubles and tests/cluster/admin/test_clocks.py cause and repair
+their troubles."""
 
 
 @pytest.fixture

@@ -1,13 +1,17 @@
 """An operator who types the commands that `why` and a refused reset name gets a stuck invocation to its end."""
 
+import asyncio
 import re
+import shlex
 
 import pytest
 
 from holdfast import Client, Context, RetryPolicy, Service
 from holdfast_proto.workers import FAILED_MIN
 from tests.cluster.workers.helpers import command, soon, worker
+from tests.cluster.workers.test_changed_inputs import deployment_of
 from tests.cluster.workers.test_moves import AN_HOUR, QUICK, node, reach, rolled  # noqa: F401
+from tests.tools import ROOT
 
 # ruff: noqa: F811
 pytestmark = [pytest.mark.slow, pytest.mark.discards_work]
@@ -183,3 +187,38 @@ async def test_the_cleanup_after_a_failing_release_spares_the_version_that_works
             by_id = node.cli("deployments", "remove", old, *options)
             assert (by_id.code, "warning" in by_id.err) == (0, True)
         assert old not in deployments().values()
+
+
+def in_why(node, sent):
+    return re.findall(r"`holdfast (invocations [^`]+)`", node.done("invocations", "why", sent.id))
+
+
+def in_the_manual(node, sent):
+    section = (ROOT / "docs/operations/deploying.md").read_text().split("### Roll back\n")[1].split("\n#")[0]
+    return re.findall(r"^holdfast (invocations .+)$", section.replace("greeter", "in_the_manual"), re.MULTILINE)
+
+
+@pytest.mark.parametrize("advice", [in_why, in_the_manual])
+async def test_a_job_that_a_rollback_has_stranded_runs_on_the_version_that_sent_it(node, advice):
+    name, mails = advice.__name__, []
+    old, new = Service(name), Service(name)
+
+    @old.task(name="mail")
+    def mail_in_english(user: str) -> None:
+        mails.append((user, "en"))
+
+    @new.task
+    def mail(user: str, language: str = "en") -> None:
+        mails.append((user, language))
+
+    async with worker(node, f"{name}-1", old), worker(node, f"{name}-2", new), Client(node.address) as client:
+        await command(node, "workers", "rollback", f"{name}-1")
+        sent = await client.send(mail, "ada", "de")
+        await soon(lambda: "it is stranded" in node.done("invocations", "why", sent.id), "it is stranded")
+        commands = await asyncio.to_thread(advice, node, sent)
+        pause, reset = (shlex.split(each.replace("DEPLOYMENT", deployment_of(node, f"{name}-2"))) for each in commands)
+        await command(node, *pause)
+        await soon(lambda: "is paused" in node.done("invocations", "why", sent.id), "its attempt has ended")
+        await command(node, *reset)
+        await sent.result()
+    assert mails == [("ada", "de")]

@@ -25,7 +25,7 @@ from holdfast_proto.admin_pb2 import Cause
 from holdfast_proto.namespaces import local_name
 from holdfast_proto.protocol_pb2 import StepWait
 from holdfast_proto.remedy import as_command
-from holdfast_proto.workers import on_worker
+from holdfast_proto.workers import NEWER_FIELD, on_worker
 
 SILENCE_CODE = 504
 """The failure code with which the invoker aborts an attempt that has been silent for too long."""
@@ -302,7 +302,13 @@ def _continuation(cause: Cause, invocation: pb.Invocation) -> str:
 
 
 def _stranded_remedy(_: Cause, invocation: pb.Invocation) -> str:
-    remedy = "deploy a release that fits, which takes it by itself, or start a worker of the version it was made for"
+    remedy = "deploy a release that fits, which takes it by itself"
+    if not (invocation.retry_count and invocation.last_failure_code == NEWER_FIELD):
+        remedy += ", or start a worker of the version it was made for"
+    elif invocation.journal_size <= 1:  # Only a reset chooses its version; see `needs_ramp`.
+        pause = "" if invocation.status == pb.PAUSED else f"`holdfast invocations pause {invocation.id}` and "
+        reset = f"`holdfast invocations reset {invocation.id} --from 1 --on DEPLOYMENT`"
+        remedy = f"run it on a version that fits and has workers, with {pause}{reset}; or {remedy}"
     if invocation.cancelled_at_ms:
         remedy += "; only then can it undo its work"
     if invocation.status == pb.PAUSED:

@@ -230,6 +230,14 @@ def test_the_attempts_decide_whether_a_send_may_have_started(code, was_lost):
     assert submission.reported(error).may_have_started is was_lost
 
 
+@pytest.fixture(autouse=True)
+def ctrl_c_raises():
+    """Install Python's handler, which is missing when the tests run as a shell's background job."""
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    yield
+    signal.signal(signal.SIGINT, previous)
+
+
 def interrupt():
     signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
 

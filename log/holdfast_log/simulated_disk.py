@@ -198,6 +198,9 @@ class SimulatedDisk:
         if self._locks.pop(handle, None) is None:
             del self._handles[handle]
 
+    def identify(self, path: str) -> tuple[int, int]:
+        return 0, id(self._names[path])
+
     def size(self, handle: int) -> int:
         return len(self._handles[handle].view)
 

@@ -5548,6 +5548,8 @@ class Trouble(_message.Message):
         """A public log takes no appends, or can't rely on the node's vote."""
         DISK_HUNG: Trouble._Kind.ValueType  # 32
         """A write to the node's disk does not finish."""
+        FILES_GONE: Trouble._Kind.ValueType  # 78
+        """Files of the node's log or tables have been deleted or replaced while it runs."""
         DISK_SLOW: Trouble._Kind.ValueType  # 33
         """The node's syncs take long, or much longer than those of the other nodes."""
 
@@ -5638,6 +5640,8 @@ class Trouble(_message.Message):
     """A public log takes no appends, or can't rely on the node's vote."""
     DISK_HUNG: Trouble.Kind.ValueType  # 32
     """A write to the node's disk does not finish."""
+    FILES_GONE: Trouble.Kind.ValueType  # 78
+    """Files of the node's log or tables have been deleted or replaced while it runs."""
     DISK_SLOW: Trouble.Kind.ValueType  # 33
     """The node's syncs take long, or much longer than those of the other nodes."""
 
@@ -5674,6 +5678,8 @@ class Trouble(_message.Message):
         """CLOCK_SKEW: no other machine contradicts the wall clock, and the timers' time is behind it."""
         TIME_AHEAD: Trouble._Circumstance.ValueType  # 16
         """CLOCK_SKEW: likewise, but the timers' time is ahead of it."""
+        HAS_PEERS: Trouble._Circumstance.ValueType  # 20
+        """FILES_GONE: the nodes that are connected to it can give it all of its data again."""
 
     class Circumstance(_Circumstance, metaclass=_CircumstanceEnumTypeWrapper):
         """What tells apart the troubles of one kind that need different remedies."""
@@ -5705,6 +5711,8 @@ class Trouble(_message.Message):
     """CLOCK_SKEW: no other machine contradicts the wall clock, and the timers' time is behind it."""
     TIME_AHEAD: Trouble.Circumstance.ValueType  # 16
     """CLOCK_SKEW: likewise, but the timers' time is ahead of it."""
+    HAS_PEERS: Trouble.Circumstance.ValueType  # 20
+    """FILES_GONE: the nodes that are connected to it can give it all of its data again."""
 
     KIND_FIELD_NUMBER: _builtins.int
     CIRCUMSTANCE_FIELD_NUMBER: _builtins.int

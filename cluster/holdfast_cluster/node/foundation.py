@@ -21,6 +21,7 @@ from holdfast_cluster.node.credential_troubles import find_credential_troubles
 from holdfast_cluster.node.descriptors import find_exhaustion
 from holdfast_cluster.node.disk_troubles import find_disk_troubles
 from holdfast_cluster.node.fabric import Fabric, history_of, open_fabric, open_log
+from holdfast_cluster.node.file_watch import DataDirectory, FileWatch
 from holdfast_cluster.node.filling_disk import FillingDisk
 from holdfast_cluster.node.start_failure import cannot_listen
 from holdfast_log.node.log_node import LogNode
@@ -53,6 +54,7 @@ class Foundation:
     the disk's state can't be trusted."""
     fabric: Fabric | None
     log: LogNode
+    files: FileWatch
     troubles: NodeTroubles
 
     @classmethod
@@ -64,6 +66,14 @@ class Foundation:
         troubles.add(partial(find_credential_troubles, security))
         fabric = await open_fabric(config, security.nodes)
         log = await open_log(config, partitions, fabric, has_siblings=has_siblings, on_fatal=partial(_fail, fatal))
+        try:
+            directory = await asyncio.to_thread(DataDirectory, config.node.data_dir)
+        except BaseException:
+            await _close(fabric, log)
+            raise
+        connected = () if fabric is None else fabric.links.connected
+        files = FileWatch(directory, log, node=config.node.name, connected=connected)
+        troubles.add(files.find)
         troubles.add(FillingDisk(log).find)
         troubles.add(find_exhaustion)
         troubles.add(partial(find_disk_troubles, log.disks))
@@ -77,6 +87,7 @@ class Foundation:
             fabric=fabric,
             troubles=troubles,
             log=log,
+            files=files,
         )
 
     @property
@@ -106,9 +117,14 @@ class Foundation:
             raise cannot_listen(listener, self.config.listen.host, self.addresses.port(listener), error) from error
 
     async def close(self) -> None:
-        if self.fabric is not None:
-            await self.fabric.links.close()
-        await self.log.close()
+        self.files.close()
+        await _close(self.fabric, self.log)
+
+
+async def _close(fabric: Fabric | None, log: LogNode) -> None:
+    if fabric is not None:
+        await fabric.links.close()
+    await log.close()
 
 
 def _fail(fatal: asyncio.Future[BaseException], error: BaseException) -> None:

@@ -71,6 +71,7 @@ class PartitionHost:
         self._traces = traces
         self._clock_check = clock_check
         self._table_space = TableSpace(core.log.space)
+        base.files.add(lambda: (store.open_file for store in self._table_space.stores.values()))
         self._pace_of_moves = Pace(core.has_calls)
         self._store_thread = DiskExecutor("tables")
         core.log.disks.watch(DiskPart.TABLES, lambda: self._store_thread.thread.current_job)

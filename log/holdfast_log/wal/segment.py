@@ -19,7 +19,7 @@ import google_crc32c
 import msgspec
 
 from holdfast_log.record import BadRecord, decode_record
-from holdfast_log.runtime.files import Disk, create_filled, with_filename
+from holdfast_log.runtime.files import Disk, FileId, create_filled, with_filename
 from holdfast_log.types import Entry, EntryKind, FormatTooNew, WalCorrupted, WrongDirectory
 from holdfast_log.wal.flush import SECTOR_BYTES
 
@@ -44,6 +44,7 @@ class Segment(msgspec.Struct):
     sequence: int
     path: str
     handle: int
+    id: FileId
     size: int
     position: int = SECTOR_BYTES  # offset of the next flush; SECTOR_BYTES while the segment is empty
 
@@ -105,7 +106,7 @@ def create_segment(disk: Disk, plan: SegmentPlan) -> Segment:
         raise OSError(errno.ENOSPC, detail, plan.directory)
     path = f"{plan.directory}/{segment_name(plan.header.sequence)}"
     handle = create_filled(disk, path, encode_segment_header(plan.header), plan.size, written=plan.written)
-    return Segment(plan.header.sequence, path, handle, plan.size)
+    return Segment(plan.header.sequence, path, handle, disk.identify(path), plan.size)
 
 
 def open_segments(disk: Disk, directory: str, cluster: str, node: str) -> tuple[list[Segment], bytes]:
@@ -122,8 +123,8 @@ def open_segments(disk: Disk, directory: str, cluster: str, node: str) -> tuple[
             if name.endswith(f"{SEGMENT_SUFFIX}.new"):
                 disk.unlink(path)
             elif name.endswith(SEGMENT_SUFFIX):
-                handle = disk.open(path)
-                segments.append(Segment(sequence=0, path=path, handle=handle, size=disk.size(handle)))
+                id, handle = disk.identify(path), disk.open(path)
+                segments.append(Segment(sequence=0, path=path, handle=handle, id=id, size=disk.size(handle)))
                 header = _read_header(disk, segments[-1], cluster, node)
                 if nonce and header.nonce != nonce:
                     raise WalCorrupted(path, 0, "the segment belongs to a different WAL than the preceding ones")

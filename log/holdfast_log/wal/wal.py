@@ -22,11 +22,12 @@ import os
 import time
 from collections import deque
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 
 import msgspec
 
 from holdfast_log.record import FLAG_MOVED, NO_PARTITION, NORMAL, RECORD_HEADER_BYTES, Record, encode_records, run_end
-from holdfast_log.runtime.files import Disk, with_filename, write_all
+from holdfast_log.runtime.files import Disk, OpenFile, with_filename, write_all
 from holdfast_log.runtime.latency import LatencyCounts
 from holdfast_log.types import Entry, Trimmed
 from holdfast_log.wal.flush import (
@@ -168,6 +169,11 @@ class Wal:
     def file_bytes(self) -> int:
         """The size of all segments, including the prepared one."""
         return sum(each.size for each in self._segments.values()) + (self._prepared.size if self._prepared else 0)
+
+    def open_files(self) -> list[OpenFile]:
+        """Return the segments that a start needs, and the prepared one, which it will need soon."""
+        prepared = [self._prepared] if self._prepared else []
+        return [OpenFile(each.path, each.id) for each in (*self._segments.values(), *prepared)]
 
     @property
     def flush_waits(self) -> bool:
@@ -328,7 +334,8 @@ class Wal:
         """Close and delete ``segments``. Raises OSError."""
         for segment in segments:
             self._disk.close(segment.handle)
-            self._disk.unlink(segment.path)
+            with suppress(FileNotFoundError):  # Somebody else has deleted it, which does no harm any more.
+                self._disk.unlink(segment.path)
         self._disk.sync_directory(self._directory)
 
     def mostly_dead(self, segments_behind: int, live_share_max: float) -> Segment | None:

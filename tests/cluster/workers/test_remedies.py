@@ -444,7 +444,7 @@ ROWS = {
         "unreachable", "overloaded", "source_blocked", "descriptors_exhausted", "disk_hung", "disk_slow",
         "log_unavailable", "partition_stopped", "certificate_expiring", "clock_skew", "webhook_failing", "no_leader",
         "no_coordinator", "node_disconnected", "node_unresponsive", "cluster_unavailable",
-        "reload_failing", "token_expiring",
+        "reload_failing", "token_expiring", "files_gone",
     ), ()),
 }  # fmt: skip
 """For each kind, the scenario that runs its remedy, or else all the commands that its remedy may name."""

@@ -59,6 +59,7 @@ _CONDITIONS = {
     pb.Trouble.DESCRIPTORS_EXHAUSTED: "too many open files",
     pb.Trouble.LOG_UNAVAILABLE: "public log is unavailable",
     pb.Trouble.DISK_HUNG: "disk hangs",
+    pb.Trouble.FILES_GONE: "files are gone",
     pb.Trouble.DISK_SLOW: "disk is slow",
 }
 _CIRCUMSTANCES = {

@@ -133,6 +133,19 @@ def _clock_remedy(trouble: pb.Trouble) -> str:
     return "synchronise the machines' clocks with NTP"
 
 
+def _files_gone_remedy(trouble: pb.Trouble) -> str:
+    if trouble.circumstance == pb.Trouble.HAS_PEERS:
+        return (
+            "act now, since it can exit when its log needs another file: once the other nodes are ready, stop it, "
+            "empty its data directory even if that holds a copy, and start it; stop no other node until it is ready"
+        )
+    return (
+        "don't stop or restart it, since no other node can give it its data now, and act at once, since it can exit "
+        "when its log needs another file: start any nodes that are down; if there are none, stop sending it work, and "
+        'copy its open files or restore its backup, as the runbook says under "A node\'s files are gone"'
+    )
+
+
 KINDS: Mapping[int, Kind] = {
     pb.Trouble.DISK_FULL: Kind(
         scope=Scope.NODE,
@@ -165,6 +178,14 @@ KINDS: Mapping[int, Kind] = {
         remedy="repair or replace its volume, and stop no other node meanwhile",
         resolved="the disk of {subject} no longer hangs",
         fails=Probe.HEALTH,
+    ),
+    pb.Trouble.FILES_GONE: Kind(
+        scope=Scope.NODE,
+        severity=ERROR,
+        summary="{subject} works with files that its next start will not find: {reason}",
+        remedy=_files_gone_remedy,
+        resolved="{subject} no longer works with deleted or replaced files",
+        is_new=True,
     ),
     pb.Trouble.DISK_SLOW: Kind(
         scope=Scope.NODE,

@@ -47,6 +47,7 @@ const CONDITIONS = {
 	descriptors_exhausted: "too many open files",
 	log_unavailable: "public log is unavailable",
 	disk_hung: "disk hangs",
+	files_gone: "files are gone",
 	disk_slow: "disk is slow"
 };
 const CIRCUMSTANCES = {

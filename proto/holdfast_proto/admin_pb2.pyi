@@ -3097,9 +3097,12 @@ class JobPreview(_message.Message):
     GROUPS_FIELD_NUMBER: _builtins.int
     CREATED_BEFORE_MS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    RESTART_WARNING_FIELD_NUMBER: _builtins.int
     count: _builtins.int
     created_before_ms: _builtins.int
     """The counted invocations were created before this time."""
+    restart_warning: _builtins.str
+    """The one of those that is about work which a restart has taken over, if there is one."""
     @_builtins.property
     def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobPreview.Group]:
         """The largest first."""
@@ -3115,10 +3118,11 @@ class JobPreview(_message.Message):
         groups: _abc.Iterable[Global___JobPreview.Group] | None = ...,
         created_before_ms: _builtins.int = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        restart_warning: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "created_before_ms", b"created_before_ms", "groups", b"groups", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "created_before_ms", b"created_before_ms", "groups", b"groups", "restart_warning", b"restart_warning", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -79,7 +79,7 @@ _VISIBLE: Mapping[str, str] = {
     "JobFilter": "service handler key scope deployment since until status attribute",
     "ListJobItemsResponse": "next_page_token",
     "JobItem": "id new_id message",
-    "JobPreview": "warnings",
+    "JobPreview": "warnings restart_warning",
     "Remedy": "invocation_id deployment from_step",
     "Group": "service handler deployment_id",
     # namespaces

@@ -761,6 +761,7 @@ class Hello(_message.Message):
     RULES_FIELD_NUMBER: _builtins.int
     FRAGMENTS_FIELD_NUMBER: _builtins.int
     SESSION_ID_FIELD_NUMBER: _builtins.int
+    OUTLIVES_REFUSALS_FIELD_NUMBER: _builtins.int
     INVITATIONS_FIELD_NUMBER: _builtins.int
     CONCURRENCY_FIELD_NUMBER: _builtins.int
     session_version: _builtins.int
@@ -802,6 +803,8 @@ class Hello(_message.Message):
     """it understands SessionFlush.fragment and SessionFlush.receipts"""
     session_id: _builtins.int
     """endpoint only: a random number for SessionEnded; 0 if it does not understand that"""
+    outlives_refusals: _builtins.bool
+    """endpoint only: it understands Reset.is_refusal"""
     invitations: _builtins.bool
     """it understands Waiting, Invite and Capacity"""
     concurrency: _builtins.int
@@ -831,12 +834,13 @@ class Hello(_message.Message):
         rules: _builtins.int = ...,
         fragments: _builtins.bool = ...,
         session_id: _builtins.int = ...,
+        outlives_refusals: _builtins.bool = ...,
         invitations: _builtins.bool = ...,
         concurrency: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "checks_journals", b"checks_journals", "concurrency", b"concurrency", "fetches_state", b"fetches_state", "finds_steps", b"finds_steps", "fragments", b"fragments", "frame_bytes_max", b"frame_bytes_max", "heartbeats", b"heartbeats", "invitations", b"invitations", "isolates_suspects", b"isolates_suspects", "lists_held", b"lists_held", "log_level", b"log_level", "peer", b"peer", "pipelines", b"pipelines", "reads_outcomes", b"reads_outcomes", "rules", b"rules", "session_credit_bytes", b"session_credit_bytes", "session_id", b"session_id", "session_version", b"session_version", "stream_credit_bytes", b"stream_credit_bytes", "streams_max", b"streams_max", "watches_threads", b"watches_threads"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "checks_journals", b"checks_journals", "concurrency", b"concurrency", "fetches_state", b"fetches_state", "finds_steps", b"finds_steps", "fragments", b"fragments", "frame_bytes_max", b"frame_bytes_max", "heartbeats", b"heartbeats", "invitations", b"invitations", "isolates_suspects", b"isolates_suspects", "lists_held", b"lists_held", "log_level", b"log_level", "outlives_refusals", b"outlives_refusals", "peer", b"peer", "pipelines", b"pipelines", "reads_outcomes", b"reads_outcomes", "rules", b"rules", "session_credit_bytes", b"session_credit_bytes", "session_id", b"session_id", "session_version", b"session_version", "stream_credit_bytes", b"stream_credit_bytes", "streams_max", b"streams_max", "watches_threads", b"watches_threads"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -897,6 +901,7 @@ class Open(_message.Message):
     HOLDS_PERMITS_FIELD_NUMBER: _builtins.int
     DEADLINE_AT_MS_FIELD_NUMBER: _builtins.int
     IS_UNATTENDED_FIELD_NUMBER: _builtins.int
+    FOLLOWS_FAILURE_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     handler: _builtins.str
     key: _builtins.str
@@ -989,6 +994,10 @@ class Open(_message.Message):
     """on the node's clock; 0 if it has no deadline, and before 0.8.0"""
     is_unattended: _builtins.bool
     """no client and no handler waits for the result; false before 0.9.0"""
+    follows_failure: _builtins.bool
+    """An attempt has failed since the last stored command, so the node may refuse this one's first commands again. The
+    endpoint then begins no step until they are durable. It is false before 0.10.0.
+    """
     @_builtins.property
     def absent_state(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """names of eager_state that have no value"""
@@ -1081,10 +1090,11 @@ class Open(_message.Message):
         holds_permits: _builtins.bool = ...,
         deadline_at_ms: _builtins.int = ...,
         is_unattended: _builtins.bool = ...,
+        follows_failure: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["state_fetching", b"state_fetching"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "cluster_id", b"cluster_id", "continued", b"continued", "counted_failures", b"counted_failures", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "deadline_at_ms", b"deadline_at_ms", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "foreign_input", b"foreign_input", "handler", b"handler", "history_start_ms", b"history_start_ms", "holds_permits", b"holds_permits", "invited", b"invited", "invocation_id", b"invocation_id", "is_batch", b"is_batch", "is_unattended", b"is_unattended", "items", b"items", "journal_bytes_max", b"journal_bytes_max", "key", b"key", "log", b"log", "max_attempts", b"max_attempts", "name_seed", b"name_seed", "namespace", b"namespace", "newer_fields", b"newer_fields", "node_time_ms", b"node_time_ms", "on_max_attempts", b"on_max_attempts", "other_inputs", b"other_inputs", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "resets", b"resets", "rules", b"rules", "scratch", b"scratch", "service", b"service", "state_fetching", b"state_fetching", "step_increments", b"step_increments", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "stores_increments", b"stores_increments", "term", b"term", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "cluster_id", b"cluster_id", "continued", b"continued", "counted_failures", b"counted_failures", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "deadline_at_ms", b"deadline_at_ms", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "follows_failure", b"follows_failure", "foreign_input", b"foreign_input", "handler", b"handler", "history_start_ms", b"history_start_ms", "holds_permits", b"holds_permits", "invited", b"invited", "invocation_id", b"invocation_id", "is_batch", b"is_batch", "is_unattended", b"is_unattended", "items", b"items", "journal_bytes_max", b"journal_bytes_max", "key", b"key", "log", b"log", "max_attempts", b"max_attempts", "name_seed", b"name_seed", "namespace", b"namespace", "newer_fields", b"newer_fields", "node_time_ms", b"node_time_ms", "on_max_attempts", b"on_max_attempts", "other_inputs", b"other_inputs", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "resets", b"resets", "rules", b"rules", "scratch", b"scratch", "service", b"service", "state_fetching", b"state_fetching", "step_increments", b"step_increments", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "stores_increments", b"stores_increments", "term", b"term", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1396,18 +1406,24 @@ class Reset(_message.Message):
 
     CODE_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
+    IS_REFUSAL_FIELD_NUMBER: _builtins.int
     code: _builtins.int
     """an HTTP-like status"""
     message: _builtins.str
+    is_refusal: _builtins.bool
+    """Node only: it has refused frames, and with them the results of steps. The endpoint keeps the attempt's steps until
+    another attempt adopts them or WatchThreads stops them, however long that takes.
+    """
     def __init__(
         self,
         *,
         code: _builtins.int = ...,
         message: _builtins.str = ...,
+        is_refusal: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "message", b"message"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "is_refusal", b"is_refusal", "message", b"message"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1879,7 +1895,8 @@ Global___Increments: _TypeAlias = Increments  # noqa: Y015
 @_typing.final
 class WatchThreads(_message.Message):
     """0xFC1E, node to endpoint, the only frame of a stream of its own. The endpoint sends End when the threads that steps of
-    this invocation have left running have ended, or at once if there are none.
+    this invocation have left running have ended, or at once if there are none. After Reset.is_refusal, it also waits for
+    the named step if that still runs.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1891,7 +1908,7 @@ class WatchThreads(_message.Message):
     TERM_FIELD_NUMBER: _builtins.int
     invocation_id: _builtins.str
     step: _builtins.int
-    """completion id; 0: all steps"""
+    """A completion id; 0: all steps. 0xFFFFFFFE: likewise, and the steps of a refused attempt until they are adopted."""
     stop_created_at_ms: _builtins.int
     """If set, the invocation that was accepted at this time was killed or runs elsewhere: first cancel its detached steps."""
     log: _builtins.int

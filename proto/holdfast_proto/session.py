@@ -104,6 +104,7 @@ class Limits(msgspec.Struct, frozen=True):
     finds_steps: bool = False  # Whether an app answers FindSteps.
     isolates_suspects: bool = False  # Whether an app sends Running.
     fetches_state: bool = False  # Whether an app understands Open.state_fetching.
+    outlives_refusals: bool = False  # Whether an app understands Reset.is_refusal.
     invitations: bool = False  # Whether it understands Waiting, Invite and Capacity.
     concurrency: int = 0  # The most handlers that an app runs at once; 0 if it sets no number.
     checks_journals: bool = False  # Whether an app answers CheckJournal.
@@ -277,12 +278,12 @@ class SessionStream(Flow):
         self.session.forget(self, self._outstanding - self._consumed)
         self._outstanding = self._consumed = 0
 
-    def reset(self, code: int, message: str) -> None:
+    def reset(self, code: int, message: str, *, is_refusal: bool = False) -> None:
         """End the stream immediately, and notify the peer if it knows of the stream."""
         if code == PROTOCOL_VIOLATION:
             self.session.violations += 1
         if self._announced:
-            self.session.put(self.id, _reset_frame(code, message))
+            self.session.put(self.id, _reset_frame(code, message, is_refusal))
         self.close()
 
     def take(self, data: bytes) -> None:
@@ -422,6 +423,7 @@ class Session(Flow):
             finds_steps=own.finds_steps,
             isolates_suspects=own.isolates_suspects,
             fetches_state=own.fetches_state,
+            outlives_refusals=own.outlives_refusals,
             invitations=own.invitations,
             concurrency=own.concurrency,
             checks_journals=own.checks_journals,
@@ -749,6 +751,7 @@ class Session(Flow):
             finds_steps=hello.finds_steps,
             isolates_suspects=hello.isolates_suspects,
             fetches_state=hello.fetches_state,
+            outlives_refusals=hello.outlives_refusals,
             invitations=hello.invitations,
             concurrency=hello.concurrency,
             checks_journals=hello.checks_journals,
@@ -849,5 +852,6 @@ def _pieces(frames: bytes, piece_bytes_max: int, frame_bytes_max: int) -> list[b
     return pieces
 
 
-def _reset_frame(code: int, message: str) -> bytes:
-    return encode_frame(MessageType.RESET, ep.Reset(code=code, message=message).SerializeToString())
+def _reset_frame(code: int, message: str, is_refusal: bool = False) -> bytes:
+    reset = ep.Reset(code=code, message=message, is_refusal=is_refusal)
+    return encode_frame(MessageType.RESET, reset.SerializeToString())

@@ -266,6 +266,8 @@ def _open_message(row: Invocation, text_id: str, key: str, state: EagerState, no
         opening.step_items = bool(row.stream.step_offsets)
     if row.retry_count:
         opening.counted_failures = max(0, row.retry_count - row.unreached - row.failed_in_steps)
+    if row.last_failure is not None and row.has_failed_since_progress and row.has_reached_app:
+        opening.follows_failure = True
     for failed in row.failed_steps:
         opening.failed_steps.add(
             step=failed.step,

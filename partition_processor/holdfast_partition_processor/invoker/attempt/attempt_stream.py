@@ -91,6 +91,10 @@ class AttemptStream:
         """End the stream after the app has sent Error."""
         self.wire.reset(code, message)
 
+    def end_after_refusal(self, code: int, message: str) -> None:
+        """End the stream after frames were refused."""
+        self.wire.reset(code, message)
+
     def end_after_hand_back(self) -> None:
         self.wire.close()
 
@@ -148,6 +152,9 @@ class InSession(AttemptStream):
         self.wire = wire
         self.session = wire.session
         self.member_filter = None
+
+    def end_after_refusal(self, code: int, message: str) -> None:
+        self.wire.reset(code, message, is_refusal=self.wire.session.peer.outlives_refusals)
 
 
 class OverHttp(AttemptStream):

@@ -57,13 +57,14 @@ from holdfast._handler.capacity.capacity import Capacity
 from holdfast._handler.diagnostics import sentry_scope
 from holdfast._handler.diagnostics.failure import error_message, is_group_failure, with_advice
 from holdfast._handler.journal.journal import CheckpointTaken, ProtocolError, ReplayNeeded, StateNeeded
-from holdfast._handler.journal.rules import CONVERSION_RULES, VARIABLE_RULES
+from holdfast._handler.journal.rules import CANCELLED_SAGA_RULES, CONVERSION_RULES, VARIABLE_RULES
 from holdfast._handler.journal.size import (
     LARGE_VALUE_BYTES,
     WARNING_DIVISOR,
     warn_of_large_journal,
     warn_of_large_value,
 )
+from holdfast._handler.journal.waiter import Waiter
 from holdfast._handler.runners.async_runner import AsyncRunner
 from holdfast._handler.runners.clock import HandlerClock
 from holdfast._handler.runners.ending import is_retried
@@ -176,6 +177,7 @@ class Attempt:
         "_emitter",
         "_environment",
         "_failure",
+        "_follows_refusal",
         "_held",
         "_inherited",
         "_invocation",
@@ -235,6 +237,7 @@ class Attempt:
         self._held: list[bytes] = []  # commands that wait for the result of a step
         self._steps: AttemptSteps | None = None  # created with the first step
         self._may_adopt = not is_queued  # until the handler first blocks
+        self._follows_refusal = False  # this process has kept steps of the invocation after a refusal
         self._emitter: Emitter | None = None  # created with the first item
         self._runner: Runner | None = None
         self._async_runner: AsyncRunner | None = None  # `_runner`, if the handler is an `async def`
@@ -475,6 +478,12 @@ class Attempt:
         if self.phase is not ENDED:
             self._close(detach)
 
+    def abort_refused(self) -> None:
+        """End because the node has refused frames. The steps continue, and wait for an attempt that it accepts."""
+        times_ms = None if self._core is None else self._core.clock.times_ms
+        self.abort(detach=True)
+        self._environment.steps.detached.note_refusal(self._invocation, self._environment, times_ms or {})
+
     def forget_step_failures(self) -> None:
         if self._steps is not None:
             self._steps.forget_failures()
@@ -578,6 +587,11 @@ class Attempt:
         return self._may_adopt and self._environment.steps.detached.has_steps(self._invocation.id, self.created_ms)
 
     @property
+    def has_parked_steps(self) -> bool:
+        """Whether those steps use no capacity; see `DetachedSteps.is_parked`."""
+        return self._environment.steps.detached.is_parked(self._invocation.id)
+
+    @property
     def has_input(self) -> bool:
         """Whether `advance` would run the handler or start a step."""
         return bool(self._journal.notifications or self._deferred or (self._core and self._core.steps.new_steps))
@@ -645,6 +659,9 @@ class Attempt:
         if opening.awakeables:
             journal.number_awakeables_from(opening.awakeables)
         clock = HandlerClock(journal, environment.clock)
+        if environment.steps.detached.refusals and (refusal := environment.steps.detached.refusal_of(invocation)):
+            self._follows_refusal = True
+            clock.repeat(refusal.times_ms)
         calls = OpenCalls(journal, invocation)
         runner: AsyncRunner | ThreadRunner
         if definition.is_async:
@@ -716,7 +733,7 @@ class Attempt:
             outcome = runner.outcome
             if core.epilogue is not None and outcome is not None and journal.failure is None:
                 outcome = core.epilogue.advance(outcome)
-            adoption = self._adopt_steps(core, outcome) if self._may_adopt else None
+            adoption = self._end_replay(core, outcome) if self._may_adopt else None
             if self._emitter is not None:
                 self._emitter.flush()
             if journal.commands_left and outcome is None:
@@ -834,6 +851,18 @@ class Attempt:
                 self._steps.create_gate().postpones = self._opening.features >= HAND_BACK_FEATURES
         return self._steps
 
+    def _end_replay(self, core: Core, outcome: Outcome | None) -> Adoption | None:
+        """Adopt steps. In a retry, let the others wait for its new commands, which the node may refuse each time.
+
+        A first attempt does not wait, since that would cost every send before a step a commit."""
+        adoption, opening, journal = self._adopt_steps(core, outcome), core.opening, self._journal
+        is_retry = opening.follows_failure or opening.counted_failures > 0  # Older nodes send only the count.
+        # Under earlier rules, a step that has asked to start is taken for one that runs at most once.
+        if is_retry and journal.urgent and journal.rules >= CANCELLED_SAGA_RULES:
+            for step in core.steps.new_steps:
+                step.await_command(journal.command_index)
+        return adoption
+
     def _adopt_steps(self, core: Core, outcome: Outcome | None) -> Adoption | None:
         """After the replay, continue the steps that earlier attempts left. Return None if none were in this process."""
         assert self._opening is not None
@@ -854,6 +883,8 @@ class Attempt:
                 detached = [step for step in detached if step.completion_id in issued]
             # State and the time may differ from what a lost attempt has read, and could not record.
             may_differ = bool(self._invocation.key) or core.clock.was_read
+            if self._follows_refusal:  # The time is repeated, and only a shared handler can find other state.
+                may_differ = bool(self._invocation.key) and not self._definition.type.writes_state
             adoption = self._create_steps().create_adoption()
             issuer.new_steps = adoption.match(self._invocation, detached, issuer.new_steps, may_differ)
         if recorded and self.node_retries_steps:
@@ -1123,7 +1154,8 @@ class Attempt:
                 return
             in_time = self._suspend_by_ms is None or environment.monotonic_ms() < self._suspend_by_ms
             may_wait = (in_time or environment.steps.is_draining) and not environment.suspends_eagerly
-            if may_wait and self._awaits_proposal():
+            # An attempt that has ended keeps no result, so it would lose those that the node refuses.
+            if (may_wait or (environment.replays_always and self._follows_refusal)) and self._unrecorded_waiters():
                 return
             is_leaving = environment.steps.is_draining or self.has_withheld_steps
             if is_leaving and self._steps is not None and not self._steps.passes_barrier():
@@ -1136,8 +1168,12 @@ class Attempt:
 
     def _awaits_proposal(self) -> bool:
         """Return whether the handler waits for a step's result, which the node is about to record."""
+        return any(waiter.awaited for waiter in self._unrecorded_waiters())
+
+    def _unrecorded_waiters(self) -> list[Waiter]:
+        """Return the waiters of the results that were sent, and have not come back."""
         waiters = map(self._journal.waiter, [] if self._steps is None else self._steps.proposed)
-        return any(waiter is not None and waiter.awaited for waiter in waiters)
+        return [waiter for waiter in waiters if waiter is not None]
 
     def _give_back(self, reason: str) -> None:
         if self._gate is not None:

@@ -59,6 +59,8 @@ class Claimant(Protocol):
     @property
     def has_detached_steps(self) -> bool: ...
     @property
+    def has_parked_steps(self) -> bool: ...
+    @property
     def has_input(self) -> bool: ...
     @property
     def is_working(self) -> bool: ...
@@ -157,8 +159,9 @@ class Capacity:
             return False
         if not is_new and (slots is None or not attempt.has_input):
             return True
-        if not (is_new and attempt.has_detached_steps):
-            may_refuse = is_new and attempt.is_returnable and not attempt.is_invited
+        adopts = is_new and attempt.has_detached_steps  # Only this process can continue it.
+        if not adopts or attempt.has_parked_steps:
+            may_refuse = is_new and attempt.is_returnable and not (attempt.is_invited or adopts)
             pool = self.need_of(attempt.definition) if may_refuse and attempt is not self._entering else None
             if pool is not None and self.room(pool) <= 0:
                 self._turn_away(attempt, pool)
@@ -167,7 +170,7 @@ class Capacity:
                 if may_refuse and self._can_invite and self.room(slots) <= 0:
                     attempt.hand_back(slots.shortage)
                 else:
-                    slots.wait(attempt, begins=is_new)
+                    slots.wait(attempt, begins=is_new and not adopts)
                     self._begin_wait(attempt, slots, None)
                 return False
         if slots is not None:
@@ -318,7 +321,7 @@ class Capacity:
                 self._waits.pop(attempt, None)
             elif (seconds := now - wait.since) >= HAND_BACK_SECONDS:
                 lacking = self._learn(attempt, wait.pool)
-                if not attempt.is_returnable or attempt.is_executing:
+                if not attempt.is_returnable or attempt.is_executing or attempt.has_detached_steps:
                     continue
                 if attempt.has_sent and seconds < BEGUN_SECONDS and kept[wait.pool] < wait.pool.size:
                     kept[wait.pool] += 1

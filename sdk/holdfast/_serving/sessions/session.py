@@ -7,7 +7,7 @@ immediately, except that a long journal is loaded in time slices.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
-from functools import lru_cache
+from functools import lru_cache, partial
 from secrets import randbits
 from time import monotonic
 from typing import cast
@@ -63,6 +63,7 @@ LIMITS = Limits(
     checks_journals=True,
     isolates_suspects=True,
     fetches_state=True,
+    outlives_refusals=True,
     fragments=True,
 )
 """The limits that an app announces in its Hello. A node that sends a journal larger than the stream's credit waits for
@@ -238,6 +239,7 @@ class Session(sessions.Session):
             for stream in list(self.streams.values()):
                 cast(AttemptStream, stream.user).refuse(code, message)
         self.fail(code, message)
+        self.environment.steps.detached.note_lost(self.environment)
 
 
 class AttemptStream:
@@ -300,7 +302,7 @@ class AttemptStream:
                     advances |= self.congested or (self.attempt is not None and not self.attempt.is_passive)
                     self._stream.granted(ep.Credit.FromString(body).bytes)
                 elif code == _RESET:
-                    self._reset(ep.Reset.FromString(body).code)
+                    self._reset(ep.Reset.FromString(body))
                     self._stream.close()
                     break
                 elif not self._opened and code == MessageType.WATCH_THREADS:
@@ -330,7 +332,10 @@ class AttemptStream:
     def lost(self, code: int, message: str) -> None:
         self._abort(detach=True)
 
-    def _reset(self, code: int) -> None:
+    def _reset(self, reset: ep.Reset) -> None:
+        code = reset.code
+        if reset.is_refusal and self.attempt is not None:
+            self.attempt.abort_refused()
         if code == ABORTED and self.attempt is not None:
             self.attempt.stop_detached_steps()  # It may have been killed before its replay got to them.
         if code == STEP_FAILED and self.attempt is not None:
@@ -359,7 +364,9 @@ class AttemptStream:
         if request.term and not self._session.observe_term(request.log, request.term):
             self._stream.reset(LEADER_CHANGED, NOT_THE_LEADER)
         else:
-            watch_threads(request, self._session.environment, ended)
+            environment = self._session.environment
+            watch = partial(watch_threads, request, environment, ended)
+            environment.steps.detached.when_ended(request.invocation_id, request.step, watch)
 
     def _find_steps(self, request: ep.FindSteps) -> None:
         self._opened = True

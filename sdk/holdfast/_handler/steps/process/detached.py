@@ -8,21 +8,25 @@
 A step that has ended is detached too, until its result is known to be recorded. Everything here runs on the process's
 event loop.
 
+A node that *refuses* a command stores no result that comes with it or later, so those steps are detached as well. The
+refusal may last for days, and the node says when the steps are no longer wanted. So they have no time limit, unless
+they still run when that node is lost.
+
 To *adopt* a step is to use its result instead of running it again.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.steps.model.step import CANCELLED, RUNNING, Cancellable, Step
 from holdfast._handler.steps.process.stalls import Stalls
 from holdfast._sdk_logger import SdkLogger
-from holdfast_proto.framing import DETACHED_STEP_MS
+from holdfast_proto.framing import DETACHED_STEP_MS, REFUSED_STEPS
 
 logger = SdkLogger()
 
@@ -32,6 +36,10 @@ RESULT_KEPT_MS = 600_000
 """How long the results of detached steps are kept. Unlike a running step, a result can't duplicate any work."""
 INVOCATIONS_MAX = 10_000
 """Most invocations with detached steps; beyond that, the oldest is dropped."""
+REFUSED_BYTES_MAX = 256 * 1024 * 1024
+"""Most bytes of inputs and results that are kept after refusals; beyond that, the oldest invocation is dropped."""
+POLL_MS = 50
+"""How often a watch looks at a refused attempt's steps. A step without an attempt tells nobody of its end."""
 
 
 class _Executor(Protocol):
@@ -64,11 +72,28 @@ class AttachedAttempt(Protocol):
         ...
 
 
+class Refusal(NamedTuple):
+    """What is kept beside the steps of a refused attempt."""
+
+    session: object  # Identifies the session over which the refusal came.
+    times_ms: Mapping[int, int]  # By position in the journal, the results of ``ctx.now()`` that preceded those steps.
+    size: int  # The bytes that count toward `REFUSED_BYTES_MAX`.
+
+
 @dataclass(slots=True)
 class _Entry:
     invocation: Invocation
     steps: list[Step]
-    timer: Cancellable
+    timer: Cancellable | None = None
+
+    @property
+    def is_running(self) -> bool:
+        return any(step.phase is RUNNING for step in self.steps)
+
+    def belongs_to(self, invocation: Invocation) -> bool:
+        """An id is used again after a purge, and completion ids after a checkpoint, which changes the seed."""
+        earlier = self.invocation
+        return (earlier.created_ms, earlier.random_seed) == (invocation.created_ms, invocation.random_seed)
 
 
 class DetachedSteps:
@@ -78,6 +103,9 @@ class DetachedSteps:
         self._executor = executor
         self._entries: dict[str, _Entry] = {}  # by invocation id
         self._is_closed = False
+        self._refused_bytes = 0
+        self.refusals: dict[str, Refusal] = {}
+        """By invocation id, for the entries that a refusal has left. Only this class changes it."""
         self.owners: dict[str, AttachedAttempt] = {}
         """By invocation id, the attempt that runs its steps here. The next attempt may arrive before this process
         notices that the previous node is gone."""
@@ -89,17 +117,66 @@ class DetachedSteps:
             self.stop(next(iter(self._entries)))
         for step in steps:
             step.detach()
-        # A node may have given the attempt up when a stall began, and after this time no longer says so.
-        delay_ms = max(ADOPTION_MS_MIN, DETACHED_STEP_MS - self._executor.stalls.recent_stall_ms())
-        timer = self._executor.call_later(delay_ms, partial(self._expire, invocation.id))
-        self._entries[invocation.id] = _Entry(invocation, steps, timer)
+        self._entries[invocation.id] = entry = _Entry(invocation, steps)
+        self._limit_time(entry)
         if self._is_closed:
             self.stop(invocation.id)
 
+    def _limit_time(self, entry: _Entry) -> None:
+        # A node may have given the attempt up when a stall began, and after this time no longer says so.
+        delay_ms = max(ADOPTION_MS_MIN, DETACHED_STEP_MS - self._executor.stalls.recent_stall_ms())
+        entry.timer = self._executor.call_later(delay_ms, partial(self._expire, entry.invocation.id))
+
+    def note_refusal(self, invocation: Invocation, session: object, times_ms: Mapping[int, int]) -> None:
+        """Keep what an attempt has just left without a time limit. ``times_ms`` is its `HandlerClock.times_ms`."""
+        entry = self._entries.get(invocation.id)
+        if entry is None or entry.invocation is not invocation:
+            return
+        assert entry.timer is not None, "`keep` has set it"
+        entry.timer.cancel()
+        entry.timer = None
+        last = max(step.command_index for step in entry.steps)
+        size = len(invocation.body) + sum(len(step.proposal) for step in entry.steps)
+        self.refusals[invocation.id] = Refusal(session, {at: ms for at, ms in times_ms.items() if at < last}, size)
+        self._refused_bytes += size
+        while self._refused_bytes > REFUSED_BYTES_MAX:
+            self.stop(next(iter(self.refusals)))
+
+    def refusal_of(self, invocation: Invocation) -> Refusal | None:
+        refusal = self.refusals.get(invocation.id)
+        return refusal if refusal is not None and self._entries[invocation.id].belongs_to(invocation) else None
+
+    def note_lost(self, session: object) -> None:
+        """Limit the time of the steps that run after refusals over this session, since a kill may not reach them."""
+        for invocation_id, refusal in self.refusals.items():
+            entry = self._entries[invocation_id]
+            if refusal.session is session and entry.timer is None and entry.is_running:
+                self._limit_time(entry)
+
+    def is_parked(self, invocation_id: str) -> bool:
+        """Return whether a refusal has left only outcomes, which use no capacity and may wait for a long time."""
+        return invocation_id in self.refusals and not self._entries[invocation_id].is_running
+
+    def when_ended(self, invocation_id: str, number: int, callback: Callable[[], object]) -> None:
+        """Call ``callback`` once the refused attempt's step with this completion id does not run.
+
+        With REFUSED_STEPS it waits for all, but only until an attempt adopts them under permits of its own."""
+        entry = self._entries[invocation_id] if invocation_id in self.refusals else None
+        steps = [] if entry is None else [step for step in entry.steps if number in (REFUSED_STEPS, step.completion_id)]
+
+        def poll() -> None:
+            is_watched = number != REFUSED_STEPS or self._entries.get(invocation_id) is entry
+            if is_watched and any(step.phase is RUNNING for step in steps):
+                self._executor.call_later(POLL_MS, poll)
+            else:
+                callback()
+
+        poll()
+
     @property
     def awaits_adoption(self) -> bool:
-        """Whether work would be lost or repeated if the process ended now."""
-        return bool(self._entries)
+        """Whether work would be lost or repeated if the process ended now, and waiting may prevent that."""
+        return not all(map(self.is_parked, self._entries))
 
     @property
     def invocations(self) -> int:
@@ -113,7 +190,8 @@ class DetachedSteps:
 
     def risk_unknown_outcome(self) -> bool:
         """Return whether a crash of this process would leave the outcome of a step unknown."""
-        detached = (step for entry in self._entries.values() for step in entry.steps if step.phase is not CANCELLED)
+        entries = (entry for invocation_id, entry in self._entries.items() if not self.is_parked(invocation_id))
+        detached = (step for entry in entries for step in entry.steps if step.phase is not CANCELLED)
         return any(step.policy.at_most_once for step in detached) or any(
             owner.risks_unknown_outcome for owner in self.owners.values()
         )
@@ -140,22 +218,24 @@ class DetachedSteps:
         entry = self._entries.get(invocation.id)
         if entry is None:
             return []
-        earlier = entry.invocation
-        # An id is used again after a purge, and completion ids after a checkpoint, which changes the seed.
-        if (earlier.created_ms, earlier.random_seed) != (invocation.created_ms, invocation.random_seed):
+        if not entry.belongs_to(invocation):
             self.stop(invocation.id)
             return []
-        del self._entries[invocation.id]
-        entry.timer.cancel()
+        return self._remove(invocation.id)
+
+    def _remove(self, invocation_id: str) -> list[Step]:
+        entry = self._entries.pop(invocation_id)
+        if entry.timer is not None:
+            entry.timer.cancel()
+        if (refusal := self.refusals.pop(invocation_id, None)) is not None:
+            self._refused_bytes -= refusal.size
         return entry.steps
 
     def stop(self, invocation_id: str, created_ms: int | None = None) -> None:
         """Cancel an invocation's detached steps. ``created_ms`` protects a later invocation with the same id."""
         entry = self._entries.get(invocation_id)
         if entry is not None and created_ms in (None, entry.invocation.created_ms):
-            del self._entries[invocation_id]
-            entry.timer.cancel()
-            for step in entry.steps:
+            for step in self._remove(invocation_id):
                 self._executor.cancel(step)
 
     def give_up(self, invocation_id: str, created_ms: int, session: object) -> None:
@@ -190,6 +270,8 @@ class DetachedSteps:
                 )
                 self._executor.cancel(step)
         entry.steps = [step for step in entry.steps if step.phase is not CANCELLED or step.start_token]
-        entry.timer = self._executor.call_later(RESULT_KEPT_MS - DETACHED_STEP_MS, partial(self.stop, invocation_id))
         if not entry.steps:
             self.stop(invocation_id)
+        elif invocation_id not in self.refusals:
+            delay_ms = RESULT_KEPT_MS - DETACHED_STEP_MS
+            entry.timer = self._executor.call_later(delay_ms, partial(self.stop, invocation_id))

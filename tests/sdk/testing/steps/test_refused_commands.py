@@ -1,0 +1,402 @@
+"""A command that the node refuses repeats no step, although the node drops the step's result with it."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from msgspec.structs import replace
+
+from holdfast import (
+    Context,
+    Limit,
+    ObjectContext,
+    RetryPolicy,
+    Service,
+    SharedContext,
+    TerminalError,
+    VirtualObject,
+    Workflow,
+    WorkflowContext,
+)
+from holdfast._handler.steps.process import detached
+from holdfast.testing import Engine
+from holdfast_partition_processor.model import command as c
+from holdfast_partition_processor.model.invocation import Status
+from tests.sdk.testing.gated_steps import Gate, interrupt
+from tests.sdk.testing.limit_tools import usage
+from tests.sdk.testing.step_tools import pass_time, row_of, step_records, submit
+from tests.waiting import until
+
+EACH_SECOND = RetryPolicy(initial_interval=1, factor=1, max_attempts=1_000)
+DAY = 86_400
+
+
+class Shop:
+    """A service whose handlers send a receipt through another one, which is deployed later."""
+
+    def __init__(self, retry: RetryPolicy = EACH_SECOND) -> None:
+        self.service, self.mails = Service("shop", retry=retry), Service("mails")
+        self.charges, self.receipts = [], []
+
+        @self.mails.handler
+        async def receipt(ctx: Context) -> None:
+            await ctx.run(self.receipts.append, ctx.id)
+
+        self.receipt = receipt
+
+    def charge(self, what: object = "card") -> int:
+        self.charges.append(what)
+        return len(self.charges)
+
+    async def charge_async(self, what: object = "card") -> int:
+        return self.charge(what)
+
+    def checkout(self, step=None, **options):
+        """Return a handler that sends the receipt, and then runs the step."""
+
+        @self.service.handler(**options)
+        async def checkout(ctx: Context) -> object:
+            ctx.send(self.receipt)
+            return await ctx.run(step or self.charge_async)
+
+        return checkout
+
+
+async def refused(engine: Engine, handle, times: int = 1) -> None:
+    """Let time pass until the node has refused this many further attempts."""
+    first = row_of(engine, handle.id).retry_count
+    while row_of(engine, handle.id).retry_count < first + times:
+        await pass_time(engine, 0.5)
+        await asyncio.sleep(0.001)  # Handlers in threads need real time.
+    assert "refused" in row_of(engine, handle.id).last_failure.failure.message
+
+
+def kept(engine: Engine) -> list[str]:
+    return [invocation for invocation, _ in engine._driver.app.steps.detached.held()]
+
+
+@pytest.mark.parametrize("step", ["charge", "charge_async"])
+@pytest.mark.parametrize("place", ["before", "after", "beside", "plain"])
+@pytest.mark.parametrize("replay", ["never", "always"])
+async def test_a_step_runs_once_wherever_the_command_is(place, step, replay) -> None:
+    shop = Shop()
+    function = getattr(shop, step)
+
+    @shop.service.handler
+    async def before(ctx: Context) -> int:
+        charged = ctx.run(function)
+        ctx.send(shop.receipt)
+        return await charged
+
+    @shop.service.handler
+    async def after(ctx: Context) -> int:
+        ctx.send(shop.receipt)
+        return await ctx.run(function)
+
+    @shop.service.handler
+    async def beside(ctx: Context) -> int:
+        async def send() -> None:
+            ctx.send(shop.receipt)
+
+        return (await asyncio.gather(ctx.run(function), send()))[0]
+
+    @shop.service.handler
+    def plain(ctx: Context) -> int:
+        ctx.send(shop.receipt)
+        return ctx.run(function).result()
+
+    async with Engine([shop.service], replay=replay) as engine:
+        handle = await engine.send(locals()[place])
+        await engine.advance(10)
+        assert row_of(engine, handle.id).retry_count > 5
+        await engine.deploy([shop.mails])
+        assert await handle.result() == 1
+        await engine.settle()
+        assert (len(shop.charges), len(shop.receipts), kept(engine)) == (1, 1, [])
+
+
+BAD_COMMANDS = {
+    "unknown service": lambda ctx: ctx.send_by_name("nobody", "receipt"),
+    "unknown handler": lambda ctx: ctx.send_by_name("shop", "nothing"),
+    "missing key": lambda ctx: ctx.send_by_name("carts", "empty"),
+    "surplus key": lambda ctx: ctx.send_by_name("shop", "report", {"tenant": "a"}, key="7"),
+    "idempotency key for a run": lambda ctx: ctx.send_by_name("orders", "run", key="7", idempotency_key="a"),
+    "no value for a limit": lambda ctx: ctx.send_by_name("shop", "report", {}),
+    "bad priority": lambda ctx: ctx.options(headers={"x-holdfast-priority": "?"}).send_by_name(
+        "carts", "empty", key="7"
+    ),
+    "unknown workflow": lambda ctx: ctx.send_signal(absent["7"], "sold"),
+}
+
+
+@Workflow("absent").main
+async def absent(ctx: WorkflowContext) -> None: ...
+
+
+@pytest.mark.parametrize("command", BAD_COMMANDS)
+async def test_no_kind_of_bad_command_repeats_a_step(command) -> None:
+    shop, carts, orders = Shop(), VirtualObject("carts"), Workflow("orders")
+
+    @carts.handler
+    async def empty(ctx: ObjectContext) -> None: ...
+
+    @orders.main
+    async def run(ctx: WorkflowContext) -> None: ...
+
+    @shop.service.handler(limit=Limit(2, "tenant:{input.tenant}"))
+    async def report(ctx: Context, order: dict) -> None: ...
+
+    @shop.service.handler
+    async def checkout(ctx: Context) -> None:
+        BAD_COMMANDS[command](ctx)
+        await ctx.run(shop.charge_async)
+
+    async with Engine([shop.service, carts, orders], replay="never") as engine:
+        await refused(engine, await engine.send(checkout), times=4)
+        assert shop.charges == ["card"]
+
+
+async def test_an_attempt_that_must_suspend_keeps_a_result_that_its_handler_awaits_later() -> None:
+    shop = Shop()
+
+    @shop.service.handler(inactivity_timeout=0)
+    async def checkout(ctx: Context) -> int:
+        charged = ctx.run(shop.charge_async)
+        ctx.send(shop.receipt)
+        await ctx.sleep(1)
+        return await charged
+
+    async with Engine([shop.service], replay="never") as engine:
+        handle = await engine.send(checkout)
+        await engine.advance(5)
+        await engine.deploy([shop.mails])
+        assert await handle.result() == 1
+
+
+@pytest.mark.parametrize("kind", ["waits", "blocks"])
+async def test_a_long_step_goes_on_beside_a_refusal_with_long_delays(kind) -> None:
+    shop, gate = Shop(RetryPolicy(initial_interval=200, max_interval=200)), Gate()
+
+    @shop.service.handler
+    async def checkout(ctx: Context) -> str:
+        charged = ctx.run(getattr(gate, kind))
+        await ctx.sleep(1)
+        ctx.send(shop.receipt)
+        return await charged
+
+    async with Engine([shop.service], replay="never") as engine:
+        handle = await engine.send(checkout)
+        await until(lambda: gate.started)
+        await pass_time(engine, 300)
+        assert row_of(engine, handle.id).retry_count == 2
+        gate.open.set()
+        await engine.deploy([shop.mails])
+        assert await handle.result() == "done"
+        assert (gate.started, gate.stopped) == (1, 0)
+
+
+@pytest.mark.parametrize("how", ["session", "node"])
+async def test_a_result_outlasts_a_long_pause_and_the_loss_of_a_node(how) -> None:
+    shop = Shop(RetryPolicy(initial_interval=1, max_attempts=3))
+    checkout = shop.checkout()
+    async with Engine([shop.service], replay="never") as engine:
+        handle = await engine.send(checkout)
+        for _ in range(2):
+            await engine.advance(DAY)
+            await interrupt(engine, how)
+            await engine.advance(DAY)
+            assert row_of(engine, handle.id).status is Status.PAUSED
+            submit(engine, c.ResumeInvocation, handle.id)
+        await engine.deploy([shop.mails])
+        assert (await handle.result(), shop.charges) == (1, ["card"])
+
+
+@pytest.mark.parametrize("attempts", [1_000, 2], ids=["retried", "resumed"])
+async def test_a_step_whose_result_is_lost_waits_until_the_command_is_accepted(attempts) -> None:
+    shop = Shop(RetryPolicy(initial_interval=1, factor=1, max_attempts=attempts))
+    checkout = shop.checkout()
+    async with Engine([shop.service], replay="never") as engine:
+        handle = await engine.send(checkout)
+        for _ in range(3):
+            await engine.advance(5)
+            await engine.crash("app")
+            submit(engine, c.ResumeInvocation, handle.id)
+            await engine.settle()
+        assert shop.charges == ["card"]
+        await engine.deploy([shop.mails])
+        submit(engine, c.ResumeInvocation, handle.id)
+        assert await handle.result() == 2
+
+
+async def test_a_first_attempt_does_not_wait_for_its_commands() -> None:
+    shop, gate = Shop(), Gate()
+    checkout = shop.checkout(gate.waits)
+    async with Engine([shop.service, shop.mails], replay="never") as engine:
+        await engine.send(checkout)
+        await until(lambda: gate.started)
+        await pass_time(engine, 0)
+        assert step_records(engine) == []  # A step that waits asks for its start, which the node records.
+        gate.open.set()
+
+
+async def test_the_time_that_a_step_has_seen_stands() -> None:
+    shop = Shop()
+
+    @shop.service.handler
+    async def checkout(ctx: Context) -> bool:
+        now = ctx.now()
+        ctx.send(shop.receipt)
+        await ctx.run(shop.charge_async, now)
+        return shop.charges == [now] and (ctx.now() - now).total_seconds() > 9
+
+    async with Engine([shop.service], replay="never") as engine:
+        handle = await engine.send(checkout)
+        await engine.advance(10)
+        await engine.deploy([shop.mails])
+        assert await handle.result()
+
+
+async def test_a_time_that_no_step_has_seen_is_read_again() -> None:
+    shop = Shop()
+
+    @shop.service.handler
+    async def checkout(ctx: Context, since: float) -> int:
+        charged = ctx.run(shop.charge_async)
+        if ctx.now().timestamp() < since + 5:
+            ctx.send(shop.receipt)
+        return await charged
+
+    async with Engine([shop.service], replay="never") as engine:
+        assert await engine.call(checkout, engine.now.timestamp()) == 1
+
+
+async def test_a_step_of_an_object_may_have_changed_its_argument() -> None:
+    shop, carts = Shop(), VirtualObject("carts", retry=EACH_SECOND)
+
+    async def charge(items: list[str]) -> None:
+        shop.charge(items.pop())
+
+    @carts.handler
+    async def checkout(ctx: ObjectContext) -> None:
+        ctx.send(shop.receipt)
+        await ctx.run(charge, ["book"])
+
+    async with Engine([carts], replay="never") as engine:
+        handle = await engine.send(checkout["7"])
+        await engine.advance(5)
+        await engine.deploy([shop.mails])
+        await handle.result()
+        assert shop.charges == ["book"]
+
+
+async def test_a_shared_handler_that_has_read_other_state_runs_another_step() -> None:
+    shop, carts = Shop(), VirtualObject("carts", retry=EACH_SECOND)
+
+    @carts.handler
+    async def put(ctx: ObjectContext, item: str) -> None:
+        ctx.set("items", [item])
+
+    @carts.shared
+    async def checkout(ctx: SharedContext) -> None:
+        ctx.send(shop.receipt)
+        await ctx.run(shop.charge_async, await ctx.get("items", list[str]))
+
+    async with Engine([carts], replay="never") as engine:
+        await engine.call(put["7"], "book")
+        handle = await engine.send(checkout["7"])
+        await engine.advance(5)
+        await engine.call(put["7"], "pen")
+        await engine.advance(5)
+        await engine.deploy([shop.mails])
+        await handle.result()
+        assert shop.charges == [["book"], ["pen"]]
+
+
+@pytest.mark.parametrize("kind", ["waits", "blocks"])
+@pytest.mark.parametrize("limited", ["handler", "step"])
+async def test_a_step_counts_under_its_limit_until_it_ends_and_no_longer(limited, kind) -> None:
+    shop, gate, bank = Shop(), Gate(), {"limit": Limit(3, "bank")}
+
+    @shop.service.handler(**(bank if limited == "handler" else {}))
+    async def checkout(ctx: Context) -> str:
+        charged = ctx.step(**(bank if limited == "step" else {}))(getattr(gate, kind))
+        await ctx.sleep(1)
+        ctx.send(shop.receipt)
+        return await charged
+
+    async with Engine([shop.service], replay="never") as engine:
+        handle = await engine.send(checkout)
+        await until(lambda: gate.started)
+        for _ in range(4):
+            await refused(engine, handle)
+            await pass_time(engine, 0.1)
+            assert usage(engine, "bank") == (1, 0)
+        gate.open.set()
+        await until(lambda: gate.ended)
+        await engine.advance(0.1)
+        assert usage(engine, "bank") == (0, 0)
+        await engine.deploy([shop.mails])
+        assert (await handle.result(), gate.started) == ("done", 1)
+
+
+@pytest.mark.parametrize("kind", ["waits", "blocks"])
+@pytest.mark.parametrize("command", [c.Kill, c.Cancel])
+async def test_a_kill_or_a_cancellation_reaches_the_step(command, kind) -> None:
+    shop, gate = Shop(), Gate()
+    checkout = shop.checkout(getattr(gate, kind), limit=Limit(2, "bank"))
+    async with Engine([shop.service], replay="never") as engine:
+        handle = await engine.send(checkout)
+        await until(lambda: gate.started)
+        await refused(engine, handle, times=2)
+        submit(engine, command, handle.id)
+        await pass_time(engine, 5)
+        await until(lambda: gate.stopped)
+        await engine.deploy([shop.mails])
+        with pytest.raises(TerminalError, match=r"killed|cancelled"):
+            await handle.result()
+        await engine.advance(1)
+        assert (gate.started, usage(engine, "bank"), kept(engine)) == (1, (0, 0), [])
+
+
+async def test_a_step_is_cancelled_a_minute_after_its_node_is_lost() -> None:
+    shop, gate = Shop(RetryPolicy(max_attempts=2)), Gate()
+    checkout = shop.checkout(gate.waits)
+    async with Engine([shop.service], replay="never") as engine:
+        await engine.send(checkout)
+        await until(lambda: gate.started)
+        await pass_time(engine, 100)
+        await interrupt(engine, "session")
+        await pass_time(engine, 59)
+        assert gate.stopped == 0
+        await pass_time(engine, 2)
+        await until(lambda: gate.stopped)
+
+
+async def test_the_oldest_results_are_dropped_when_too_many_bytes_are_kept(monkeypatch) -> None:
+    monkeypatch.setattr(detached, "REFUSED_BYTES_MAX", 2_500)
+    shop = Shop(RetryPolicy(max_attempts=2))
+
+    @shop.service.handler
+    async def checkout(ctx: Context, text: str) -> None:
+        ctx.send(shop.receipt)
+        await ctx.run(shop.charge)
+
+    async with Engine([shop.service], replay="never") as engine:
+        handles = []
+        for _ in range(4):
+            handles.append(await engine.send(checkout, "x" * 1_000))
+            await engine.settle()
+        assert kept(engine) == [each.id for each in handles[2:]]
+
+
+async def test_an_app_that_has_not_announced_it_keeps_nothing() -> None:
+    shop, gate = Shop(), Gate()
+    checkout = shop.checkout(gate.waits, limit=Limit(1, "bank"))
+    async with Engine([shop.service], replay="never") as engine:
+        for served in engine._driver.app._served.values():
+            served.node.peer = replace(served.node.peer, outlives_refusals=False)
+        handle = await engine.send(checkout)
+        await engine.advance(0.5)
+        row = row_of(engine, handle.id)
+        assert (row.retry_count, row.may_have_detached_steps, kept(engine)) == (1, False, [])

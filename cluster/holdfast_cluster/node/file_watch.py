@@ -42,17 +42,20 @@ class DataDirectory:
         return [file for file in files if not self._has(file)]
 
     def _has(self, file: OpenFile) -> bool:
-        """A renamed directory still has its files, unless another one has taken its place."""
-        if self._is_same(_look_up(file.path), file.id):
-            return True
-        in_place = _look_up(self.path)
-        if in_place is not None and not self._is_same(in_place, self._id):
-            return False
-        return self._is_same(_look_up(os.path.relpath(file.path, self.path), self._handle), file.id)
+        """A renamed directory still has its files, unless a copy or an empty directory has taken its place.
 
-    def _is_same(self, found: FileId | None, known: FileId | None) -> bool:
+        Any other directory there may be the node's own, since it creates folders when it needs them.
+        """
+        if (found := _look_up(file.path)) is not None:
+            return self._is_same(found, file.id)
+        if os.path.isdir(self.path) and not os.listdir(self.path):
+            return False
+        found = _look_up(os.path.relpath(file.path, self.path), self._handle)
+        return found is not None and self._is_same(found, file.id)
+
+    def _is_same(self, found: FileId, known: FileId) -> bool:
         """If even the open directory has changed its number, the file system's numbers mean nothing."""
-        return found is not None and (found == known or _look_up(".", self._handle) not in (self._id, None))
+        return found == known or _look_up(".", self._handle) not in (self._id, None)
 
 
 def _look_up(path: str, directory: int | None = None) -> FileId | None:

@@ -552,6 +552,25 @@ def test_disks_that_are_slow_full_or_hung(site: Site) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.slow(120)
+@pytest.mark.timeout(900)
+@causes("files_gone")
+def test_a_node_whose_files_are_deleted(site: Site) -> None:
+    site.start()
+    node, data = site.shape.nodes[2], site.shape.directory / "volumes/data-holdfast-2"
+    shutil.rmtree(data / "journal")
+    site.wait_until_shown("files_gone")
+    assert (site.trouble("files_gone")["circumstance"], node.is_ready) == ("has_peers", True)
+    assert site.trouble("files_gone")["remedy"] in site.webhook.lines("ERROR files_gone:")[0]
+    node.terminate()
+    node.wait_until_ended()
+    for path in data.iterdir():
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
+    site.shape.restart_node(2)
+    site.wait_until_cleared("files_gone")
+
+
+@pytest.mark.long
 @pytest.mark.slow(800)
 @pytest.mark.timeout(1_800)
 @causes("disk_filling")

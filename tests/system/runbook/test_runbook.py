@@ -48,7 +48,7 @@ def fleet(tmp_path: Path) -> Iterator[Fleet]:
 
 
 def test_each_section_is_followed_here() -> None:
-    source = Path(__file__).read_text()
+    source = "".join(path.read_text() for path in Path(__file__).parent.glob("test_*.py"))
     assert sections().keys() >= NOT_FOLLOWED
     assert [heading for heading, text in sections().items() if text.strip() and f'"{heading}"' not in source] == []
 

@@ -134,15 +134,16 @@ def _clock_remedy(trouble: pb.Trouble) -> str:
 
 
 def _files_gone_remedy(trouble: pb.Trouble) -> str:
+    urgency = "time is short, since the node can exit when its log needs another file"
     if trouble.circumstance == pb.Trouble.HAS_PEERS:
         return (
-            "act now, since it can exit when its log needs another file: once the other nodes are ready, stop it, "
-            "empty its data directory even if that holds a copy, and start it; stop no other node until it is ready"
+            f"{urgency}; once the other nodes are ready, stop it, empty its data directory even if that holds a copy, "
+            "and start it with settings that name the other nodes; stop no other node until it is ready"
         )
     return (
-        "don't stop or restart it, since no other node can give it its data now, and act at once, since it can exit "
-        "when its log needs another file: start any nodes that are down; if there are none, stop sending it work, and "
-        'copy its open files or restore its backup, as the runbook says under "A node\'s files are gone"'
+        f"don't stop or restart it, because no other node can give it its data now; {urgency}; start any nodes that "
+        "are down, or else stop its clients and save its work by copying its open files or with its backup, as the "
+        'runbook says under "A node\'s files are gone"'
     )
 
 

@@ -30,6 +30,8 @@ SEVENTH = "b24fb76d"
 """Version 0.7.0. It writes the same format as this code, so no test of a format upgrade starts from it."""
 EIGHTH = "21b1d345"
 """Version 0.8.0, which also writes that format."""
+NINTH = "a6f5779f5"
+"""Version 0.9.0, likewise."""
 PREVIOUS = SIXTH
 """The only release of an earlier format whose nodes can share a cluster with this one's."""
 RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH)

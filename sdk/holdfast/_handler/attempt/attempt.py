@@ -587,9 +587,9 @@ class Attempt:
         return self._may_adopt and self._environment.steps.detached.has_steps(self._invocation.id, self.created_ms)
 
     @property
-    def has_parked_steps(self) -> bool:
-        """Whether those steps use no capacity; see `DetachedSteps.is_parked`."""
-        return self._environment.steps.detached.is_parked(self._invocation.id)
+    def adopts_only_outcomes(self) -> bool:
+        """Whether those steps use no capacity; see `DetachedSteps.has_only_outcomes`."""
+        return self._environment.steps.detached.has_only_outcomes(self._invocation.id)
 
     @property
     def has_input(self) -> bool:

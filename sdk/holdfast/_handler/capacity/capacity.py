@@ -59,7 +59,7 @@ class Claimant(Protocol):
     @property
     def has_detached_steps(self) -> bool: ...
     @property
-    def has_parked_steps(self) -> bool: ...
+    def adopts_only_outcomes(self) -> bool: ...
     @property
     def has_input(self) -> bool: ...
     @property
@@ -160,7 +160,7 @@ class Capacity:
         if not is_new and (slots is None or not attempt.has_input):
             return True
         adopts = is_new and attempt.has_detached_steps  # Only this process can continue it.
-        if not adopts or attempt.has_parked_steps:
+        if not adopts or attempt.adopts_only_outcomes:
             may_refuse = is_new and attempt.is_returnable and not (attempt.is_invited or adopts)
             pool = self.need_of(attempt.definition) if may_refuse and attempt is not self._entering else None
             if pool is not None and self.room(pool) <= 0:

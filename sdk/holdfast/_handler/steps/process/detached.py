@@ -153,7 +153,7 @@ class DetachedSteps:
             if refusal.session is session and entry.timer is None and entry.is_running:
                 self._limit_time(entry)
 
-    def is_parked(self, invocation_id: str) -> bool:
+    def has_only_outcomes(self, invocation_id: str) -> bool:
         """Return whether a refusal has left only outcomes, which use no capacity and may wait for a long time."""
         return invocation_id in self.refusals and not self._entries[invocation_id].is_running
 
@@ -176,7 +176,7 @@ class DetachedSteps:
     @property
     def awaits_adoption(self) -> bool:
         """Whether work would be lost or repeated if the process ended now, and waiting may prevent that."""
-        return not all(map(self.is_parked, self._entries))
+        return not all(map(self.has_only_outcomes, self._entries))
 
     @property
     def invocations(self) -> int:
@@ -190,7 +190,7 @@ class DetachedSteps:
 
     def risk_unknown_outcome(self) -> bool:
         """Return whether a crash of this process would leave the outcome of a step unknown."""
-        entries = (entry for invocation_id, entry in self._entries.items() if not self.is_parked(invocation_id))
+        entries = (entry for invocation_id, entry in self._entries.items() if not self.has_only_outcomes(invocation_id))
         detached = (step for entry in entries for step in entry.steps if step.phase is not CANCELLED)
         return any(step.policy.at_most_once for step in detached) or any(
             owner.risks_unknown_outcome for owner in self.owners.values()

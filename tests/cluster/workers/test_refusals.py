@@ -1,0 +1,79 @@
+"""What a refused command means for a real app: its concurrency, its shutdown, and each transport."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from uuid import uuid4
+
+import pytest
+
+from holdfast import Context, RetryPolicy, Service
+from holdfast_proto.framing import HAND_BACK_SECONDS
+from tests.cluster.workers.helpers import soon, worker
+from tests.cluster.workers.test_capacity import Jobs, node, numbered, results, send, served  # noqa: F401
+from tests.waiting import until
+
+pytestmark = pytest.mark.discards_work
+
+
+class Orders(Jobs):
+    """Jobs that first send to a service which is deployed later, and then charge a card."""
+
+    def __init__(self, name: str = "") -> None:
+        super().__init__(name)
+        self.charges, self.mails = Counter(), Service(f"{self.name}mails")
+
+        @self.mails.handler
+        async def receipt(ctx: Context) -> None: ...
+
+        @self.service.handler(retry=RetryPolicy(initial_interval=0.2, factor=1, max_attempts=1_000))
+        async def checkout(ctx: Context, label: str) -> str:
+            ctx.send(receipt)
+            await ctx.run(self._charge, label)
+            return await ctx.run(self._work, label)
+
+    async def _charge(self, label: str) -> None:
+        self.charges[label] += 1
+
+
+async def refused(node, ids: list[str], times: int) -> None:  # noqa: F811
+    query = f"SELECT min(retry_count) AS n FROM sys_invocation WHERE id IN ({', '.join(map(repr, ids))})"
+    await soon(lambda: (node.json("sql", query)["rows"][0]["n"] or 0) >= times, f"{times} refusals of each")
+
+
+@pytest.mark.parametrize(("transport", "most"), [("dialled", 1), ("asgi", 2)])
+async def test_a_step_runs_once_or_over_http_at_most_twice(node, transport, most) -> None:  # noqa: F811
+    orders = Orders()
+    orders.let_end()
+    async with served(node, transport, orders):
+        ids = await send(node, orders, "checkout", "card")
+        await refused(node, ids, 5)
+        assert orders.charges == {"card": 1}
+        async with worker(node, orders.mails.name, orders.mails):
+            assert await results(node, ids) == ["card"]
+    assert orders.charges["card"] <= most
+
+
+async def test_retries_wait_for_the_concurrency_of_the_worker_that_has_their_results(node) -> None:  # noqa: F811
+    first = Orders()
+    second, labels = Orders(first.name), numbered(4)
+    async with served(node, "worker", first, concurrency=1):
+        ids = await send(node, first, "checkout", *labels)
+        await refused(node, ids, 2)
+        async with served(node, "worker", second), worker(node, first.mails.name, first.mails):
+            await until(lambda: first.begun)
+            await asyncio.sleep(2 * HAND_BACK_SECONDS)  # Any other attempt would go to the idle worker by now.
+            first.let_end()
+            second.let_end()
+            assert await results(node, ids) == labels
+    assert (first.charges + second.charges, first.most_running) == (Counter(labels), 1)
+
+
+async def test_a_kept_result_does_not_delay_the_shutdown(node) -> None:  # noqa: F811
+    orders, deadline = Orders(), 60
+    async with worker(node, uuid4().hex, orders.service, shutdown_deadline=deadline):
+        await refused(node, await send(node, orders, "checkout", "card"), 2)
+        stopped = time.monotonic()
+    assert time.monotonic() - stopped < deadline

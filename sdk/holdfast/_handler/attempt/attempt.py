@@ -165,6 +165,8 @@ class Attempt:
 
     context_type: ClassVar[ContextType]
     checks: ClassVar[Checks]
+    outlives_refusals: ClassVar[bool] = True
+    """Whether a node can tell it to keep its steps; see `abort_refused`."""
 
     __slots__ = (
         "_async_runner",
@@ -859,8 +861,11 @@ class Attempt:
         is_retry = opening.follows_failure or opening.counted_failures > 0  # Older nodes send only the count.
         # Under earlier rules, a step that has asked to start is taken for one that runs at most once.
         if is_retry and journal.urgent and journal.rules >= CANCELLED_SAGA_RULES:
+            # The node gives up on a stopped invocation that stores nothing, so a cleanup that waits might never run.
+            cleans_up = journal.cancels and (journal.is_stopped or (self.outlives_refusals and opening.follows_failure))
             for step in core.steps.new_steps:
-                step.await_command(journal.command_index)
+                if not (cleans_up and step.completion_id >= journal.cancelled_from):
+                    step.await_command(journal.command_index)
         return adoption
 
     def _adopt_steps(self, core: Core, outcome: Outcome | None) -> Adoption | None:

@@ -712,6 +712,11 @@ class Journal:
         """The number of cancel signals that are delivered or queued."""
         return self.cancels + sum(each.signal_id == SIGNAL_CANCEL for each in self._queued_signals())
 
+    @property
+    def is_stopped(self) -> bool:
+        """Whether the latest delivered cancellation has a cause, such as a deadline or the end of the retries."""
+        return self._cancel_signal is not None and self._cancel_signal.HasField("failure")
+
     def cancellation(self) -> Cancelled:
         """Return a new error for the latest cancel signal that was delivered, or else for the first pending one."""
         signal = self._cancel_signal or next(each for each in self._queued_signals() if each.signal_id == SIGNAL_CANCEL)

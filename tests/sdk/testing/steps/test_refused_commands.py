@@ -19,6 +19,8 @@ from holdfast import (
     Workflow,
     WorkflowContext,
 )
+from holdfast._handler.attempt.attempt import Attempt
+from holdfast._handler.steps.model.step import Step
 from holdfast._handler.steps.process import detached
 from holdfast.testing import Engine
 from holdfast_partition_processor.model import command as c
@@ -70,6 +72,11 @@ async def refused(engine: Engine, handle, times: int = 1) -> None:
         await pass_time(engine, 0.5)
         await asyncio.sleep(0.001)  # Handlers in threads need real time.
     assert "refused" in row_of(engine, handle.id).last_failure.failure.message
+
+
+def announce(engine: Engine, **abilities: bool) -> None:
+    for served in engine._driver.app._served.values():
+        served.node.peer = replace(served.node.peer, **abilities)
 
 
 def kept(engine: Engine) -> list[str]:
@@ -359,6 +366,33 @@ async def test_a_kill_or_a_cancellation_reaches_the_step(command, kind) -> None:
         assert (gate.started, usage(engine, "bank"), kept(engine)) == (1, (0, 0), [])
 
 
+@pytest.mark.parametrize("ending", ["cancel", "deadline"])
+@pytest.mark.parametrize("keeps", [True, False], ids=["worker", "as over HTTP"])
+async def test_a_cleanup_waits_only_if_it_would_be_repeated_without_end(monkeypatch, ending, keeps) -> None:
+    shop, waited, await_command = Shop(), set(), Step.await_command
+    monkeypatch.setattr(Attempt, "outlives_refusals", keeps)
+    monkeypatch.setattr(Step, "await_command", lambda step, index: (waited.add(step.name), await_command(step, index)))
+
+    @shop.service.handler(deadline=5 if ending == "deadline" else DAY)
+    async def checkout(ctx: Context) -> None:
+        ctx.send(shop.receipt)
+        try:
+            await ctx.run(shop.charge_async)
+        except TerminalError:
+            await ctx.step(name="refund")(shop.charge, "refund")
+            raise
+
+    async with Engine([shop.service], replay="never") as engine:
+        announce(engine, outlives_refusals=keeps)
+        handle = await engine.send(checkout)
+        await engine.advance(5)
+        if ending == "cancel":
+            submit(engine, c.Cancel, handle.id)
+        await engine.advance(60)
+        assert ("refund" in waited) == (ending == "cancel" and not keeps)
+        assert not keeps or shop.charges == ["card", "refund"]
+
+
 async def test_a_step_is_cancelled_a_minute_after_its_node_is_lost() -> None:
     shop, gate = Shop(RetryPolicy(max_attempts=2)), Gate()
     checkout = shop.checkout(gate.waits)
@@ -394,8 +428,7 @@ async def test_an_app_that_has_not_announced_it_keeps_nothing() -> None:
     shop, gate = Shop(), Gate()
     checkout = shop.checkout(gate.waits, limit=Limit(1, "bank"))
     async with Engine([shop.service], replay="never") as engine:
-        for served in engine._driver.app._served.values():
-            served.node.peer = replace(served.node.peer, outlives_refusals=False)
+        announce(engine, outlives_refusals=False)
         handle = await engine.send(checkout)
         await engine.advance(0.5)
         row = row_of(engine, handle.id)

@@ -1,6 +1,6 @@
 """An app whose work fails: tasks that are retried both in place and by the node, and a mistyped approval."""
 
-from holdfast import Context, RetryableError, RetryPolicy, Service, serve, step_attempt
+from holdfast import Context, RetryableError, RetryPolicy, Service, TerminalError, serve, step_attempt
 
 jobs = Service("jobs", inactivity_timeout=1)
 FIVE_TIMES = RetryPolicy(max_attempts=5, initial_interval=0.01)
@@ -29,6 +29,11 @@ def pauses_late() -> None:
 @jobs.handler
 async def approve(ctx: Context) -> bool:
     return await ctx.signal("decision", bool)
+
+
+@jobs.task
+def refused() -> None:
+    raise TerminalError("the bank refuses")
 
 
 if __name__ == "__main__":

@@ -10,7 +10,7 @@ from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.core.troubles.kinds import describe
 from holdfast_proto import admin_pb2 as pb
 from tests.cluster.real_node import start_node
-from tests.ui.conftest import open_page, send, wait_for_status, wait_for_text
+from tests.ui.conftest import open_dialog, open_page, open_trouble, press, send, wait_for_status, wait_for_text
 
 pytestmark = pytest.mark.slow
 
@@ -64,6 +64,37 @@ def test_a_failure_names_its_repair_and_then_links_to_its_new_run(own, page):
     open_page(page, own, f"invocations/{earlier}")
     page.get_by_role("link", name="open the new run").click()
     page.wait_for_url(f"**/invocations/{failed}")
+
+
+def test_the_pages_leave_out_the_runs_that_a_restart_has_taken_over(own, page):
+    def remaining():
+        open_page(page, own)
+        return int(page.get_by_role("link", name=re.compile("remains? failed")).inner_text().split()[0])
+
+    original, bystander = send(own, "jobs/refused"), send(own, "jobs/refused")
+    for each in (original, bystander):
+        wait_for_status(own, each, "completed")
+    before, copies = remaining(), []
+    for _ in range(2):
+        copies.append(own.done("invocations", "restart", original).strip())
+        wait_for_status(own, copies[-1], "completed")
+    assert remaining() == before
+
+    open_page(page, own, f"invocations/{copies[0]}")
+    wait_for_text(page, "another run has taken over")
+    for label in ("Reset…", "Restart…"):
+        wait_for_text(dialog := open_dialog(page, label), "may be done twice")
+        page.keyboard.press("Escape")
+        dialog.wait_for(state="detached")
+
+    fields = {"service": "jobs", "handler": "refused", "invocations": 4, "ended_invocations": 4}
+    trouble = document_of(describe(pb.Trouble(kind=pb.Trouble.MOSTLY_FAILING, **fields)))
+    page.route("**/api/troubles*", lambda route: route.fulfill(json={"troubles": [trouble]}))
+    open_page(page, own)
+    press(open_dialog(open_trouble(page, "jobs/refused"), "Reset…"), "Reset 2 invocations")
+    wait_for_text(page, "Reset 2 invocations.")
+    reset = own.json("sql", "SELECT id FROM sys_invocation WHERE target_handler_name = 'refused' AND resets = 1")
+    assert {row["id"] for row in reset["rows"]} == {bystander, copies[1]}
 
 
 def test_a_deployment_counts_its_stranded_invocations_although_none_is_pinned_to_it(own, page):

@@ -219,6 +219,22 @@ async def test_a_handler_that_is_no_workflow_is_restarted_without_the_message(sh
     assert shop.done["pack"] == (kind == "second signal")
 
 
+async def test_of_an_original_and_its_failed_copies_only_one_gets_advice(shop):
+    order, copies = await shop.fail(JOB, "signal"), []
+    for _ in range(2):
+        copies.append((await shop.run(f"invocations restart {order}")).out.strip())
+        await shop.answer(copies[-1], "signal", "true")
+        await shop.fails(copies[-1])
+    assert await shop.advised(copies[0]) == [f"invocations why {order}"]
+    assert await shop.advised(order) == [f"invocations why {copies[1]}"]
+    assert f"invocations reset {copies[1]}" in await shop.advised(copies[1])
+
+    await shop.run(f"invocations reset {order}")
+    await shop.fails(order)
+    assert f"invocations reset {order}" in await shop.advised(order)
+    assert await shop.advised(copies[1]) == [f"invocations why {order}"]
+
+
 async def test_the_copy_of_a_run_has_an_awakeable_that_why_names(shop):
     *_, command, _ = await shop.advised(await shop.fail(JOB, "awakeable"))
     copy = (await shop.run(command)).out.strip()

@@ -11,6 +11,7 @@ import pytest
 
 from holdfast_cluster.cli.common import connection
 from holdfast_cluster.core.troubles.kinds import KINDS, describe, kind_name
+from holdfast_cluster.core.troubles.restarts import not_restarted
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import encode_invocation_id
 from tests.cluster.real_node import run_cli
@@ -64,9 +65,9 @@ def test_the_remedy_for_failures_selects_only_those_since_the_trouble_began() ->
     assert (listing[1], reset[1], listing[2:]) == (
         "list",
         "reset",
-        [each for each in reset[2:] if each not in ("--on", "auto")],
+        [each.removesuffix(f" AND {not_restarted('x')}") for each in reset[2:] if each not in ("--on", "auto")],
     )
-    assert "completed_at BETWEEN '2001-09-09T01:46:35Z' AND '9999-12-31'" in reset
+    assert f"completed_at BETWEEN '2001-09-09T01:46:35Z' AND '9999-12-31' AND {not_restarted('x')}" in reset
 
 
 def test_the_remedy_for_a_stuck_queue_lists_other_services_too() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from holdfast_cluster.core.troubles.restarts import NOT_RESTARTED
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.django_tasks import WITHOUT_RESTARTS
 
@@ -21,6 +22,7 @@ EFFECTS: Mapping[int, Mapping[str, str]] = {
     pb.Job.PURGE_JOURNAL: _OF_PURGE,
 }
 """What each action does to the invocations with these detailed statuses."""
+RESTARTS_UNKNOWN = "it is unknown whether a restart has taken over the work of a selected invocation"
 _DESCRIPTIONS = {"failed_by_error": "failed by an error", "held": "held by a person"}
 _FORGOTTEN = {
     pb.Job.PURGE: "the cluster forgets their results, their idempotency keys and the state of their workflows, so a "
@@ -41,6 +43,13 @@ def task_restart_warning(invocation_id: str = "") -> str:
         "is still unfinished, as after a kill, the copy runs it and repeats its exactly-once writes. To run a failed "
         f"task again, use {reset}"
     )
+
+
+def restart_warning(count: int, *, is_filtered: bool) -> str:
+    """Return the warning for a selection with so many runs whose work another run has taken over."""
+    warning = f"after a restart, another run has taken over the work of {count:,} of the selected invocations"
+    advice = f'; `--where "{NOT_RESTARTED}"` leaves them out while that run is stored' if is_filtered else ""
+    return f"{warning}, so it may be done twice{advice}" if count else ""
 
 
 def warnings_for(action: pb.Job.Action.ValueType, counts: Mapping[str, int] | None) -> Iterator[str]:

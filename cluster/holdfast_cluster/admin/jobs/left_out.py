@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from holdfast_cluster.core.troubles.causes import by_family
 from holdfast_cluster.core.troubles.remedies import comparison_with
+from holdfast_cluster.core.troubles.restarts import NOT_RESTARTED, not_restarted
 from holdfast_partition_processor.model.step_families import ANY_ENDING
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.django_tasks import WITHOUT_RESTARTS
@@ -28,7 +29,6 @@ MESSAGES_MAX = 10
 WARNINGS_MAX = 6
 UNKNOWN = "it is unknown whether the selection misses stored failures with the same cause"
 _FAILED = "failed_by_error"
-_NOT_RESTARTED = "id NOT IN (SELECT restarted_from FROM sys_invocation WHERE restarted_from IS NOT NULL)"
 _MAY_BE_RETRIED = "check that their callers have not retried them, or the work is done twice"
 _COLUMNS = f"target_service_name, target_handler_name, failed_step, left(completion_failure, {MESSAGE_CHARACTERS_MAX})"
 
@@ -58,7 +58,9 @@ async def count_left_out(
 
     async def failures(selection: InvocationFilter) -> Counter[Failure]:
         has_failed = OneOf("detailed_status", (_FAILED,)).sql()
-        narrowed = replace(selection, where=(*selection.where, has_failed, _restart_condition(request.filter)))
+        narrowed = replace(
+            selection, where=(*selection.where, has_failed, _restart_condition(request.filter, NOT_RESTARTED))
+        )
         rows = await select(f"{_COLUMNS}, count(*)", narrowed, " GROUP BY 1, 2, 3, 4")
         return Counter({Failure(*row[:-1]): row[-1] for row in rows})
 
@@ -130,7 +132,7 @@ def _selection(cause: _Cause, messages: Iterable[str], given: pb.JobFilter) -> p
     where = [
         " OR ".join(f"completion_failure {comparison_with(each)}" for each in messages),
         f"failed_step {'IS NULL' if cause.step is None else comparison_with(cause.step)}",
-        _restart_condition(given),
+        _restart_condition(given, not_restarted(cause.handler)),
     ]
     return pb.JobFilter(
         service=cause.service,
@@ -143,7 +145,7 @@ def _selection(cause: _Cause, messages: Iterable[str], given: pb.JobFilter) -> p
     )
 
 
-def _restart_condition(given: pb.JobFilter) -> str:
+def _restart_condition(given: pb.JobFilter, condition: str) -> str:
     """A selection that skips restarted copies, as that of Django tasks does, gets no advice to reset them."""
     skips_copies = any(WITHOUT_RESTARTS in each for each in given.where)
-    return f"{WITHOUT_RESTARTS} AND {_NOT_RESTARTED}" if skips_copies else _NOT_RESTARTED
+    return f"{WITHOUT_RESTARTS} AND {condition}" if skips_copies else condition

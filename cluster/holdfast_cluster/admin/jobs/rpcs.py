@@ -21,7 +21,13 @@ from holdfast_cluster.admin.access.restrictions import RestrictedCall
 from holdfast_cluster.admin.invocations.listing import Position, page_size
 from holdfast_cluster.admin.jobs import left_out
 from holdfast_cluster.admin.jobs.actions import NOTHING_CHANGED
-from holdfast_cluster.admin.jobs.consequences import EFFECTS, task_restart_warning, warnings_for
+from holdfast_cluster.admin.jobs.consequences import (
+    EFFECTS,
+    RESTARTS_UNKNOWN,
+    restart_warning,
+    task_restart_warning,
+    warnings_for,
+)
 from holdfast_cluster.admin.jobs.messages import (
     check_request,
     filter_of,
@@ -44,6 +50,7 @@ from holdfast_cluster.core.routing.admin_error import (
 )
 from holdfast_cluster.core.security.caller import ANONYMOUS, Caller
 from holdfast_cluster.core.security.permissions import Permission
+from holdfast_cluster.core.troubles.restarts import AUDITED_RESTART, IS_COPY, NOT_RESTARTED
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model.job import NO_CUTOFF_MS, Job
 from holdfast_proto import admin_pb2 as pb
@@ -59,6 +66,8 @@ IDS_PER_ITERATION = 250
 IDS_PER_QUERY = 1_000
 LEFT_OUT_SECONDS_MAX = 5.0
 """How long a preview counts what a reset leaves out. The command line waits 10 s for all warnings."""
+RESTARTED_SECONDS_MAX = 2.0
+"""How long a preview looks for restarts. The reset or restart of a single invocation waits for that too."""
 STEPS_PER_PAGE_MAX = 100
 """Limit on the work for one page of items. With a filter, a page may be short and still have a successor."""
 REST_SECONDS = 0.002
@@ -152,6 +161,9 @@ class JobRpcs:
         if counts and request.action in EFFECTS:
             affected = await self._count_detailed(tuple(EFFECTS[request.action]), portions, caller)
             preview.warnings.extend(warnings_for(request.action, affected))
+        if counts and request.action in (pb.Job.RESET, pb.Job.RESTART):
+            preview.restart_warning = await self._restart_warning(portions, caller)
+            preview.warnings.extend(filter(None, [preview.restart_warning]))
         if counts and request.action == pb.Job.RESET and caller.payloads:  # The warnings quote failures.
             preview.warnings.extend(await self._count_left_out(request, portions, caller))
         return preview
@@ -160,6 +172,20 @@ class JobRpcs:
         found = self._job_node.catalog.found(qualify(caller.namespace, group.service), group.handler)
         is_declared = found is not None and JOURNAL_SHAPE_METADATA in dict(found.service.metadata)
         return is_declared and group.handler == RUN_HANDLER
+
+    async def _restart_warning(self, portions: Sequence[InvocationFilter], caller: Caller) -> str:
+        """Return the warning about the selected runs whose work another has taken over, or an empty text."""
+        audited, count = AUDITED_RESTART if caller.payloads else "false", 0
+        try:
+            async with asyncio.timeout(RESTARTED_SECONDS_MAX):
+                [[copies]] = await self._select("count(*)", InvocationFilter(where=(IS_COPY,)), caller)
+                condition = f"NOT {NOT_RESTARTED} OR {audited}" if copies else audited
+                for each in portions:
+                    narrowed = replace(each, where=(*each.where, "earlier_run_of IS NULL", condition))
+                    count += (await self._select("count(*)", narrowed, caller))[0][0]
+        except (AdminError, TimeoutError):
+            return RESTARTS_UNKNOWN
+        return restart_warning(count, is_filtered=not portions[0].ids)
 
     async def _count_left_out(
         self, request: pb.CreateJobRequest, portions: Sequence[InvocationFilter], caller: Caller

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import gzip
 import hashlib
+import json
 import re
 from collections.abc import Callable
 from pathlib import Path
@@ -28,9 +29,13 @@ from holdfast_cluster.admin.ui import manual
 from holdfast_cluster.admin.ui.sign_in import PRIVATE_HEADERS, SESSION_PATH, SIGN_ON_PATH, SignIn, message
 from holdfast_cluster.core.http.message import Request, Responder, Screening, is_cross_origin, screen
 from holdfast_cluster.core.security.tokens import Access
+from holdfast_cluster.core.troubles.restarts import NOT_RESTARTED
 
 DIRECTORY = Path(__file__).parent / "static"
 INDEX = "index.html"
+RESTARTS_NAME = "restarts.js"
+RESTARTS_SCRIPT = f"export const NOT_RESTARTED = {json.dumps(NOT_RESTARTED)};\n"
+"""A module that the node generates, so that the pages select as its remedies do."""
 TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
 SECURITY_HEADERS = (
     b"content-security-policy: default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
@@ -83,7 +88,7 @@ class PageFiles:
                 path.name: _page_file(path.read_bytes(), TYPES[path.suffix])
                 for path in self._directory.iterdir()
                 if path.suffix in TYPES
-            }
+            } | {RESTARTS_NAME: _page_file(RESTARTS_SCRIPT.encode(), TYPES[".js"])}
         return self._files
 
 

@@ -44,6 +44,8 @@ from holdfast_proto.version import FINISH_UPGRADE
 from holdfast_proto.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
+    import grpc
+
     from holdfast_proto import admin_pb2
 
 BATCH_SIZE = 400
@@ -148,6 +150,8 @@ def run(
             _print_warnings(node, _job_request(operation, options, selected, previewed_ms, is_filtered=not ids))
         elif not as_json and operation.rpc == RESTART.rpc:
             _warn_if_django_task(node, ids[0])
+        if not as_json and len(ids) == 1 and operation.rpc in (RESET.rpc, RESTART.rpc):
+            warn_if_restarted(node, ids[0])
         if repeats and not dry_run:
             _confirm_repeating(node, operation, selection, yes, as_json)
         elif selected is None and (dry_run or not yes):  # Otherwise the job selects, without sending the ids here.
@@ -209,10 +213,33 @@ def _print_warnings(node: Connection, request: admin_pb2.CreateJobRequest) -> No
     try:
         warnings = list(node.admin.PreviewJob(request, timeout=PREVIEW_SECONDS_MAX).warnings)
     except grpc.RpcError as error:
-        may_act = error.code() in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.RESOURCE_EXHAUSTED)
-        warnings = list(warnings_for(request.action, None)) if may_act or request.ids else []
+        warnings = list(warnings_for(request.action, None)) if _is_busy(error) or request.ids else []
     for each in warnings:
         click.echo(commands_apart(advice(f"warning: {each}"), err=True), err=True)
+
+
+def warn_if_restarted(node: Connection, invocation_id: str) -> None:
+    """Warn if another run has taken over this one's work. A node of 0.9.0 does not say so."""
+    import grpc
+
+    from holdfast_cluster.admin.jobs.consequences import RESTARTS_UNKNOWN
+    from holdfast_proto import admin_pb2
+
+    # The preview of a reset would also search for the failures that it leaves out.
+    request = admin_pb2.CreateJobRequest(action=admin_pb2.Job.RESTART, ids=[invocation_id])
+    try:
+        warning = node.admin.PreviewJob(request, timeout=PREVIEW_SECONDS_MAX).restart_warning
+    except grpc.RpcError as error:  # The action itself reports a malformed id or an unreachable node.
+        warning = RESTARTS_UNKNOWN if _is_busy(error) else ""
+    if warning:
+        click.echo(printable(f"warning: {warning}"), err=True)
+
+
+def _is_busy(error: grpc.RpcError) -> bool:
+    """Return whether a preview has failed in such a way that its action may still succeed."""
+    import grpc
+
+    return error.code() in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.RESOURCE_EXHAUSTED)
 
 
 def _warn_if_django_task(node: Connection, invocation_id: str) -> None:

@@ -185,15 +185,23 @@ def why(invocation_id: str, address: str, as_json: bool) -> None:
 
 
 def _note_restart(node: Connection, failed: admin_pb2.ExplainedInvocation) -> None:
-    """Withdraw the advice on a run that has been restarted, since a second repair would do its remaining work twice."""
-    restarts = f"restarted_from = {quoted(failed.invocation.id)} AND earlier_run_of IS NULL"
+    """Withdraw the advice on a run whose work another has taken over, since a second repair would do it twice."""
+    from holdfast_cluster.core.troubles.restarts import NOT_RESTARTED
+
+    own_id = quoted(failed.invocation.id)
+    restarts = f"restarted_from = {own_id} AND earlier_run_of IS NULL"
     try:
+        if not node.query(f"SELECT id FROM sys_invocation WHERE id = {own_id} AND NOT {NOT_RESTARTED}")[1]:
+            return
         _, rows = node.query(f"SELECT id FROM sys_invocation WHERE {restarts} ORDER BY created_at DESC LIMIT 1")
     except CommandFailed as error:
         click.echo(printable(f"warning: whether it has been restarted is not known: {error.message}"), err=True)
         return
     if rows:
         failed.ways_out[:] = [f"it has been restarted, so leave it and see `holdfast invocations why {rows[0][0]}`"]
+    else:
+        original = f"holdfast invocations why {failed.invocation.invoked_by_id}"
+        failed.ways_out[:] = [f"it is a restart whose work another run has taken over; leave it and see `{original}`"]
 
 
 @invocations.command(short_help="Replay an invocation's journal locally.")
@@ -506,7 +514,7 @@ def restart(
     Examples:
       holdfast invocations restart inv_1...
       holdfast invocations restart inv_1... --keep-through 5 --on latest
-      holdfast invocations restart --service orders --since 1h --yes
+      holdfast invocations restart --service orders --since 1h
     """
     operation = replace(bulk_actions.RESTART, fields={"keep_through": keep_through, "deployment": where or ""})
     bulk_actions.run(operation, ids, options=filters, yes=yes, address=address, as_json=as_json)

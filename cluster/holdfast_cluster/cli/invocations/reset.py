@@ -81,7 +81,7 @@ def reset(
     Examples:
       holdfast invocations reset inv_1... --dry-run
       holdfast invocations reset inv_1... --from ship
-      holdfast invocations reset --service orders --status failed_by_error --since 1h --yes
+      holdfast invocations reset --service orders --status failed_by_error --since 1h
       holdfast invocations reset inv_1... --only-failed --dry-run
     """
     if only_failed and from_step is not None:
@@ -105,6 +105,8 @@ def reset(
         id=ids[0], idempotency_key=idempotency_key or "", dry_run=is_dry_run(), **fields
     )
     with connect(address) as node:
+        if not as_json:
+            bulk_actions.warn_if_restarted(node, ids[0])
         try:
             response = node.rpc(node.admin.ResetFailedSteps if only_failed else node.admin.ResetInvocation, request)
         except CommandFailed as refusal:

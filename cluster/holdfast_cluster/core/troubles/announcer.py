@@ -60,6 +60,8 @@ RETRY_MS = (5_000, 10_000, 20_000, 40_000, 80_000, 160_000, 300_000, 300_000)
 TEXT_CHARACTERS_MAX = 3_000
 """Slack advises at most 4,000. The rest is left for the count of the omitted lines."""
 LINE_CHARACTERS_MAX = 1_000
+CONDITION_CHARACTERS_MAX = 1_500
+"""A line may be longer by its repair's SQL condition, up to this length. Any line still fits into a message."""
 INSTEAD_OF_PAYLOADS = "(`holdfast status` has the details)"
 _ENDINGS = {
     Ending.WORKS: "works again: a call has succeeded, and none of those that failed is still retried or paused",
@@ -81,7 +83,7 @@ class Record(msgspec.Struct, frozen=True):
 
 Change = tuple[Key, bool]
 """A trouble, and whether it is open."""
-CountFailed = Callable[[str], Awaitable[Mapping[str, int] | None]]
+CountFailed = Callable[[str], Awaitable[Mapping[str, stored_failures.Count] | None]]
 """Counts the calls of a namespace that remain failed, by ``service/handler``. Returns None if that is not known."""
 
 
@@ -305,11 +307,11 @@ def _end_line(record: Record, ending: Ending) -> str:
     return one_line(f"RESOLVED {kind_name(kind)}: {where}{subject} {_ENDINGS[ending]}", LINE_CHARACTERS_MAX)
 
 
-def _with_count(record: Record, counts: Mapping[str, int] | None) -> Record:
+def _with_count(record: Record, counts: Mapping[str, stored_failures.Count] | None) -> Record:
     _, namespace, subject = record.key
     if counts is None:
         return replace(record, end_line=f"{record.end_line}. Calls may remain failed; they could not be counted")
-    if not (count := counts.get(subject)):
+    if (count := counts.get(subject)) is None or not count.remaining:
         return record
     service, _, handler = subject.rpartition("/")
     note = stored_failures.remaining(count, service=service, handler=handler, namespace=namespace)
@@ -340,6 +342,7 @@ def _begin_line(trouble: pb.Trouble) -> str:
         shown.reason = INSTEAD_OF_PAYLOADS
         describe(shown)
     line = f"{severity_name(shown).upper()} {kind_name(shown.kind)}: {shown.summary}. Remedy: {shown.remedy}"
-    cut = one_line(line, LINE_CHARACTERS_MAX)
+    condition_characters = min(sum(map(len, shown.repair.filter.where)), CONDITION_CHARACTERS_MAX)
+    cut = one_line(line, LINE_CHARACTERS_MAX + condition_characters)
     before, start, command = cut.rpartition("`holdfast ")
     return f"{before}…" if start and "`" not in command else cut  # A part of a command would select more.

@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 
 from holdfast_cluster.core.troubles.outcomes import SLOT_MS
+from holdfast_cluster.core.troubles.restarts import not_restarted
 from holdfast_partition_processor.model.step_families import ANY_ENDING
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.django_tasks import PATH_ATTRIBUTE, WITHOUT_RESTARTS
@@ -43,7 +44,10 @@ def remedy_for(cause: pb.Trouble | pb.Cause, invocation_id: str = "") -> pb.Reme
         case pb.Trouble.PAUSED | pb.Trouble.BACKING_OFF | pb.Trouble.FAILING:
             return pb.Remedy(action=pb.Job.RESUME, filter=selection_of(cause), deployment=AUTO)
         case pb.Trouble.MOSTLY_FAILING:
-            return pb.Remedy(action=pb.Job.RESET, filter=selection_of(cause), deployment=AUTO)
+            selection = selection_of(cause)
+            if not cause.failed_task:  # The selection of tasks has only originals, and their copies take over nothing.
+                selection.where[:] = [" AND ".join((*selection.where, not_restarted(cause.handler)))]
+            return pb.Remedy(action=pb.Job.RESET, filter=selection, deployment=AUTO)
         case pb.Trouble.DISK_FULL | pb.Trouble.DISK_FILLING:  # Results and keys stay, and so do journals for resets.
             return pb.Remedy(action=pb.Job.PURGE_JOURNAL, filter=pb.JobFilter(status=["succeeded"]))
         case _:

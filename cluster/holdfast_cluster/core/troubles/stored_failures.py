@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
+
+from holdfast_cluster.core.troubles.restarts import NOT_RESTARTED
 
 SCANNED_MAX = 50_000
 """Nodes cache the counts by result, but must read every row to tell failures apart."""
@@ -18,7 +20,24 @@ _STANDS = "standing_work IS NOT NULL AND earlier_run_of IS NULL"
 _FAILURES = "FROM sys_invocation WHERE completion_result = 'failure'"
 _LIST = "holdfast invocations list --status failed_by_error"
 _BY_RESULT = "SELECT completion_result, count(*) FROM sys_invocation GROUP BY 1"
-BY_HANDLER = f"SELECT target_service_name, target_handler_name, count(*) {_FAILURES} AND {_BY_ERROR} GROUP BY 1, 2"
+
+
+class Count(NamedTuple):
+    """The runs that have failed with an error."""
+
+    remaining: int
+    with_restarted: int
+
+
+def _counts(condition: str) -> str:
+    """Return the columns of a `Count`."""
+    return f"count(CASE WHEN {_BY_ERROR} AND {condition} THEN 1 END), count(CASE WHEN {_BY_ERROR} THEN 1 END)"
+
+
+def by_handler(*, has_copies: bool) -> str:
+    """Return the query for each handler's `Count`."""
+    counts = _counts(NOT_RESTARTED if has_copies else "true")
+    return f"SELECT target_service_name, target_handler_name, {counts} {_FAILURES} AND {_BY_ERROR} GROUP BY 1, 2"
 
 
 def notes(query: Callable[[str], Sequence[Sequence[Any]]]) -> Iterator[str]:
@@ -28,19 +47,21 @@ def notes(query: Callable[[str], Sequence[Sequence[Any]]]) -> Iterator[str]:
         return
     if sum(results.values()) > SCANNED_MAX:
         runs = f"{unsorted:,} stored run{'s' * (unsorted > 1)}"
-        yield f"{runs} did not succeed, counting cancelled and reset ones; `{_LIST}` lists those that remain failed"
+        yield f"{runs} did not succeed, counting cancelled, restarted and reset ones; `{_LIST}` lists the errors"
         return
-    counts = f"count(CASE WHEN {_BY_ERROR} THEN 1 END), count(CASE WHEN {_STANDS} THEN 1 END)"
-    [(failed, standing)] = query(f"SELECT {counts} {_FAILURES}")
+    counts = f"{_counts(NOT_RESTARTED)}, count(CASE WHEN {_STANDS} THEN 1 END)"
+    [(failed, with_restarted, standing)] = query(f"SELECT {counts} {_FAILURES}")
     if standing:
         calls = "1 failed call has" if standing == 1 else f"{standing:,} failed calls have"
         yield f'{calls} work that was not undone: `holdfast invocations list --where "{_STANDS}"`'
     if failed:
-        yield remaining(failed)
+        yield remaining(Count(failed, with_restarted))
 
 
-def remaining(count: int, **filters: str) -> str:
+def remaining(count: Count, **filters: str) -> str:
     """Say that so many calls remain failed. ``filters`` are the options that list them; empty ones are left out."""
-    calls = "1 call remains" if count == 1 else f"{count:,} calls remain"
+    calls = "1 call remains" if count.remaining == 1 else f"{count.remaining:,} calls remain"
     options = "".join(f" --{name} {shlex.quote(value)}" for name, value in filters.items() if value)
+    if count.remaining != count.with_restarted:
+        options += f' --where "{NOT_RESTARTED}"'
     return f"{calls} failed after an error, and will not be retried: `{_LIST}{options}`"

@@ -246,8 +246,9 @@ def _repair(trouble: pb.Trouble) -> str:
             )
         case pb.Trouble.MOSTLY_FAILING:
             return (
-                f"fix the cause, check that all of `{list_command(trouble.repair.filter)}` should run again, "
-                f"and run `{as_command(trouble.repair)}`, which refuses those that may not be safe, and says why"
+                f"fix the cause, check that the work of `{list_command(selection_of(trouble))}` should run again, "
+                f"and run `{as_command(trouble.repair)}`, which skips what a restart has taken over, refuses what may "
+                "not be safe, and says why"
             )
         case _:
             return (

@@ -7,6 +7,13 @@ import { richText } from "./parts.js";
 const names = steps => steps.join(", ") || "nothing";
 const ONLY_FAILED = { name: "only_failed", type: "checkbox", label: "Only the failed steps", hint: "Keep the parallel steps that succeeded. Later steps run again." };
 
+/** Resolves to a warning if another run has taken over this one's work. The preview of a reset would search for more. */
+export const restartWarning = row =>
+	api.rest("POST", "jobs/preview", { action: "restart", ids: [row.id] }).then(
+		({ restart_warning: text }) => text && warning(`${text[0].toUpperCase()}${text.slice(1)}.`),
+		error => warning(`Whether it was restarted is not known: ${error.message}`)
+	);
+
 /** `lane` is the line of the timeline to start from; without it, the node chooses. Resolves to the response, or null. */
 export function resetDialog(row, choice, lane) {
 	const idempotency_key = api.randomKey(),
@@ -24,6 +31,7 @@ export function resetDialog(row, choice, lane) {
 				]),
 				plan.new_references && h("p", "Work was undone, so ctx.uuid() gives new values from here on."),
 				plan.warnings.map(text => warning(richText(text))),
+				await restartWarning(row),
 				choice.advice?.(deployment)
 			];
 		},

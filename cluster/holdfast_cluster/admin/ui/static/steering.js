@@ -5,7 +5,7 @@ import { deploymentField } from "./deployment-choice.js";
 import { count, number } from "./format.js";
 import { commandLine, failureText, formDialog, InputError, previewList, warning } from "./forms.js";
 import { richText, state, stateOf, toast, toInvocation } from "./parts.js";
-import { resetDialog } from "./reset.js";
+import { resetDialog, restartWarning } from "./reset.js";
 
 const STARTED = ["running", "ready", "backing-off", "suspended"];
 const UNFINISHED = [...STARTED, "pending", "scheduled", "paused"];
@@ -65,7 +65,9 @@ export async function perform(verb, rows, { remainder, deployment: advised, rese
 		preview: async values => [
 			rows.length > 1 && previewList([...groups].map(([name, all]) => [name, number(all.length)])),
 			leftOut > 0 && warning(`${count(leftOut, "is", "are")} left out: ${leftOut === 1 ? "its" : "their"} state does not allow it.`),
-			(rows.length > 1 || mayRestartDjangoTask) && (await consequences(values.journal_only ? "purge_journal" : verb.replace("-as-new", ""), ids)),
+			rows.length > 1 || mayRestartDjangoTask
+				? await consequences(values.journal_only ? "purge_journal" : verb.replace("-as-new", ""), ids)
+				: verb === "restart-as-new" && (await restartWarning(fit[0])),
 			choice.advice?.(values.deployment)
 		],
 		confirm: fit.length === 1 ? word : `${word} ${count(fit.length, "invocation")}`,
@@ -111,7 +113,7 @@ export async function restartFrom(row, { index, name }) {
 		title: `Restart from ${name || "here"}?`,
 		explanation: "A new invocation starts with the journal entries before this line. Steps from here on run again, and see another ctx.id.",
 		fields: choice.fields,
-		preview: async values => choice.advice(values.deployment),
+		preview: async values => [await restartWarning(row), choice.advice(values.deployment)],
 		confirm: "Restart",
 		command: ({ deployment }) => commandLine("invocations", "restart", row.id, "--keep-through", String(index - 1), deployment && ["--on", deployment]),
 		submit: async ({ deployment }) => (await api.restartFrom(row.id, index, deployment)).new_invocation_id

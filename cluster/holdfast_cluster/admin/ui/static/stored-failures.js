@@ -4,10 +4,11 @@ import * as api from "./api.js";
 import { count } from "./format.js";
 import { warning } from "./forms.js";
 import { incomplete, link, url } from "./parts.js";
+import { NOT_RESTARTED } from "./restarts.js"; // pages.py generates it.
 
 const SCANNED_MAX = 50_000; // Nodes cache the counts by result, but must read every row to tell failures apart.
 const REST_FACTOR = 30; // The next count waits this many times as long as the last one took.
-const BY_ERROR = "detailed_status = 'failed_by_error' AND earlier_run_of IS NULL";
+const BY_ERROR = `detailed_status = 'failed_by_error' AND earlier_run_of IS NULL AND ${NOT_RESTARTED}`;
 const STANDS = "standing_work IS NOT NULL AND earlier_run_of IS NULL";
 
 const list = (where, text) => link(`invocations?status=failed&where=${url(where)}`, {}, text);
@@ -44,7 +45,7 @@ export function storedFailures(draw) {
 				failed > 0 && warning(list(BY_ERROR, count(failed, "call remains failed", "calls remain failed")), " after an error, and will not be retried."),
 				unsorted > 0 &&
 					warning(
-						`${count(unsorted, "stored run")} did not succeed, counting cancelled and reset ones. List those that `,
+						`${count(unsorted, "stored run")} did not succeed, counting cancelled, restarted and reset ones. List those that `,
 						list(BY_ERROR, "remain failed"),
 						", or whose ",
 						list(STANDS, "work was not undone"),

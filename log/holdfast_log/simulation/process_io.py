@@ -11,7 +11,7 @@ from holdfast_log.network.hello import Hello
 from holdfast_log.network.messages import Parcel
 from holdfast_log.network.transport import AddressSource, TransportEvents
 from holdfast_log.network.transport_memory import MemoryTransport
-from holdfast_log.runtime.files import write_all
+from holdfast_log.runtime.files import FileId, write_all
 from holdfast_log.simulated_disk import SimulatedDisk
 from holdfast_log.simulation.process import Process
 
@@ -110,6 +110,10 @@ class ProcessDisk:
         self._disk.close(handle)
         self._paths.pop(handle, None)
         self._locks.discard(handle)
+
+    def identify(self, path: str) -> FileId:
+        self._process.check_alive()
+        return self._disk.identify(path)
 
     def size(self, handle: int) -> int:
         self._process.check_alive()

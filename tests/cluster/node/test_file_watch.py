@@ -126,8 +126,7 @@ async def compact(node: Node, partition: int) -> None:
 async def test_files_that_are_lost_before_the_first_check_are_reported(tmp_path, checks, script, reason) -> None:
     checks.may_go_on.clear()
     async with running(tmp_path / "data") as node:
-        await until(lambda: any((tmp_path / "data").glob("coordination/*/journal")) and node.metadata.view.nodes)
-        await until(lambda: node.metadata.current_step() is None)
+        await node.metadata.close()  # It would create files while the script runs.
         shell(script, tmp_path)
         checks.may_go_on.set()
         await checks.pass_twice()
@@ -156,7 +155,7 @@ async def test_a_linked_directory_is_reported_once_the_link_leads_to_a_copy(tmp_
     async with running(tmp_path / "data") as node:
         await checks.pass_twice()
         assert gone(node) is None
-        await until(lambda: node.metadata.view.nodes and node.metadata.current_step() is None)
+        await node.metadata.close()  # It would create files while they are copied.
         shell("cp -R real copy; rm data; ln -s copy data", tmp_path)
         await until(lambda: gone(node))
 
@@ -222,18 +221,18 @@ async def test_what_the_node_removes_or_replaces_during_a_check_is_not_reported(
         await until(lambda: gone(node))
 
 
-async def test_a_check_that_hangs_holds_up_neither_requests_nor_the_stop(tmp_path, checks) -> None:
+async def test_a_check_that_hangs_holds_up_neither_requests_nor_the_stop(tmp_path, checks, monkeypatch) -> None:
+    closed, close = [], DataDirectory.close
+    monkeypatch.setattr(DataDirectory, "close", lambda each: each.path == str(tmp_path) and closed.append(close(each)))
     async with asyncio.timeout(SECONDS_MAX / 2), running(tmp_path) as node:
         await checks.hold()
         begun = checks.begun
         assert (await cli(node, "status")).code == 0
         assert checks.begun == begun
-    handle = node.base.files._directory._handle
-    assert os.path.samestat(os.fstat(handle), tmp_path.stat())
+    assert not closed
     checks.may_go_on.set()
-    await until(lambda: not any(thread.name == "files" for thread in threading.enumerate()))
-    with pytest.raises(OSError, match="Bad file descriptor"):
-        os.fstat(handle)
+    await until(lambda: not node.base.files._thread.thread._thread.is_alive())
+    assert len(closed) == 1
 
 
 async def test_a_check_that_fails_is_logged_once_and_changes_nothing(tmp_path, checks, monkeypatch, caplog) -> None:

@@ -80,6 +80,7 @@ PARTS: dict[str, dict[str, tuple[str, ...]]] = {
         "histories": ("tests/log",),
         "sdk": ("tests/sdk", "tests/agents"),
         "programs": ("tests/programs",),
+        "once": ("tests/programs/pairs/once",),
         "crashes": ("tests/programs/crashes",),
         "sagas": ("tests/programs/test_sagas.py",),
         "simulation": ("tests/simulation",),

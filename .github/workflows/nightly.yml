@@ -25,6 +25,7 @@ jobs:
           - histories
           - sdk
           - programs
+          - once
           - crashes
           - sagas
           - simulation

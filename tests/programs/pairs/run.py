@@ -45,11 +45,11 @@ async def _run(scenario: s.Scenario, rig: type[Rig]) -> History:
     return director.history
 
 
-class _Cipher:
+class Cipher:
     """Gives different bytes each time, as a real cipher does."""
 
-    def __init__(self, history: History) -> None:
-        self._encoded = history.encoded
+    def __init__(self, encoded: list[bytes]) -> None:
+        self._encoded = encoded
 
     def encode(self, data: bytes) -> bytes:
         self._encoded.append(data)
@@ -64,7 +64,7 @@ class _Director:
         self._scenario = scenario
         self._loop: Any = asyncio.get_running_loop()
         self.history = History(scenario)
-        self._codec = _Cipher(self.history) if scenario.has_codec else None
+        self._codec = Cipher(self.history.encoded) if scenario.has_codec else None
         self.rig = rig(self._loop, scenario, self._codec)
         self._ids: dict[str, str] = {}
         self._rules: set[str] = set()

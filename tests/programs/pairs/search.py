@@ -10,6 +10,7 @@ from tests.programs.pairs import coverage, model_calls, model_limits, model_sche
 from tests.programs.pairs.drawing import draw
 from tests.programs.pairs.history import History, Violation
 from tests.programs.pairs.run import run
+from tests.programs.pairs.scenario import Scenario
 
 
 class Verdict(NamedTuple):
@@ -28,3 +29,9 @@ def run_seed(seed: int) -> Verdict:
     except EngineFailed as error:
         return Verdict([Violation("engine.has_no_internal_error", str(error))], Counter())
     return Verdict(violations_in(history), coverage.pairs_in(history))
+
+
+def describe(scenario: Scenario) -> tuple[str, list[Violation]]:
+    """Return all that happened in a scenario, and its violations."""
+    history = run(scenario)
+    return history.describe(), violations_in(history)

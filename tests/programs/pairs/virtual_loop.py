@@ -79,7 +79,7 @@ class LockstepThreads:
 
         def run_and_wait(*arguments: Any) -> None:
             run(*arguments)
-            self._wait_for_thread()
+            self.wait_for_thread()
 
         def finish(callback: Callable[[], None]) -> None:
             on_loop(callback)
@@ -106,7 +106,8 @@ class LockstepThreads:
     def _wake(self, woken: threading.Event) -> None:
         self._sleeping.pop(woken).cancel()
         woken.set()
-        self._wait_for_thread()
+        self.wait_for_thread()
 
-    def _wait_for_thread(self) -> None:
+    def wait_for_thread(self) -> None:
+        """Block the event loop until the thread that it has woken sleeps or ends."""
         assert self._loop_may_run.acquire(timeout=THREAD_SECONDS_MAX), "a step's thread neither sleeps nor ends"

@@ -1,0 +1,89 @@
+"""No step runs twice without a crash. `python -m tests.programs.pairs --once` searches further."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+
+import pytest
+
+from tests.programs.pairs.once import coverage
+from tests.programs.pairs.once import scenario as s
+from tests.programs.pairs.once.ledger import Work, check
+from tests.programs.pairs.once.minimising import minimise
+from tests.programs.pairs.once.run import run
+from tests.programs.pairs.once.search import run_seed
+
+QUICK_SEEDS = {7: "refusal", 9: "advised reset"}
+"""Each has the disturbance with which release 0.9.0 repeats a step."""
+FRESH_SCENARIOS = 400
+
+
+@pytest.fixture(autouse=True)
+def without_logs_of_failed_attempts(caplog):
+    caplog.set_level(logging.CRITICAL, "holdfast")
+
+
+def command_for(seed: int, violated: str) -> str:
+    return f"python -m tests.programs.pairs --once --seed {seed} --minimise {violated}"
+
+
+@pytest.mark.parametrize(("number", "disturbance"), QUICK_SEEDS.items())
+def test_no_step_runs_twice_in_a_random_scenario(number, disturbance) -> None:
+    verdict = run_seed(number)
+    assert not verdict.violations, command_for(number, verdict.violations[0].property)
+    assert verdict.pairs["steps", disturbance]
+
+
+@pytest.mark.long
+@pytest.mark.slow(400)
+@pytest.mark.timeout(1_800)
+def test_no_step_runs_twice_in_fresh_scenarios(seed) -> None:
+    pairs, violations = Counter(), []
+    for number in range(seed, seed + FRESH_SCENARIOS):
+        verdict = run_seed(number)
+        pairs += verdict.pairs
+        violations += [f"{command_for(number, name)}: {detail}" for name, detail in verdict.violations[:1]]
+    print(coverage.matrix(pairs))
+    assert not violations, "\n".join(violations)
+    assert not coverage.unused(pairs), coverage.matrix(pairs)
+
+
+def scenario_of(*timeline: tuple[float, s.Action]) -> s.Scenario:
+    return s.Scenario(tuple(s.At(*each) for each in timeline))
+
+
+def test_only_an_operators_choice_excuses_the_repeat_that_it_causes() -> None:
+    ledger = run(scenario_of((1, s.Send(s.Call("call", (s.Step(),)))), (2, s.Steer("restart", "call"))))
+    assert [each.outcome for each in ledger.executions[Work("call", "0")]] == ["succeeded", "succeeded"]
+    assert not list(check(ledger))
+    ledger.choices.clear()
+    assert [each.property for each in check(ledger)] == ["once.otherwise"]
+
+
+def test_a_restart_that_takes_over_failed_work_does_not_allow_it_twice() -> None:
+    call = s.Call("call", (s.Step(is_declined=True),))
+    restart = (3, s.Outage(False)), (4, s.Steer("restart", "call"))
+    ledger = run(scenario_of((0, s.Outage(True)), (1, s.Send(call)), *restart, (5, s.Steer("reset", "call"))))
+    assert [each.outcome for each in ledger.executions[Work("call", "0")]] == ["failed", "succeeded", "succeeded"]
+    assert not list(check(ledger))
+    del ledger.choices[-1]  # As if the cluster had advised the reset.
+    assert len(list(check(ledger))) == 1
+
+
+def test_a_call_that_never_ends_is_a_violation() -> None:
+    ledger = run(scenario_of((1, s.Send(s.Call("call", (s.Sleep(10_000), s.Step()))))))
+    assert [each.property for each in check(ledger)] == ["once.calls_end"]
+
+
+def test_a_fault_counts_as_covered_only_if_the_node_has_refused_it() -> None:
+    send = 2, s.Send(s.Call("call", (s.BadCommand("missing_key"), s.Step())))
+    assert coverage.pairs_in(run(scenario_of(send)))["missing_key", "refusal"] == 1
+    assert not coverage.pairs_in(run(scenario_of((1, s.Repair()), send)))
+
+
+def test_minimising_keeps_only_what_the_failure_needs() -> None:
+    block = s.Together(((s.Step(3, in_thread=True, limit=s.DB), s.Sleep(1)), (s.Step(),)))
+    scenario = scenario_of((1, s.Promote()), (2, s.Send(s.Call("call", (s.Sleep(2), block), "def"))), (3, s.Repair()))
+    smallest = minimise(scenario, lambda each: "in_thread=True" in repr(each))
+    assert smallest == scenario_of((2, s.Send(s.Call("call", (s.Step(in_thread=True),)))))

@@ -28,7 +28,7 @@ from holdfast_partition_processor.model.invocation import Status
 from tests.sdk.testing.gated_steps import Gate, interrupt
 from tests.sdk.testing.limit_tools import usage
 from tests.sdk.testing.step_tools import pass_time, row_of, step_records, submit
-from tests.waiting import until
+from tests.waiting import SECONDS_MAX, until
 
 EACH_SECOND = RetryPolicy(initial_interval=1, factor=1, max_attempts=1_000)
 DAY = 86_400
@@ -405,6 +405,75 @@ async def test_a_step_is_cancelled_a_minute_after_its_node_is_lost() -> None:
         assert gate.stopped == 0
         await pass_time(engine, 2)
         await until(lambda: gate.stopped)
+
+
+async def test_a_step_that_ends_soon_after_its_node_is_lost_keeps_its_result() -> None:
+    shop, gate = Shop(RetryPolicy(max_attempts=2)), Gate()
+    checkout = shop.checkout(gate.waits)
+    async with Engine([shop.service], replay="never") as engine:
+        handle = await engine.send(checkout)
+        await until(lambda: gate.started)
+        await pass_time(engine, 10)
+        await interrupt(engine, "session")
+        gate.open.set()
+        await engine.advance(DAY)
+        await engine.deploy([shop.mails])
+        submit(engine, c.ResumeInvocation, handle.id)
+        assert (await handle.result(), gate.started) == ("done", 1)
+
+
+async def test_a_thread_keeps_its_permit_after_a_kill() -> None:
+    shop, gate = Shop(), Gate()
+    checkout = shop.checkout(lambda: gate.open.wait(SECONDS_MAX), limit=Limit(1, "bank"))
+    async with Engine([shop.service], replay="never") as engine:
+        handle = await engine.send(checkout)
+        await until(lambda: any(step.has_begun for step in engine._driver.app.steps.running))
+        await pass_time(engine, 0.1)
+        submit(engine, c.Kill, handle.id)
+        await pass_time(engine, 5)
+        assert usage(engine, "bank") == (1, 0)
+        gate.open.set()
+        await until(lambda: usage(engine, "bank") == (0, 0))
+
+
+async def test_the_kept_result_of_an_at_most_once_step_holds_up_no_suspect() -> None:
+    shop, gate = Shop(), Gate()
+
+    @shop.service.handler
+    async def checkout(ctx: Context) -> str:
+        charged = ctx.step(at_most_once=True)(gate.waits)
+        await ctx.sleep(1)
+        ctx.send(shop.receipt)
+        return await charged
+
+    async with Engine([shop.service], replay="never") as engine:
+        steps, handle = engine._driver.app.steps.detached, await engine.send(checkout)
+        await until(lambda: gate.started)
+        await refused(engine, handle)
+        assert steps.risk_unknown_outcome()
+        gate.open.set()
+        await engine.advance(5)
+        assert not steps.risk_unknown_outcome()
+        await engine.deploy([shop.mails])
+        assert await handle.result() == "done"
+
+
+async def test_another_run_under_the_same_id_reads_the_time_itself() -> None:
+    shop = Shop(RetryPolicy(initial_interval=10))
+
+    @shop.service.handler
+    async def checkout(ctx: Context) -> None:
+        now = ctx.now()
+        ctx.send(shop.receipt)
+        await ctx.run(shop.charge_async, now)
+
+    async with Engine([shop.service], replay="never") as engine:
+        handle = await engine.send(checkout)
+        await engine.advance(1)
+        engine._driver.app.steps.detached._entries[handle.id].invocation.created_ms -= 1  # As if its stop was lost.
+        await engine.deploy([shop.mails])
+        await handle.result()
+        assert len(set(shop.charges)) == 2
 
 
 async def test_the_oldest_results_are_dropped_when_too_many_bytes_are_kept(monkeypatch) -> None:

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from holdfast._calls.declaration import Declaration, Form, form_of, parse_declaration
+from holdfast._calls.declaration import Declaration, Form, form_of
 from holdfast._calls.parameters import Arguments, Parameters, WrapSerde
 from holdfast._values.changes import field_names
 from holdfast._values.fields import unread_members
@@ -25,10 +25,7 @@ from holdfast._values.json import JSON
 from holdfast._values.nested_bytes import mark_of
 from holdfast.errors import InvalidValue
 from holdfast.serde import schema_text
-from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.readings import ONE_VALUE, accepted_shape
-from holdfast_proto.schemas import has_shape
+from holdfast_proto.readings import ONE_VALUE
 
 _OBJECT = msgspec.json.Decoder(dict[str, msgspec.Raw])
 _OPEN_SCHEMAS = ("", '{"type":"object"}')
@@ -65,16 +62,6 @@ def read_in_shape(
     except InvalidValue as error:
         raise OtherShape(str(error)) from None
     return Reading(parameters.decode(body, wrap), own) if arguments is None else Reading(arguments)
-
-
-def sender_of(entry: pb.InputCommandMessage, opening: ep.Open) -> Declaration | None:
-    """Return the declaration of a job's sender, or None if it does not describe the body.
-
-    A checkpoint replaces the body and its shape, but keeps the declaration. A restart hides that there was one.
-    """
-    sender = parse_declaration(entry.declaration)
-    has_other_shape = entry.shape and accepted_shape(entry.shape, sender.written_shape) != entry.shape
-    return None if opening.name_seed or has_other_shape else sender
 
 
 def read_job(
@@ -174,11 +161,6 @@ def _may_have_regrouped(parameters: Parameters, body: bytes, sender: Declaration
         return form not in _BINARY and not _takes(parameters, name, body)
     has_bytes = parameters.only_name in sender.shape.split(",") or Form.BASE64 in sender.forms.values()
     return bool(parameters.only_name) and (parameters.content_type == JSON or not has_bytes)
-
-
-def may_be_for_other_version(opening: ep.Open, body: bytes) -> bool:
-    """Return whether the node knows of another version for which the body may have been written."""
-    return opening.foreign_input or any(has_shape(each, body) for each in opening.other_inputs)
 
 
 def guess_arguments(

@@ -35,7 +35,7 @@ from holdfast._handler.attempt.emitter import Emitter
 from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._handler.attempt.failure_reports import FailureReports
 from holdfast._handler.attempt.held_output import HeldOutput, kind_of_end
-from holdfast._handler.attempt.input_output import decode_arguments, earlier_mode, issue_output
+from holdfast._handler.attempt.inputs import decode_arguments
 from holdfast._handler.attempt.interception import Interception
 from holdfast._handler.attempt.invocation import Invocation, ResultRules
 from holdfast._handler.attempt.known_entries import KnownEntries
@@ -49,6 +49,7 @@ from holdfast._handler.attempt.node_features import (
     UNTIL_UPGRADED,
     WITHDRAWAL_FEATURES,
 )
+from holdfast._handler.attempt.output import earlier_mode, issue_output
 from holdfast._handler.attempt.payloads import AttemptPayloads
 from holdfast._handler.attempt.received import store_readings_first
 from holdfast._handler.attempt.state import AttemptState, StateSnapshot

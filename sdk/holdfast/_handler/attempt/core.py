@@ -40,7 +40,7 @@ from holdfast_proto import endpoint_pb2 as ep
 
 
 class Conversion(Protocol):
-    """Stands in for the functions of `input_output` that have these names."""
+    """Stands in for the functions of `inputs` and `output` that have these names."""
 
     def decode_arguments(self, core: Core) -> Arguments | Outcome: ...
 

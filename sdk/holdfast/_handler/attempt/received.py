@@ -108,7 +108,7 @@ def read_arguments(
     return arguments
 
 
-def read_foreign_job(journal: Journal, parameters: Parameters, body: bytes, sender: Declaration) -> Arguments:
+def read_foreign(journal: Journal, parameters: Parameters, body: bytes, sender: Declaration) -> Arguments:
     """Return the arguments of a job that another release has sent. Raises InvalidValue."""
     wrap = partial(stable, journal, INPUT) if _any_generates(parameters) else None
     by_shape = partial(read_arguments, journal, INPUT, parameters, body, sender.shape, journal.has_commands)

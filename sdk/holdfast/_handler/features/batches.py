@@ -19,9 +19,10 @@ from holdfast._calls import wire
 from holdfast._calls.parameters import WrapSerde
 from holdfast._handler.attempt.callers import body_for
 from holdfast._handler.attempt.core import Arguments, Core
-from holdfast._handler.attempt.input_output import decode_arguments, fields_for_input, write_result
+from holdfast._handler.attempt.inputs import decode_arguments, fields_for_input
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.attempt.newer_fields import check_fields
+from holdfast._handler.attempt.output import write_result
 from holdfast._handler.attempt.received import stable
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.diagnostics.warnings import warn_once

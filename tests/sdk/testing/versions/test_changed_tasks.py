@@ -10,7 +10,7 @@ import pytest
 
 from holdfast import Context, IngressError, RetryableError, RetryPolicy, Service, TerminalError, outbox
 from holdfast._calls.declaration import declaration_of, parse_declaration
-from holdfast._calls.other_releases import sender_of
+from holdfast._calls.sender import sender_of
 from holdfast.testing import Engine, HandlerFailed
 from holdfast_cluster.programs.sources.outbox.row import record_of
 from holdfast_proto.endpoint_pb2 import Open
@@ -219,7 +219,8 @@ async def test_a_job_survives_becoming_a_handler_with_bytes_and_checkpoints():
 
 def test_a_declaration_does_not_describe_the_input_that_a_checkpoint_has_left_for_a_restart():
     def sender(shape):
-        return sender_of(InputCommandMessage(shape=shape, declaration="*user;00000000"), Open())
+        entry = InputCommandMessage(shape=shape, declaration="*user;00000000")
+        return sender_of(entry, Open(), b"", release("user, page=0")[1].definition).other_release
 
     assert sender("*user").only_name == sender("user_id,page").only_name == "user"
     assert sender("user,page") is None

@@ -31,10 +31,10 @@ import msgspec
 from holdfast._calls import wire
 from holdfast._handler.attempt.callers import body_for, warn_of_query
 from holdfast._handler.attempt.core import Arguments
-from holdfast._handler.attempt.input_output import write_answer
 from holdfast._handler.attempt.interception import Interception
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.attempt.newer_fields import ForeignValue, check_fields
+from holdfast._handler.attempt.output import write_answer
 from holdfast._handler.attempt.received import read_arguments
 from holdfast._handler.diagnostics import sentry_scope
 from holdfast._handler.diagnostics.failure import final_cause

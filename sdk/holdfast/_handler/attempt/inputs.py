@@ -1,0 +1,143 @@
+"""Converts an invocation's input to its handler's arguments, or decides that it waits for other code or gets 400."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import msgspec
+
+from holdfast._calls.other_releases import as_sent, guess_arguments
+from holdfast._calls.sender import Sender, sender_of
+from holdfast._handler.attempt.callers import body_for, warn_of_query
+from holdfast._handler.attempt.core import Arguments, Core
+from holdfast._handler.attempt.invocation import Invocation
+from holdfast._handler.attempt.newer_fields import DroppedField, ForeignValue, check_fields
+from holdfast._handler.attempt.node_features import NAMED_REFERENCE_FEATURES
+from holdfast._handler.attempt.received import read_arguments, read_foreign, stable
+from holdfast._handler.runners.runner import Outcome
+from holdfast._values.mode import Mode, in_mode
+from holdfast._values.unset_fields import DOLLAR
+from holdfast.errors import InvalidValue, TerminalError
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto.endings import FAILURE_HEADER, FailureReport
+from holdfast_proto.http_callers import is_from_http
+from holdfast_proto.identifiers import PATH_HEADER
+from holdfast_proto.readings import INPUT
+from holdfast_proto.schema_prefix import schema_prefix_hint
+
+_WAITS = "waits for a release that accepts it"
+
+
+def decode_arguments(core: Core) -> Arguments | Outcome:
+    """Return the handler's arguments or, if the input is not valid, the outcome of the attempt."""
+    invocation, parameters = core.invocation, core.definition.resolved()[0]
+    if DOLLAR in invocation.body:
+        invocation.body = body_for(parameters, invocation.body, invocation.raw_headers, core.journal.rules)
+    assert invocation.input is not None, "the known entries are loaded"
+    sender = sender_of(invocation.input, core.opening, invocation.body, core.definition)
+    # The input of a checkpoint, which has a `name_seed`, keeps the headers of the first caller.
+    if parameters.model_names and is_from_http(invocation.raw_headers) and not core.opening.name_seed:
+        with in_mode(Mode.for_http_input):
+            arguments = decide(core, sender)
+        if not (isinstance(arguments, Outcome) and core.journal.has_commands):  # A rule may be newer than the call.
+            return arguments
+    return decide(core, sender)
+
+
+def decide(core: Core, sender: Sender) -> Arguments | Outcome:
+    """Decide whether the input runs, waits for code that fits, or gets 400.
+
+    ===================================  ==========================================================
+    the input                            its sender, and the outcome
+    ===================================  ==========================================================
+    can't be read                        has declared another release: it waits
+                                         may be another version: it runs on a guess, or else waits
+                                         is none of those: 400, unless the invocation has begun
+    loses a field of another version     any: it waits
+    ===================================  ==========================================================
+    """
+    definition, journal, body = core.definition, core.journal, core.invocation.body
+    parameters, release = definition.resolved()[0], sender.other_release
+    try:
+        arguments = _read(core, sender.shape) if release is None else read_foreign(journal, parameters, body, release)
+    except InvalidValue as error:
+        text = f"input of {definition.path} is not valid: {error}"
+        if release is not None:
+            return Outcome(error=ForeignValue(f"{text}. Another version has sent the job, which {_WAITS}"))
+        if any(header.key == "kafka.topic" for header in core.invocation.raw_headers):
+            text += schema_prefix_hint(body)
+        if not (journal.has_commands or sender.may_be_other_version(body)):
+            if core.opening.is_unattended:
+                environment = core.environment
+                environment.invalid_inputs.report(definition.path, core.invocation, environment.monotonic_ms())
+            return Outcome(error=TerminalError(text, code=400))
+        # The input was accepted for other code. So the code has changed, and can be fixed.
+        guessed = guess_arguments(parameters, body, sender.shape, error, partial(stable, journal, INPUT))
+        if guessed is None and journal.has_commands:
+            return Outcome(error=InvalidValue(text))
+        if guessed is None:
+            return Outcome(error=ForeignValue(f"{text}. The call may have been made for another version, and {_WAITS}"))
+        arguments = guessed
+    if core.newer_fields:
+        value = parameters.as_body(*arguments) if release is None else as_sent(parameters, arguments, release)
+        try:
+            check_fields(fields_for_input(core), body, value)
+        except DroppedField as error:
+            return Outcome(error=error)
+    return arguments
+
+
+def _read(core: Core, shape: str) -> Arguments:
+    """Read a body of this shape. Raises InvalidValue."""
+    invocation, journal, parameters = core.invocation, core.journal, core.definition.resolved()[0]
+    if parameters.error_name is not None:
+        return _decode_with_error(core, shape)
+    may_omit = not invocation.body or (parameters.has_optional_members and _has_callers_body(core.opening))
+    if may_omit and not journal.has_commands:
+        urls = [header.value for header in invocation.raw_headers if header.key == PATH_HEADER]
+        if urls and (not invocation.body or _is_url_of(core.definition.name, urls[0])):
+            _check_query(core, urls[0])
+    return read_arguments(journal, INPUT, parameters, invocation.body, shape, journal.has_commands)
+
+
+def _check_query(core: Core, url: str) -> None:
+    """Raise InvalidValue if a call has no body but an argument in its URL, and warn if it has both."""
+    if (name := core.definition.parameters.only_in_query(url, core.invocation.body)) is not None:
+        if not core.invocation.body:
+            raise InvalidValue(f"`{name}` is in the URL's query string; arguments go into the body, as JSON")
+        warn_of_query(core.definition.path, name)
+
+
+def _decode_with_error(core: Core, shape: str) -> Arguments:
+    """Return the arguments of a failure handler. If the error is its only parameter, the body is ignored."""
+    parameters, journal, error = core.definition.parameters, core.journal, _reported_error(core.invocation)
+    body = core.invocation.body if parameters.shape else b""
+    return parameters.with_error(read_arguments(journal, INPUT, parameters, body, shape, journal.has_commands), error)
+
+
+def _has_callers_body(opening: ep.Open) -> bool:
+    """Return whether the node shows that no checkpoint has replaced the input. A checkpoint keeps the caller's URL."""
+    return opening.features >= NAMED_REFERENCE_FEATURES and not opening.name_seed
+
+
+def _is_url_of(handler: str, url: str) -> bool:
+    """Return whether the URL names the handler. Otherwise it is that of an event, or a caller has passed on its own."""
+    return handler in url.partition("?")[0].split("/")
+
+
+def fields_for_input(core: Core) -> list[ep.NewerField]:
+    """Return the fields of newer versions that existed when the invocation was called."""
+    return [field for field in core.newer_fields if field.since_ms <= core.invocation.created_ms]
+
+
+def _reported_error(invocation: Invocation) -> TerminalError:
+    """Return the error for which a failure handler is called. Raises InvalidValue."""
+    try:
+        report = msgspec.json.decode(invocation.headers[FAILURE_HEADER], type=FailureReport)
+    except (KeyError, msgspec.DecodeError):
+        raise InvalidValue("it takes a TerminalError, so only the on_failure of another handler can call it") from None
+    error = TerminalError(report.message, code=report.code)
+    error.metadata = {**report.metadata, "failed_id": report.invocation_id, "failed_handler": report.handler}
+    if report.key is not None:
+        error.metadata["failed_key"] = report.key
+    return error

@@ -1,0 +1,127 @@
+"""Converts a handler's outcome to the Output command."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from holdfast._calls import wire
+from holdfast._handler.attempt.core import Core
+from holdfast._handler.diagnostics.failure import final_cause, raised_at
+from holdfast._handler.diagnostics.job_errors import report_failed_job
+from holdfast._handler.diagnostics.subprocess_output import error_output
+from holdfast._handler.journal import commands
+from holdfast._handler.journal.rules import TASK_RULES, VALUE_RULES
+from holdfast._handler.runners.runner import Outcome
+from holdfast._values.mode import Mode, in_mode
+from holdfast._values.unset_fields import DOLLAR
+from holdfast.errors import Cancelled, TerminalError
+from holdfast.serde import Serde, write_scalar
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.endings import CRASH_CODES
+from holdfast_proto.framing import MessageType
+from holdfast_proto.http_callers import is_from_http
+from holdfast_proto.related_rows import RELATED
+
+_RELATED = RELATED.encode()
+_OUTPUT = MessageType.OUTPUT
+
+
+def earlier_mode(rules: int) -> Mode:
+    """Return the mode in which a handler writes values if its journal is older than `CONVERSION_RULES`."""
+    if rules >= VALUE_RULES:
+        return Mode(conversions="refuse")  # The handler may have caught that refusal, so a replay must raise it.
+    return Mode(checks_changes=rules >= TASK_RULES).as_release_0_4()
+
+
+def issue_output(core: Core, outcome: Outcome) -> str | BaseException | None:
+    """Issue the Output command for a result or a terminal error, and return None or the error's message.
+
+    If the attempt must fail instead, return the reason: an error that is not terminal, or a mismatch with the journal.
+    """
+    journal, error, message = core.journal, outcome.error, None
+    try:
+        if error is None:
+            write = write_result if core.conversion is None else core.conversion.write_result
+            _issue(core, commands.output(write(core, outcome.value)), b"")
+        elif (terminal := final_cause(error, journal.rules)) is not None:
+            if core.invocation.is_job and _has_crashed_too_often(terminal) and not journal.commands_left:
+                report_failed_job(core.invocation, terminal)
+            message = _issue_failure(core, terminal, error)
+        elif journal.cancel_pending:
+            # The handler fails before Cancelled can be raised in it, and would do so in every attempt.
+            message = _issue_failure(core, journal.cancellation(), error)
+        else:
+            return error
+    except TerminalError as problem:  # The result can't be serialised, or the output is too large.
+        if core.invocation.is_job and error is None and not journal.commands_left:
+            report_failed_job(core.invocation, problem)
+        try:
+            message = _issue_failure(core, problem, problem)
+        except TerminalError as too_large:
+            message = _issue_failure(core, too_large, too_large)
+    if journal.commands_left:
+        journal.check_all_issued(ends=True)
+    return message if journal.failure is None else journal.failure
+
+
+def _has_crashed_too_often(failure: TerminalError) -> bool:
+    """Return whether the node has stopped the invocation because lost attempts have used up its retry policy."""
+    return isinstance(failure, Cancelled) and failure.code in CRASH_CODES
+
+
+def write_result(core: Core, value: Any) -> bytes:
+    """Serialise the handler's result. Raises TerminalError."""
+    definition = core.definition
+    serde = definition.resolved()[1]
+    if (content := write_scalar(serde, value)) is not None:
+        return content
+    return write_answer(serde, value, f"result of {definition.path}", core.invocation.input, core.journal.rules)
+
+
+def write_answer(serde: Serde[Any], value: Any, what: str, request: Any, rules: int) -> bytes:
+    """Serialise the result for the caller of ``request``, a message with headers. Raises TerminalError.
+
+    An HTTP caller gets the JSON as it is, so nothing is refused that only the declared type would misread. It gets no
+    more than the schema says either, which leaves out the relationships of rows.
+    """
+    try:
+        content = wire.write_value(serde, value, what) if rules >= VALUE_RULES else _write_as_before(serde, value, what)
+        if DOLLAR not in content or content.find(_RELATED) < 0 or not is_from_http(request.headers):
+            return content
+    except TerminalError:
+        if rules >= TASK_RULES and not is_from_http(request.headers):
+            raise
+    with in_mode(Mode.unchecked):
+        return wire.write_value(serde, value, what)
+
+
+def _write_as_before(serde: Serde[Any], value: Any, what: str) -> bytes:
+    with in_mode(Mode.as_release_0_4):
+        return wire.write_value(serde, value, what)
+
+
+def _issue_failure(core: Core, terminal: TerminalError, raised: BaseException) -> str:
+    failure = wire.to_failure(terminal)
+    cause = pb.IssuedAt(cause=core.invocation.error_origins.cause_of(raised)).SerializeToString()
+    place = raised_at(raised, error_output(raised, core.invocation))
+    # Without the field, the node would infer standing work from the failure's wording, as it must for earlier SDKs.
+    _issue(core, pb.OutputCommandMessage(failure=failure, standing_work=0), place + cause)
+    return failure.message
+
+
+def _issue(core: Core, output: pb.OutputCommandMessage | bytes, place: bytes) -> None:
+    journal = core.journal
+    if standing_work := core.invocation.standing_work:
+        place += pb.OutputCommandMessage(standing_work=standing_work).SerializeToString()
+    if journal.signals is not None:
+        place += journal.signals.report_for_output()
+    elif journal.notifications and journal.unread_signals():
+        place += pb.IssuedAt(read_signals=0).SerializeToString()
+    journal.enter()
+    try:
+        journal.command(_OUTPUT, output, place)
+    except BaseException as mismatch:
+        if mismatch is not journal.failure:
+            raise
+    finally:
+        journal.leave()

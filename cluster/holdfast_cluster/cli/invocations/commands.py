@@ -237,6 +237,8 @@ def check(app: str, limit: int | None, address: str, as_json: bool, **filters: o
     Replays their journals against it, locally and without side effects. Do this before `deployments register --force`,
     `deployments move` and `invocations resume --on`. Exit code 1 when some are incompatible. APP is as for `replay`.
 
+    On a terminal, it prints each cause once, with a count and a few ids. `--json` and piped output have every id.
+
     \b
     Examples:
       holdfast invocations check app.py
@@ -248,7 +250,7 @@ def check(app: str, limit: int | None, address: str, as_json: bool, **filters: o
         selection = replace(selection, statuses=statuses, needs_start=True)
     with connect(address) as node:
         details, more = read_journals(node, selection, limit)
-        checked = list(check_in_app(details, app))
+        checked = check_in_app(details, app)
     show_check(checked, more, as_json)
 
 

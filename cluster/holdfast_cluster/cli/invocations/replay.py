@@ -5,16 +5,18 @@ from __future__ import annotations
 import json
 import os
 import subprocess
+import sys
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
 from holdfast_cluster.cli.common.failure import FAILED, CommandFailed
 from holdfast_cluster.cli.common.output import print_json
 from holdfast_cluster.cli.dev.app_process import AppTarget
+from holdfast_cluster.cli.invocations.check_causes import Incompatible, paragraphs_of
 from holdfast_proto.text import marked_lines
 
 if TYPE_CHECKING:
@@ -39,24 +41,35 @@ def replay_in_app(detail: admin_pb2.InvocationDetail, app: str, mode: str) -> in
         return code
 
 
-def check_in_app(details: Iterable[admin_pb2.InvocationDetail], app: str) -> Iterator[dict[str, Any]]:
-    """Replay the invocations in one app process, and yield ``id``, ``end`` and ``message`` for each."""
+class Check(NamedTuple):
+    outcomes: list[dict[str, Any]]
+    """The ``id``, ``end`` and ``message`` of each invocation."""
+    keys: Mapping[str, str]
+    """By id, the key of each invocation's object or workflow."""
+
+
+def check_in_app(details: Iterable[admin_pb2.InvocationDetail], app: str) -> Check:
+    """Replay the invocations in one app process."""
     target = AppTarget.of(app)
+    outcomes: list[dict[str, Any]] = []
+    keys: dict[str, str] = {}
     with tempfile.TemporaryDirectory(prefix="holdfast-") as directory:
         for number, detail in enumerate(details):
+            keys[detail.invocation.id] = detail.invocation.key
             Path(directory, f"{number:08}").write_bytes(detail.SerializeToString())
         environment = {**os.environ, "HOLDFAST_REPLAY": directory, "HOLDFAST_REPLAY_AS": "check"}
         with subprocess.Popen(target.command, env=environment, stdout=subprocess.PIPE, text=True) as process:
             assert process.stdout is not None
             for line in process.stdout:
                 if line.startswith('{"id": "inv_'):
-                    yield json.loads(line)
+                    outcomes.append(json.loads(line))
                 else:
                     click.echo(line, err=True, nl=False)  # This is the app's own output.
         if process.returncode:
             raise CommandFailed(f"{app} exited with code {process.returncode} instead of replaying", FAILED)
         if os.listdir(directory):  # serve() deletes each recording that it reads.
             raise _not_served(app)
+    return Check(outcomes, keys)
 
 
 def _not_served(app: str) -> CommandFailed:
@@ -67,14 +80,20 @@ def _not_served(app: str) -> CommandFailed:
     )
 
 
-def show_check(checked: list[dict[str, Any]], more: bool, as_json: bool) -> None:
+def show_check(check: Check, more: bool, as_json: bool) -> None:
     """Print the results of `check_in_app`. Raise `CommandFailed` if any invocation is incompatible."""
-    incompatible = [item for item in checked if item["end"] in _INCOMPATIBLE_OUTCOMES]
+    checked = check.outcomes
+    incompatible = [
+        Incompatible(item["id"], check.keys[item["id"]], item["message"])
+        for item in checked
+        if item["end"] in _INCOMPATIBLE_OUTCOMES
+    ]
     if as_json:
         print_json({"checked": checked, "more": more})
     else:
-        for item in incompatible:
-            click.echo(marked_lines(f"{item['id']}: {item['message']}") + "\n")
+        each_apart = (marked_lines(f"{each.id}: {each.message}") for each in incompatible)
+        for paragraph in paragraphs_of(incompatible) if sys.stdout.isatty() else each_apart:  # Scripts read every id.
+            click.echo(paragraph + "\n")
         others = sum(item["end"] == "not replayable" for item in checked)
         compatible = len(checked) - len(incompatible) - others
         click.echo(f"{compatible:,} compatible, {len(incompatible):,} incompatible, {others:,} belong to other apps")

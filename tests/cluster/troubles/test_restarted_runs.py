@@ -250,12 +250,12 @@ async def test_an_explicit_selection_acts_and_warns(mails, verb, form):
 
 
 async def test_the_warning_names_a_filter_that_skips_the_restarted_runs(mails):
-    stories = ["nothing", "restart 0 works", "restart 0, restart 0"]
+    stories = ["nothing", "restart 0 works", "restart 0, restart 0", "restart 0, reset 0"]
     for story in stories:
         await mails.play(story, story)
     reset = ("invocations", "reset", "--service", "mail")
     warning = (await mails.run(*reset, "--dry-run")).err
-    assert "work of 3 of" in warning
+    assert "work of 4 of" in warning
     mails.working = set(stories)
     await mails.run(*reset, *shlex.split(re.search("`(--where .*?)`", warning)[1]), "--yes")
     assert mails.sent == dict.fromkeys(stories, 1)
@@ -273,6 +273,7 @@ async def test_the_warning_names_a_filter_that_skips_the_restarted_runs(mails):
 )
 async def test_the_audit_log_warns_after_the_copy_is_gone(mails, story, who, warns):
     original, *_ = await mails.play("ann", story)
+    assert (await mails.live.cli("invocations", "restart", original, "--keep-through", "99")).code
     preview = await mails.live.ok("POST", "/jobs/preview", {"action": "reset", "ids": [original]}, who)
     assert [WARNING in each for each in preview["warnings"]] == [True] * warns
     assert not await mails.live.sql("SELECT target FROM audit_log WHERE operation = 'AccessDenied'")

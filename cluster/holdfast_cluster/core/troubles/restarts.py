@@ -26,7 +26,7 @@ def not_restarted(handler: str) -> str:
     """Return the condition for a selection of one handler. It is shorter if that can't run Django's tasks.
 
     ``c`` has the copies with their parents. ``f`` pairs each id ``p`` with itself, its earlier runs and all of its
-    descendants. The earlier runs tell when an id that was reset had last been called. Without DISTINCT, SQLite would
+    descendants. The earlier runs tell when an id that was reset had last been called. Without DISTINCT, SQLite may
     read ``c`` and ``r`` again for each row of a join. The CROSS JOIN saves a scan where nothing was restarted.
     """
     task, task_first = (f", {_IS_TASK} task", "task DESC, ") if handler == RUN_HANDLER else ("", "")

@@ -15,7 +15,7 @@ from tests.programs.pairs.once.ledger import Ledger
 FEATURES = (
     *get_args(s.Kind), "steps", "long steps", "thread steps", "gather", "asyncio tasks", "updates", "sagas", "undos",
     "at most once", "step limits", "retries", "checkpoints", "state", "clock", "calls", "sends", "codec",
-    *get_args(s.Fault),
+    "cleanups", *get_args(s.Fault),
 )  # fmt: skip
 DISTURBANCES = (
     "refusal", "long refusal", "resumed refusal", "canary", "promotion", "rollback", "replacement", "second worker",

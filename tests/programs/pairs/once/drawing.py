@@ -12,7 +12,7 @@ from tests.programs.pairs.once import scenario as s
 INGREDIENTS = (
     "threads", "long", "parallel", "sagas", "at_most_once", "step_limits", "retries", "timeouts", "checkpoints",
     "state", "clock", "calls", "refusals", "outage", "incident", "releases", "canaries", "workers", "pause", "cancel",
-    "rerun", "rules", "advice",
+    "rerun", "rules", "advice", "cleanups",
 )  # fmt: skip
 SECONDS = 40
 """The period in which calls arrive."""
@@ -86,9 +86,9 @@ class _Drawing:
             self._plan(second, s.Steer("pause", name, rng.randrange(3)))
             second += rng.choice((0, 2, 10, 10, 70, 700))
             self._plan(second + 1, s.Steer("resume", name, on=rng.choice(("", "latest", "auto"))))
-        if self._sometimes("cancel", 0.3):
+        if self._sometimes("cancel", 0.4):
             second += rng.randrange(8)
-            self._plan(second, s.Steer(rng.choice(("cancel", "kill")), name, rng.randrange(3)))
+            self._plan(second, s.Steer(rng.choice(("cancel", "cancel", "kill")), name, rng.randrange(3)))
         for _ in range(self._count("rerun", 2) if rng.random() < 0.5 else 0):
             second += rng.randrange(1, 15)
             self._plan(second, s.Steer(rng.choice(("restart", "reset")), name, rng.randrange(3)))
@@ -99,7 +99,7 @@ class _Drawing:
         call = self._call("many")
         step = replace(self._step(), needs_provider=True, is_declined=rng.random() < 0.3, failures=0, times_out=False)
         operations = [each for each in call.operations[:2] if not isinstance(each, s.Updates)]
-        operations.insert(rng.randint(0, len(operations)), step)
+        operations.insert(rng.randint(0, len(operations)), self._surrounded(step))
         operations = [step] if "task" in call.kind else operations
         call = replace(call, operations=_shortened(tuple(operations)), policy=rng.choice(("fails", "fails", "pauses")))
         self._timeline += [s.At(start - 0.5, s.Outage(True)), s.At(start, s.Send(call, copies))]
@@ -110,8 +110,14 @@ class _Drawing:
         self._plan(end, s.Outage(False))
         for _ in range(rng.randint(1, 4)):
             verb = rng.choice(("restart", "restart", "reset"))
-            self._plan(end + rng.randint(-1, 5), s.Steer(verb, f"many.{rng.randrange(copies)}"))
+            self._plan(end + rng.randint(-1, 5), s.Steer(verb, f"many.{rng.randrange(copies)}", rng.randrange(2)))
         self._plan(end + rng.choice((3, 6, 6, 20, 200)), s.FollowAdvice(asks_why=rng.random() < 0.3))
+
+    def _surrounded(self, step: s.Step) -> s.Operation:
+        """Return the failing step of an incident alone, in a callee, or beside another step."""
+        if self._sometimes("calls", 0.4):
+            return s.Invoke(s.Call("", (step,), "def", "fails"), is_sent=self._rng.random() < 0.5)
+        return s.Together(((self._step(),), (step,))) if self._sometimes("parallel", 0.4) else step
 
     def _disturb(self) -> None:
         rng = self._rng
@@ -176,6 +182,8 @@ class _Drawing:
             return s.Together(branches, rng.choice(("gather", "gather", "tasks", "group")))
         if not depth and self._sometimes("sagas", 0.25):
             return s.Saga(self._operations(kind, 3, depth=1))
+        if not depth and self._sometimes("cleanups", 0.3):
+            return s.Guarded(self._operations(kind, 2, depth=1), self._operations(kind, 1, depth=2))
         if depth < 2 and self._sometimes("calls", 0.2):
             return s.Invoke(self._call("", depth=2), is_sent=rng.random() < 0.4)
         if kind in ("object", "workflow") and self._sometimes("state", 0.3):
@@ -209,11 +217,13 @@ def _shortened(operations: tuple[s.Operation, ...]) -> tuple[s.Operation, ...]:
     def shorten(operation: s.Operation) -> s.Operation:
         match operation:
             case s.Step(seconds):
-                return replace(operation, seconds=min(seconds, 1))
+                return replace(operation, seconds=min(seconds, 3))
             case s.Together(branches):
                 return replace(operation, branches=tuple(map(_shortened, branches)))
             case s.Saga(inner):
                 return s.Saga(_shortened(inner))
+            case s.Guarded(inner, cleanup):
+                return s.Guarded(_shortened(inner), _shortened(cleanup))
             case s.Invoke(callee):
                 return replace(operation, callee=replace(callee, operations=_shortened(callee.operations)))
         return operation

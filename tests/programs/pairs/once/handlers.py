@@ -26,7 +26,7 @@ from holdfast import (
 )
 from tests.programs.pairs.once import scenario as s
 from tests.programs.pairs.once.bad_commands import issue
-from tests.programs.pairs.once.ledger import UNDO, Execution, Ledger, Work
+from tests.programs.pairs.once.ledger import Execution, Ledger, Work
 
 POLICIES: dict[s.Policy, dict[str, Any]] = {
     "persists": {"retry": RetryPolicy(initial_interval=1, factor=2, max_interval=120, max_attempts=200)},
@@ -172,6 +172,13 @@ class App:
                 self._use(place.call, "sagas")
                 async with saga(ctx) as undos:
                     await self._run_all(ctx, place._replace(undos=undos), operations)
+            case s.Guarded(operations, cleanup):
+                try:
+                    await self._run_all(ctx, place, operations)
+                except TerminalError:
+                    self._use(place.call, "cleanups")
+                    await self._run_all(ctx, place.at("cleanup"), cleanup)
+                    raise
             case _ if (future := self._start(ctx, place, operation)) is not None:
                 await future
 
@@ -198,6 +205,10 @@ class App:
                 ctx.checkpoint(as_input(replace(call, done=index + 1))).result()
             self._run_in_thread(ctx, _Place(call.name).at(index), operation)
 
+    def _run_all_in_thread(self, ctx: Any, place: _Place, operations: tuple[s.Operation, ...]) -> None:
+        for index, operation in enumerate(operations):
+            self._run_in_thread(ctx, place.at(index), operation)
+
     def _run_in_thread(self, ctx: Any, place: _Place, operation: s.Operation) -> None:
         match operation:
             case s.Together(branches):
@@ -210,8 +221,14 @@ class App:
             case s.Saga(operations):
                 self._use(place.call, "sagas")
                 with saga(ctx) as undos:
-                    for index, each in enumerate(operations):
-                        self._run_in_thread(ctx, place._replace(undos=undos).at(index), each)
+                    self._run_all_in_thread(ctx, place._replace(undos=undos), operations)
+            case s.Guarded(operations, cleanup):
+                try:
+                    self._run_all_in_thread(ctx, place, operations)
+                except TerminalError:
+                    self._use(place.call, "cleanups")
+                    self._run_all_in_thread(ctx, place.at("cleanup"), cleanup)
+                    raise
             case _ if (future := self._start(ctx, place, operation)) is not None:
                 future.result()
 
@@ -288,12 +305,15 @@ class App:
     def _execution(self, work: Work, step: s.Step) -> Iterator[float]:
         """Yield the time that the step takes. It has its effect when that has passed."""
         world, executions = self._world, self._world.ledger.executions[work]
-        sequence = world.ledger.executions_begun
-        world.ledger.executions_begun += 1
         execution = Execution(
-            world.now(), sequence=sequence, invocation_id=holdfast.invocation_id(), worker=self._worker
+            world.now(),
+            sequence=world.ledger.executions_begun,
+            invocation_id=holdfast.invocation_id(),
+            worker=self._worker,
+            is_at_most_once=step.at_most_once,
+            has_timed_out=step.times_out and not executions,
         )
-        execution.has_timed_out = step.times_out and not executions
+        world.ledger.executions_begun += 1
         fails = sum(each.outcome == "failed" for each in executions) < step.failures
         executions.append(execution)
         try:
@@ -318,6 +338,6 @@ def _features_of(work: Work, step: s.Step, is_retry: bool) -> list[str]:
         "step limits": step.limit,
         "retries": is_retry,
         "clock": step.takes_time,
-        "undos": work.place.endswith(UNDO),
+        "undos": work.is_undo,
     }
     return [feature for feature, is_used in used.items() if is_used]

@@ -9,6 +9,8 @@ run have the same input as their original, and so do the same work. Each cause b
 * The node was refusing a command, and the worker that kept the step's result has stopped, or the invocation was resumed
   on another version. This excuses each piece of work only once.
 * A saga has undone the step, so that its effect is gone. Likewise, an undo runs again after its step has.
+
+Only the first and the last cause excuse the repeat of an at-most-once step.
 """
 
 from __future__ import annotations
@@ -34,10 +36,13 @@ class Work(NamedTuple):
         return f"{self.call} step {self.place}"
 
     @property
+    def is_undo(self) -> bool:
+        return self.place.endswith(UNDO)
+
+    @property
     def counterpart(self) -> Work:
         """The undo of a step, or the step of an undo."""
-        is_undo = self.place.endswith(UNDO)
-        return Work(self.call, self.place.removesuffix(UNDO) if is_undo else self.place + UNDO)
+        return Work(self.call, self.place.removesuffix(UNDO) if self.is_undo else self.place + UNDO)
 
 
 @dataclass(kw_only=True)
@@ -45,6 +50,7 @@ class Execution(Span):
     sequence: int  # the number of executions that began before it, which orders those of one instant
     invocation_id: str
     worker: str
+    is_at_most_once: bool
     has_timed_out: bool = False
     outcome: Literal["interrupted", "failed", "succeeded"] = "interrupted"
 
@@ -126,11 +132,12 @@ def _unexcused(ledger: Ledger, work: Work) -> Iterator[tuple[Execution, Executio
     for first in successes:
         following = executions[executions.index(first) + 1 :]
         again = next((each for each in following if each.outcome == "succeeded" or each.start >= first.end), None)
-        if again is None or first.has_timed_out or _was_cut_off(ledger, first):
+        if again is None or _was_reversed(ledger, work, first, again):
             continue
-        if any(first.sequence < each.sequence < again.sequence for each in ledger.executions.get(work.counterpart, ())):
+        may_lose_result = not first.is_at_most_once
+        if may_lose_result and (first.has_timed_out or _was_cut_off(ledger, first)):
             continue
-        if may_lose_refused_result and _has_lost_refused_result(ledger, work, first, again):
+        if may_lose_result and may_lose_refused_result and _has_lost_refused_result(ledger, work, first, again):
             may_lose_refused_result = False
         elif choices and choices[0].sequence <= again.sequence:
             del choices[0]
@@ -142,6 +149,14 @@ def _asks_for_repeat(choice: Choice, executions: list[Execution]) -> bool:
     """A choice that only takes over work that is still to be done does not allow that work to be done twice."""
     is_done = any(each.outcome == "succeeded" and each.sequence < choice.sequence for each in executions)
     return is_done or choice.is_beside_another_run
+
+
+def _was_reversed(ledger: Ledger, work: Work, first: Execution, again: Execution) -> bool:
+    """An undo must have succeeded. A step need only have begun, since its undo can't tell how far it got."""
+    return any(
+        first.sequence < each.sequence < again.sequence and (work.is_undo or each.outcome == "succeeded")
+        for each in ledger.executions.get(work.counterpart, ())
+    )
 
 
 def _was_cut_off(ledger: Ledger, execution: Execution) -> bool:
@@ -166,7 +181,8 @@ def _circumstance(ledger: Ledger, work: Work, first: Execution, again: Execution
     resets = [event for event in ledger.events if event.what == "advised reset" and is_within(work.call, event.call)]
     is_advised = any(event.time <= again.start for event in resets)
     if is_advised and first.invocation_id != again.invocation_id:
-        return "advice_beside_a_restart"
+        is_same_call = any(ledger.times(event.call, "restart") for event in resets)
+        return "advice_beside_a_restart" if is_same_call else "advice_beside_a_related_restart"
     if is_advised and any(first.start <= event.time <= again.start for event in resets):
         return "advice_after_a_refusal" if _was_refused(ledger, work, first, again) else "advice"
     if not _was_refused(ledger, work, first, again):

@@ -50,6 +50,6 @@ def _contents(operation: Any) -> tuple[tuple[s.Operation, ...], ...]:
     match operation:
         case s.Together(branches):
             return branches
-        case s.Saga(operations):
+        case s.Saga(operations) | s.Guarded(operations):
             return (operations,)
     return ()

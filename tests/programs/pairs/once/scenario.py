@@ -80,6 +80,13 @@ class Saga(Data):
     operations: tuple[Operation, ...]
 
 
+class Guarded(Data):
+    """Run the operations. If they fail for good or are cancelled, run ``cleanup`` before that error ends the call."""
+
+    operations: tuple[Operation, ...]
+    cleanup: tuple[Operation, ...]
+
+
 class Invoke(Data):
     callee: Call
     is_sent: bool = False
@@ -91,7 +98,7 @@ class Updates(Data):
     count: int
 
 
-Operation = Step | Sleep | State | Checkpoint | Raise | BadCommand | Together | Saga | Invoke | Updates
+Operation = Step | Sleep | State | Checkpoint | Raise | BadCommand | Together | Saga | Guarded | Invoke | Updates
 
 
 class Call(Data):

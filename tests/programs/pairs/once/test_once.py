@@ -14,7 +14,7 @@ from tests.programs.pairs.once.minimising import minimise
 from tests.programs.pairs.once.run import run
 from tests.programs.pairs.once.search import run_seed
 
-QUICK_SEEDS = {7: "refusal", 9: "advised reset"}
+QUICK_SEEDS = {6: "refusal", 19: "refusal", 20: "advised reset", 21: "refusal"}
 """Each has the disturbance with which release 0.9.0 repeats a step."""
 FRESH_SCENARIOS = 400
 

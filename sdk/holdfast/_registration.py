@@ -8,7 +8,7 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, Unpack, overload
+from typing import Any, Concatenate, Literal, ParamSpec, Protocol, TypeVar, Unpack, get_args, overload
 
 from holdfast._calls.gather_options import gather_options
 from holdfast._calls.passed_headers import checked_names
@@ -36,6 +36,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
 C = TypeVar("C", covariant=True)
+OnMisfit = Literal["fail", "wait"]
 
 
 class KeyedDecorator(Protocol[C]):
@@ -63,8 +64,13 @@ class KeyedBatchDecorator(Protocol[C]):
 class ServiceBase:
     """A named group of handlers."""
 
-    def __init__(self, name: str, type: ServiceType, documentation: str, options: HandlerOptions) -> None:
+    def __init__(
+        self, name: str, type: ServiceType, documentation: str, on_misfit: OnMisfit, options: HandlerOptions
+    ) -> None:
         self.name = check_service_name(name)
+        if on_misfit not in get_args(OnMisfit):
+            raise DefinitionError(f'{name}: on_misfit must be "fail" or "wait", got {on_misfit!r}')
+        self._misfits_wait = on_misfit == "wait"
         self.type = type
         self.documentation = documentation
         self.options = check_options(options, name, HANDLER_TYPES[type])
@@ -157,6 +163,8 @@ class ServiceBase:
         options = definition.options
         definition.on_max_attempts = options.get("on_max_attempts") or self.options.get("on_max_attempts") or "pause"
         definition.cancel_abandoned = options.get("cancel_abandoned", self.options.get("cancel_abandoned"))
+        is_read_by_other = definition.takes_batches or definition.type is HandlerType.UPDATE
+        definition.misfits_wait = self._misfits_wait and not is_read_by_other
         definition.passed_headers += checked_names(self.options.get("pass_headers", ()))
         priority = options.get("priority", self.options.get("priority"))
         if priority is not None and PRIORITY_HEADER in definition.passed_headers:

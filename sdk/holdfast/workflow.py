@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack, cast, overload
 
-from holdfast._registration import KeyedDecorator, ServiceBase
+from holdfast._registration import KeyedDecorator, OnMisfit, ServiceBase
 from holdfast.context import WorkflowContext, WorkflowSharedContext
 from holdfast.errors import DefinitionError
 from holdfast.handler import HandlerDefinition, HandlerOptions, HandlerType, Keyed, ServiceType
@@ -33,11 +33,13 @@ class Workflow(ServiceBase):
             await ctx.promise("approved", str).resolve(by)
 
     The other handlers run alongside the main one, and communicate with it through promises. An `update`
-    is applied by the main handler itself.
+    is applied by the main handler itself. ``on_misfit`` is as for a `Service`.
     """
 
-    def __init__(self, name: str, *, documentation: str = "", **options: Unpack[HandlerOptions]) -> None:
-        super().__init__(name, ServiceType.WORKFLOW, documentation, options)
+    def __init__(
+        self, name: str, *, documentation: str = "", on_misfit: OnMisfit = "fail", **options: Unpack[HandlerOptions]
+    ) -> None:
+        super().__init__(name, ServiceType.WORKFLOW, documentation, on_misfit, options)
         self._updates: dict[str, HandlerDefinition] = {}
 
     def _target_of(self, definition: HandlerDefinition) -> Keyed[..., Any]:

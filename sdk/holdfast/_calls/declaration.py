@@ -1,9 +1,12 @@
-"""The declaration that a job carries: what its sender knew of the task's parameters.
+"""The declaration that a send carries: what its sender knew of the callee's parameters.
+
+A task's job always has one, and another send only if its service has ``on_misfit="wait"``.
 
 ::
 
     *user;5f0c2a91                       the shape of the body, and a digest of the parameters' names and types
     !data,name;0b7e44d3;data=base64      then each parameter whose `Form` is not plain JSON
+    *user;5f0c2a91;+                     `WAIT_MARK`, with that option
 
 A worker with the same declaration reads the body as it is. Otherwise another release has sent the job, and the rules of
 `other_releases` apply. Jobs are stored with this text, so its syntax must not change.
@@ -25,6 +28,9 @@ from holdfast._values.json import JSON
 from holdfast.serde import JsonSerde, Serde
 from holdfast_proto.readings import ALL_REQUIRED, DECLARATION_SEPARATOR, ONE_VALUE
 from holdfast_proto.workers import comparable_schema
+
+WAIT_MARK = DECLARATION_SEPARATOR + "+"
+"""Ends a declaration if the sender's service has ``on_misfit="wait"``. Release 0.9.0 ignores it as an unknown part."""
 
 
 class Form(StrEnum):

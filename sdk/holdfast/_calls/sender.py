@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
-from holdfast._calls.declaration import Declaration, parse_declaration
+from holdfast._calls.declaration import WAIT_MARK, Declaration, parse_declaration
 from holdfast.handler import HandlerDefinition
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
@@ -22,6 +22,8 @@ class Sender(msgspec.Struct, frozen=True, gc=False):
     other_release: Declaration | None
     """The sender's parameters, if it has declared others than this code has."""
     _opening: ep.Open
+    guards_fields: bool = False
+    """Whether both that release and this code have ``on_misfit="wait"``."""
 
     def may_be_other_version(self, body: bytes) -> bool:
         """Return whether the node knows of another version for which the body may have been written."""
@@ -33,10 +35,13 @@ def sender_of(entry: pb.InputCommandMessage, opening: ep.Open, body: bytes, defi
     shape, text = entry.shape, entry.declaration
     if not text:
         return Sender(shape, None, opening)
-    parameters = definition.parameters
-    if text == definition.declaration:
+    parameters, waits = definition.parameters, text.endswith(WAIT_MARK)
+    # A job without the mark counts as another release for a handler that has taken its task's place.
+    if (waits or definition.declaration) and text.removesuffix(WAIT_MARK) == definition.own_declaration:
         return Sender(parameters.shape_for(body), None, opening)  # The version in use may have had other parameters.
     declared = parse_declaration(text)
     # A checkpoint replaces the body and its shape, but keeps the declaration. A restart hides that there was one.
     is_replaced = opening.name_seed or (shape and accepted_shape(shape, declared.written_shape) != shape)
-    return Sender(shape, None if is_replaced or parameters.error_name is not None else declared, opening)
+    if is_replaced or parameters.error_name is not None:
+        return Sender(shape, None, opening)
+    return Sender(shape, declared, opening, guards_fields=waits and definition.misfits_wait)

@@ -11,12 +11,11 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
-from functools import cached_property, partial, update_wrapper
+from functools import partial, update_wrapper
 from inspect import BoundArguments, Parameter, Signature
 from types import NoneType
 from typing import Any, cast
 
-from holdfast._calls.declaration import declaration_of
 from holdfast._calls.parameters import Parameters
 from holdfast._calls.task_values import CheckedParameters, NoResult, UndeclaredResult, sent_type
 from holdfast._values.annotations import signature_of
@@ -35,6 +34,8 @@ _EMPTY_VARIADICS: dict[object, object] = {Parameter.VAR_POSITIONAL: (), Paramete
 
 class TaskDefinition(HandlerDefinition):
     """Its `function` is the handler, and `step` is the function that was decorated."""
+
+    is_always_declared = True
 
     def __init__(
         self,
@@ -93,10 +94,6 @@ class TaskDefinition(HandlerDefinition):
         if self.name != self.step.__name__ and ctx.next_recorded_step == self.name:
             return {**self.step_options, "name": self.name}
         return self.step_options
-
-    @cached_property
-    def declaration(self) -> str:  # pyright: ignore[reportIncompatibleMethodOverride]
-        return declaration_of(self.parameters)
 
     def encode(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
         if self._variadics:

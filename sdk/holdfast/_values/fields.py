@@ -32,6 +32,10 @@ class _Member(NamedTuple):
     factory: Any = None
 
     @property
+    def has_default(self) -> bool:
+        return self.factory is not None or self.default is not _NO_DEFAULT
+
+    @property
     def has_default_value(self) -> bool:
         default = self.default if self.factory is None else self.factory()
         return default is not _NO_DEFAULT and (self.value == default) is True
@@ -86,24 +90,29 @@ def _extends_object(old: Any, new: Any, members: Mapping[str, _Member]) -> bool:
 
 def dropped_members(data: Any, value: Any) -> Iterator[tuple[Any, str, Any]]:
     """Yield the record, name and content of each member of the JSON ``data`` that ``value``, read from it, lacks."""
+    return ((record, name, members[name]) for record, name, members in _dropped(data, value))
+
+
+def _dropped(data: Any, value: Any) -> Iterator[tuple[Any, str, dict[str, Any]]]:
+    """Like `dropped_members`, with all members of the record in place of the content."""
     if _is_root_model(value):
         value = value.root
     if isinstance(data, list) and isinstance(value, _SEQUENCES):
         items, values = cast("tuple[list[Any], Any]", (data, value))
         for item, read in zip(items, values, strict=False):
-            yield from dropped_members(item, read)
+            yield from _dropped(item, read)
     elif isinstance(data, list) and isinstance(value, set | frozenset):
         items, values = cast("tuple[list[Any], Any]", (data, value))
         for read in {each.__class__: each for each in values}.values():
             for item in items:
-                yield from dropped_members(item, read)
+                yield from _dropped(item, read)
     elif isinstance(data, dict):
         members = dict(_other_input_names(value)) | dict(_members(value))
         for name, content in cast("dict[str, Any]", data).items():
             if name in members:
-                yield from dropped_members(content, members[name].value)
+                yield from _dropped(content, members[name].value)
             else:
-                yield value, name, content
+                yield value, name, cast("dict[str, Any]", data)
 
 
 def unread_members(content: bytes, value: Any) -> list[str]:
@@ -125,6 +134,15 @@ def unread_members(content: bytes, value: Any) -> list[str]:
     except (msgspec.DecodeError, RecursionError):
         return []
     return list(dict.fromkeys(each[1] for each in dropped if each not in kept and not each[1].startswith("$")))
+
+
+def replaced_members(content: bytes, value: Any) -> Iterator[tuple[str, str]]:
+    """Yield each of the `unread_members` whose record has a field that was not sent, and the name of that field."""
+    unread = unread_members(content, value)
+    for record, name, sent in _dropped(msgspec.json.decode(content), value) if unread else ():
+        filled = (field for field, member in _members(record) if field not in sent and member.has_default)
+        if name in unread and (field := next(filled, None)) is not None:
+            yield name, field
 
 
 def _write_unknown(value: Any) -> Any:

@@ -10,6 +10,7 @@ from holdfast._calls.other_releases import as_sent, guess_arguments
 from holdfast._calls.sender import Sender, sender_of
 from holdfast._handler.attempt.callers import body_for, warn_of_query
 from holdfast._handler.attempt.core import Arguments, Core
+from holdfast._handler.attempt.ignored_fields import ArgumentSources
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.attempt.newer_fields import DroppedField, ForeignValue, check_fields
 from holdfast._handler.attempt.node_features import NAMED_REFERENCE_FEATURES
@@ -54,12 +55,21 @@ def decide(core: Core, sender: Sender) -> Arguments | Outcome:
                                          may be another version: it runs on a guess, or else waits
                                          is none of those: 400, unless the invocation has begun
     loses a field of another version     any: it waits
+    loses another field, and is new      has declared another release: it waits if both guard their
+                                         fields, and otherwise runs, perhaps with a warning
     ===================================  ==========================================================
     """
     definition, journal, body = core.definition, core.journal, core.invocation.body
     parameters, release = definition.resolved()[0], sender.other_release
+    sources = None
     try:
-        arguments = _read(core, sender.shape) if release is None else read_foreign(journal, parameters, body, release)
+        if release is None:
+            arguments = _read(core, sender.shape)
+        else:
+            sources = ArgumentSources(journal)
+            arguments = read_foreign(journal, parameters, body, release, sources.wrap)
+            if sender.guards_fields and not journal.has_commands and (field := sources.ignored_field(arguments)):
+                raise InvalidValue(f"this version would ignore the field `{field[:80]}`")
     except InvalidValue as error:
         text = f"input of {definition.path} is not valid: {error}"
         if release is not None:
@@ -84,6 +94,8 @@ def decide(core: Core, sender: Sender) -> Arguments | Outcome:
             check_fields(fields_for_input(core), body, value)
         except DroppedField as error:
             return Outcome(error=error)
+    if sources is not None and not (sender.guards_fields or journal.has_commands):
+        sources.warn_of_replaced_fields(definition.path, arguments)
     return arguments
 
 

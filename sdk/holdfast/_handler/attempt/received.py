@@ -8,7 +8,7 @@ from typing import Any
 from holdfast._calls import wire
 from holdfast._calls.declaration import Declaration
 from holdfast._calls.other_releases import read_in_shape, read_job
-from holdfast._calls.parameters import Arguments, Parameters
+from holdfast._calls.parameters import Arguments, Parameters, WrapSerde
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import READING_RULES
@@ -91,14 +91,21 @@ def _read_message(
 
 
 def read_arguments(
-    journal: Journal, source: str, parameters: Parameters, body: bytes, accepted: str, was_read: bool
+    journal: Journal,
+    source: str,
+    parameters: Parameters,
+    body: bytes,
+    accepted: str,
+    was_read: bool,
+    wrap: WrapSerde | None = None,
 ) -> Arguments:
     """Return the arguments in an input or an update. Raises InvalidValue.
 
     ``accepted`` is the shape that the node has recorded, if any. Unless a typed caller has given it, that is the
     shape of the version in use, and the body may only fit another. So the first reading records its own if it differs.
     """
-    wrap = partial(stable, journal, source) if _any_generates(parameters) else None
+    if wrap is None and _any_generates(parameters):
+        wrap = partial(stable, journal, source)
     if journal.readings is not None:
         accepted = journal.readings.shapes.get(source, accepted)
     is_recorded = journal.rules >= READING_RULES
@@ -108,10 +115,11 @@ def read_arguments(
     return arguments
 
 
-def read_foreign(journal: Journal, parameters: Parameters, body: bytes, sender: Declaration) -> Arguments:
-    """Return the arguments of a job that another release has sent. Raises InvalidValue."""
-    wrap = partial(stable, journal, INPUT) if _any_generates(parameters) else None
-    by_shape = partial(read_arguments, journal, INPUT, parameters, body, sender.shape, journal.has_commands)
+def read_foreign(
+    journal: Journal, parameters: Parameters, body: bytes, sender: Declaration, wrap: WrapSerde
+) -> Arguments:
+    """Return the arguments that another release has sent. ``wrap`` must apply `stable`. Raises InvalidValue."""
+    by_shape = partial(read_arguments, journal, INPUT, parameters, body, sender.shape, journal.has_commands, wrap)
     return read_job(parameters, body, sender, wrap, by_shape)
 
 

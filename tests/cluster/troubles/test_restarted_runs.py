@@ -228,6 +228,11 @@ def test_long_names_leave_the_reset_whole_and_safe_to_paste(handler):
     assert not re.search(r"[<>&!$\\]", command)
 
 
+def test_one_message_has_the_resets_of_two_handlers():
+    both = [trouble(handler, failed_step="deliver", since_ms=10**12) for handler in ("welcome", "run")]
+    assert announcer._message("shop", both, []).count("--on auto`") == 2
+
+
 def test_no_condition_keeps_its_line_out_of_the_message():
     assert "mostly_failing:" in announcer._message("shop", [trouble(failed_step="f" * 5_000)], [])
 

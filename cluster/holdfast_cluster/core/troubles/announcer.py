@@ -57,8 +57,8 @@ GATHER_MS_MAX = 20_000
 """A message waits until a round adds nothing to it, but no longer than this."""
 RETRY_MS = (5_000, 10_000, 20_000, 40_000, 80_000, 160_000, 300_000, 300_000)
 """The pauses between the attempts to deliver one message. After the last, only a further change is attempted."""
-TEXT_CHARACTERS_MAX = 3_000
-"""Slack advises at most 4,000. The rest is left for the count of the omitted lines."""
+TEXT_CHARACTERS_MAX = 3_500
+"""Enough for two resets. Slack advises at most 4,000, and the rest is left for the count of the omitted lines."""
 LINE_CHARACTERS_MAX = 1_000
 CONDITION_CHARACTERS_MAX = 1_500
 """A line may be longer by its repair's SQL condition, up to this length. Any line still fits into a message."""

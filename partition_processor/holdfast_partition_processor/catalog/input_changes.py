@@ -6,19 +6,21 @@ A call's input is written for one version's types. Another version may refuse it
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import lru_cache
 
 import msgspec
+from msgspec.structs import replace
 
-from holdfast_partition_processor.catalog.in_use import RegisteredService
-from holdfast_partition_processor.model.command import Deployment, Handler, Service
-from holdfast_proto.workers import comparable_schema, version_at
+from holdfast_partition_processor.catalog.in_use import RegisteredService, uses_of
+from holdfast_partition_processor.model.command import Deployment, Handler, Service, VersionUse
+from holdfast_proto.workers import FULL_SHARE, comparable_schema, version_at
 
 CHANGES_METADATA = "holdfast.inputs_changed"
 """Metadata of a version: for each ``service/handler`` whose input has ever changed, when it last did, as JSON.
 
 Each version inherits it, because the version that made the change may be removed while calls from before still wait.
+A canary moves the times of its own changes forward when it takes over; see `redated_canaries`.
 """
 REVERT_MS = 7 * 24 * 3_600_000
 """A release that takes back a change of a type within this time is treated like a rollback."""
@@ -109,4 +111,38 @@ def changes_metadata(
             is_changed = any(_inputs_of(each, (service.name, handler.name)) - {input_of(handler)} for each in recent)
             if at_ms := now_ms if is_changed else changed_at_ms(old.deployment, service.name, handler.name):
                 changes[f"{service.name}/{handler.name}"] = at_ms
+    return _as_metadata(changes)
+
+
+def redated_canaries(
+    deployments: Mapping[str, Deployment], uses: Mapping[str, VersionUse], now_ms: int
+) -> Iterator[Deployment]:
+    """Yield the canaries that take over through these new ``uses``, with their own changes of inputs dated from then.
+
+    Until then, callers write for the version in use. A canary takes over when it is promoted, and also when it comes
+    into use because the other versions have lost their workers, since its promotion may follow much later.
+    """
+    before = uses_of(deployments.values())
+    after = uses_of(replace(row, use=uses.get(id, row.use)) for id, row in deployments.items())
+    for row in (each for each in deployments.values() if each.use.share < FULL_SHARE):
+        is_promoted = uses.get(row.id, row.use).share >= FULL_SHARE
+        changes = dict(times_in(row, CHANGES_METADATA))
+        for service in row.services:
+            old, new = before[service.name].in_use.deployment, after[service.name].in_use.deployment
+            if is_promoted or old.id != row.id == new.id:
+                changes |= _own_changes(row, old, service, now_ms)
+        if changes != times_in(row, CHANGES_METADATA):
+            yield replace(row, metadata=tuple(dict((*row.metadata, *_as_metadata(changes))).items()))
+
+
+def _own_changes(canary: Deployment, old: Deployment, service: Service, now_ms: int) -> Iterator[tuple[str, int]]:
+    """Yield the new time of each change that a canary has not inherited. ``old`` was in use until now."""
+    for handler in service.handlers:
+        names = service.name, handler.name
+        if (at_ms := changed_at_ms(canary, *names)) >= canary.created_at_ms:
+            is_in_effect = old.id != canary.id and input_of(handler) in _inputs_of(old, names)
+            yield "/".join(names), max(at_ms, changed_at_ms(old, *names) if is_in_effect else now_ms)
+
+
+def _as_metadata(changes: Mapping[str, int]) -> tuple[tuple[str, str], ...]:
     return ((CHANGES_METADATA, msgspec.json.encode(changes).decode()),) if changes else ()

@@ -23,7 +23,7 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
-from holdfast_cluster.admin.commands import submit_command
+from holdfast_cluster.admin.commands import submit_commands
 from holdfast_cluster.admin.deployments.usage import Usage
 from holdfast_cluster.admin.invocations.listing import count_pinned
 from holdfast_cluster.admin.node_core import NodeCore
@@ -38,6 +38,7 @@ from holdfast_partition_processor.catalog.handler_options import (
     read_options,
 )
 from holdfast_partition_processor.catalog.in_use import is_replaced
+from holdfast_partition_processor.catalog.input_changes import redated_canaries
 from holdfast_partition_processor.catalog.registration import (
     IncompatibleDeployment,
     Manifest,
@@ -198,7 +199,7 @@ class DeploymentAdmin:
             if planned.outcome is RegistrationOutcome.UNCHANGED:
                 return planned
             if planned.outcome is RegistrationOutcome.OVERWRITTEN:
-                await self._change(lambda request: SetVersionUse(((row.id, row.use),), request))
+                await self._set_uses({row.id: row.use})
                 return planned
             try:
                 reply = await self._change(lambda request: RegisterDeployment(row, request, is_return=bool(former)))
@@ -243,8 +244,7 @@ class DeploymentAdmin:
         planned = plan_choice(self._host.catalog, deployment, share, choice)
         if dry_run or planned.outcome is RegistrationOutcome.UNCHANGED:
             return planned
-        uses = ((deployment.id, planned.deployment.use),)
-        await self._change(lambda request: SetVersionUse(uses, request, newest=deployment.id))
+        await self._set_uses({deployment.id: planned.deployment.use}, newest=deployment.id)
         return replace(planned, deployment=self.deployment(deployment.id))
 
     async def update_uses(self, plan: Callable[[Catalog], Mapping[str, VersionUse]]) -> bool:
@@ -252,10 +252,20 @@ class DeploymentAdmin:
         if not plan(self._host.catalog):
             return False
         async with self._lock:
-            uses = tuple(plan(self._host.catalog).items())
+            uses = plan(self._host.catalog)
             if uses:
-                await self._change(lambda request: SetVersionUse(uses, request))
+                await self._set_uses(uses)
         return bool(uses)
+
+    async def _set_uses(self, uses: Mapping[str, VersionUse], newest: str = "") -> None:
+        """Store the uses of versions, by deployment id. The caller holds the lock.
+
+        The new dates of a canary that takes over come first, so it never does so without them. After a crash between
+        the commands it is still a canary, and gets later dates next time. A move rewrites a row but keeps its rank.
+        """
+        redated = redated_canaries(self._host.catalog.deployments, uses, self._clock_ms())
+        moves = [RegisterDeployment(row, is_move=True) for row in redated]
+        await self._change(lambda request: SetVersionUse(tuple(uses.items()), request, newest), preceded_by=moves)
 
     async def remove_unused(self, removable: Callable[[Catalog], Set[str]]) -> list[Deployment]:
         """Remove the versions whose ids ``removable`` returns, unless they have invocations, and return them."""
@@ -375,11 +385,11 @@ class DeploymentAdmin:
             return await _count_local(host, host.processors, ids)
         return await count_everywhere(host.router, ids)
 
-    async def _change(self, command_of: Callable[[int], Command]) -> Reply:
+    async def _change(self, command_of: Callable[[int], Command], preceded_by: Sequence[Command] = ()) -> Reply:
         """Apply a command, and wait until all reachable nodes have the result, so that any of them can call a new
         service.
         """
-        reply = await submit_command(self._host.processors[CATALOG_PARTITION], command_of)
+        [reply] = await submit_commands(self._host.processors[CATALOG_PARTITION], [command_of], preceded_by=preceded_by)
         await self._host.spread_catalog()
         return reply
 

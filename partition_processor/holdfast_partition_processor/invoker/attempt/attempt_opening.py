@@ -165,7 +165,9 @@ class Opener:
         target, settings = row.target, attempt.resolved.settings
         deployment = attempt.resolved.deployment
         catalog = attempt.owner.catalog()
-        may_be_foreign = row.by is _BY_SERVICE or row.created_ms <= deployment.created_at_ms or row.last_failure
+        may_be_foreign = (
+            row.by is _BY_SERVICE or row.created_ms <= deployment.created_at_ms or row.last_failure or row.execute_at_ms
+        )
         if not (row.sinks or self._host.is_awaited(row.id)):
             opening.is_unattended = True
         if may_be_foreign and _has_foreign_input(row, deployment, catalog):
@@ -193,7 +195,9 @@ def _has_foreign_input(row: Invocation, deployment: Deployment, catalog: Catalog
         return version_at(deployment.address) is not None  # During a delay or retries, the caller may be removed.
     if needs_ramp(row) and names not in catalog.varying_inputs:
         return version_at(deployment.address) is not None  # The version that it waits for has been removed.
-    return row.created_ms <= deployment.created_at_ms and row.created_ms <= changed_at_ms(deployment, *names)
+    # Of the calls made while the version was a canary, only delayed sends wait. Callers rely on the others' 400.
+    may_precede_change = row.created_ms <= deployment.created_at_ms or row.execute_at_ms > 0
+    return may_precede_change and row.created_ms <= changed_at_ms(deployment, *names)
 
 
 @lru_cache(maxsize=4_096)

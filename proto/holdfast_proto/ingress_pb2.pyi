@@ -88,6 +88,7 @@ class InvokeRequest(_message.Message):
     SEND_FIELD_NUMBER: _builtins.int
     DECLARATION_FIELD_NUMBER: _builtins.int
     ATTACH_TO_FIELD_NUMBER: _builtins.int
+    START_SHAPE_FIELD_NUMBER: _builtins.int
     body: _builtins.bytes
     idempotency_key: _builtins.str
     correlation_id: _builtins.int
@@ -105,6 +106,8 @@ class InvokeRequest(_message.Message):
     ignore the other fields. A request on a stream can't be withdrawn, so the node refuses it with 470 after a second.
     It does so at once if the stream's token has changed. Continue with Attach then.
     """
+    start_shape: _builtins.str
+    """like shape, for the run's input in the header x-holdfast-start"""
     @_builtins.property
     def target(self) -> Global___Target: ...
     @_builtins.property
@@ -129,10 +132,11 @@ class InvokeRequest(_message.Message):
         send: Global___StreamedSend | None = ...,
         declaration: _builtins.str = ...,
         attach_to: _builtins.str = ...,
+        start_shape: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "idempotency_key", b"idempotency_key", "identity", b"identity", "send", b"send", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "attach_to", b"attach_to", "body", b"body", "correlation_id", b"correlation_id", "declaration", b"declaration", "headers", b"headers", "idempotency_key", b"idempotency_key", "identity", b"identity", "send", b"send", "shape", b"shape", "sorted_digest", b"sorted_digest", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "attach_to", b"attach_to", "body", b"body", "correlation_id", b"correlation_id", "declaration", b"declaration", "headers", b"headers", "idempotency_key", b"idempotency_key", "identity", b"identity", "send", b"send", "shape", b"shape", "sorted_digest", b"sorted_digest", "start_shape", b"start_shape", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
     _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015
@@ -820,12 +824,15 @@ class SignalRequest(_message.Message):
     FAILURE_FIELD_NUMBER: _builtins.int
     IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     HEADERS_FIELD_NUMBER: _builtins.int
+    START_SHAPE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     value: _builtins.bytes
     failure: _builtins.str
     """the message of the error that the handler gets"""
     idempotency_key: _builtins.str
     """a repeated key for this invocation is the same signal, delivered once"""
+    start_shape: _builtins.str
+    """see InvokeRequest"""
     @_builtins.property
     def invocation(self) -> Global___AttachRequest: ...
     @_builtins.property
@@ -841,10 +848,11 @@ class SignalRequest(_message.Message):
         failure: _builtins.str = ...,
         idempotency_key: _builtins.str | None = ...,
         headers: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        start_shape: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "failure", b"failure", "idempotency_key", b"idempotency_key", "invocation", b"invocation", "result", b"result", "value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "failure", b"failure", "headers", b"headers", "idempotency_key", b"idempotency_key", "invocation", b"invocation", "name", b"name", "result", b"result", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "failure", b"failure", "headers", b"headers", "idempotency_key", b"idempotency_key", "invocation", b"invocation", "name", b"name", "result", b"result", "start_shape", b"start_shape", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
     _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015

@@ -18,6 +18,7 @@ from typing import Any, NoReturn, TypeVar
 import grpc
 import grpc.aio
 import msgspec
+from msgspec.structs import replace
 
 from holdfast_cluster.core.http.message import STATUS_NOT_READY
 from holdfast_cluster.core.ingress import payloads
@@ -683,6 +684,8 @@ def _callee(ingress: Ingress, request: pb.InvokeRequest, caller: Caller, *, is_c
         if is_call:
             caller = ingress.admit_call(caller, qualify(caller.namespace, service))
         callee = ingress.callee(ingress.service_for(caller, service), target.handler, key).for_caller(caller)
+    if request.start_shape:
+        callee = replace(callee, start_shape=request.start_shape)
     shape, declaration = request.shape, "" if is_call else request.declaration
     if not (shape or declaration):
         return callee
@@ -708,7 +711,9 @@ def _run_start(ingress: Ingress, request: pb.SignalRequest) -> Invoke | None:
         raise bad_request(f"a signal takes headers only to start a run: name a workflow key, and send {START_HEADER}")
     workflow = request.invocation.workflow
     name, key = ingress.service_for(grpc_caller(), workflow.workflow_name), workflow.workflow_key
-    return ingress.run_start(name, key, lambda run: of_grpc(headers.items(), run.allowed_secrets), grpc_caller())
+    return ingress.run_start(
+        name, key, lambda run: of_grpc(headers.items(), run.allowed_secrets), grpc_caller(), request.start_shape
+    )
 
 
 def _invocation_id(ingress: Ingress, request: pb.AttachRequest) -> bytes:

@@ -37,14 +37,7 @@ from holdfast_partition_processor.model.command import Ingest
 from holdfast_partition_processor.model.ids import producer_suffix, record_fresh_id
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto.namespaces import qualify
-from holdfast_proto.readings import (
-    ALL_REQUIRED,
-    DECLARATION_SEPARATOR,
-    READS_DECLARATIONS,
-    WRITTEN_FOR_HEADER,
-    accepted_shape,
-)
-from holdfast_proto.workers import version_at
+from holdfast_proto.readings import ALL_REQUIRED, DECLARATION_SEPARATOR, WRITTEN_FOR_HEADER, accepted_shape
 
 PRODUCER_NAME_BYTES_MAX = 256
 OFFSET_MAX = 2**64 - 2
@@ -270,9 +263,7 @@ def _written_for(callee: Callee, text: str) -> Callee:
 
     A worker of 0.8.0 gets the shape that it always got, since it would read some records differently with their own.
     """
-    deployment = callee.resolved.deployment
-    has_earlier_worker = version_at(deployment.address) is not None and READS_DECLARATIONS not in deployment.metadata
     shape, is_job, _ = text.partition(DECLARATION_SEPARATOR)
     accepted = accepted_shape(callee.resolved.shape, shape)
-    is_own = shape and not has_earlier_worker and accepted == shape.removeprefix(ALL_REQUIRED)
+    is_own = shape and not callee.resolved.has_earlier_worker and accepted == shape.removeprefix(ALL_REQUIRED)
     return callee.with_shape(accepted if is_own else callee.resolved.unnamed_shape, text if is_job else "")

@@ -157,6 +157,7 @@ class Callee(msgspec.Struct, frozen=True):
     caller: Caller | None = None  # the sender, if it has a token
     shape_field: bytes = b""  # the encoded `InputCommandMessage.shape`, and its `declaration`
     is_job: bool = False  # whether the request has a declaration
+    start_shape: str = ""  # the `InvokeRequest.start_shape` of an update that starts its run
 
     def for_caller(self, caller: Caller) -> Callee:
         return self if caller.name == ANONYMOUS and caller.services is None else replace(self, caller=caller)
@@ -525,10 +526,13 @@ class Ingress:
         else:  # The run may not exist, and `run_start` has checked that the caller may call it.
             self.requests.ask(request, Submit(signal))
 
-    def run_start(self, workflow: str, key: str, headers: Callable[[Callee], bytes], caller: Caller | None) -> Invoke:
+    def run_start(
+        self, workflow: str, key: str, headers: Callable[[Callee], bytes], caller: Caller | None, shape: str = ""
+    ) -> Invoke:
         """Return the call of the run that a signal or an update starts if its key has none. Raises IngressError.
 
-        ``headers`` encodes the message's headers, which hold the run's input. The caller must cover the workflow.
+        ``headers`` encodes the message's headers, which hold the run's input. ``shape`` is the one that it was written
+        for, if the client has given it. The caller must cover the workflow.
         """
         try:
             callee = self.callee(workflow, self._catalog().main_handler(workflow), key)
@@ -538,7 +542,7 @@ class Ingress:
             callee = callee.for_caller(caller)
         passed, content_type, body = start_input(callee.resolved.handler.input, headers(callee))
         start = self._command(
-            callee.with_shape(callee.resolved.unnamed_shape),
+            callee.with_shape(callee.resolved.start_shape(shape)),
             passed,
             content_type,
             body,
@@ -727,7 +731,7 @@ class Ingress:
             raise ingress_error.from_catalog(error) from None
         if execute_at_ms:
             raise bad_request("an update that starts its run takes no delay")
-        return self.run_start(target.service, target.key or "", lambda _: headers, callee.caller)
+        return self.run_start(target.service, target.key or "", lambda _: headers, callee.caller, callee.start_shape)
 
     def _next_stamp(self) -> Stamp:
         last = self._last_stamp

@@ -33,11 +33,11 @@ def pairs_in(ledger: Ledger) -> Pairs:
     """For each pair, the number of calls in which it met."""
     found: dict[str, set[str]] = defaultdict(set)
     for call, features in ledger.features.items():
-        is_refused = bool(ledger.times(call, "refusal"))
-        found[root_of(call)].update(each for each in features if is_refused or each not in get_args(s.Fault))
-        found[root_of(call)].update(_of_refusals(ledger, call), ["codec"] * ledger.scenario.has_codec)
+        found[root_of(call)].update(features, _of_refusals(ledger, call), ["codec"] * ledger.scenario.has_codec)
     for event in ledger.events:
         found[root_of(event.call)].add(event.what)
+        if event.what == "refusal":
+            found[root_of(event.call)].add(event.detail)
     return Counter(pair for each in found.values() for pair in PAIRS if each.issuperset(pair))
 
 

@@ -253,7 +253,6 @@ class App:
             case s.BadCommand():
                 is_unseen = operation.fault == "wrong_type" and self._world.ledger.scenario.has_codec
                 is_corrected = self._is_fixed or self._world.is_repaired or is_unseen  # The node can't read it.
-                self._use(place.call, operation.fault)
                 return issue(ctx, operation, f"{place.call}:{place.path}", is_corrected)
             case s.Invoke(callee, is_sent):
                 return self._invoke(ctx, place, callee, is_sent)

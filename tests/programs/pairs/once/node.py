@@ -102,8 +102,8 @@ class WholeNode(InMemoryNode):
         self._partitions = scenario.partitions
         self._sync_seconds = scenario.sync_seconds
         self._is_open = False
-        self.refusals: list[tuple[float, str]] = []
-        """When the node has refused a command, and the id of the invocation that had issued it."""
+        self.refusals: list[tuple[float, str, str]] = []
+        """When the node has refused a command, the id of the invocation that had issued it, and the message."""
         super().__init__(clock, disk, None, rng, failed, cluster_id=1, errors=CLIENT_ERRORS)
 
     @property
@@ -189,7 +189,7 @@ class WholeNode(InMemoryNode):
 
         def note_and_submit(command: Any, *arguments: Any, **options: Any) -> Any:
             if isinstance(command, AttemptFailed) and _REFUSAL in command.failure.message:
-                self.refusals.append((self.process.now(), encode_invocation_id(command.id)))
+                self.refusals.append((self.process.now(), encode_invocation_id(command.id), command.failure.message))
             return submit(command, *arguments, **options)
 
         processor.submit = note_and_submit

@@ -52,7 +52,7 @@ class WorkerRig(Rig):
             yield
 
     @property
-    def refusals(self) -> list[tuple[float, str]]:
+    def refusals(self) -> list[tuple[float, str, str]]:
         return self._node.refusals
 
     async def start_worker(

@@ -11,7 +11,7 @@ from holdfast import IngressError
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.workers import FULL_SHARE
 from tests.programs.pairs.once import scenario as s
-from tests.programs.pairs.once.bad_commands import callees
+from tests.programs.pairs.once.bad_commands import TARGETS, callees
 from tests.programs.pairs.once.handlers import App, World, as_input, service_of, target_of
 from tests.programs.pairs.once.ledger import SHUTDOWN_SECONDS, Event, Ledger
 from tests.programs.pairs.once.node import virtual_environment
@@ -69,8 +69,9 @@ class _Director:
             await asyncio.sleep(planned.second - self._loop.time())
             await self._do(planned.action)
         await self._wind_down()
-        for time, invocation_id in self.rig.refusals:
-            self.ledger.events.append(Event(time, self.ledger.names[invocation_id], "refusal"))
+        for time, invocation_id, message in self.rig.refusals:
+            [fault] = [fault for fault, target in TARGETS.items() if f" {target}:" in message]
+            self.ledger.events.append(Event(time, self.ledger.names[invocation_id], "refusal", fault))
 
     async def _wind_down(self) -> None:
         """Remove every obstacle, and wait until all calls have ended."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
+from typing import get_args
 
 import pytest
 
@@ -76,10 +77,14 @@ def test_a_call_that_never_ends_is_a_violation() -> None:
     assert [each.property for each in check(ledger)] == ["once.calls_end"]
 
 
-def test_a_fault_counts_as_covered_only_if_the_node_has_refused_it() -> None:
-    send = 2, s.Send(s.Call("call", (s.BadCommand("missing_key"), s.Step())))
-    assert coverage.pairs_in(run(scenario_of(send)))["missing_key", "refusal"] == 1
-    assert not coverage.pairs_in(run(scenario_of((1, s.Repair()), send)))
+@pytest.mark.parametrize("is_repaired", [False, True])
+def test_the_node_refuses_each_bad_command_until_it_is_repaired(is_repaired) -> None:
+    faults = get_args(s.Fault)
+    sends = [(2, s.Send(s.Call(fault, (s.BadCommand(fault), s.Step())))) for fault in faults]
+    ledger = run(scenario_of((1, s.Repair() if is_repaired else s.ReadAdvice()), *sends))
+    pairs = coverage.pairs_in(ledger)
+    assert [pairs[fault, "refusal"] for fault in faults] == [int(not is_repaired)] * len(faults)
+    assert not list(check(ledger))
 
 
 def test_minimising_keeps_only_what_the_failure_needs() -> None:

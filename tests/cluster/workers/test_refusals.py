@@ -11,11 +11,12 @@ import pytest
 
 from holdfast import Context, RetryPolicy, Service
 from holdfast_proto.framing import HAND_BACK_SECONDS
-from tests.cluster.workers.helpers import soon, worker
+from tests.cluster.workers.helpers import command, soon, worker
 from tests.cluster.workers.test_capacity import Jobs, node, numbered, results, send, served  # noqa: F401
 from tests.waiting import until
 
 pytestmark = pytest.mark.discards_work
+RETRY = RetryPolicy(initial_interval=0.2, factor=1, max_attempts=1_000)
 
 
 class Orders(Jobs):
@@ -28,11 +29,23 @@ class Orders(Jobs):
         @self.mails.handler
         async def receipt(ctx: Context) -> None: ...
 
-        @self.service.handler(retry=RetryPolicy(initial_interval=0.2, factor=1, max_attempts=1_000))
+        @self.service.handler(retry=RETRY)
         async def checkout(ctx: Context, label: str) -> str:
             ctx.send(receipt)
             await ctx.run(self._charge, label)
             return await ctx.run(self._work, label)
+
+        @self.service.handler(retry=RETRY)
+        async def watch(ctx: Context, label: str) -> None:
+            ctx.send(receipt)
+            await ctx.run(self._watch)
+
+    async def _watch(self) -> None:
+        self.running += 1
+        try:
+            await asyncio.Event().wait()
+        finally:
+            self.running -= 1
 
     async def _charge(self, label: str) -> None:
         self.charges[label] += 1
@@ -71,9 +84,26 @@ async def test_retries_wait_for_the_concurrency_of_the_worker_that_has_their_res
     assert (first.charges + second.charges, first.most_running) == (Counter(labels), 1)
 
 
-async def test_a_kept_result_does_not_delay_the_shutdown(node) -> None:  # noqa: F811
+@pytest.mark.parametrize("handler", ["checkout", "watch"], ids=["a result", "a running step"])
+async def test_what_is_kept_does_not_delay_the_shutdown(node, handler, caplog) -> None:  # noqa: F811
     orders, deadline = Orders(), 60
     async with worker(node, uuid4().hex, orders.service, shutdown_deadline=deadline):
-        await refused(node, await send(node, orders, "checkout", "card"), 2)
+        await refused(node, await send(node, orders, handler, "card"), 2)
         stopped = time.monotonic()
     assert time.monotonic() - stopped < deadline
+    assert "cut off" not in caplog.text
+
+
+async def test_a_resume_on_another_version_stops_the_running_step(node) -> None:  # noqa: F811
+    old = Orders()
+    new = Orders(old.name)
+    async with worker(node, uuid4().hex, old.service):
+        [invocation] = await send(node, old, "watch", "card")
+        await refused(node, [invocation], 2)
+        async with worker(node, uuid4().hex, new.service):
+            await command(node, "invocations", "pause", invocation)
+            query = f"SELECT status FROM sys_invocation WHERE id = '{invocation}'"
+            await soon(lambda: node.json("sql", query)["rows"] == [{"status": "paused"}], "it is paused")
+            assert old.running == 1
+            await command(node, "invocations", "resume", invocation, "--on", "latest")
+            await until(lambda: old.running == 0)

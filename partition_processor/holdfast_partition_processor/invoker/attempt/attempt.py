@@ -215,6 +215,11 @@ class Attempt(msgspec.Struct, eq=False):
         return None if self.stream is None else self.stream.session
 
     @property
+    def outlives_refusal(self) -> bool:
+        """Whether its app keeps its steps if frames are refused."""
+        return (session := self.session) is not None and session.peer.outlives_refusals
+
+    @property
     def needs_invitation(self) -> str:
         """Why the process of its new stream must invite it, or nothing. A frozen one could not hand it back."""
         session = None if self.stream is None else self.stream.session

@@ -75,6 +75,7 @@ _COMPLETION_FIELDS = {int(code): rule.completions for code, rule in RULES.items(
 _SIGNAL, _LOG, _AWAITING_ON = int(M.SIGNAL), int(M.LOG), int(M.AWAITING_ON)
 _RUN, _PROPOSAL, _ACK = int(M.RUN), int(M.PROPOSE_RUN_COMPLETION), int(M.PROPOSE_RUN_COMPLETION_ACK)
 _RUN_COMPLETION = int(M.RUN_COMPLETION)
+_OF_STEPS = frozenset((_RUN, _PROPOSAL, int(M.ITEMS), int(M.STEP_SETTLEMENT)))
 AWAITED_MAX = 1_000
 """Most AwaitingOn frames in a row, without other activity. More would only waste the node's time."""
 AWAITED_BYTES_MAX = 16 * 1024
@@ -113,6 +114,11 @@ class Received(msgspec.Struct, gc=False):
     answers: bytes = b""  # The frames to send to the endpoint at once.
     parks: bool = False  # The response ends while steps wait for permits; see `continuations`.
     running_threads: list[int] = []  # Steps that have ended while their threads still run.
+
+    @classmethod
+    def outside_journal(cls, frames: list[StoredFrame]) -> Received:
+        size = sum(HEADER_BYTES + len(frame.body) for frame in frames)
+        return cls(stored=frames, size=size, non_journal_bytes=size)
 
 
 class FrameReader(msgspec.Struct, eq=False):
@@ -214,6 +220,21 @@ class FrameReader(msgspec.Struct, eq=False):
         if self._awaiting_frames and (received.stored or received.logged):
             self._awaiting_frames = 0
         return received
+
+    def results_among(self, data: bytes) -> Received:
+        """Return what can be stored of a flush with a refused command: the results of the steps that earlier flushes
+        have announced, with their items and settlements. A stored result outlasts its app's process."""
+        handler = self.invocation.target.type
+        try:
+            found = [(code, body) for code, _, body in split_frames(data) if code in _OF_STEPS]
+            frames = [ParsedFrame(code, body, None, validate(code, body, handler)) for code, body in found]
+        except (InvalidFrame, MalformedFrame):
+            return Received()  # The refusal is reported already.
+        ended = {frame.message.step for frame in frames if frame.type == _PROPOSAL}
+        ended -= {frame.message for frame in frames if frame.type == _RUN}
+        if self.invocation.commands <= 1:  # Otherwise an earlier attempt may have announced them.
+            ended &= self._completions.keys()
+        return Received.outside_journal([each for each in frames if each.type != _RUN and each.message.step in ended])
 
     def forward(self, notifications: bytes) -> bytes:
         """Return the frames to send for ``notifications``, in which the outcome of each step that the endpoint has

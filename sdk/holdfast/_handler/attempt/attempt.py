@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from enum import Enum, auto
 from threading import Lock
 from typing import ClassVar, Protocol
@@ -73,7 +73,7 @@ from holdfast._handler.runners.loop import enter_handlers, exit_handlers
 from holdfast._handler.runners.open_calls import OpenCall, OpenCalls
 from holdfast._handler.runners.runner import Checks, Outcome, Runner
 from holdfast._handler.runners.thread_runner import ThreadRunner
-from holdfast._handler.steps.attempt.adoption import Adoption
+from holdfast._handler.steps.attempt.adoption import Adoption, continue_failed
 from holdfast._handler.steps.attempt.attempt_steps import AttemptSteps
 from holdfast._handler.steps.attempt.start_gate import StartGate
 from holdfast._handler.steps.model.issuer import StepIssuer
@@ -736,7 +736,7 @@ class Attempt:
             outcome = runner.outcome
             if core.epilogue is not None and outcome is not None and journal.failure is None:
                 outcome = core.epilogue.advance(outcome)
-            adoption = self._end_replay(core, outcome) if self._may_adopt else None
+            adoption = self._adopt_steps(core, outcome) if self._may_adopt else None
             if self._emitter is not None:
                 self._emitter.flush()
             if journal.commands_left and outcome is None:
@@ -854,20 +854,19 @@ class Attempt:
                 self._steps.create_gate().postpones = self._opening.features >= HAND_BACK_FEATURES
         return self._steps
 
-    def _end_replay(self, core: Core, outcome: Outcome | None) -> Adoption | None:
-        """Adopt steps. In a retry, let the others wait for its new commands, which the node may refuse each time.
+    def _await_commands(self, core: Core, failed: Container[int]) -> None:
+        """Let the first steps of a retry wait for its new commands, which the node may refuse each time.
 
-        A first attempt does not wait, since that would cost every send before a step a commit."""
-        adoption, opening, journal = self._adopt_steps(core, outcome), core.opening, self._journal
-        is_retry = opening.follows_failure or opening.counted_failures > 0  # Older nodes send only the count.
-        # Under earlier rules, a step that has asked to start is taken for one that runs at most once.
-        if is_retry and journal.urgent and journal.rules >= CANCELLED_SAGA_RULES:
-            # The node gives up on a stopped invocation that stores nothing, so a cleanup that waits might never run.
-            cleans_up = journal.cancels and (journal.is_stopped or (self.outlives_refusals and opening.follows_failure))
-            for step in core.steps.new_steps:
-                if not (cleans_up and step.completion_id >= journal.cancelled_from):
-                    step.await_command(journal.command_index)
-        return adoption
+        A first attempt does not wait, since that would cost every send before a step a commit. Nor do the ``failed``
+        steps, which are known not to have succeeded."""
+        journal = self._journal
+        if journal.rules < CANCELLED_SAGA_RULES:
+            return  # Under those rules, a step that has asked to start is taken for one that runs at most once.
+        # The node gives up on a stopped invocation that stores nothing, so a cleanup that waits might never run.
+        cleans_up = journal.cancels and (journal.is_stopped or self.outlives_refusals)
+        for step in core.steps.new_steps:
+            if not (step.completion_id in failed or (cleans_up and step.completion_id >= journal.cancelled_from)):
+                step.await_command(journal.command_index)
 
     def _adopt_steps(self, core: Core, outcome: Outcome | None) -> Adoption | None:
         """After the replay, continue the steps that earlier attempts left. Return None if none were in this process."""
@@ -881,6 +880,7 @@ class Attempt:
             self._restore_progress(self._opening)
         detached = self._environment.steps.detached.take(self._invocation, self._environment)
         adoption = None
+        failed = continue_failed(detached, issuer.new_steps) if self._follows_refusal else ()
         if detached:
             if outcome is not None and is_retried(outcome, self._journal):  # The next attempt may reach the others.
                 issued = {step.completion_id for step in issuer.new_steps}
@@ -895,6 +895,8 @@ class Attempt:
             issuer.new_steps = adoption.match(self._invocation, detached, issuer.new_steps, may_differ)
         if recorded and self.node_retries_steps:
             issuer.new_steps = self._create_steps().create_retries().continue_back_offs(issuer.new_steps, recorded)
+        if self._journal.urgent and self._opening.follows_failure:
+            self._await_commands(core, failed)
         if self.turns is not None:
             self.turns.replayed(issuer.new_steps)
         return adoption if detached else None

@@ -95,6 +95,7 @@ class SessionHost(ABC):
         self._has_drained = True
         for attempt in [attempt for session in self._sessions for attempt in session]:
             attempt.release_output()
+        steps.detached.stop_refused()
         for step in steps.detached.running_steps():
             _cut_off(step, seconds)
         steps.detached.close()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 
 import pytest
 from msgspec.structs import replace
@@ -18,11 +19,12 @@ from holdfast import (
     VirtualObject,
     Workflow,
     WorkflowContext,
+    emit,
 )
 from holdfast._handler.attempt.attempt import Attempt
 from holdfast._handler.steps.model.step import Step
 from holdfast._handler.steps.process import detached
-from holdfast.testing import Engine
+from holdfast.testing import Engine, HandlerFailed
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.invocation import Status
 from tests.sdk.testing.gated_steps import Gate, interrupt
@@ -340,11 +342,84 @@ async def test_a_step_counts_under_its_limit_until_it_ends_and_no_longer(limited
             await pass_time(engine, 0.1)
             assert usage(engine, "bank") == (1, 0)
         gate.open.set()
-        await until(lambda: gate.ended)
-        await engine.advance(0.1)
-        assert usage(engine, "bank") == (0, 0)
+        await until(lambda: usage(engine, "bank") == (0, 0))
         await engine.deploy([shop.mails])
         assert (await handle.result(), gate.started) == ("done", 1)
+
+
+async def test_a_retry_gets_the_last_permit_from_its_own_step_ahead_of_new_calls() -> None:
+    shop, gate = Shop(), Gate()
+    checkout = shop.checkout(gate.waits, limit=Limit(1, "bank"))
+    async with Engine([shop.service], replay="never") as engine:
+        handles = [await engine.send(checkout) for _ in range(3)]
+        await engine.advance(10)
+        assert (row_of(engine, handles[0].id).retry_count > 5, gate.started) == (True, 1)
+        await engine.deploy([shop.mails])
+        await pass_time(engine, 2)
+        await until(lambda: shop.receipts)  # The step could have been waiting for that.
+        gate.open.set()
+        assert ([await each.result() for each in handles], gate.started) == (["done"] * 3, 3)
+
+
+async def test_the_result_of_an_earlier_step_is_stored_with_its_items() -> None:
+    shop, gate = Shop(), Gate()
+
+    async def charge() -> str:
+        await gate.waits()
+        emit("paid")
+        return "done"
+
+    @shop.service.handler
+    async def checkout(ctx: Context) -> str:
+        charged = ctx.run(charge)
+        await ctx.sleep(1)
+        ctx.send(shop.receipt)
+        await ctx.run(shop.charge_async)
+        return await charged
+
+    async with Engine([shop.service], replay="never") as engine:
+        handle = await engine.send(checkout)
+        await until(lambda: gate.started)
+        await refused(engine, handle)
+        gate.open.set()
+        await until(lambda: gate.ended)
+        await refused(engine, handle, times=2)
+        await engine.crash("app")
+        await engine.deploy([shop.mails])
+        assert (await handle.result(), gate.started) == ("done", 1)
+        assert [item async for item in handle.stream()] == ["paid"]
+        assert len(shop.charges) == 2  # Its command came after the refused one, so no result could be stored.
+
+
+@pytest.mark.parametrize(("attempts", "executions"), [(10, 3), (2, 2)])
+async def test_a_failed_step_is_retried_under_its_policy_during_the_refusal(attempts, executions) -> None:
+    shop = Shop()
+
+    async def launch(now: object) -> None:
+        if shop.charge(now) < 3:
+            raise OSError("the provider is busy")
+
+    @shop.service.handler
+    async def checkout(ctx: Context) -> None:
+        ctx.send(shop.receipt)
+        await ctx.step(retry=RetryPolicy(max_attempts=attempts))(launch, ctx.now() if executions == 3 else "")
+
+    async with Engine([shop.service], replay="never") as engine:
+        handle = await engine.send(checkout)
+        await engine.advance(20)
+        await engine.deploy([shop.mails])
+        with nullcontext() if executions == 3 else pytest.raises(TerminalError, match="busy"):
+            await handle.result()
+        assert len(shop.charges) == executions
+        assert executions < 3 or len(set(shop.charges)) == 3  # No step has acted on an earlier time.
+
+
+async def test_a_step_that_never_ends_does_not_keep_a_test_from_seeing_the_refusal() -> None:
+    shop = Shop(RetryPolicy(max_attempts=3))
+    checkout = shop.checkout(Gate().waits)
+    async with Engine([shop.service]) as engine:
+        with pytest.raises(HandlerFailed, match="refused"):
+            await engine.call(checkout)
 
 
 @pytest.mark.parametrize("kind", ["waits", "blocks"])
@@ -362,8 +437,8 @@ async def test_a_kill_or_a_cancellation_reaches_the_step(command, kind) -> None:
         await engine.deploy([shop.mails])
         with pytest.raises(TerminalError, match=r"killed|cancelled"):
             await handle.result()
-        await engine.advance(1)
-        assert (gate.started, usage(engine, "bank"), kept(engine)) == (1, (0, 0), [])
+        await until(lambda: usage(engine, "bank") == (0, 0))
+        assert (gate.started, handle.id in kept(engine)) == (1, False)
 
 
 @pytest.mark.parametrize("ending", ["cancel", "deadline"])
@@ -379,7 +454,7 @@ async def test_a_cleanup_waits_only_if_it_would_be_repeated_without_end(monkeypa
         try:
             await ctx.run(shop.charge_async)
         except TerminalError:
-            await ctx.step(name="refund")(shop.charge, "refund")
+            await ctx.step(name="refund")(shop.charge_async, "refund")
             raise
 
     async with Engine([shop.service], replay="never") as engine:
@@ -416,6 +491,7 @@ async def test_a_step_that_ends_soon_after_its_node_is_lost_keeps_its_result() -
         await pass_time(engine, 10)
         await interrupt(engine, "session")
         gate.open.set()
+        await until(lambda: not engine._driver.app.steps.running)
         await engine.advance(DAY)
         await engine.deploy([shop.mails])
         submit(engine, c.ResumeInvocation, handle.id)
@@ -452,7 +528,7 @@ async def test_the_kept_result_of_an_at_most_once_step_holds_up_no_suspect() -> 
         await refused(engine, handle)
         assert steps.risk_unknown_outcome()
         gate.open.set()
-        await engine.advance(5)
+        await until(lambda: not engine._driver.app.steps.running)
         assert not steps.risk_unknown_outcome()
         await engine.deploy([shop.mails])
         assert await handle.result() == "done"

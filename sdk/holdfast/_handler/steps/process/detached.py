@@ -17,13 +17,14 @@ To *adopt* a step is to use its result instead of running it again.
 
 from __future__ import annotations
 
+from asyncio import AbstractEventLoop
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple, Protocol
 
 from holdfast._handler.attempt.invocation import Invocation
-from holdfast._handler.steps.model.step import CANCELLED, RUNNING, Cancellable, Step
+from holdfast._handler.steps.model.step import ADOPTABLE, CANCELLED, RUNNING, Cancellable, Step
 from holdfast._handler.steps.process.stalls import Stalls
 from holdfast._sdk_logger import SdkLogger
 from holdfast_proto.framing import DETACHED_STEP_MS, REFUSED_STEPS
@@ -38,14 +39,13 @@ INVOCATIONS_MAX = 10_000
 """Most invocations with detached steps; beyond that, the oldest is dropped."""
 REFUSED_BYTES_MAX = 256 * 1024 * 1024
 """Most bytes of inputs and results that are kept after refusals; beyond that, the oldest invocation is dropped."""
-POLL_MS = 50
-"""How often a watch looks at a refused attempt's steps. A step without an attempt tells nobody of its end."""
 
 
 class _Executor(Protocol):
     """The part of `StepExecutor` that detached steps need."""
 
     stalls: Stalls
+    loop: AbstractEventLoop
 
     def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Cancellable: ...
 
@@ -76,7 +76,7 @@ class Refusal(NamedTuple):
     """What is kept beside the steps of a refused attempt."""
 
     session: object  # Identifies the session over which the refusal came.
-    times_ms: Mapping[int, int]  # By position in the journal, the results of ``ctx.now()`` that preceded those steps.
+    times_ms: Mapping[int, int]  # By position in the journal, the results of ``ctx.now()`` that those steps have seen.
     size: int  # The bytes that count toward `REFUSED_BYTES_MAX`.
 
 
@@ -135,7 +135,7 @@ class DetachedSteps:
         assert entry.timer is not None, "`keep` has set it"
         entry.timer.cancel()
         entry.timer = None
-        last = max(step.command_index for step in entry.steps)
+        last = max((step.command_index for step in entry.steps if step.phase in ADOPTABLE), default=0)
         size = len(invocation.body) + sum(len(step.proposal) for step in entry.steps)
         self.refusals[invocation.id] = Refusal(session, {at: ms for at, ms in times_ms.items() if at < last}, size)
         self._refused_bytes += size
@@ -162,21 +162,24 @@ class DetachedSteps:
 
         With REFUSED_STEPS it waits for all, but only until an attempt adopts them under permits of its own."""
         entry = self._entries[invocation_id] if invocation_id in self.refusals else None
-        steps = [] if entry is None else [step for step in entry.steps if number in (REFUSED_STEPS, step.completion_id)]
+        named = () if entry is None else (step for step in entry.steps if number in (REFUSED_STEPS, step.completion_id))
+        running = [step for step in named if step.phase is RUNNING]
 
-        def poll() -> None:
-            is_watched = number != REFUSED_STEPS or self._entries.get(invocation_id) is entry
-            if is_watched and any(step.phase is RUNNING for step in steps):
-                self._executor.call_later(POLL_MS, poll)
-            else:
+        def check() -> None:
+            is_taken = number == REFUSED_STEPS and self._entries.get(invocation_id) is not entry
+            if running and (is_taken or all(step.phase is not RUNNING for step in running)):
+                running.clear()
                 callback()
 
-        poll()
+        for step in running:
+            step.add_watcher(partial(self._executor.loop.call_soon, check))
+        if not running:
+            callback()
 
     @property
     def awaits_adoption(self) -> bool:
-        """Whether work would be lost or repeated if the process ended now, and waiting may prevent that."""
-        return not all(map(self.has_only_outcomes, self._entries))
+        """Whether work would be lost or repeated if the process ended now. A refusal may last too long to wait for."""
+        return len(self._entries) > len(self.refusals)
 
     @property
     def invocations(self) -> int:
@@ -229,6 +232,8 @@ class DetachedSteps:
             entry.timer.cancel()
         if (refusal := self.refusals.pop(invocation_id, None)) is not None:
             self._refused_bytes -= refusal.size
+            for step in entry.steps:
+                step.tell_watchers()
         return entry.steps
 
     def stop(self, invocation_id: str, created_ms: int | None = None) -> None:
@@ -246,6 +251,10 @@ class DetachedSteps:
         if owner is not None and owner.created_ms == created_ms:
             owner.supersede(session)
         self.stop(invocation_id, created_ms)
+
+    def stop_refused(self) -> None:
+        for invocation_id in list(self.refusals):
+            self.stop(invocation_id)
 
     def stop_all(self) -> None:
         for invocation_id in list(self._entries):

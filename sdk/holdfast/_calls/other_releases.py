@@ -159,7 +159,9 @@ def _may_have_regrouped(parameters: Parameters, body: bytes, sender: Declaration
         if name not in parameters.serdes:
             return True
         return form not in _BINARY and not _takes(parameters, name, body)
-    has_bytes = parameters.only_name in sender.shape.split(",") or Form.BASE64 in sender.forms.values()
+    has_bytes = parameters.only_name in sender.shape.split(",") or any(
+        form in _BINARY for form in sender.forms.values()
+    )
     return bool(parameters.only_name) and (parameters.content_type == JSON or not has_bytes)
 
 

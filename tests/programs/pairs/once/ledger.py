@@ -5,7 +5,7 @@ run have the same input as their original, and so do the same work. Each cause b
 
 * An operator has restarted or reset that run by its id. A remedy that the cluster advises is no such choice.
 * The step exceeded its timeout in a thread, which can't be stopped.
-* The step has outlasted the shutdown deadline of its worker.
+* The step has outlasted the shutdown deadline of its worker, or the end of its invocation, which was then reset.
 * The node was refusing a command, and the worker that kept the step's result has stopped, or the invocation was resumed
   on another version. This excuses each piece of work only once.
 * A saga has undone the step, so that its effect is gone. Likewise, an undo runs again after its step has.
@@ -90,6 +90,7 @@ class Ledger:
     executions_begun: int = 0
     choices: list[Choice] = field(default_factory=list)
     stops: dict[str, float] = field(default_factory=dict)  # when each worker was told to stop
+    ends: set[tuple[str, float]] = field(default_factory=set)  # when invocations ended, as far as advice followed
     events: list[Event] = field(default_factory=list)
     features: dict[str, set[str]] = field(default_factory=lambda: defaultdict(set))  # those that each call has used
     names: dict[str, str] = field(default_factory=dict)  # the call of each invocation, by id
@@ -135,7 +136,7 @@ def _unexcused(ledger: Ledger, work: Work) -> Iterator[tuple[Execution, Executio
         if again is None or _was_reversed(ledger, work, first, again):
             continue
         may_lose_result = not first.is_at_most_once
-        if may_lose_result and (first.has_timed_out or _was_cut_off(ledger, first)):
+        if may_lose_result and (first.has_timed_out or _was_cut_off(ledger, first, again)):
             continue
         if may_lose_result and may_lose_refused_result and _has_lost_refused_result(ledger, work, first, again):
             may_lose_refused_result = False
@@ -159,8 +160,11 @@ def _was_reversed(ledger: Ledger, work: Work, first: Execution, again: Execution
     )
 
 
-def _was_cut_off(ledger: Ledger, execution: Execution) -> bool:
-    return execution.end >= ledger.stops.get(execution.worker, math.inf) + SHUTDOWN_SECONDS - INSTANT
+def _was_cut_off(ledger: Ledger, first: Execution, again: Execution) -> bool:
+    if first.end >= ledger.stops.get(first.worker, math.inf) + SHUTDOWN_SECONDS - INSTANT:
+        return True
+    ends = (time for id, time in ledger.ends if id == first.invocation_id == again.invocation_id)
+    return any(first.start < time < first.end + INSTANT and time <= again.start for time in ends)
 
 
 def _has_lost_refused_result(ledger: Ledger, work: Work, first: Execution, again: Execution) -> bool:
@@ -179,11 +183,11 @@ def _was_refused(ledger: Ledger, work: Work, first: Execution, again: Execution)
 def _circumstance(ledger: Ledger, work: Work, first: Execution, again: Execution) -> str:
     """Name what preceded a repeat, so that the search can group its findings. No name excuses anything."""
     resets = [event for event in ledger.events if event.what == "advised reset" and is_within(work.call, event.call)]
-    is_advised = any(event.time <= again.start for event in resets)
-    if is_advised and first.invocation_id != again.invocation_id:
-        is_same_call = any(ledger.times(event.call, "restart") for event in resets)
-        return "advice_beside_a_restart" if is_same_call else "advice_beside_a_related_restart"
-    if is_advised and any(first.start <= event.time <= again.start for event in resets):
+    advised = {event.call for event in resets if event.time <= again.start}
+    restarted = {event.call for event in ledger.events if event.what == "restart" and is_within(work.call, event.call)}
+    if advised and restarted and first.invocation_id != again.invocation_id:
+        return "advice_beside_a_restart" if advised & restarted else "advice_beside_a_related_restart"
+    if any(first.start <= event.time <= again.start for event in resets):
         return "advice_after_a_refusal" if _was_refused(ledger, work, first, again) else "advice"
     if not _was_refused(ledger, work, first, again):
         return "otherwise"

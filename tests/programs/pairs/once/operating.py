@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from datetime import datetime
 from typing import Any, NamedTuple
 
 from holdfast_cluster.core.routing.admin_error import InvalidRequest, NotFound, Refused
@@ -12,6 +13,7 @@ from tests.programs.pairs.once import scenario as s
 from tests.programs.pairs.once.handlers import World
 from tests.programs.pairs.once.ledger import Choice, Event, is_within
 from tests.programs.pairs.once.rig import WorkerRig
+from tests.programs.pairs.scenario import START_MS
 
 JOB_POLL_SECONDS = 0.05
 JOB_SECONDS_MAX = 600
@@ -122,6 +124,8 @@ class Operator:
         else:
             request.filter.CopyFrom(remedy.filter)
         self._note("", "advice", as_command(remedy))
+        if remedy.action == pb.Job.RESET:
+            await self._note_ends()
         time, verb = self._world.now(), pb.Job.Action.Name(remedy.action).lower()
         job = await self._rig.administer("CreateJob", request)
         async with asyncio.timeout(JOB_SECONDS_MAX):
@@ -139,6 +143,10 @@ class Operator:
             if not page.next_page_token:
                 return
             done.page_token = page.next_page_token
+
+    async def _note_ends(self) -> None:
+        for id, end in await self._rig.query("SELECT id, completed_at FROM sys_invocation WHERE status = 'completed'"):
+            self._ledger.ends.add((id, datetime.fromisoformat(end).timestamp() - START_MS / 1000))
 
     # ------------------------------------------------------------ versions
 

@@ -167,7 +167,8 @@ class _Director:
 
     async def _release(self, release: s.Release) -> None:
         version, older = f"v{len(self._versions)}", list(self._workers.values())
-        self._versions[version], self._workers[version] = release, []
+        is_fixed = any(each.is_fixed for each in (*self._versions.values(), release))  # A later version keeps a fix.
+        self._versions[version], self._workers[version] = replace(release, is_fixed=is_fixed), []
         await self._add_worker(version)
         await self._operator.note_for_unfinished("release" if release.ramp is None else "canary", version)
         for workers in older if release.replaces and release.ramp is None else ():

@@ -5752,6 +5752,7 @@ class Trouble(_message.Message):
     INVOLVED_FIELD_NUMBER: _builtins.int
     STEP_FIELD_NUMBER: _builtins.int
     ARGUMENT_FIELD_NUMBER: _builtins.int
+    QUEUED_BEHIND_FIELD_NUMBER: _builtins.int
     kind: Global___Trouble.Kind.ValueType
     circumstance: Global___Trouble.Circumstance.ValueType
     severity: Global___Finding.Severity.ValueType
@@ -5804,6 +5805,8 @@ class Trouble(_message.Message):
     """The name of the step of invocation_id that hangs, that a saga waits for, or whose retry waits."""
     argument: _builtins.str
     """RETRY_WAITING: the parameter of that step whose value may have changed."""
+    queued_behind: _builtins.int
+    """STRANDED: the calls that wait for the objects which those invocations hold, at least."""
     @_builtins.property
     def repair(self) -> Global___Remedy:
         """The action on invocations that remedy names, if it names one."""
@@ -5861,10 +5864,11 @@ class Trouble(_message.Message):
         involved: _abc.Iterable[Global___InvocationRef] | None = ...,
         step: _builtins.str = ...,
         argument: _builtins.str = ...,
+        queued_behind: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_failed_step", b"_failed_step", "_failure_code", b"_failure_code", "failed_step", b"failed_step", "failure_code", b"failure_code", "repair", b"repair"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_failed_step", b"_failed_step", "_failure_code", b"_failure_code", "address", b"address", "argument", b"argument", "circumstance", b"circumstance", "deployment_id", b"deployment_id", "ended_invocations", b"ended_invocations", "failed_step", b"failed_step", "failed_task", b"failed_task", "failure_code", b"failure_code", "handler", b"handler", "invocation_id", b"invocation_id", "invocations", b"invocations", "invocations_with_cause", b"invocations_with_cause", "involved", b"involved", "is_latest", b"is_latest", "kind", b"kind", "limit", b"limit", "namespace", b"namespace", "nodes", b"nodes", "partitions", b"partitions", "previous_version", b"previous_version", "reason", b"reason", "remedy", b"remedy", "repair", b"repair", "repair_namespaces", b"repair_namespaces", "schedule", b"schedule", "schedules", b"schedules", "service", b"service", "severity", b"severity", "since_ms", b"since_ms", "source", b"source", "step", b"step", "subject", b"subject", "summary", b"summary", "waiting_since_ms", b"waiting_since_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_failed_step", b"_failed_step", "_failure_code", b"_failure_code", "address", b"address", "argument", b"argument", "circumstance", b"circumstance", "deployment_id", b"deployment_id", "ended_invocations", b"ended_invocations", "failed_step", b"failed_step", "failed_task", b"failed_task", "failure_code", b"failure_code", "handler", b"handler", "invocation_id", b"invocation_id", "invocations", b"invocations", "invocations_with_cause", b"invocations_with_cause", "involved", b"involved", "is_latest", b"is_latest", "kind", b"kind", "limit", b"limit", "namespace", b"namespace", "nodes", b"nodes", "partitions", b"partitions", "previous_version", b"previous_version", "queued_behind", b"queued_behind", "reason", b"reason", "remedy", b"remedy", "repair", b"repair", "repair_namespaces", b"repair_namespaces", "schedule", b"schedule", "schedules", b"schedules", "service", b"service", "severity", b"severity", "since_ms", b"since_ms", "source", b"source", "step", b"step", "subject", b"subject", "summary", b"summary", "waiting_since_ms", b"waiting_since_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__failed_step: _TypeAlias = _typing.Literal["failed_step"]  # noqa: Y015
     _WhichOneofArgType__failed_step: _TypeAlias = _typing.Literal["_failed_step", b"_failed_step"]  # noqa: Y015

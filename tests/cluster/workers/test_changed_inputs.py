@@ -208,3 +208,29 @@ def deployment_of(node, version):
     return next(
         each["deployment"]["id"] for each in node.json("workers", "list")["versions"] if each["version"] == version
     )
+
+
+async def test_a_waiting_send_holds_its_key_and_status_counts_the_calls_behind_it(node):
+    def release(kind):
+        ledger = VirtualObject("ledger", on_misfit="wait")
+
+        @ledger.handler
+        async def book(ctx: ObjectContext, entry: kind) -> list[str]:
+            ctx.set("entries", entries := [*await ctx.get("entries", list[str], []), str(entry)])
+            return entries
+
+        return ledger, book
+
+    (old, old_book), (new, new_book) = release(int), release(int | str)
+    async with worker(node, "ledger-1", old), Client(node.address) as client:
+        await client.send(new_book["7"], "first")
+        behind = [await client.send(old_book["7"], number) for number in (2, 3)]
+
+        def stranded():
+            return [each for each in node.cli("status", "--json").json["troubles"] if each["kind"] == "stranded"]
+
+        [trouble] = await soon(stranded, "the send is stranded")
+        assert (trouble["invocations"], trouble["queued_behind"]) == (1, 2)
+        assert "at least 2 invocations wait behind it" in trouble["summary"]
+        async with worker(node, "ledger-2", new):
+            assert await behind[-1].result() == ["first", "2", "3"]

@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from copy import copy
+from itertools import islice
 
 from holdfast_cluster.core.routing.admission import Admission
 from holdfast_cluster.core.troubles.future_times import is_from_future
@@ -23,6 +24,7 @@ from holdfast_partition_processor.leader.mover import Mover, Origin
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.schedule_watch import Condition
 from holdfast_partition_processor.leader.stalled import StallCause, StalledInvocations
+from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.identifiers import encode_invocation_id
@@ -35,6 +37,8 @@ CHECK_SECONDS = 1.0
 HANDOVER_MS_MAX, HANDOVER_GRACES = 30_000, 4
 """In every release, the invocations of the replaced version wait for ``workers.grace``, and then move."""
 REASON_CHARACTERS_MAX = 500
+HOLDERS_MAX = 100
+"""Most stranded invocations of one handler and partition whose objects' queues are read, which happens each second."""
 
 _SOURCE_KINDS = {pb.SourceState.BLOCKED: pb.Trouble.SOURCE_BLOCKED, pb.SourceState.SILENT: pb.Trouble.SOURCE_SILENT}
 _SCHEDULE_KINDS = {condition: pb.Trouble.Kind.Value(f"SCHEDULE_{condition.name}") for condition in Condition}
@@ -171,7 +175,7 @@ class Attention:
     def _stranded(self) -> Iterable[pb.Trouble]:
         """Return a trouble for each version and handler, with the reason of the invocation that was found first."""
         found: dict[Origin, pb.Trouble] = {}
-        for mover in self._movers.values():
+        for partition, mover in self._movers.items():
             for origin, stays in mover.stranded.items():
                 if (deployment := self._catalog().deployments.get(origin.deployment_id)) is None:
                     continue
@@ -184,6 +188,8 @@ class Attention:
                     use = self._catalog().uses.get(origin.service)
                     trouble.is_latest = not deployment.has_lost_workers and bool(use and use.share_of(deployment.id))
                 trouble.invocations += len(stays)
+                if (processor := self._processors.get(partition)) is not None:
+                    trouble.queued_behind += sum(_queued_behind(processor, each) for each in islice(stays, HOLDERS_MAX))
         return found.values()
 
     def _paused_partitions(self) -> Iterator[pb.Trouble]:
@@ -261,3 +267,12 @@ class Attention:
         for deployment in self.in_use():
             if self._endpoints.health(deployment).up is not True:
                 self._endpoints.probe(deployment)
+
+
+def _queued_behind(processor: PartitionProcessor, holder: bytes) -> int:
+    """Return how many calls wait for the object that an invocation holds, if it holds one."""
+    row = processor.invocation(holder)
+    if row is None or row.target.key is None:
+        return 0
+    lock = processor.storage.get(t.LOCKS, b"", t.object_group(row.target.service, row.target.key))
+    return lock.waiting if lock is not None and lock.holder == holder else 0

@@ -77,6 +77,7 @@ def _add(known: pb.Trouble, report: pb.Trouble) -> None:
     known.invocations += report.invocations
     known.waiting_since_ms = min(filter(None, (known.waiting_since_ms, report.waiting_since_ms)), default=0)
     known.schedules += report.schedules
+    known.queued_behind += report.queued_behind
     known.nodes[:] = sorted({*known.nodes, *report.nodes})
     known.partitions[:] = sorted({*known.partitions, *report.partitions})
     if report.since_ms and (not known.since_ms or report.since_ms < known.since_ms):

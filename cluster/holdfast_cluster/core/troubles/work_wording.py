@@ -82,6 +82,8 @@ def summary(trouble: pb.Trouble) -> str:
             where = f"version {version_at(trouble.address)}"
             first = "" if count == 1 else f" {trouble.invocation_id}"
             reason = _reason(trouble, DIFFERENCE_CHARACTERS_MAX)
+            if trouble.queued_behind:
+                where += f", and at least {_counted(trouble.queued_behind)} behind {'it' if count == 1 else 'them'}"
             return f"{what} stranded{_since(trouble)} on {where};{first or ' it'} can't continue {reason}"
         case pb.Trouble.CLUSTER_PAUSED:
             where = f"partition{'s' * (len(trouble.partitions) > 1)} {', '.join(map(str, trouble.partitions))}"

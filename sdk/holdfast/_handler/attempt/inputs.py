@@ -73,7 +73,8 @@ def decide(core: Core, sender: Sender) -> Arguments | Outcome:
     except InvalidValue as error:
         text = f"input of {definition.path} is not valid: {error}"
         if release is not None:
-            return Outcome(error=ForeignValue(f"{text}. Another version has sent the job, which {_WAITS}"))
+            what = "job" if core.invocation.is_job else "call"
+            return Outcome(error=ForeignValue(f"{text}. Another version has sent the {what}, which {_WAITS}"))
         if any(header.key == "kafka.topic" for header in core.invocation.raw_headers):
             text += schema_prefix_hint(body)
         if not (journal.has_commands or sender.may_be_other_version(body)):

@@ -13,6 +13,7 @@ from holdfast_log.types import NotLeader
 from holdfast_partition_processor.catalog.input_changes import CHANGES_METADATA, changed_at_ms
 from holdfast_partition_processor.catalog.presence import PROMOTION_MS_MAX, Presence
 from holdfast_partition_processor.catalog.worker_versions import WorkerOffer
+from holdfast_partition_processor.invoker.attempt.attempt_opening import _has_foreign_input
 from holdfast_partition_processor.model.command import Command, Deployment, PayloadRule, ServiceType, SetVersionUse
 from holdfast_proto.workers import FULL_SHARE, address_of_version
 from tests.cluster.admin.conftest import FakeManifest, MemoryNode, service
@@ -176,3 +177,15 @@ async def test_a_crash_between_the_commands_leaves_a_canary_that_is_dated_when_i
     assert date(node, "v2") > canary.created_at_ms
     assert {**node.catalog.deployments, canary.id: replace(row(node, "v2"), metadata=canary.metadata)} == before
     assert await promote(node) == date(node, "v2")
+
+
+@pytest.mark.parametrize("is_delayed", [False, True])
+async def test_of_the_sends_from_during_the_canary_only_a_delayed_one_may_wait(
+    node: MemoryNode, canary: Deployment, is_delayed: bool
+) -> None:
+    sent_ms = an_hour_later(node)
+    id = node.invoke(1, "mails", "remind", at_ms=sent_ms + 2 * HOUR_MS if is_delayed else 0)
+    await ramp(node, "v2")
+    sent = node.of(id).invocation(id)
+    assert sent is not None
+    assert _has_foreign_input(sent, row(node, "v2"), node.catalog) is is_delayed

@@ -65,6 +65,10 @@ async def fields(ctx: WorkflowContext, user: int, note: str = "") -> Any:
     return await finish(ctx, user, note)
 
 
+async def optional_fields(ctx: WorkflowContext, data: str = "", note: str = "") -> Any:
+    return await finish(ctx, data, note)
+
+
 class Carts:
     def __init__(self, code: Any) -> None:
         self.workflow = Workflow("carts")
@@ -99,6 +103,7 @@ STUBS = [
     (fields, record, [7], [7, ""]),
     (record, fields, [User(7, "hi")], [7, "hi"]),
     (fields, mapping, [7, "hi"], [{"user": 7, "note": "hi"}]),
+    (optional_fields, mapping, [], [{}]),
 ]
 """Clients that describe the same body in another way."""
 

@@ -85,9 +85,9 @@ async def test_fields_need_the_option_in_both_releases(sender, worker, is_task):
     assert await sent(*releases, Rebated(1_000, 300)) == expected
 
 
-@pytest.mark.parametrize("is_task", [False, True])
-@pytest.mark.parametrize("worker", ["wait", "fail"])
-async def test_the_same_parameters_keep_their_400_while_a_release_adopts_the_option(worker, is_task):
+async def refused_by_a_validator(sender, worker):
+    """Return the outcome between two releases with the same parameters. The arguments are those of `release`."""
+
     class Small(msgspec.Struct):
         cents: int
 
@@ -96,11 +96,31 @@ async def test_the_same_parameters_keep_their_400_while_a_release_adopts_the_opt
                 raise ValueError("too much")
 
     is_strict = False
-    sender, value = release(Small, is_task=is_task), Small(700)
-    async with Engine([release(Small, worker, is_task=is_task)[0]]) as engine:
-        handle = await engine.options(delay=1).send(sender[1], value)
+    async with Engine([release(Small, **worker)[0]]) as engine:
+        handle = await engine.options(delay=1).send(release(Small, **sender)[1], Small(700))
         is_strict = True
-        assert await outcome(engine, handle) == FAILS
+        return await outcome(engine, handle)
+
+
+@pytest.mark.parametrize("is_task", [False, True])
+@pytest.mark.parametrize("worker", ["wait", "fail"])
+async def test_the_same_parameters_keep_their_400_while_a_release_adopts_the_option(worker, is_task):
+    assert await refused_by_a_validator({"is_task": is_task}, {"on_misfit": worker, "is_task": is_task}) == FAILS
+
+
+async def test_a_job_is_from_another_release_if_a_handler_has_taken_its_tasks_place():
+    assert await refused_by_a_validator({"on_misfit": "fail", "is_task": True}, {"on_misfit": "fail"}) == WAITS
+
+
+async def test_a_reading_that_was_given_up_does_not_count_as_ignoring_a_field():
+    """The body is first tried as the value of ``total``, which would drop ``rebate``, and then read by names."""
+    shop = Service("shop", on_misfit="wait")
+
+    @shop.handler
+    async def bill(ctx: Context, total: Plain | None = None, cents: int = 0, rebate: int = 0) -> str:
+        return repr((total, cents, rebate))
+
+    assert await sent(release(Rebated), (shop,), Rebated(1_000, 300)) == repr((None, 1_000, 300))
 
 
 async def test_a_call_gets_its_400_at_once():

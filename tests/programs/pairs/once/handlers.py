@@ -141,6 +141,7 @@ class App:
 
     def _begin(self, invocation_id: str, call: s.Call) -> None:
         self._world.ledger.names[invocation_id] = call.name
+        self._world.ledger.attempts[invocation_id].append((self._world.now(), self._worker))
         self._use(call.name, call.kind)
 
     # ------------------------------------------------------------ async handlers

@@ -7,7 +7,7 @@ run have the same input as their original, and so do the same work. Each cause b
 * The step exceeded its timeout in a thread, which can't be stopped.
 * The step has outlasted the shutdown deadline of its worker, or the end of its invocation, which was then reset.
 * The node was refusing a command, and the worker that kept the step's result has stopped, or the invocation was resumed
-  on another version. This excuses each piece of work only once.
+  on another version. This excuses each step of an invocation only once.
 * A saga has undone the step, so that its effect is gone. Likewise, an undo runs again after its step has.
 
 Only the first and the last cause excuse the repeat of an at-most-once step.
@@ -54,10 +54,6 @@ class Execution(Span):
     has_timed_out: bool = False
     outcome: Literal["interrupted", "failed", "succeeded"] = "interrupted"
 
-    @property
-    def version(self) -> str:
-        return self.worker.partition("#")[0]
-
     def __str__(self) -> str:
         return f"{super().__str__()} {self.outcome} in {self.worker} as {self.invocation_id[-6:]}"
 
@@ -88,6 +84,8 @@ class Ledger:
     scenario: s.Scenario
     executions: dict[Work, list[Execution]] = field(default_factory=lambda: defaultdict(list))
     executions_begun: int = 0
+    attempts: dict[str, list[tuple[float, str]]] = field(default_factory=lambda: defaultdict(list))
+    """By invocation id, when its handler began, and in which worker."""
     choices: list[Choice] = field(default_factory=list)
     stops: dict[str, float] = field(default_factory=dict)  # when each worker was told to stop
     ends: set[tuple[str, float]] = field(default_factory=set)  # when invocations ended, as far as advice followed
@@ -129,17 +127,19 @@ def _unexcused(ledger: Ledger, work: Work) -> Iterator[tuple[Execution, Executio
     executions = ledger.executions[work]
     successes = [each for each in executions if each.outcome == "succeeded"]
     choices = [each for each in ledger.choices if each.covers(work) and _asks_for_repeat(each, executions)]
-    may_lose_refused_result = True
+    have_lost_result: set[str] = set()
     for first in successes:
         following = executions[executions.index(first) + 1 :]
         again = next((each for each in following if each.outcome == "succeeded" or each.start >= first.end), None)
         if again is None or _was_reversed(ledger, work, first, again):
             continue
-        may_lose_result = not first.is_at_most_once
-        if may_lose_result and (first.has_timed_out or _was_cut_off(ledger, first, again)):
+        # Another run of the call may have come between a result and the execution that makes up for its loss.
+        earlier = [each for each in successes if each.sequence <= first.sequence and not each.is_at_most_once]
+        own = next((each for each in reversed(earlier) if each.invocation_id == again.invocation_id), None)
+        if own and (own.has_timed_out or _was_cut_off(ledger, own, again)):
             continue
-        if may_lose_result and may_lose_refused_result and _has_lost_refused_result(ledger, work, first, again):
-            may_lose_refused_result = False
+        if own and own.invocation_id not in have_lost_result and _has_lost_refused_result(ledger, work, own, again):
+            have_lost_result.add(own.invocation_id)
         elif choices and choices[0].sequence <= again.sequence:
             del choices[0]
         else:
@@ -163,7 +163,7 @@ def _was_reversed(ledger: Ledger, work: Work, first: Execution, again: Execution
 def _was_cut_off(ledger: Ledger, first: Execution, again: Execution) -> bool:
     if first.end >= ledger.stops.get(first.worker, math.inf) + SHUTDOWN_SECONDS - INSTANT:
         return True
-    ends = (time for id, time in ledger.ends if id == first.invocation_id == again.invocation_id)
+    ends = (time for id, time in ledger.ends if id == first.invocation_id)
     return any(first.start < time < first.end + INSTANT and time <= again.start for time in ends)
 
 
@@ -172,8 +172,14 @@ def _has_lost_refused_result(ledger: Ledger, work: Work, first: Execution, again
         return any(first.start <= time <= again.start for kind in kinds for time in ledger.times(work.call, kind))
 
     has_stopped = ledger.stops.get(first.worker, math.inf) <= again.start
-    was_moved = first.version != again.version and has_happened("resume", "advised resume")
+    attempts = ledger.attempts[first.invocation_id]
+    versions = {_version_of(worker) for time, worker in attempts if first.start <= time <= again.start}
+    was_moved = bool(versions - {_version_of(first.worker)}) and has_happened("resume", "advised resume")
     return (has_stopped or was_moved) and _was_refused(ledger, work, first, again)
+
+
+def _version_of(worker: str) -> str:
+    return worker.partition("#")[0]
 
 
 def _was_refused(ledger: Ledger, work: Work, first: Execution, again: Execution) -> bool:

@@ -84,6 +84,9 @@ class _Director:
         while unfinished := [run for run in await self._operator.runs() if not run.has_ended]:
             if self._loop.time() > max(began, self.ledger.last_step_start) + STANDSTILL_SECONDS:
                 break
+            if self._loop.time() > began + STANDSTILL_SECONDS / 4:  # A stranded call needs a worker of its version.
+                for version in [version for version, workers in self._workers.items() if not workers]:
+                    await self._add_worker(version)
             await self._operator.resume_all()
             await asyncio.sleep(seconds)
             seconds = min(2 * seconds, POLL_SECONDS_MAX)

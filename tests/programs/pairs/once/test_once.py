@@ -24,7 +24,8 @@ WHY_KNOWN = "a remedy leaves out restarted runs, but not the callers and callees
 
 @pytest.fixture(autouse=True)
 def without_logs_of_failed_attempts(caplog):
-    caplog.set_level(logging.CRITICAL, "holdfast")
+    for name in ("holdfast", "holdfast_cluster", "holdfast_partition_processor"):
+        caplog.set_level(logging.CRITICAL, name)
 
 
 def command_for(seed: int, violated: str) -> str:

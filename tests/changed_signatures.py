@@ -1,6 +1,7 @@
-"""A table of changes to a task's parameters, and of what becomes of a job that the other release has sent.
+"""A table of changes to parameters, and of what becomes of a send that the other release has made.
 
-tests/sdk/testing/versions/test_changed_tasks.py runs it on the test engine, and
+It holds for tasks, and with ``on_misfit="wait"`` for handlers, objects and workflows too. `tests.changed_fields` has
+the changes within classes. tests/sdk/testing/versions/test_changed_sends.py runs both tables on the test engine, and
 tests/system/upgrades/test_changed_tasks.py on real nodes.
 """
 
@@ -9,6 +10,8 @@ from typing import NamedTuple
 
 WAITS = None
 """The job does not run on this release."""
+FAILS = "failed"
+"""It fails for good."""
 
 
 class Change(NamedTuple):
@@ -19,6 +22,8 @@ class Change(NamedTuple):
     new: str
     new_call: str
     on_old: str | None
+    old_types: str = ""  # The source of the classes that differ between the releases.
+    new_types: str = ""
 
 
 TYPES = """
@@ -133,6 +138,14 @@ CHANGES = [Change(*row) for row in [
     ("first_bytes", "", "", WAITS, "data: bytes", BINARY, WAITS),
 ]]
 # fmt: on
+CALLS_OF_HANDLERS = {
+    "optional_beside_bytes": {"new_call": FORGED, "on_old": FORGED},
+    "optional_beside_base64_bytes": {"new_call": "b'\"YWJj\"'", "on_old": "b'\"YWJj\"'"},
+    "optional_beside_empty_bytes": {"new_call": "b'null'", "on_old": "b'null'"},
+    "required_beside_bytes": {"new_call": f"{FORGED}, False"},
+    "renamed_beside_bytes": {"new_call": FORGED},
+}
+"""Beside other parameters, a handler's bytes must be one JSON value in any release. So these rows send it others."""
 
 
 def task_source(name: str, parameters: str) -> str:
@@ -153,8 +166,3 @@ def evaluate(expression: str, source: str = TYPES, **names: object):
     namespace = {"__name__": __name__, **names}
     exec(compile(source, __file__, "exec"), namespace)  # noqa: S102 - the table's own text
     return eval(expression, namespace)  # noqa: S307
-
-
-def expected(arguments: str) -> str:
-    """Return what a task notes if it gets the arguments that this text names."""
-    return repr(evaluate(f"[{arguments}]"))

@@ -1,266 +1,216 @@
-"""Jobs cross each change of `tests.changed_signatures` in each order of deployment, on real nodes with workers.
+"""Sends cross each change of `tests.changed_signatures` and `tests.changed_fields`, on real nodes with workers.
 
-A seed chooses how each job is sent. Each release of the app has a web process, which sends, and workers, which write
-what they were called with into a ledger.
+They go to tasks, handlers, objects and workflows, in each order of deployment, and during a canary and a rollback.
+Unless a test uses every kind of callee and of sender, a seed chooses them.
 """
 
 import itertools
-import json
 import random
-import sqlite3
-import sys
 from collections import Counter
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from functools import partial
-from typing import NamedTuple
 
 import pytest
 
-from benchmarks.harness.cluster import Cluster, Machine
-from benchmarks.harness.processes import Process
-from holdfast import SyncClient, outbox
-from tests.changed_signatures import CHANGES, TYPES, WAITS, Change, evaluate, expected, task_source
-from tests.cluster.real_node import run_cli
-from tests.system.releases import EIGHTH, environment_of
+from tests.changed_apps import KINDS, OTHER, callees_of, one_callee_of_each_change
+from tests.changed_signatures import CHANGES, FAILS, WAITS
+from tests.system.releases import EIGHTH, NINTH, environment_of
+from tests.system.upgrades.changed_site import REFUSED, SECONDS_MAX, Site
 from tests.waiting import eventually
 
-SECONDS_MAX = 120
 pytestmark = pytest.mark.timeout(10 * SECONDS_MAX)
 
-SENDERS = ("task", "client", "outbox", "handler")
-APP = """
-import os, sqlite3, sys
-from holdfast import Context, IngressError, RetryPolicy, Service, SyncClient, outbox, serve
-
-jobs = Service("jobs", retry=RetryPolicy(max_attempts=1), on_max_attempts="fail")
-web = Service("web_" + RELEASE)
-client = SyncClient()
-
-def note(name, arguments):
-    with open(os.environ["LEDGER"], "a") as ledger:
-        ledger.write(f"{name} {arguments}\\n")
-    return arguments
-
-def given(*args, **kwargs):
-    return args, kwargs
-
-def send_directly(sender, name, key):
-    task, (args, kwargs) = globals()[name], CALLS[name]()
-    try:
-        if sender == "task":
-            task.options(idempotency_key=key).send(*args, **kwargs)
-        elif sender == "client":
-            client.options(idempotency_key=key).send(task, *args, **kwargs)
-        else:
-            with sqlite3.connect(os.environ["OUTBOX"], timeout=60) as db:
-                outbox.options(idempotency_key=key).send(db, task, *args, **kwargs)
-            db.close()
-    except IngressError:
-        return False
-    return True
-
-@web.handler
-async def send(ctx: Context, sends: list[list[str]]) -> list[str]:
-    accepted = []
-    for sender, name, key in sends:
-        if sender == "handler":
-            args, kwargs = CALLS[name]()
-            ctx.options(idempotency_key=key).send(globals()[name], *args, **kwargs)
-        if sender == "handler" or await ctx.run(send_directly, sender, name, key):
-            accepted.append(key)
-    return accepted
-
-if __name__ == "__main__":
-    serve([globals()[sys.argv[1]]])
-"""
+SENDERS = ("client", "handler", "outbox", "ingest")
+SENDERS_OF_JOBS = ("task", "client", "outbox", "handler")
+PARTS = ("sender", "node", "worker")
+WAIT = {"on_misfit": "wait"}
+BEFORE_CANARY, DURING_CANARY = "delayed before the canary", "delayed during the canary"
 
 
-def source_of(release):
-    declarations, _, main = APP.partition("if __name__")
-    calls = [f"{each.name!r}: lambda: given({getattr(each, f'{release}_call')})" for each in CHANGES]
-    tasks = [task_source(each.name, getattr(each, release)) for each in CHANGES]
-    parts = f"RELEASE = {release!r}", TYPES, declarations, *tasks, f"CALLS = {{{', '.join(calls)}}}"
-    return "\n".join((*parts, f"if __name__{main}"))
-
-
-class Job(NamedTuple):
-    change: Change
-    release: str  # That of its sender.
-
-    @property
-    def own_arguments(self):
-        parameters, call = getattr(self.change, self.release), getattr(self.change, f"{self.release}_call")
-        source = TYPES + task_source("task", parameters).replace("@jobs.task", "")
-        return evaluate(f"task({call})", source, note=lambda name, text: text)
-
-    @property
-    def other_arguments(self):
-        """What it runs with on the other release, or WAITS."""
-        arguments = self.change.on_new if self.release == "old" else self.change.on_old
-        return WAITS if arguments is WAITS else expected(arguments)
-
-
-class Site:
-    """Each of ``sender``, ``node`` and ``worker`` is an environment, which may choose an earlier Holdfast."""
-
-    def __init__(self, stack, directory, seed, *, nodes=1, sender=None, node=None, worker=None):
-        directory.mkdir()
-        self._stack, self._directory, self._draws = stack, directory, random.Random(seed)
-        self._worker_code, self._worker, self._versions = worker or {}, None, itertools.count(1)
-        self.jobs = {}
-        """By idempotency key, the jobs that were sent, or written to the outbox."""
-        self.refused = set()
-        settings = ["node.partitions=3", "workers.grace=1s"]
-        self.cluster = Cluster(directory, [Machine(environment=node or {})] * nodes, settings=settings)
-        stack.callback(self.cluster.close)
-        self.cluster.start()
-        self.client = stack.enter_context(SyncClient(",".join(self.cluster.grpc)))
-        self._outbox = stack.enter_context(closing(sqlite3.connect(directory / "outbox.db", timeout=60)))
-        self._outbox.executescript(outbox.schema("sqlite"))
-        (directory / "ledger").touch()
-        self._start("reader", [*Machine().program, "outbox", str(directory / "outbox.db")], node or {})
-        for release in ("old", "new"):
-            (directory / f"{release}.py").write_text(source_of(release))
-            self._serve(f"web-{release}", release, "web", sender or {})
-
-    def _start(self, name, arguments, code):
-        addresses = ",".join(self.cluster.grpc)
-        variables = {"HOLDFAST_ADDRESS": addresses, "HOLDFAST_CONNECT": addresses, "HOLDFAST_VERSION": name, **code}
-        variables |= {"LEDGER": str(self._directory / "ledger"), "OUTBOX": str(self._directory / "outbox.db")}
-        process = Process(name, [sys.executable, *arguments], self._directory / f"{name}.log", variables)
-        self._stack.callback(process.kill)
-        process.start()
-        return process
-
-    def _serve(self, name, release, service, code):
-        process = self._start(name, [str(self._directory / f"{release}.py"), service], code)
-
-        def is_connected():
-            process.check_alive()
-            return f":{process.pid}:" in str(self._ask("workers", "list"))
-
-        eventually(is_connected, f"{name} is connected", SECONDS_MAX)
-        return process
-
-    def _ask(self, *arguments):
-        return run_cli(*arguments, "--json", "--address", self.cluster.grpc[0]).json
-
-    def stop_worker(self):
-        """Until the version counts as vacant, even 0.8.0 lets its jobs wait, so outcomes would depend on timing."""
-        self._worker.stop()
-        eventually(lambda: self._running_version()["vacant_since_ms"], f"{self.version} is vacant", SECONDS_MAX)
-
-    def _running_version(self):
-        return next(each for each in self._ask("workers", "list")["versions"] if each["version"] == self.version)
-
-    def start_worker(self, release):
-        self.version = f"jobs-{next(self._versions)}"
-        self._worker = self._serve(self.version, release, "jobs", self._worker_code)
-
-    def send(self, release):
-        """Send a job for each change from this release, and wait until the nodes have them all."""
-        sends = [[self._draws.choice(SENDERS), each.name, f"{len(self.jobs)}-{each.name}"] for each in CHANGES]
-        accepted = self.client.call_by_name(f"web_{release}", "send", sends, timeout=SECONDS_MAX)
-        self.jobs |= {key: Job(change, release) for change, (_, _, key) in zip(CHANGES, sends, strict=True)}
-        self.refused |= {key for _, _, key in sends} - set(accepted)
-
-        def have_arrived():
-            rows = self._outbox.execute("SELECT headers FROM holdfast_outbox WHERE refused IS NOT NULL").fetchall()
-            self.refused |= {json.loads(headers)["$options"]["idempotency_key"] for (headers,) in rows}
-            return self._invocations().keys() == self.jobs.keys() - self.refused
-
-        eventually(have_arrived, "the jobs have arrived", SECONDS_MAX)
-
-    def _invocations(self):
-        return {each.idempotency_key: each for each in self.client.invocations(service="jobs")}
-
-    def settle(self):
-        """Return each job's arguments, WAITS, or "failed", once the running version has tried them all."""
-        deployment = self._running_version()["deployment"]["id"]
-
-        def is_tried(job):
-            waits = (job.last_failure or "").startswith("ForeignValue")
-            is_here = job.status == "backing_off" and job.deployment == deployment
-            return job.completed_at is not None or (waits and is_here)
-
-        def are_all_tried():
-            jobs.update(self._invocations())
-            return all(map(is_tried, jobs.values()))
-
-        jobs = {}
-        try:
-            eventually(are_all_tried, f"{self.version} has tried each job", SECONDS_MAX)
-        except AssertionError as error:
-            error.add_note("\n".join(str(each) for each in jobs.values() if not is_tried(each)))
-            raise
-        return {key: self._outcome(job) for key, job in jobs.items()}
-
-    def _outcome(self, job):
-        if job.completed_at is None:
-            return WAITS
-        return self.client.attach(job.id) if job.status == "succeeded" else "failed"
-
-    def reports_stranded(self, tasks):
-        """Return whether `holdfast status` says what does not fit for exactly these tasks."""
-        troubles = [each for each in self._ask("status")["troubles"] if each["kind"] == "stranded"]
-        reported = {each["handler"] for each in troubles if "is not valid: " in each["summary"]}
-        return reported == tasks and len(troubles) == len(tasks)
-
-    def ledger(self):
-        return Counter((self._directory / "ledger").read_text().splitlines())
-
-
-def releases(site):
-    """Send before and after the workers of a release and of its rollback, and yield each release that has run."""
+def restarts(site):
+    """Send before and after the workers of a release and of its rollback. Yield when the workers can try the sends."""
     site.start_worker("old")
-    site.send("new")
-    yield "old"
-    for release, other in (("new", "old"), ("old", "new")):
-        site.stop_worker()
-        site.send(other)
+    site.send("new", "before the workers' release")
+    yield
+    for release, event in (("new", "release"), ("old", "rollback")):
+        site.stop_worker(OTHER[release])
+        site.send(OTHER[release], f"queued during the {event}")
         site.start_worker(release)
-        site.send(other)
-        yield release
-    site.stop_worker()
+        site.send(OTHER[release], f"after the {event}")
+        yield
+    site.stop_worker("old")
     site.start_worker("new")
-    yield "new"
+    yield
+
+
+def canary(site, share=50):
+    """Like `restarts`, for a canary that is promoted, and then rolled back by a command."""
+    site.start_worker("old")
+    site.start_worker("new", ramp=share)
+    site.send("old", "during the canary")
+    site.send("new", "during the canary")
+    yield
+    site.command("workers", "promote", site.workers["new"].version)
+    site.stop_worker("old")
+    site.send("old", "after the promotion")
+    yield
+    site.start_worker("old", ramp=0)
+    site.command("workers", "rollback", site.workers["old"].version)
+    site.send("new", "after the command to roll back")
+    yield
+    site.stop_worker("new")
+    yield
+    site.stop_worker("old")
+    site.start_worker("new")
+    yield
+
+
+def delays(site):
+    """Like `restarts`, for sends that start only after a canary's promotion.
+
+    The services are paused until then, so that no guess is needed of a delay that outlasts the promotion.
+    """
+    site.start_worker("old")
+    site.hold_services(is_held=True)
+    site.send("old", BEFORE_CANARY, delay=0.01)
+    site.start_worker("new", ramp=50)
+    site.send("old", DURING_CANARY, delay=0.01)
+    site.command("workers", "promote", site.workers["new"].version)
+    site.stop_worker("old")
+    site.hold_services(is_held=False)
+    yield
+    site.stop_worker("new")
+    site.start_worker("old")
+    yield
+
+
+def one_of(senders, seed):
+    draws = random.Random(seed)
+    return lambda callee: [draws.choice(senders)]
+
+
+def tally(outcomes):
+    return dict(Counter({WAITS: "waits", FAILS: FAILS, REFUSED: REFUSED}.get(each, "ran") for each in outcomes))
+
+
+def check_table(directory, deploy, callees, senders, **arguments):
+    """Check after each step that every send has an outcome that the table gives for a release that could try it."""
+    with ExitStack() as stack:
+        site, before, earlier_releases, waited = (
+            Site(stack, directory / "site", callees, senders, **arguments),
+            {},
+            (),
+            set(),
+        )
+        for _ in deploy(site):
+            outcomes, wrong = site.settle(), {}
+            for send, outcome in outcomes.items():
+                allowed = {send.outcome_on(release) for release in site.workers}
+                if before.get(send, WAITS) is not WAITS:
+                    allowed = {before[send]}
+                elif send in before:  # It may have moved between two workers before one of them stopped.
+                    allowed |= {send.outcome_on(release) for release in earlier_releases} - {WAITS}
+                if outcome not in allowed:
+                    wrong[send] = f"{outcome} is not in {allowed}"
+            assert not wrong, "\n".join(f"{send}: {text}" for send, text in wrong.items())
+            waiting = {send for send, outcome in outcomes.items() if outcome is WAITS}
+            if len(site.workers) == 1:
+                is_reported = partial(site.reports_stranded, {send.callee for send in waiting})
+                eventually(is_reported, "status reports the sends that wait", SECONDS_MAX)
+            before, earlier_releases, waited = outcomes, tuple(site.workers), waited | waiting
+        print(f"{len(before)} sends, of which {len(waited)} have waited: {tally(before.values())}")
+        assert WAITS not in before.values()
+        assert site.ledger() == Counter(f"{send.callee} {end}" for send, end in before.items() if end != FAILS)
 
 
 @pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.long)])
 def test_each_job_runs_with_its_arguments_or_waits_visibly(nodes, seed, tmp_path):
-    with ExitStack() as stack:
-        site, wanted = Site(stack, tmp_path / "site", seed, nodes=nodes), {}
-        for release in releases(site):
-            for key, job in site.jobs.items():
-                if wanted.get(key, WAITS) is WAITS:
-                    wanted[key] = job.own_arguments if job.release == release else job.other_arguments
-            assert (site.settle(), site.refused) == (wanted, set())
-            waiting = {site.jobs[key].change.name for key in wanted if wanted[key] is WAITS}
-            eventually(partial(site.reports_stranded, waiting), "status reports the jobs that wait", SECONDS_MAX)
-        assert WAITS not in wanted.values()
-        assert site.ledger() == Counter(f"{site.jobs[key].change.name} {wanted[key]}" for key in wanted)
+    check_table(
+        tmp_path, restarts, callees_of(["task"], CHANGES), one_of(SENDERS_OF_JOBS, seed), options={}, nodes=nodes
+    )
 
 
-def right_jobs(directory, seed, **code):
-    """Return the keys of the jobs that have run with the right arguments, and of those that were accepted but not."""
+@pytest.mark.parametrize(
+    ("deploy", "nodes"),
+    [(canary, 1), *(pytest.param(each, 3, marks=pytest.mark.long) for each in (restarts, canary, delays))],
+)
+def test_with_the_option_a_send_runs_with_all_its_fields_or_waits_visibly(deploy, nodes, seed, tmp_path):
+    check_table(tmp_path, deploy, one_callee_of_each_change(seed), one_of(SENDERS, seed), options=WAIT, nodes=nodes)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", KINDS)
+def test_with_the_option_every_sender_follows_the_table_in_each_order_of_deployment(kind, tmp_path):
+    check_table(tmp_path, restarts, callees_of([kind]), lambda callee: SENDERS, options=WAIT)
+
+
+@pytest.mark.long
+def test_with_the_option_every_callee_follows_the_table_during_a_canary_and_its_rollback(seed, tmp_path):
+    check_table(tmp_path, canary, callees_of(), one_of(SENDERS, seed), options=WAIT)
+
+
+def histories(directory, deploy, callees, senders, **code):
+    """Run the sends without the option, and return each one's outcomes after the steps that leave one release."""
     with ExitStack() as stack:
-        site = Site(stack, directory, seed, **code)
-        *_, outcomes = (site.settle() for _ in releases(site))
-        jobs = site.jobs
-        right = {
-            key for key, got in outcomes.items() if got and got in (jobs[key].own_arguments, jobs[key].other_arguments)
-        }
-        return right, outcomes.keys() - right
+        site, found = Site(stack, directory, callees, senders, options={}, **code), {}
+        for _ in deploy(site):
+            outcomes = site.settle()
+            if len(site.workers) == 1:
+                for send, outcome in outcomes.items():
+                    found.setdefault(send, []).append(outcome)
+        return found
+
+
+def on_both_releases(directory, deploy, callees, make_senders):
+    """Return the `histories` of the same sends on 0.9.0 and on this code."""
+    previous = dict.fromkeys(PARTS, environment_of(NINTH, directory))
+    was = histories(directory / "previous", deploy, callees, make_senders(), **previous)
+    now = histories(directory / "present", deploy, callees, make_senders())
+    for name, found in (("0.9.0", was), ("now", now)):
+        print(f"{name}: {len(found)} sends: {tally(each[-1] for each in found.values())}")
+    assert now.keys() == was.keys()
+    return was, now
+
+
+def differences(wanted, got):
+    return "\n".join(f"{send}: {got[send]} instead of {wanted[send]}" for send in wanted if got[send] != wanted[send])
 
 
 @pytest.mark.long
 @pytest.mark.needs("git history")
-def test_what_was_right_stays_right_in_each_mix_with_the_previous_release(seed, tmp_path):
-    previous, parts = environment_of(EIGHTH, tmp_path), ("sender", "node", "worker")
-    was_right, was_lost = right_jobs(tmp_path / "previous", seed, **dict.fromkeys(parts, previous))
+@pytest.mark.parametrize("deploy", [restarts, partial(canary, share=0)], ids=["restarts", "canary"])
+def test_without_the_option_each_send_ends_as_on_the_previous_release(deploy, seed, tmp_path):
+    """The canary has no share, since two runs would give it different sends. It still gets those that only it fits."""
+    was, now = on_both_releases(tmp_path, deploy, callees_of(), lambda: one_of(SENDERS, seed))
+    assert now == was, differences(was, now)
+
+
+@pytest.mark.long
+@pytest.mark.needs("git history")
+def test_without_the_option_a_send_delayed_during_a_canary_no_longer_fails_unless_an_earlier_one_did(seed, tmp_path):
+    was, now = on_both_releases(tmp_path, delays, one_callee_of_each_change(seed), lambda: lambda callee: SENDERS)
+    failed = [send for send in was if send.moment == DURING_CANARY and was[send][0] == FAILS]
+    wanted = was | {send: was[send._replace(moment=BEFORE_CANARY, is_guarded=True)] for send in failed}
+    assert wanted != was
+    assert now == wanted, differences(wanted, now)
+
+
+def right_jobs(directory, seed, **code):
+    """Return the jobs that have run with the right arguments, and those that were accepted but have not."""
+    found = histories(directory, restarts, callees_of(["task"], CHANGES), one_of(SENDERS_OF_JOBS, seed), **code)
+    ends = {job: history[-1] for job, history in found.items() if history[-1] != REFUSED}
+    right = {job for job, end in ends.items() if end and end in map(job.outcome_on, OTHER)}
+    return right, ends.keys() - right
+
+
+@pytest.mark.long
+@pytest.mark.needs("git history")
+def test_what_was_right_stays_right_in_each_mix_with_an_earlier_release(seed, tmp_path):
+    previous = environment_of(EIGHTH, tmp_path)
+    was_right, was_lost = right_jobs(tmp_path / "previous", seed, **dict.fromkeys(PARTS, previous))
     print(f"all on 0.8.0: {len(was_right)} right, {len(was_lost)} lost")
     assert was_right
-    for old_parts in (*itertools.combinations(parts, 1), *itertools.combinations(parts, 2)):
+    for old_parts in (*itertools.combinations(PARTS, 1), *itertools.combinations(PARTS, 2)):
         right, lost = right_jobs(tmp_path / "-".join(old_parts), seed, **dict.fromkeys(old_parts, previous))
         print(f"{old_parts} on 0.8.0: {len(right)} right, {len(lost)} lost")
         assert was_right <= right, old_parts

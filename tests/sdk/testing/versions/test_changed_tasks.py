@@ -1,4 +1,7 @@
-"""A job runs with its own arguments on another release of its task, or waits for code that fits."""
+"""A job runs with its own arguments on another release of its task, or waits for code that fits.
+
+These are the single cases. test_changed_sends.py runs the table of changes.
+"""
 
 import logging
 import random
@@ -16,7 +19,7 @@ from holdfast_cluster.programs.sources.outbox.row import record_of
 from holdfast_proto.endpoint_pb2 import Open
 from holdfast_proto.ingress_pb2 import InvokeRequest, Target
 from holdfast_proto.protocol_pb2 import InputCommandMessage
-from tests.changed_signatures import CHANGES, TYPES, WAITS, evaluate, expected, task_source
+from tests.changed_signatures import CHANGES, TYPES, evaluate, task_source
 
 
 def release(parameters, call="", **options):
@@ -24,35 +27,6 @@ def release(parameters, call="", **options):
     jobs = Service("jobs", retry=RetryPolicy(max_attempts=1), on_max_attempts="fail", **options)
     expression = f"jobs, export, (lambda *args, **kwargs: (args, kwargs))({call})"
     return evaluate(expression, TYPES + task_source("export", parameters), jobs=jobs, note=lambda name, text: text)
-
-
-def directions():
-    for each in CHANGES:
-        yield pytest.param(each.old, each.old_call, each.new, each.on_new, id=f"{each.name}: old sender")
-        yield pytest.param(each.new, each.new_call, each.old, each.on_old, id=f"{each.name}: new sender")
-
-
-@pytest.mark.parametrize("how", ["before the release", "after the release", "from a handler"])
-@pytest.mark.parametrize(("sender", "call", "worker", "arguments"), list(directions()))
-async def test_a_job_runs_with_its_arguments_or_waits(sender, call, worker, arguments, how):
-    (own, task, (args, kwargs)), (other, _, _), web = release(sender, call), release(worker), Service("web")
-
-    @web.handler
-    async def relay(ctx: Context) -> str:
-        return await ctx.send(task, *args, **kwargs).invocation_id
-
-    async with Engine([own if how == "before the release" else other, web]) as engine:
-        if how == "from a handler":
-            job = engine.invocation(await engine.call(relay))
-        else:
-            job = await task.options(delay=60).asend(*args, **kwargs)
-        if how == "before the release":
-            await engine.deploy([other, web], take_over=True)
-        if arguments is WAITS:
-            with pytest.raises(HandlerFailed, match="Another version has sent the job"):
-                await job.result()
-            await engine.deploy([own, web], take_over=True)
-        assert await job.result() == (task(*args, **kwargs) if arguments is WAITS else expected(arguments))
 
 
 async def test_a_job_that_has_waited_still_has_its_attempts_and_runs_at_most_once():

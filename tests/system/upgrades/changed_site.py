@@ -1,0 +1,243 @@
+"""Real nodes with two releases of the app of `tests.changed_apps`.
+
+Each release has a web process, which sends, and workers, which write what they were called with into a ledger.
+"""
+
+import itertools
+import json
+import re
+import sqlite3
+import sys
+from collections import Counter
+from contextlib import closing
+from typing import NamedTuple
+
+from benchmarks.harness.cluster import Cluster, Machine
+from benchmarks.harness.processes import Process
+from holdfast import SyncClient, outbox
+from tests.changed_apps import OTHER, Callee, source_of
+from tests.changed_fields import CAUGHT_BY_NODES
+from tests.changed_signatures import FAILS, WAITS
+from tests.cluster.real_node import run_cli
+from tests.waiting import eventually
+
+SECONDS_MAX = 120
+REFUSED = "refused"
+"""The outcome of a send that has raised, or whose row the outbox keeps."""
+_MISFIT = re.compile("is not valid: |a value has the field `")
+PROGRAM = """
+import os, sqlite3, sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from holdfast import IngressError, SyncClient, outbox, serve
+
+web, client = Service("web_" + RELEASE), SyncClient()
+
+def note(label, arguments):
+    with open(os.environ["LEDGER"], "a") as ledger:
+        ledger.write(f"{label} {arguments}\\n")
+    return arguments
+
+def options_of(kind, key, delay):
+    return ({"idempotency_key": key} if kind in ("task", "handler") else {}) | ({"delay": delay} if delay else {})
+
+def is_accepted(sender, kind, name, key, delay):
+    target, args, kwargs = prepare(kind, name, key)
+    try:
+        if sender == "task":
+            target.options(**options_of(kind, key, delay)).send(*args, **kwargs)
+        elif sender == "client":
+            client.options(**options_of(kind, key, delay)).send(target, *args, **kwargs)
+        else:
+            with client.ingest(key) as producer:
+                producer.options(offset=0).send(target, *args, **kwargs)
+    except IngressError as error:
+        if error.code != 400:
+            raise
+        return False
+    return True
+
+def send_directly(sends):
+    with closing(sqlite3.connect(os.environ["OUTBOX"], timeout=60)) as db, db:
+        for sender, kind, name, key, delay in sends:
+            if sender == "outbox":
+                target, args, kwargs = prepare(kind, name, key)
+                outbox.options(**options_of(kind, key, delay)).send(db, target, *args, **kwargs)
+    direct = [each for each in sends if each[0] not in ("outbox", "handler")]
+    with ThreadPoolExecutor(8) as threads:
+        accepted = list(threads.map(lambda each: is_accepted(*each), direct))
+    return [each[3] for each, is_in in zip(direct, accepted) if not is_in]
+
+@web.handler(retry=RetryPolicy(max_attempts=1), on_max_attempts="fail")
+async def send(ctx: Context, sends: list[tuple[str, str, str, str, float]]) -> list[str]:
+    "Return the keys of the sends that were refused."
+    for sender, kind, name, key, delay in sends:
+        if sender == "handler":
+            target, args, kwargs = prepare(kind, name, key)
+            ctx.options(**options_of(kind, key, delay)).send(target, *args, **kwargs)
+    return await ctx.run(send_directly, sends)
+
+serve([web] if sys.argv[1] == "web" else [*services.values()])
+"""
+
+
+class Send(NamedTuple):
+    moment: str  # What the deployment was like when it was made.
+    release: str  # That of its sender.
+    sender: str  # "task", "client", "handler", "outbox" or "ingest".
+    callee: Callee
+    is_guarded: bool  # Whether the nodes check it for the fields that only its release has.
+
+    def __repr__(self):
+        return f"{self.callee} by {self.sender} of {self.release}, {self.moment}"
+
+    def outcome_on(self, release):
+        if self.is_guarded and release != self.release and self.callee.change.name in CAUGHT_BY_NODES:
+            return WAITS
+        return self.callee.outcome(self.release, release)
+
+
+class Worker(NamedTuple):
+    release: str
+    version: str
+    process: Process
+
+
+class Site:
+    """``senders`` returns the kinds of sender that send to a callee in one round. ``options`` are for the services.
+
+    Each of ``sender``, ``node`` and ``worker`` is an environment, which may choose an earlier Holdfast.
+    """
+
+    def __init__(self, stack, directory, callees, senders, *, options, nodes=1, sender=None, node=None, worker=None):
+        directory.mkdir()
+        self._stack, self._directory, self._callees, self._senders = stack, directory, callees, senders
+        self._worker_code, self._versions = worker or {}, itertools.count(1)
+        self.workers = {}
+        """By release, the worker that runs."""
+        self._sends, self._refused, self._ends = {}, set(), {}  # Each is by key.
+        self._released = set()
+        self._keys = {}  # By invocation id.
+        settings = ["node.partitions=3", "workers.grace=1s"]
+        self._cluster = Cluster(directory, [Machine(environment=node or {})] * nodes, settings=settings)
+        stack.callback(self._cluster.close)
+        self._cluster.start()
+        self._client = stack.enter_context(SyncClient(",".join(self._cluster.grpc)))
+        self._outbox = stack.enter_context(closing(sqlite3.connect(directory / "outbox.db", timeout=60)))
+        self._outbox.executescript(outbox.schema("sqlite"))
+        (directory / "ledger").touch()
+        self._start("reader", [*Machine().program, "outbox", str(directory / "outbox.db")], node or {})
+        for release in OTHER:
+            source = f"RELEASE = {release!r}\n{source_of(release, callees, **options)}{PROGRAM}"
+            (directory / f"{release}.py").write_text(source)
+            self._serve(f"web-{release}", release, "web", sender or {})
+
+    def _start(self, name, arguments, code):
+        addresses = ",".join(self._cluster.grpc)
+        variables = {"HOLDFAST_ADDRESS": addresses, "HOLDFAST_CONNECT": addresses, "HOLDFAST_VERSION": name, **code}
+        variables |= {"LEDGER": str(self._directory / "ledger"), "OUTBOX": str(self._directory / "outbox.db")}
+        process = Process(name, [sys.executable, *arguments], self._directory / f"{name}.log", variables)
+        self._stack.callback(process.kill)
+        process.start()
+        return process
+
+    def _serve(self, name, release, role, code):
+        process = self._start(name, [str(self._directory / f"{release}.py"), role], code)
+
+        def is_connected():
+            return f":{process.pid}:" in str(self._ask("workers", "list").json)
+
+        eventually(is_connected, f"{name} is connected", SECONDS_MAX, process)
+        return process
+
+    def _ask(self, *arguments):
+        return run_cli(*arguments, "--json", "--address", self._cluster.grpc[0])
+
+    def command(self, *arguments):
+        result = self._ask(*arguments)
+        assert result.code == 0, result
+
+    def start_worker(self, release, *, ramp=None):
+        version = f"app-{next(self._versions)}"
+        code = self._worker_code | ({} if ramp is None else {"HOLDFAST_RAMP": str(ramp)})
+        self._released.add(release)
+        self.workers[release] = Worker(release, version, self._serve(version, release, "worker", code))
+
+    def stop_worker(self, release):
+        """Until the version counts as vacant, even 0.8.0 lets its jobs wait, so outcomes would depend on timing."""
+        worker = self.workers.pop(release)
+        worker.process.stop()
+        eventually(lambda: self._version_of(worker)["vacant_since_ms"], f"{worker.version} is vacant", SECONDS_MAX)
+
+    def _version_of(self, worker):
+        return next(each for each in self._ask("workers", "list").json["versions"] if each["version"] == worker.version)
+
+    def hold_services(self, *, is_held):
+        for service in dict.fromkeys(each.service for each in self._callees):
+            self.command("services", "pause" if is_held else "resume", service)
+
+    def send(self, release, moment, *, delay=0):
+        """Send to each callee from this release, and wait until the nodes have all that they accept."""
+        is_guarded = self._is_guarded(release)
+        sends = [Send(moment, release, how, each, is_guarded) for each in self._callees for how in self._senders(each)]
+        by_key = {f"send-{number}": each for number, each in enumerate(sends, len(self._sends))}
+        self._sends |= by_key
+        orders = [(each.sender, each.callee.kind, each.callee.change.name, key, delay) for key, each in by_key.items()]
+        self._refused |= set(self._client.call_by_name(f"web_{release}", "send", orders, timeout=SECONDS_MAX))
+        # A record of `ingest` has no idempotency key, but a callee gets only one in a round.
+        records = {each.callee.names: key for key, each in by_key.items() if each.sender == "ingest"}
+        earlier = set(self._keys)
+
+        def have_arrived():
+            rows = self._outbox.execute("SELECT key, headers FROM holdfast_outbox WHERE refused IS NOT NULL").fetchall()
+            self._refused |= {key or json.loads(headers)["$options"]["idempotency_key"] for key, headers in rows}
+            for each in itertools.takewhile(lambda info: info.id not in earlier, self._invocations()):
+                self._keys[each.id] = each.key or each.idempotency_key or records[each.service, each.handler]
+            return sorted(self._keys.values()) == sorted(self._sends.keys() - self._refused)
+
+        eventually(have_arrived, "the sends have arrived", SECONDS_MAX)
+
+    def _is_guarded(self, release):
+        """Nodes guard a new field once a worker has declared it, and a removed one in the sends from before that."""
+        if release == "new":
+            return "new" in self._released
+        return "old" in self.workers and "new" not in self._released
+
+    def _invocations(self):
+        """Yield the newest first, and read only as many pages as the caller takes."""
+        return (each for each in self._client.invocations() if not each.service.startswith("web_"))
+
+    def settle(self):
+        """Return each send's arguments, WAITS, FAILS or REFUSED, once a running version has tried them all."""
+        deployments = {self._version_of(each)["deployment"]["id"] for each in self.workers.values()}
+
+        def is_tried(info):
+            waits = (info.last_failure or "").startswith(("ForeignValue", "DroppedField"))
+            is_here = info.status == "backing_off" and info.deployment in deployments
+            return info.completed_at is not None or (waits and is_here)
+
+        def all_tried():
+            tried = list(itertools.takewhile(is_tried, self._invocations()))
+            return len(tried) == len(self._keys) and tried
+
+        try:
+            invocations = eventually(all_tried, "each send has been tried", SECONDS_MAX)
+        except AssertionError as error:
+            untried = itertools.filterfalse(is_tried, self._invocations())
+            error.add_note("\n".join(f"{self._sends[self._keys[each.id]]}: {each}" for each in untried))
+            raise
+        for each in invocations:
+            if each.completed_at is not None and (key := self._keys[each.id]) not in self._ends:
+                self._ends[key] = self._client.attach(each.id) if each.status == "succeeded" else FAILS
+        return {
+            each: REFUSED if key in self._refused else self._ends.get(key, WAITS) for key, each in self._sends.items()
+        }
+
+    def reports_stranded(self, callees):
+        """Return whether `holdfast status` says what does not fit for exactly these callees."""
+        troubles = [each for each in self._ask("status").json["troubles"] if each["kind"] == "stranded"]
+        reported = [(each["service"], each["handler"]) for each in troubles if _MISFIT.search(each["summary"])]
+        return len(troubles) == len(callees) and set(reported) == {each.names for each in callees}
+
+    def ledger(self):
+        return Counter((self._directory / "ledger").read_text().splitlines())

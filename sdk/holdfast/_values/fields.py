@@ -10,10 +10,13 @@ import dataclasses
 import inspect
 from collections import deque
 from collections.abc import Iterator, Mapping
+from itertools import islice, product
 from typing import Any, NamedTuple, cast
 
 import msgspec
 
+REPLACED_RECORDS_MAX = 100
+"""The records of a long list are alike, and examining them all would hold up the event loop."""
 _NO_DEFAULT = object()
 _SEQUENCES = (list, tuple, deque)
 
@@ -90,29 +93,29 @@ def _extends_object(old: Any, new: Any, members: Mapping[str, _Member]) -> bool:
 
 def dropped_members(data: Any, value: Any) -> Iterator[tuple[Any, str, Any]]:
     """Yield the record, name and content of each member of the JSON ``data`` that ``value``, read from it, lacks."""
-    return ((record, name, members[name]) for record, name, members in _dropped(data, value))
+    for record, sent, members in _records(data, value):
+        yield from ((record, name, content) for name, content in sent.items() if name not in members)
 
 
-def _dropped(data: Any, value: Any) -> Iterator[tuple[Any, str, dict[str, Any]]]:
-    """Like `dropped_members`, with all members of the record in place of the content."""
-    if _is_root_model(value):
-        value = value.root
-    if isinstance(data, list) and isinstance(value, _SEQUENCES):
-        items, values = cast("tuple[list[Any], Any]", (data, value))
-        for item, read in zip(items, values, strict=False):
-            yield from _dropped(item, read)
-    elif isinstance(data, list) and isinstance(value, set | frozenset):
-        items, values = cast("tuple[list[Any], Any]", (data, value))
-        for read in {each.__class__: each for each in values}.values():
-            for item in items:
-                yield from _dropped(item, read)
-    elif isinstance(data, dict):
-        members = dict(_other_input_names(value)) | dict(_members(value))
-        for name, content in cast("dict[str, Any]", data).items():
-            if name in members:
-                yield from _dropped(content, members[name].value)
-            else:
-                yield value, name, cast("dict[str, Any]", data)
+def _records(data: Any, value: Any) -> Iterator[tuple[Any, dict[str, Any], dict[str, _Member]]]:
+    """Yield each part of ``value`` that was read from an object in ``data``, with that object and what it can take."""
+    # A serde may read deeper nesting than the interpreter's stack holds, so the walk has a stack of its own.
+    stack: list[Iterator[tuple[Any, Any]]] = [iter([(data, value)])]
+    while stack:
+        if (pair := next(stack[-1], None)) is None:
+            stack.pop()
+            continue
+        data, value = pair[0], pair[1].root if _is_root_model(pair[1]) else pair[1]
+        if isinstance(data, list) and isinstance(value, _SEQUENCES):
+            items, values = cast("tuple[list[Any], Any]", (data, value))
+            stack.append(zip(items, values, strict=False))
+        elif isinstance(data, list) and isinstance(value, set | frozenset):
+            items, values = cast("tuple[list[Any], Any]", (data, value))
+            stack.append(product(items, {each.__class__: each for each in values}.values()))
+        elif isinstance(data, dict):
+            sent, members = cast("dict[str, Any]", data), dict(_other_input_names(value)) | dict(_members(value))
+            yield value, sent, members
+            stack.append(iter([(content, members[name].value) for name, content in sent.items() if name in members]))
 
 
 def unread_members(content: bytes, value: Any) -> list[str]:
@@ -136,13 +139,25 @@ def unread_members(content: bytes, value: Any) -> list[str]:
     return list(dict.fromkeys(each[1] for each in dropped if each not in kept and not each[1].startswith("$")))
 
 
-def replaced_members(content: bytes, value: Any) -> Iterator[tuple[str, str]]:
-    """Yield each of the `unread_members` whose record has a field that was not sent, and the name of that field."""
-    unread = unread_members(content, value)
-    for record, name, sent in _dropped(msgspec.json.decode(content), value) if unread else ():
-        filled = (field for field, member in _members(record) if field not in sent and member.has_default)
-        if name in unread and (field := next(filled, None)) is not None:
-            yield name, field
+def replaced_members(data: Any, value: Any) -> Iterator[tuple[str, str]]:
+    """Yield the name of a dropped member of each record that also has a field which was not sent, and that field's.
+
+    Unlike `unread_members`, this runs none of the user's code, and looks only at the first `REPLACED_RECORDS_MAX`."""
+    for record, sent, members in islice(_records(data, value), REPLACED_RECORDS_MAX):
+        filled = next((name for name, member in members.items() if name not in sent and member.has_default), None)
+        if filled is not None:
+            known = {*members, *_other_output_names(record)}
+            yield from islice(((name, filled) for name in sent if name not in known and not name.startswith("$")), 1)
+
+
+def _other_output_names(record: Any) -> Iterator[str]:
+    """Yield the members that a record writes besides its fields: its tag, computed fields and extra ones."""
+    kind: Any = record.__class__
+    if isinstance(record, msgspec.Struct):
+        yield from filter(None, [record.__struct_config__.tag_field])
+    elif hasattr(kind, "model_computed_fields"):
+        yield from (each.alias or name for name, each in kind.model_computed_fields.items())
+        yield from record.model_extra or ()
 
 
 def _write_unknown(value: Any) -> Any:
@@ -180,7 +195,7 @@ def _members(value: Any) -> Iterator[tuple[str, _Member]]:
     elif isinstance(value, msgspec.Struct):
         for info in msgspec.structs.fields(value):
             factory = None if info.default_factory is msgspec.NODEFAULT else info.default_factory
-            yield info.encode_name, _Member(getattr(value, info.name), info.default, factory)
+            yield info.encode_name, _Member(getattr(value, info.name, None), info.default, factory)
     elif dataclasses.is_dataclass(kind):
         for each in dataclasses.fields(kind):
             factory = None if each.default_factory is dataclasses.MISSING else each.default_factory

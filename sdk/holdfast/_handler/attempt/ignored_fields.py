@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+import msgspec
+
 from holdfast._calls.parameters import Arguments
 from holdfast._handler.attempt.invocation import outside_replay
 from holdfast._handler.attempt.received import stable
 from holdfast._handler.attempt.state_values import WARNED_FIELDS_MAX, may_lose_fields
 from holdfast._handler.journal.journal import Journal
 from holdfast._sdk_logger import SdkLogger
-from holdfast._values.fields import replaced_members, unread_members
+from holdfast._values.fields import dropped_members, replaced_members, unread_members
 from holdfast.serde import Serde
 from holdfast_proto.readings import INPUT
 
@@ -45,11 +47,15 @@ class ArgumentSources:
 
     def ignored_field(self, arguments: Arguments) -> str | None:
         """Return the name of a field that was sent, and that the arguments lack."""
-        return next((name for data, value in self._copies(arguments) for name in unread_members(data, value)), None)
+        for serde, content, data, value in self._sources(arguments):
+            # A dropped member may be written again, as a tag is. Writing uses up iterators, so it needs a copy.
+            if any(dropped_members(data, value)) and (unread := unread_members(content, serde.deserialize(content))):
+                return unread[0]
+        return None
 
     def warn_of_replaced_fields(self, path: str, arguments: Arguments) -> None:
         """Warn once about each ignored field beside which another has got its default, as after a renaming."""
-        for data, value in self._copies(arguments):
+        for _, _, data, value in self._sources(arguments):
             for ignored, filled in replaced_members(data, value):
                 if (path, ignored) not in _warned and len(_warned) < WARNED_FIELDS_MAX:
                     _warned.add((path, ignored))
@@ -63,7 +69,12 @@ class ArgumentSources:
                         extra=outside_replay(),
                     )
 
-    def _copies(self, arguments: Arguments) -> Iterator[tuple[bytes, Any]]:
-        """Yield each argument's JSON and a value of its own, because examining a value uses up its iterators."""
+    def _sources(self, arguments: Arguments) -> Iterator[tuple[Serde[Any], bytes, Any, Any]]:
+        """Yield each argument's serde, its JSON as bytes and as plain data, and its value."""
         used = {id(each) for each in (*arguments[0], *arguments[1].values())}
-        return ((data, serde.deserialize(data)) for serde, data, value in self._reads if id(value) in used)
+        for serde, content, value in self._reads:
+            if id(value) in used:
+                try:
+                    yield serde, content, msgspec.json.decode(content), value
+                except (msgspec.DecodeError, RecursionError):
+                    continue  # Only its own serde can read it, as with a NaN, so its members are unknown.

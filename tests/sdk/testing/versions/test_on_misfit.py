@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import sys
 from collections.abc import Iterable
 from dataclasses import dataclass, field, make_dataclass
 
@@ -11,6 +12,7 @@ import pytest
 
 from holdfast import Context, DefinitionError, Service, TerminalError, VirtualObject, Workflow, WorkflowContext
 from holdfast._handler.attempt import ignored_fields
+from holdfast._values.fields import dropped_members
 from holdfast.testing import Engine
 from tests.sdk.testing.step_tools import row_of
 
@@ -230,6 +232,51 @@ async def test_looking_for_ignored_fields_does_not_use_up_an_iterable(on_misfit)
         )
 
 
+@pytest.mark.parametrize("on_misfit", ["wait", "fail"])
+async def test_looking_for_ignored_fields_runs_none_of_the_users_code(on_misfit):
+    calls = []
+
+    class Counted(pydantic.BaseModel):
+        cents: int
+        number: int = pydantic.Field(default_factory=lambda: calls.append("factory") or 1)
+
+        @pydantic.computed_field
+        def euros(self) -> int:
+            return calls.append("computed") or 0
+
+    jobs = Service("shop", on_misfit=on_misfit)
+
+    @jobs.task
+    def bill(order: Counted) -> str:
+        return repr(calls)
+
+    async with Engine([jobs], replay="never") as engine:
+        handle = await engine.send(release(Plain, on_misfit, is_task=True)[1], Plain(7))
+        assert await outcome(engine, handle) == "['factory']"
+
+
+class Tagged(msgspec.Struct, tag="order"):
+    cents: int
+
+
+class TaggedWithDiscount(msgspec.Struct, tag="order"):
+    cents: int
+    discount: int = 0
+
+
+class Open(pydantic.BaseModel, extra="allow"):
+    cents: int
+    discount: int = 0
+
+
+@pytest.mark.parametrize("on_misfit", ["wait", "fail"])
+@pytest.mark.parametrize(("new", "value"), [(TaggedWithDiscount, Tagged(7)), (Open, Rebated(7, 1))])
+async def test_a_tag_or_an_extra_field_is_not_ignored(caplog, new, value, on_misfit):
+    releases = (release(kind, on_misfit, is_task=True) for kind in (type(value), new))
+    assert "cents=7" in await sent(*releases, value)
+    assert not [each for each in caplog.records if each.levelno >= logging.WARNING]
+
+
 @pytest.mark.parametrize("kind", [Service, VirtualObject, Workflow])
 @pytest.mark.parametrize("value", ["Wait", True, None])
 def test_another_value_is_refused(kind, value):
@@ -244,3 +291,11 @@ async def test_a_send_whose_declaration_a_node_would_drop_is_refused():
     async with Engine([shop]) as engine:
         with pytest.raises(DefinitionError, match="too many parameters"):
             await engine.send(bill)
+
+
+def test_members_are_found_at_any_depth():
+    value = Plain(7)
+    data = {"cents": 7, "rebate": 1}
+    for _ in range(2 * sys.getrecursionlimit()):
+        data, value = [data], [value]
+    assert [name for _, name, _ in dropped_members(data, value)] == ["rebate"]

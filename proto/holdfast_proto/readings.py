@@ -22,6 +22,8 @@ ALL_REQUIRED = "!"
 Such a caller may describe the fields of a handler's only parameter, of which the first may have that parameter's name.
 With this mark the first names differ, also for a node of 0.8.0, so the body stays that parameter's value.
 """
+MAY_BE_FIELDS = "?"
+"""Starts the `InvokeRequest.start_shape` of a caller that has several parameters, unless it passes only the first."""
 SHAPE_CHARACTERS_MAX = 1_024
 """The longest shape or declaration that a node takes from a caller, since it caches them."""
 DECLARATION_SEPARATOR = ";"

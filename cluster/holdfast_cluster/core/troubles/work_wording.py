@@ -170,8 +170,8 @@ def _repair(trouble: pb.Trouble) -> str:
             return f"start the app again there, or run `{move}`; waiting invocations then continue"
         case pb.Trouble.STRANDED if trouble.is_latest:
             return (
-                "deploy a release that accepts the value, which takes them by itself, or kill them; to have a field "
-                "ignored, remove the version that has it with `holdfast deployments remove ID`"
+                "deploy a release that accepts the value, which takes them by itself, or kill them; if the error names "
+                "the version that has a field, `holdfast deployments remove ID` of that version has the field ignored"
             )
         case pb.Trouble.STRANDED:
             return (

@@ -4,6 +4,7 @@ import asyncio
 from dataclasses import dataclass
 from typing import Any
 
+import pydantic
 import pytest
 
 from holdfast import TerminalError, Workflow, WorkflowContext
@@ -69,6 +70,35 @@ async def optional_fields(ctx: WorkflowContext, data: str = "", note: str = "") 
     return await finish(ctx, data, note)
 
 
+@dataclass
+class Price:
+    cents: int = 0
+
+
+async def price(ctx: WorkflowContext, order: Price) -> Any:
+    return await finish(ctx, order.cents)
+
+
+async def price_or_none(ctx: WorkflowContext, order: Price | None) -> Any:
+    return await finish(ctx, order and order.cents)
+
+
+async def price_and_option(ctx: WorkflowContext, order: Price, plan: str = "basic") -> Any:
+    return await finish(ctx, order.cents, plan)
+
+
+class Open(pydantic.BaseModel, extra="allow"):
+    note: str = ""
+
+
+async def open_record(ctx: WorkflowContext, user: Open) -> Any:
+    return await finish(ctx, user.model_extra, user.note)
+
+
+async def untyped(ctx: WorkflowContext, user: Any) -> Any:
+    return await finish(ctx, user)
+
+
 class Carts:
     def __init__(self, code: Any) -> None:
         self.workflow = Workflow("carts")
@@ -103,6 +133,8 @@ STUBS = [
     (fields, record, [7], [7, ""]),
     (record, fields, [User(7, "hi")], [7, "hi"]),
     (fields, mapping, [7, "hi"], [{"user": 7, "note": "hi"}]),
+    (fields, open_record, [7, "hi"], [{"user": 7}, "hi"]),
+    (fields, untyped, [7, "hi"], [{"user": 7, "note": "hi"}]),
     (optional_fields, mapping, [], [{}]),
 ]
 """Clients that describe the same body in another way."""
@@ -127,9 +159,15 @@ def test_a_synchronous_client_with_a_codec_starts_the_run(how) -> None:
 
 @pytest.mark.parametrize(
     ("imported", "served", "arguments"),
-    [(name, name_and_required, ["ada"]), (name_and_option, name, ["ada", "USD"]), (name, name_and_option, [7])],
+    [
+        (name, name_and_required, ["ada"]),
+        (name_and_option, name, ["ada", "USD"]),
+        (name, name_and_option, [7]),
+        (price_and_option, price, [Price(500), "pro"]),
+        (price_and_option, price_or_none, [Price(500), "pro"]),
+    ],
 )
-async def test_arguments_that_do_not_fit_keep_their_400(imported, served, arguments) -> None:
+async def test_arguments_that_do_not_fit_get_400(imported, served, arguments) -> None:
     client = Carts(imported)
     async with Engine([Carts(served).workflow]) as engine:
         await client.start(engine, "signal", *arguments)

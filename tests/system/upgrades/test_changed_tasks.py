@@ -25,6 +25,8 @@ SENDERS_OF_JOBS = ("task", "client", "outbox", "handler")
 PARTS = ("sender", "node", "worker")
 WAIT = {"on_misfit": "wait"}
 BEFORE_CANARY, DURING_CANARY = "delayed before the canary", "delayed during the canary"
+DELAY_SECONDS = 15
+"""A send counts as delayed only if it reaches its partition before it is due."""
 
 
 def restarts(site):
@@ -72,9 +74,9 @@ def delays(site):
     """
     site.start_worker("old")
     site.hold_services(is_held=True)
-    site.send("old", BEFORE_CANARY, delay=0.01)
+    site.send("old", BEFORE_CANARY, delay=DELAY_SECONDS)
     site.start_worker("new", ramp=50)
-    site.send("old", DURING_CANARY, delay=0.01)
+    site.send("old", DURING_CANARY, delay=DELAY_SECONDS)
     site.command("workers", "promote", site.workers["new"].version)
     site.stop_worker("old")
     site.hold_services(is_held=False)
@@ -189,7 +191,8 @@ def test_without_the_option_each_send_ends_as_on_the_previous_release(deploy, se
 @pytest.mark.needs("git history")
 def test_without_the_option_a_send_delayed_during_a_canary_no_longer_fails_unless_an_earlier_one_did(seed, tmp_path):
     was, now = on_both_releases(tmp_path, delays, one_callee_of_each_change(seed), lambda: lambda callee: SENDERS)
-    failed = [send for send in was if send.moment == DURING_CANARY and was[send][0] == FAILS]
+    delayed = [send for send in was if send.moment == DURING_CANARY and send.sender != "ingest"]  # It has no delay.
+    failed = [send for send in delayed if was[send][0] == FAILS]
     wanted = was | {send: was[send._replace(moment=BEFORE_CANARY, is_guarded=True)] for send in failed}
     assert wanted != was
     assert now == wanted, differences(wanted, now)

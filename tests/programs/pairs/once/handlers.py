@@ -26,7 +26,7 @@ from holdfast import (
 )
 from tests.programs.pairs.once import scenario as s
 from tests.programs.pairs.once.bad_commands import issue
-from tests.programs.pairs.once.ledger import Execution, Ledger, Work
+from tests.programs.pairs.once.ledger import CLEANUP, Execution, Ledger, Work
 
 POLICIES: dict[s.Policy, dict[str, Any]] = {
     "persists": {"retry": RetryPolicy(initial_interval=1, factor=2, max_interval=120, max_attempts=200)},
@@ -178,7 +178,7 @@ class App:
                     await self._run_all(ctx, place, operations)
                 except TerminalError:
                     self._use(place.call, "cleanups")
-                    await self._run_all(ctx, place.at("cleanup"), cleanup)
+                    await self._run_all(ctx, place.at(CLEANUP), cleanup)
                     raise
             case _ if (future := self._start(ctx, place, operation)) is not None:
                 await future
@@ -228,7 +228,7 @@ class App:
                     self._run_all_in_thread(ctx, place, operations)
                 except TerminalError:
                     self._use(place.call, "cleanups")
-                    self._run_all_in_thread(ctx, place.at("cleanup"), cleanup)
+                    self._run_all_in_thread(ctx, place.at(CLEANUP), cleanup)
                     raise
             case _ if (future := self._start(ctx, place, operation)) is not None:
                 future.result()

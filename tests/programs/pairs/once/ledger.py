@@ -7,7 +7,7 @@ run have the same input as their original, and so do the same work. Each cause b
 * The step exceeded its timeout in a thread, which can't be stopped.
 * The step has outlasted the shutdown deadline of its worker, or the end of its invocation, which was then reset.
 * The node was refusing a command, and the worker that kept the step's result has stopped, or the invocation was resumed
-  on another version. This excuses each step of an invocation only once.
+  on another version. This excuses each step of an invocation only once, unless it cleans up.
 * A saga has undone the step, so that its effect is gone. Likewise, an undo runs again after its step has.
 
 Only the first and the last cause excuse the repeat of an at-most-once step.
@@ -25,6 +25,7 @@ from tests.programs.pairs.history import INSTANT, Span, Violation
 from tests.programs.pairs.once import scenario as s
 
 UNDO = "undo"
+CLEANUP = "cleanup"
 SHUTDOWN_SECONDS = 30
 
 
@@ -38,6 +39,10 @@ class Work(NamedTuple):
     @property
     def is_undo(self) -> bool:
         return self.place.endswith(UNDO)
+
+    @property
+    def is_cleanup(self) -> bool:
+        return CLEANUP in self.place
 
     @property
     def counterpart(self) -> Work:
@@ -139,7 +144,8 @@ def _unexcused(ledger: Ledger, work: Work) -> Iterator[tuple[Execution, Executio
         if own and (own.has_timed_out or _was_cut_off(ledger, own, again)):
             continue
         if own and own.invocation_id not in have_lost_result and _has_lost_refused_result(ledger, work, own, again):
-            have_lost_result.add(own.invocation_id)
+            if not work.is_cleanup:
+                have_lost_result.add(own.invocation_id)
         elif choices and choices[0].sequence <= again.sequence:
             del choices[0]
         else:

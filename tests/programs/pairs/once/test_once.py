@@ -87,6 +87,16 @@ def test_advice_leaves_out_the_work_of_a_restarted_relative(is_sent, restarted) 
     assert KNOWN_GAP not in dict(check(run(scenario_of((0, s.Outage(True)), (1, send), *repair))))
 
 
+def test_a_cleanup_runs_once_in_each_worker_while_its_command_is_refused() -> None:
+    call = s.Call("call", (s.Guarded((s.Sleep(100),), (s.BadCommand("unknown_service"), s.Step())),))
+    resume = s.Steer("resume", "call", on="latest")
+    moves = (6, s.Release()), (7, resume), (12, s.Release()), (13, resume)
+    ledger = run(scenario_of((1, s.Send(call)), (2, s.Steer("cancel", "call")), *moves))
+    (executions,) = ledger.executions.values()
+    assert len(executions) == len({each.worker for each in executions}) == 3
+    assert not list(check(ledger))
+
+
 def test_a_call_that_never_ends_is_a_violation() -> None:
     ledger = run(scenario_of((1, s.Send(s.Call("call", (s.Sleep(10_000), s.Step()))))))
     assert [each.property for each in check(ledger)] == ["once.calls_end"]

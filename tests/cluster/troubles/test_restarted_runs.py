@@ -148,6 +148,14 @@ STORIES = {  # What happens after a mail has failed, and the run that then remai
     "reset 0, reset 0": 0,
     "reset 0, restart 0": 1,
     "works, restart 0": 1,
+    "works, restart 0 works, restart 0": 2,
+    "works, restart 0, restart 0 works": None,
+    "works, restart 0, restart 0": 2,
+    "works, restart 0, restart 1 works": None,
+    "works, restart 0, restart 1": 2,
+    "works, restart 0 works, restart 0, restart 2": 3,
+    "restart 0 works, restart 1": 2,
+    "restart 0 works, restart 1, restart 2 works": None,
     "restart 0 works, reuse": 0,
     "restart 0 works, reuse, reset 0, reset 0": 0,
     "restart 0 works, reuse, restart 0": 2,
@@ -298,6 +306,19 @@ async def test_a_slow_look_up_does_not_block_a_reset(mails, monkeypatch):
     mails.working = {"ann"}
     assert UNKNOWN in (await mails.run("invocations", "reset", original)).err
     assert mails.sent == {"ann": 1}
+
+
+async def test_the_reset_of_a_run_without_restarts_does_not_examine_those_of_others(mails, monkeypatch):
+    await mails.play("ann", "restart 0")
+    [other], run = await mails.play("bob", "nothing"), query.Queries.run
+
+    async def hang(self, statement, *arguments, **options):
+        if "RECURSIVE" in statement:
+            await asyncio.Event().wait()
+        return await run(self, statement, *arguments, **options)
+
+    monkeypatch.setattr(query.Queries, "run", hang)
+    assert not (await mails.run("invocations", "reset", other)).err
 
 
 async def test_the_advice_on_failures_that_a_reset_leaves_out_takes_one_run_of_each(mails):

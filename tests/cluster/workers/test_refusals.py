@@ -10,6 +10,8 @@ from uuid import uuid4
 import pytest
 
 from holdfast import Context, RetryPolicy, Service
+from holdfast_cluster.core.troubles.kinds import describe
+from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.framing import HAND_BACK_SECONDS
 from tests.cluster.workers.helpers import command, soon, worker
 from tests.cluster.workers.test_capacity import Jobs, node, numbered, results, send, served  # noqa: F401
@@ -67,6 +69,18 @@ async def test_a_step_runs_once_or_over_http_at_most_twice(node, transport, most
         async with worker(node, orders.mails.name, orders.mails):
             assert await results(node, ids) == ["card"]
     assert orders.charges["card"] <= most
+
+
+async def test_the_advice_warns_of_the_steps_that_have_no_record(node) -> None:  # noqa: F811
+    orders = Orders()
+    async with served(node, "worker", orders):
+        [invocation] = await send(node, orders, "checkout", "card")
+        await refused(node, [invocation], 2)
+        await soon(lambda: "without a record" in " ".join(node.done("invocations", "why", invocation).split()), "why")
+        failure = node.json("sql", f"SELECT last_failure FROM sys_invocation WHERE id = '{invocation}'")["rows"][0]
+    for reason, warns in ((failure["last_failure"], True), ("ValueError: no card", False)):
+        trouble = describe(pb.Trouble(kind=pb.Trouble.FAILING, service="shop", handler="checkout", reason=reason))
+        assert ("without a record" in trouble.remedy) == warns
 
 
 async def test_retries_wait_for_the_concurrency_of_the_worker_that_has_their_results(node) -> None:  # noqa: F811

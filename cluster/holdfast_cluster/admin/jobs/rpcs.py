@@ -178,14 +178,22 @@ class JobRpcs:
         audited, count = AUDITED_RESTART if caller.payloads else "false", 0
         try:
             async with asyncio.timeout(RESTARTED_SECONDS_MAX):
-                [[copies]] = await self._select("count(*)", InvocationFilter(where=(IS_COPY,)), caller)
-                condition = f"NOT {NOT_RESTARTED} OR {audited}" if copies else audited
+                has_copies = await self._may_have_copies(portions, caller)
+                condition = f"NOT {NOT_RESTARTED} OR {audited}" if has_copies else audited
                 for each in portions:
                     narrowed = replace(each, where=(*each.where, "earlier_run_of IS NULL", condition))
                     count += (await self._select("count(*)", narrowed, caller))[0][0]
         except (AdminError, TimeoutError):
             return RESTARTS_UNKNOWN
         return restart_warning(count, is_filtered=not portions[0].ids)
+
+    async def _may_have_copies(self, portions: Sequence[InvocationFilter], caller: Caller) -> bool:
+        """Return whether a selected run may be a copy or have one. That is much faster than `NOT_RESTARTED`."""
+        [[copies]] = await self._select("count(*)", InvocationFilter(where=(IS_COPY,)), caller)  # This one is cached.
+        if copies and len(portions) == 1 and (ids := portions[0].ids):
+            related = f"{OneOf('id', ids).sql()} OR {OneOf('restarted_from', ids).sql()}"
+            [[copies]] = await self._select("count(*)", InvocationFilter(where=(IS_COPY, related)), caller)
+        return bool(copies)
 
     async def _count_left_out(
         self, request: pb.CreateJobRequest, portions: Sequence[InvocationFilter], caller: Caller

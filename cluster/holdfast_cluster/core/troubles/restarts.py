@@ -5,6 +5,7 @@ piece of work, for as long as the copies are stored. Only one of those runs stan
 
 1. Only the latest call under the original's id counts, with the copies that were made since. A key can be used again.
 2. A copy or a reset that has not failed comes first. The call itself comes last, since a restart may repeat a success.
+   So the descendants of a success rank like one: they are new work, which only a later run takes over.
 3. Otherwise it is the newest run. A reset renews ``created_at``.
 
 A column would be shorter, but a node of 0.9.0 would refuse a remedy that names it. The text has no < or >, which the
@@ -39,8 +40,9 @@ def not_restarted(handler: str) -> str:
         f"r AS (SELECT DISTINCT id, created_at t, completion_result e, resets = 0 AND NOT {IS_COPY} call{task} "
         "FROM sys_invocation WHERE id IN (SELECT id FROM f)) "
         f"SELECT id FROM (SELECT id, rank() OVER (PARTITION BY p ORDER BY {task_first}calls DESC, call, "
-        "e = 'failure' NULLS FIRST, t DESC, id) n FROM (SELECT *, sum(call::int) OVER (PARTITION BY p ORDER BY t) "
-        "calls FROM f JOIN r USING (id))) WHERE NOT n = 1)"
+        "e = 'failure' AND s IS NULL NULLS FIRST, t DESC, id) n FROM (SELECT *, sum(call::int) OVER (PARTITION BY p "
+        "ORDER BY t) calls FROM f JOIN r USING (id) LEFT JOIN (SELECT DISTINCT f.id, 1 s FROM f JOIN r ON r.id = p "
+        "WHERE e = 'success') USING (id))) WHERE NOT n = 1)"
     )
 
 

@@ -20,7 +20,7 @@ from holdfast_partition_processor.catalog.catalog import (
 )
 from holdfast_partition_processor.catalog.flow_syntax import BadFlow
 from holdfast_partition_processor.catalog.limit_owners import check_exported_call, check_step
-from holdfast_partition_processor.invoker.attempt.attempt_failure import FrameRefused
+from holdfast_partition_processor.invoker.attempt.attempt_failure import FRAME_REFUSED, FrameRefused
 from holdfast_partition_processor.invoker.attempt.attempt_stream import AttemptStream
 from holdfast_partition_processor.invoker.attempt.attempt_trace import AttemptTrace
 from holdfast_partition_processor.invoker.attempt.permit_requests import PermitRequests
@@ -541,7 +541,7 @@ class FrameReader(msgspec.Struct, eq=False):
     ) -> FrameRefused:
         """Return the error for a refused frame of type ``code``. If it is a command, the failure names it."""
         related = (self.commands + received.commands, name, code) if is_command(code) else (-1, "", -1)
-        return FrameRefused(status, f"the endpoint's frame was refused: {what}", related)
+        return FrameRefused(status, FRAME_REFUSED + what, related)
 
 
 def _refused_call(message: pb.CallCommandMessage, error: CatalogError) -> ResolvedCall:

@@ -7,16 +7,18 @@ import re
 import shlex
 from collections import Counter
 from contextlib import asynccontextmanager
+from unittest.mock import Mock
 
 import pytest
 
 from holdfast import Context, Endpoint, Service, TerminalError
 from holdfast_cluster.admin.jobs import rpcs
-from holdfast_cluster.admin.sql import query
+from holdfast_cluster.admin.sql import engine, query
 from holdfast_cluster.admin.sql.columns import ROW_COUNT
 from holdfast_cluster.admin.troubles import watch
 from holdfast_cluster.core.troubles import announcer
 from holdfast_cluster.core.troubles.kinds import describe
+from holdfast_cluster.core.troubles.restarts import not_restarted
 from holdfast_cluster.node.failed_calls import count_failed_calls
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.remedy import as_command
@@ -352,3 +354,21 @@ async def test_without_restarts_a_count_reads_the_rows_once(mails, monkeypatch):
     assert [ROW_COUNT in columns for columns in scans] == [True, False]
     await mails.live.ok("POST", "/jobs/preview", {"action": "restart", "ids": [original]})
     assert not [columns for columns in scans if "restarted_from" in columns]
+
+
+@pytest.mark.parametrize("handler", ["welcome", "run"])
+def test_the_work_of_the_remedy_grows_in_proportion_to_the_restarts(monkeypatch, handler):
+    def clock_readings(restarts):
+        """SQLite reads the clock after a fixed number of its instructions."""
+        failed = {"#": 1, "completion_result": "failure", "resets": 0, "target_handler_name": "welcome"}
+        rows = [failed | {"id": f"a{n}", "invoked_by": "ingress", "created_at": 1} for n in range(restarts)]
+        copy = failed | {"invoked_by": "restart_as_new", "created_at": 2}
+        rows += [copy | {"id": f"b{n}", "restarted_from": f"a{n}"} for n in range(restarts)]
+        clock = Mock(return_value=0)
+        monkeypatch.setattr(engine, "time", Mock(monotonic=clock))
+        statement = f"SELECT count(*) FROM sys_invocation WHERE id = 'b0' AND {not_restarted(handler)}"
+        result = engine.run(statement, lambda _, columns, __: iter([[tuple(map(row.get, columns)) for row in rows]]), 1)
+        assert result.rows == [(1,)]
+        return clock.call_count
+
+    assert clock_readings(2_000) < 5 * clock_readings(500)

@@ -28,17 +28,19 @@ def not_restarted(handler: str) -> str:
 
     ``c`` has the copies with their parents. ``f`` pairs each id ``p`` with itself, its earlier runs and all of its
     descendants. The earlier runs tell when an id that was reset had last been called. Without DISTINCT, SQLite may
-    read ``c`` and ``r`` again for each row of a join. The CROSS JOIN saves a scan where nothing was restarted.
+    read ``c`` again for each row of a join. The CROSS JOIN saves a scan where nothing was restarted. The UNION adds no
+    row to ``r``, but without it SQLite expects a look-up by id to find one row, and joins in quadratic time.
     """
     task, task_first = (f", {_IS_TASK} task", "task DESC, ") if handler == RUN_HANDLER else ("", "")
+    nulls = ", NULL" * (4 if task else 3)
     return (
         f"id NOT IN (WITH RECURSIVE c AS (SELECT DISTINCT restarted_from p, id FROM sys_invocation WHERE {IS_COPY}), "
         "f AS (SELECT * FROM c UNION SELECT p, p FROM c UNION SELECT earlier_run_of, id "
         "FROM (SELECT 1 FROM c LIMIT 1) CROSS JOIN sys_invocation "
         "WHERE completion_result = 'failure' AND earlier_run_of IS NOT NULL "
         "UNION SELECT c.p, f.id FROM f JOIN c ON c.id = f.p), "
-        f"r AS (SELECT DISTINCT id, created_at t, completion_result e, resets = 0 AND NOT {IS_COPY} call{task} "
-        "FROM sys_invocation WHERE id IN (SELECT id FROM f)) "
+        f"r AS (SELECT id, created_at t, completion_result e, resets = 0 AND NOT {IS_COPY} call{task} "
+        f"FROM sys_invocation WHERE id IN (SELECT id FROM f) UNION SELECT p{nulls} FROM c WHERE p = '') "
         f"SELECT id FROM (SELECT id, rank() OVER (PARTITION BY p ORDER BY {task_first}calls DESC, call, "
         "e = 'failure' AND s IS NULL NULLS FIRST, t DESC, id) n FROM (SELECT *, sum(call::int) OVER (PARTITION BY p "
         "ORDER BY t) calls FROM f JOIN r USING (id) LEFT JOIN (SELECT DISTINCT f.id, 1 s FROM f JOIN r ON r.id = p "

@@ -23,7 +23,9 @@ Such a caller may describe the fields of a handler's only parameter, of which th
 With this mark the first names differ, also for a node of 0.8.0, so the body stays that parameter's value.
 """
 MAY_BE_FIELDS = "?"
-"""Starts the `InvokeRequest.start_shape` of a caller that has several parameters, unless it passes only the first."""
+"""Precedes the `InvokeRequest.start_shape` of a caller that has several parameters, unless it passes only the first.
+
+Before this mark stands the name of the first argument's class."""
 SHAPE_CHARACTERS_MAX = 1_024
 """The longest shape or declaration that a node takes from a caller, since it caches them."""
 DECLARATION_SEPARATOR = ";"

@@ -87,6 +87,27 @@ async def price_and_option(ctx: WorkflowContext, order: Price, plan: str = "basi
     return await finish(ctx, order.cents, plan)
 
 
+class Moved(pydantic.BaseModel):
+    number: int = pydantic.Field(validation_alias=pydantic.AliasPath("user", "id"))
+    note: str = ""
+
+
+async def moved(ctx: WorkflowContext, user: Moved) -> Any:
+    return await finish(ctx, user.number, user.note)
+
+
+async def nested_fields(ctx: WorkflowContext, user: dict[str, int], note: str = "") -> Any:
+    return await finish(ctx, user, note)
+
+
+async def prices(ctx: WorkflowContext, order: dict[str, Price]) -> Any:
+    return await finish(ctx, *order)
+
+
+async def two_prices(ctx: WorkflowContext, order: Price, tip: Price | None = None) -> Any:
+    return await finish(ctx)
+
+
 class Open(pydantic.BaseModel, extra="allow"):
     note: str = ""
 
@@ -134,6 +155,8 @@ STUBS = [
     (record, fields, [User(7, "hi")], [7, "hi"]),
     (fields, mapping, [7, "hi"], [{"user": 7, "note": "hi"}]),
     (fields, open_record, [7, "hi"], [{"user": 7}, "hi"]),
+    (nested_fields, moved, [{"id": 7}, "hi"], [7, "hi"]),
+    (two_prices, prices, [Price(1), Price(2)], ["order", "tip"]),
     (fields, untyped, [7, "hi"], [{"user": 7, "note": "hi"}]),
     (optional_fields, mapping, [], [{}]),
 ]

@@ -87,6 +87,7 @@ class Send(NamedTuple):
     sender: str  # "task", "client", "handler", "outbox" or "ingest".
     callee: Callee
     is_guarded: bool  # Whether the nodes check it for the fields that only its release has.
+    is_delayed: bool
 
     def __repr__(self):
         return f"{self.callee} by {self.sender} of {self.release}, {self.moment}"
@@ -94,7 +95,9 @@ class Send(NamedTuple):
     def outcome_on(self, release):
         if self.is_guarded and release != self.release and self.callee.change.name in CAUGHT_BY_NODES:
             return WAITS
-        return self.callee.outcome(self.release, release)
+        outcome = self.callee.outcome(self.release, release)
+        # A handler's delayed send may outlast its sender's version, so the nodes let any misfit of it wait.
+        return WAITS if outcome == FAILS and self.is_delayed and self.sender == "handler" else outcome
 
 
 class Worker(NamedTuple):
@@ -178,8 +181,8 @@ class Site:
 
     def send(self, release, moment, *, delay=0):
         """Send to each callee from this release, and wait until the nodes have all that they accept."""
-        is_guarded = self._is_guarded(release)
-        sends = [Send(moment, release, how, each, is_guarded) for each in self._callees for how in self._senders(each)]
+        facts = self._is_guarded(release), delay > 0
+        sends = [Send(moment, release, how, each, *facts) for each in self._callees for how in self._senders(each)]
         by_key = {f"send-{number}": each for number, each in enumerate(sends, len(self._sends))}
         self._sends |= by_key
         orders = [(each.sender, each.callee.kind, each.callee.change.name, key, delay) for key, each in by_key.items()]

@@ -996,7 +996,7 @@ class Open(_message.Message):
     """no client and no handler waits for the result; false before 0.9.0"""
     follows_failure: _builtins.bool
     """An attempt has failed since the last stored command, so the node may refuse this one's first commands again. The
-    endpoint then begins no step until they are durable. It is false before 0.10.0.
+    endpoint then begins no step until they are durable. Nodes up to 0.9.0 never set it.
     """
     @_builtins.property
     def absent_state(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:

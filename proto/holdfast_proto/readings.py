@@ -23,9 +23,9 @@ Such a caller may describe the fields of a handler's only parameter, of which th
 With this mark the first names differ, also for a node of 0.8.0, so the body stays that parameter's value.
 """
 MAY_BE_FIELDS = "?"
-"""Precedes the `InvokeRequest.start_shape` of a caller that has several parameters, unless it passes only the first.
+"""Marks an `InvokeRequest.start_shape` whose arguments a stub may mean as the fields of the handler's only parameter.
 
-Before this mark stands the name of the first argument's class."""
+The class of the first argument precedes it, as in ``Order?order,plan``. A call with only that argument has no mark."""
 SHAPE_CHARACTERS_MAX = 1_024
 """The longest shape or declaration that a node takes from a caller, since it caches them."""
 DECLARATION_SEPARATOR = ";"

@@ -184,8 +184,9 @@ def _repair(trouble: pb.Trouble) -> str:
             return f"start the app again there, or run `{move}`; waiting invocations then continue"
         case pb.Trouble.STRANDED if trouble.is_latest:
             return (
-                "deploy a release that accepts the value, which takes them by itself, or kill them; if the error names "
-                "the version that has a field, `holdfast deployments remove ID` of that version has the field ignored"
+                "deploy a release that accepts the value, which takes them by itself, or kill them; if the error says "
+                "which version has a field, remove that version with `holdfast deployments remove ID` to run them "
+                "without the field"
             )
         case pb.Trouble.STRANDED:
             return (

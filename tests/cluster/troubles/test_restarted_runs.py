@@ -294,6 +294,11 @@ async def test_the_audit_log_warns_after_the_copy_is_gone(mails, story, who, war
     assert not await mails.live.sql("SELECT target FROM audit_log WHERE operation = 'AccessDenied'")
 
 
+async def test_the_reset_of_a_failed_copy_warns_if_a_later_copy_has_succeeded(mails):
+    _, copy, _ = await mails.play("ann", "restart 0, restart 0 works")
+    assert WARNING in (await mails.run("invocations", "reset", copy, "--dry-run")).err
+
+
 async def test_a_slow_look_up_does_not_block_a_reset(mails, monkeypatch):
     original, _ = await mails.play("ann", "restart 0")
     run = query.Queries.run

@@ -108,6 +108,24 @@ async def two_prices(ctx: WorkflowContext, order: Price, tip: Price | None = Non
     return await finish(ctx)
 
 
+@dataclass
+class Bill:
+    order: Price | None = None
+    tip: Price | None = None
+
+
+async def bill(ctx: WorkflowContext, order: Bill) -> Any:
+    return await finish(ctx, order.order.cents, order.tip.cents)
+
+
+class OpenBill(pydantic.BaseModel, extra="allow"):
+    tip: Price | None = None
+
+
+async def open_bill(ctx: WorkflowContext, order: OpenBill) -> Any:
+    return await finish(ctx, order.model_extra, order.tip.cents)
+
+
 class Open(pydantic.BaseModel, extra="allow"):
     note: str = ""
 
@@ -157,6 +175,8 @@ STUBS = [
     (fields, open_record, [7, "hi"], [{"user": 7}, "hi"]),
     (nested_fields, moved, [{"id": 7}, "hi"], [7, "hi"]),
     (two_prices, prices, [Price(1), Price(2)], ["order", "tip"]),
+    (two_prices, bill, [Price(1), Price(2)], [1, 2]),
+    (two_prices, open_bill, [Price(1), Price(2)], [{"order": {"cents": 1}}, 2]),
     (fields, untyped, [7, "hi"], [{"user": 7, "note": "hi"}]),
     (optional_fields, mapping, [], [{}]),
 ]

@@ -110,6 +110,7 @@ async def two_prices(ctx: WorkflowContext, order: Price, tip: Price | None = Non
 
 @dataclass
 class Bill:
+    cents: int = 0  # So a `Price` can also be read as a `Bill`.
     order: Price | None = None
     tip: Price | None = None
 

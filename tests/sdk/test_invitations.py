@@ -19,20 +19,20 @@ RESUMED, HIGH, NORMAL, LOW = 0, 1, 3, 5
 class Worker:
     """Stands in for `Capacity`. ``started`` has the node and the priority of each attempt."""
 
-    slots = "slots"
+    slots, is_batching = "slots", False
 
     def __init__(self) -> None:
         self.free, self.started = Counter(), []
         self.invitations = Invitations(self)
 
-    def room(self, pool):
-        return self.free[pool]
+    def room(self, pool, promised):
+        return self.free[pool] - promised
 
     def need_of(self, definition):
         return definition.need
 
-    def set_wanted(self, is_wanted):
-        self.is_wanted = is_wanted
+    def set_queues(self, queues):
+        self.queues = queues
 
     def check_soon(self):
         asyncio.get_running_loop().call_soon(self.on_check)

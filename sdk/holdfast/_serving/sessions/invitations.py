@@ -84,7 +84,7 @@ class Invitations:
                 for priority in counts:
                     queue.turns.setdefault((waiting.handler, priority), next(self._turns))
                 self._priorities.setdefault(waiting.service, set()).update(counts)
-            self._capacity.set_wanted(True)
+            self._count_queues()
 
     def answered(self, session: Session, answer: ep.Invite) -> None:
         queue = self._queues.get(answer.service, {}).get(session)
@@ -108,7 +108,7 @@ class Invitations:
         """Invite nothing any more, because the process drains."""
         self._is_closed = True
         self._queues.clear()
-        self._capacity.set_wanted(False)
+        self._count_queues()
 
     def _started(self, session: Session, service: str, queue: _Queue, answered_at: float) -> None:
         attempts = queue.starting.pop(0).attempts
@@ -127,7 +127,10 @@ class Invitations:
             self._priorities.pop(service, None)
         if not self._queues:
             self._window = WINDOW_INITIAL
-            self._capacity.set_wanted(False)
+        self._count_queues()
+
+    def _count_queues(self) -> None:
+        self._capacity.set_queues(sum(map(len, self._queues.values())))
 
     def _invite(self) -> None:
         now, promised = self._loop.time(), Counter[Pool]()
@@ -140,20 +143,23 @@ class Invitations:
                 for each in pending:
                     if now - each.sent_at < ANSWER_SECONDS_MAX:
                         promised.update(dict.fromkeys(each.pools, each.attempts))
-        if (slots := self._capacity.slots) is not None and self._capacity.room(slots) <= promised[slots]:
+        if (slots := self._capacity.slots) is not None and self._capacity.room(slots, promised[slots]) <= 0:
             return
+        # A batch is one queue's turn. All turns have one size, whichever queues are ready, so that they are fair.
+        is_batching = self._capacity.is_batching
+        sharers = self._capacity.queues if is_batching else len(ready)
         is_divided: dict[str, bool] = {}
         for service, session, queue in ready:
             if queue.counts and len(self._priorities[service]) > 1:
                 if service not in is_divided:
-                    share = sum(name == service and bool(each.counts) for name, _, each in ready) / len(ready)
-                    is_divided[service] = self._invite_by_priority(service, share, promised, now)
+                    turns = 1 if is_batching else sum(name == service and bool(each.counts) for name, _, each in ready)
+                    is_divided[service] = self._invite_by_priority(service, turns / sharers, promised, now)
                 if is_divided[service]:
                     continue
             for pools, names in self._by_need(queue).items():
-                room = min((self._capacity.room(pool) - promised[pool] for pool in pools), default=self._window)
+                room = min((self._capacity.room(pool, promised[pool]) for pool in pools), default=self._window)
                 if room > 0:
-                    count = min(self._window, -(-room // len(ready)))
+                    count = min(self._window, -(-room // sharers))
                     promised.update(dict.fromkeys(pools, count))
                     self._send(session, service, queue, _Invitation(pools, tuple(names), count, now))
 
@@ -165,8 +171,8 @@ class Invitations:
             return False
         rooms: dict[Pool | None, int] = {None: self._window}
         for pool in {pool for claim in claims for pool in claim.pools}:
-            rooms[pool] = math.ceil(share * (self._capacity.room(pool) - promised[pool]))
-        grants = self._orders[service].divide(claims, rooms, self._window)
+            rooms[pool] = math.ceil(share * self._capacity.room(pool, promised[pool]))
+        grants = self._orders[service].divide(claims, rooms, self._window, is_one_turn=self._capacity.is_batching)
         for grant in grants:
             claim, queue = grant.claim, queues[grant.claim.node]
             for name in claim.handlers:

@@ -51,15 +51,17 @@ class PriorityOrder:
     def count_passes(self, attempts: int) -> None:
         self._passes += attempts
 
-    def divide(self, claims: Sequence[Claim], rooms: Mapping[Pool | None, int], window: int) -> list[Grant]:
+    def divide(
+        self, claims: Sequence[Claim], rooms: Mapping[Pool | None, int], window: int, *, is_one_turn: bool
+    ) -> list[Grant]:
         """``rooms`` has the free places of each pool, and under None those for claims without a pool.
 
-        No grant is larger than ``window``."""
+        No grant is larger than ``window``. With ``is_one_turn``, a node leaves its equals only what it can't use."""
         free = Counter(rooms)
         claims = sorted((each for each in claims if _room(each, free) > 0), key=lambda each: (each.priority, each.turn))
         grants = list(self._lower_turn(claims, free, window))
         for _, equals in groupby(claims, key=lambda each: each.priority):
-            for claim, attempts in _share(list(equals), free, window):
+            for claim, attempts in _share(list(equals), free, window, is_one_turn=is_one_turn):
                 last = claims[-1].priority
                 rival = next((each.priority for each in claims if each.node != claim.node), last)
                 grants.append(Grant(claim, attempts, range(max(claim.priority, rival) + 1), claim.priority < last))
@@ -75,12 +77,15 @@ class PriorityOrder:
             yield Grant(claim, attempts, range(claim.priority, claim.priority + 1), passes_others=False)
 
 
-def _share(equals: list[Claim], free: Counter[Pool | None], window: int) -> list[tuple[Claim, int]]:
+def _share(
+    equals: list[Claim], free: Counter[Pool | None], window: int, *, is_one_turn: bool
+) -> list[tuple[Claim, int]]:
     """Share the room among the ready claims of one priority, and then reserve what all of them still need."""
     ready = [each for each in equals if each.is_ready and each.attempts]
     shares: dict[Claim, int] = {}
     for position, claim in enumerate(ready):
-        shares[claim] = min(claim.attempts, window, -(-_room(claim, free) // (len(ready) - position)))
+        parts = 1 if is_one_turn else len(ready) - position
+        shares[claim] = min(claim.attempts, window, -(-_room(claim, free) // parts))
         _take(claim, shares[claim], free)
     for claim in equals:
         _take(claim, min(claim.attempts - shares.get(claim, 0), _room(claim, free)), free)

@@ -2040,6 +2040,8 @@ class Cause(_message.Message):
         """The same, while the steps of its block end."""
         BORROWED_PERMIT: Cause._Kind.ValueType  # 107
         """limit; other_id: the lender."""
+        WAITING_UPDATE: Cause._Kind.ValueType  # 108
+        """Only in waiting_updates. handler, other_id: the update."""
 
     class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
     KIND_UNSPECIFIED: Cause.Kind.ValueType  # 0
@@ -2157,6 +2159,8 @@ class Cause(_message.Message):
     """The same, while the steps of its block end."""
     BORROWED_PERMIT: Cause.Kind.ValueType  # 107
     """limit; other_id: the lender."""
+    WAITING_UPDATE: Cause.Kind.ValueType  # 108
+    """Only in waiting_updates. handler, other_id: the update."""
 
     TEXT_FIELD_NUMBER: _builtins.int
     SINCE_MS_FIELD_NUMBER: _builtins.int
@@ -2425,6 +2429,7 @@ class ExplainedInvocation(_message.Message):
     HEARTBEAT_AT_MS_FIELD_NUMBER: _builtins.int
     WAYS_OUT_FIELD_NUMBER: _builtins.int
     SUSPECTED_CALLEE_FIELD_NUMBER: _builtins.int
+    WAITING_UPDATES_FIELD_NUMBER: _builtins.int
     more_causes: _builtins.int
     """The number of causes that are not listed."""
     heartbeat_at_ms: _builtins.int
@@ -2445,6 +2450,10 @@ class ExplainedInvocation(_message.Message):
     def ways_out(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """If it has failed because a signal, an answer or an event had the wrong type: the ways to repair it, the best first."""
 
+    @_builtins.property
+    def waiting_updates(self) -> _containers.RepeatedCompositeFieldContainer[Global___Cause]:
+        """For a workflow's run: the first updates that it has received and not answered."""
+
     def __init__(
         self,
         *,
@@ -2455,10 +2464,11 @@ class ExplainedInvocation(_message.Message):
         heartbeat_at_ms: _builtins.int = ...,
         ways_out: _abc.Iterable[_builtins.str] | None = ...,
         suspected_callee: _builtins.str = ...,
+        waiting_updates: _abc.Iterable[Global___Cause] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["invocation", b"invocation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "causes", b"causes", "heartbeat_at_ms", b"heartbeat_at_ms", "invocation", b"invocation", "more_causes", b"more_causes", "suspected_callee", b"suspected_callee", "ways_out", b"ways_out"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "causes", b"causes", "heartbeat_at_ms", b"heartbeat_at_ms", "invocation", b"invocation", "more_causes", b"more_causes", "suspected_callee", b"suspected_callee", "waiting_updates", b"waiting_updates", "ways_out", b"ways_out"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

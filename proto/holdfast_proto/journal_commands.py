@@ -20,6 +20,8 @@ SAVE_STEP_NAME = "(save unfinished thread)"
 """The step in which an agent that has ended early saves its history. It undoes nothing, so a reset simply drops it."""
 SAVE_STEP_RULES = 5
 """The SDK's rules from which that name is reserved. Nodes allow them from format 7 on."""
+PATCHED = "patched "
+"""Begins the name of each sleep that serves as a patch's marker. Handlers can't choose the name of a sleep."""
 WAIT_STEP_PREFIX = "(wait for "
 """Begins the name of each step with which the SDK only waits, and which a reset therefore does not count as work.
 

@@ -269,6 +269,7 @@ class Future(_message.Message):
     WAITING_NAMED_SIGNALS_FIELD_NUMBER: _builtins.int
     NESTED_FUTURES_FIELD_NUMBER: _builtins.int
     COMBINATOR_TYPE_FIELD_NUMBER: _builtins.int
+    IDLE_TIMERS_FIELD_NUMBER: _builtins.int
     combinator_type: Global___CombinatorType.ValueType
     @_builtins.property
     def waiting_completions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
@@ -278,6 +279,12 @@ class Future(_message.Message):
     def waiting_named_signals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def nested_futures(self) -> _containers.RepeatedCompositeFieldContainer[Global___Future]: ...
+    @_builtins.property
+    def idle_timers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Holdfast extension, in AwaitingOn: the sleeps without a result that nothing awaits, such as the timeout of a wait
+        that has ended. They won't wake the handler.
+        """
+
     def __init__(
         self,
         *,
@@ -286,10 +293,11 @@ class Future(_message.Message):
         waiting_named_signals: _abc.Iterable[_builtins.str] | None = ...,
         nested_futures: _abc.Iterable[Global___Future] | None = ...,
         combinator_type: Global___CombinatorType.ValueType = ...,
+        idle_timers: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["combinator_type", b"combinator_type", "nested_futures", b"nested_futures", "waiting_completions", b"waiting_completions", "waiting_named_signals", b"waiting_named_signals", "waiting_signals", b"waiting_signals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["combinator_type", b"combinator_type", "idle_timers", b"idle_timers", "nested_futures", b"nested_futures", "waiting_completions", b"waiting_completions", "waiting_named_signals", b"waiting_named_signals", "waiting_signals", b"waiting_signals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

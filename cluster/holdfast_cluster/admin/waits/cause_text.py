@@ -201,6 +201,11 @@ _TEMPLATES: Mapping[int, tuple[str, str]] = {
         "the limit {limit} keeps the permit of its caller {other_id} for it",
         "the permit passes on when it ends",
     ),
+    Cause.WAITING_UPDATE: (
+        "the update {handler} ({other_id}) waits for this run's answer",
+        "unless the run has begun it, it counts for the next ctx.handle_updates, or fails when the run ends; to "
+        "withdraw it before that: `holdfast invocations kill {other_id}`",
+    ),
 }
 """The text and the remedy of each kind. A placeholder names one of `_PHRASES`, or else a field of the cause."""
 assert {Cause.KIND_UNSPECIFIED, *_TEMPLATES} == set(Cause.Kind.values()), "every kind has its wording"
@@ -217,7 +222,7 @@ _STEP_WAITS: Mapping[int, tuple[str, str]] = {
 
 def put_into_words(explained: pb.ExplainedInvocation) -> None:
     """Write the text and the remedy of each cause. One whose kind this release doesn't know keeps its own."""
-    for cause in explained.causes:
+    for cause in (*explained.causes, *explained.waiting_updates):
         if (repair := remedy_for(cause, explained.invocation.id)) is not None:
             cause.repair.CopyFrom(repair)
         if cause.kind in _TEMPLATES:

@@ -3,7 +3,7 @@
 A *cause* is a kind with fields (`pb.Cause`). It has no text until `cause_text` words it.
 
 A waiting handler stays at its endpoint for a while before it is suspended. During that time, it is taken to wait for
-the commands in its journal that have no result.
+the commands in its journal that have no result, except the timers that it reports as idle.
 """
 
 from __future__ import annotations
@@ -37,12 +37,14 @@ from holdfast_proto.workflow_messages import UPDATE_SIGNAL
 
 PERMITS_MAX = 10
 """Limit on the permits listed for one invocation."""
+WAITING_UPDATES_MAX = 5
+"""Limit on the updates listed for one run. The last one stands for the others too."""
 INBOX_COUNTED_MAX = 1_000
 _IDLE = (Status.SCHEDULED, Status.INBOXED, Status.LIMITED, Status.SUSPENDED)
 
 REMARKS = frozenset({
     Cause.CANCELLED, Cause.CANCELLED_AND_CONTINUED, Cause.STOPPED, Cause.DEADLINE, Cause.RESET,
-    Cause.OWN_PERMIT, Cause.RELEASED_PERMIT, Cause.BORROWED_PERMIT,
+    Cause.OWN_PERMIT, Cause.RELEASED_PERMIT, Cause.BORROWED_PERMIT, Cause.WAITING_UPDATE,
 })  # fmt: skip
 """The kinds that are worth knowing, but are no reason to wait."""
 FAULTS = frozenset({Cause.PAUSED, Cause.PAUSED_BY_OPERATOR, Cause.BACKING_OFF, Cause.STEP_RETRY, Cause.STRANDED})
@@ -84,6 +86,24 @@ def causes_of(row: Invocation, storage: TableReader, known: Circumstances) -> It
     if known.stay is None or row.status in _IDLE:  # Retries don't help a stranded one, but timers and queues apply.
         yield from _waits(row, storage, known)
     yield from _remarks(row)
+
+
+def waiting_updates(run: Invocation, storage: TableReader) -> list[Cause]:
+    """Return the remarks on the updates that a run has not answered, such as a second click on an approval."""
+    rows = (storage.get(t.INVOCATIONS, b"", t.sortable_id(each)) for each in run.updates)
+    waiting = [row for row in rows if row is not None and row.is_waiting_update]  # The list keeps killed ones.
+    listed = [
+        Cause(
+            kind=Cause.WAITING_UPDATE,
+            since_ms=row.status_ms,
+            handler=row.target.handler,
+            other_id=encode_invocation_id(row.id),
+        )
+        for row in waiting[:WAITING_UPDATES_MAX]
+    ]
+    if listed:
+        listed[-1].similar = len(waiting) - len(listed)
+    return listed
 
 
 def _leading_to(kind: Cause.Kind.ValueType, since_ms: int, other: bytes, *, count: int = 0, limit: str = "") -> Cause:
@@ -261,6 +281,9 @@ def _running(row: Invocation, storage: TableReader, attempt: Attempt | None) -> 
     if row.pause_requested:
         yield Cause(kind=Cause.PAUSING, since_ms=row.modified_ms)
     awaited = open_commands(row, storage, frames_max=row.journal_length)
+    if attempt is not None and attempt.awaiting is not None:
+        for number in attempt.awaiting.idle_timers:
+            awaited.pop(number, None)
     reported = (None if attempt is None else attempt.awaited) or protocol_pb2.Future()
     step_waits = {} if attempt is None else {each.step: each for each in attempt.step_waits}
     yield from _signals(row, row.modified_ms, reported.waiting_signals, reported.waiting_named_signals)

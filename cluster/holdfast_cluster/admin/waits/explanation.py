@@ -112,6 +112,7 @@ class _Selection:
             invocation=found.invocation,
             causes=[*cancellations, *self._with_holders(listed), *remarks[len(cancellations) :]],
             more_causes=found.more_causes + len(waits) - len(listed),
+            waiting_updates=found.waiting_updates,
         )
         for cause in explained.causes:
             if cause.leads_to in self._graph.uncovered:

@@ -19,7 +19,7 @@ import msgspec
 
 from holdfast_cluster.admin.display import shortened
 from holdfast_cluster.admin.invocations.view import INLINE_ENTRIES_MAX, invocation_message
-from holdfast_cluster.admin.waits.causes import REMARKS, Circumstances, causes_of
+from holdfast_cluster.admin.waits.causes import REMARKS, Circumstances, causes_of, waiting_updates
 from holdfast_cluster.admin.waits.mistyped_message import suspected_callee, ways_out
 from holdfast_cluster.core.routing.admin_error import Unavailable
 from holdfast_partition_processor.catalog.catalog import Catalog, is_canary
@@ -154,6 +154,7 @@ def _explained(row: Invocation, partition: int, known: Circumstances, ways: list
         more_causes=sum(1 for _ in causes),
         heartbeat_at_ms=0 if known.attempt is None else known.attempt.heartbeat_ms,
         ways_out=ways,
+        waiting_updates=waiting_updates(row, storage),
         suspected_callee=suspected_callee(storage, row),
     ).SerializeToString()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -164,7 +165,8 @@ def describe(invocation_id: str, logs: bool, address: str, as_json: bool) -> Non
 def why(invocation_id: str, address: str, as_json: bool) -> None:
     """Show what an invocation waits for, since when, and what would unblock it.
 
-    When that is another invocation, it is explained as well.
+    When that is another invocation, it is explained as well. For a workflow's run, it also names the updates that wait
+    for its answer: on standard error if the output is piped, and not with --json.
 
     For a deadlock, it prints a `cancel` command, and for a held invocation the commands that show who paused it.
 
@@ -179,7 +181,10 @@ def why(invocation_id: str, address: str, as_json: bool) -> None:
         if explanation.invocations[0].ways_out:
             _note_restart(node, explanation.invocations[0])
     if as_json:
-        print_json(document_of(explanation))
+        document = document_of(explanation)
+        for each in document["invocations"]:
+            del each["waiting_updates"]  # Scripts keep the document of earlier releases.
+        print_json(document)
     else:
         show_explanation(explanation)
 
@@ -631,11 +636,7 @@ def _print_causes(
         total = sum(group.count for group in item.calls)
         click.echo(printable(f"{margin}{total:,} calls: {', '.join(map(_group_text, reversed(item.calls)))}"))
     for cause in item.causes:
-        since = f" (in this state for {format_span(wall_clock_ms() - cause.since_ms)})" if cause.since_ms else ""
-        similar = f", and {cause.similar:,} more like it" if cause.similar else ""
-        _print_lines(margin, cause.text, since + similar)
-        if cause.remedy:
-            click.echo(commands_apart(f"{margin}→ {advice(cause.remedy)}", margin + INDENT))
+        _print_cause(margin, cause)
         if cause.leads_to in explained:
             _print_causes(explained, explained[cause.leads_to], depth + 2)
         elif cause.leads_to:
@@ -643,13 +644,23 @@ def _print_causes(
             click.echo(commands_apart(f"{margin}→ {more}", margin + INDENT))
     if others := item.more_causes - sum(cause.similar for cause in item.causes):
         click.echo(f"{margin}and {others:,} more causes")
+    for update in item.waiting_updates:
+        _print_cause(margin, update, err=not sys.stdout.isatty())  # Scripts keep the output of earlier releases.
 
 
-def _print_lines(margin: str, text: str, note: str = "") -> None:
+def _print_cause(margin: str, cause: admin_pb2.Cause, err: bool = False) -> None:
+    since = f" (in this state for {format_span(wall_clock_ms() - cause.since_ms)})" if cause.since_ms else ""
+    similar = f", and {cause.similar:,} more like it" if cause.similar else ""
+    _print_lines(margin, cause.text, since + similar, err=err)
+    if cause.remedy:
+        click.echo(commands_apart(f"{margin}→ {advice(cause.remedy)}", margin + INDENT), err=err)
+
+
+def _print_lines(margin: str, text: str, note: str = "", err: bool = False) -> None:
     """Print a text that may hold an error of several lines, with ``note`` at the end of its first line."""
     first, *rest = marked_lines(text).split("\n")
     for line in (first + note, *rest):
-        click.echo(margin + line)
+        click.echo(margin + line, err=err)
 
 
 def _group_text(group: admin_pb2.CallGroup) -> str:

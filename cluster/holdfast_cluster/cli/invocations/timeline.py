@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from copy import copy
 from typing import TYPE_CHECKING
 
 import click
@@ -144,12 +146,28 @@ def show_logs(detail: admin_pb2.InvocationDetail) -> None:
 def _rows(detail: admin_pb2.InvocationDetail) -> Iterator[list[str]]:
     """Yield the journal's entries, interleaved with events such as failed attempts and pauses."""
     created_at_ms, events = detail.invocation.created_at_ms, deque(detail.events)
-    for entry in detail.journal:
+    for entry in _with_patches(detail.journal) if sys.stdout.isatty() else detail.journal:  # Scripts read "Sleep".
         while events and events[0].journal_size <= entry.index:
             yield _event_row(events.popleft(), created_at_ms)
         yield _row(entry, created_at_ms)
         yield from (["", "", "", "", "", "blob", each] for each in describe_blobs(entry.raw))
     yield from (_event_row(event, created_at_ms) for event in events)
+
+
+def _with_patches(journal: Iterable[admin_pb2.JournalEntry]) -> Iterator[admin_pb2.JournalEntry]:
+    """Yield the entries, with each sleep that marks a patch, and its result, named as a patch."""
+    from holdfast_proto.framing import MessageType
+    from holdfast_proto.journal_commands import PATCHED
+
+    patches: set[int] = set()
+    for recorded in journal:
+        entry = copy(recorded)
+        if entry.type == MessageType.SLEEP and entry.name.startswith(PATCHED):
+            patches.add(entry.completion_id)
+            entry.name = entry.name.removeprefix(PATCHED)
+        if entry.completion_id in patches:
+            entry.type_name = entry.type_name.replace("Sleep", "Patch")
+        yield entry
 
 
 def _event_row(event: admin_pb2.InvocationEvent, created_at_ms: int) -> list[str]:

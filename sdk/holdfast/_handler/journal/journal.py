@@ -33,7 +33,6 @@ from google.protobuf.message import Message
 
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.journal.mismatch import (
-    PATCHED,
     Mismatch,
     describe,
     explain_mismatch,
@@ -65,7 +64,7 @@ from holdfast_proto.framing import (
     is_command,
     pack_header,
 )
-from holdfast_proto.journal_commands import Delay, commands_where
+from holdfast_proto.journal_commands import PATCHED, Delay, commands_where
 from holdfast_proto.protocol_pb2 import IssuedAt
 from holdfast_proto.readings import READINGS_TAG
 
@@ -156,6 +155,7 @@ class Journal:
         "_patches",
         "_position",
         "_recorded",
+        "_timers",
         "_waiting",
         "annotation",
         "cancel_gate",
@@ -234,9 +234,10 @@ class Journal:
         self.known_left = 0
         """How many of `notifications` were recorded before this attempt started."""
         self._waiting: dict[int, Waiter] = {}
+        self._timers: dict[int, Waiter] = {}  # those of `_waiting` that wait for a sleep
         self._list_items: dict[int, list[bytes]] | None = None  # by the completion id of their read
         self.signals: Signals | None = None
-        """None until a signal arrives, or the handler asks for one."""
+        """None until a signal arrives, the handler asks for one, or a timer may outlast another wait."""
         self.readings: Readings | None = None
         """None until one is recorded, or the handler asks for a type that generates values."""
         self._moved_steps: MovedSteps | None = None
@@ -359,7 +360,7 @@ class Journal:
 
     def _create_signals(self) -> Signals:
         if self.signals is None:
-            self.signals = Signals(is_lazy=self.rules >= TASK_RULES)
+            self.signals = Signals(is_lazy=self.rules >= TASK_RULES, timers=self._timers)
         return self.signals
 
     def create_readings(self) -> Readings:
@@ -373,6 +374,7 @@ class Journal:
             if self.failure is None:
                 self._stop(explain_missing(self.invocation_id, f"a result (number {number}) of a command"), None)
             return
+        self._timers.pop(number, None)
         waiter = self._waiting.pop(number, None)
         if waiter is not None:  # Otherwise it is a duplicate, or an abandoned timer.
             waiter.complete(notification)
@@ -514,6 +516,12 @@ class Journal:
 
     def wait(self, completion_id: int, waiter: Waiter) -> None:
         self._waiting[completion_id] = waiter
+        if self._timers and len(self._waiting) > 1:
+            self._create_signals()  # Its report tells the node when a timer is left over.
+
+    def wait_for_timer(self, completion_id: int, waiter: Waiter) -> None:
+        self._timers[completion_id] = waiter
+        self.wait(completion_id, waiter)
 
     def waiter(self, completion_id: int) -> Waiter | None:
         """Return the waiter for this result, even a cancelled one, or None if the result was delivered."""
@@ -772,6 +780,7 @@ class Journal:
         self.owner = 0
         self.signals = self._list_items = self.cancel_gate = None
         self._waiting.clear()
+        self._timers.clear()
         self.proposed.clear()
         self.notifications.clear()
 

@@ -16,13 +16,11 @@ from holdfast.errors import TERMINAL_CODE, TerminalError
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.endings import DEADLINE_HEADER
 from holdfast_proto.framing import MessageType as M
-from holdfast_proto.journal_commands import COMMAND_MESSAGES, HANDLER_COMMANDS, TRAITS
+from holdfast_proto.journal_commands import COMMAND_MESSAGES, HANDLER_COMMANDS, PATCHED, TRAITS
 from holdfast_proto.passed_headers import PASSED_HEADER, SAGA_HEADER
 from holdfast_proto.workflow_messages import START_HEADER, start_body
 
 _NAMES = {code: TRAITS[code].issued_as for code in HANDLER_COMMANDS}
-PATCHED = "patched "
-"""The name prefix of the sleeps that serve as patch markers, see `Journal.patched`."""
 _IGNORED_FIELDS = {code: traits.ignored_fields for code, traits in TRAITS.items() if traits.ignored_fields}
 _WITH_HEADERS = (
     pb.CallCommandMessage,

@@ -22,7 +22,7 @@ from holdfast._handler.diagnostics.failure import FailureLog
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.journal.draws import may_have_shifted
 from holdfast._handler.journal.journal import Journal
-from holdfast._handler.journal.mismatch import PATCHED, describe
+from holdfast._handler.journal.mismatch import describe
 from holdfast._handler.journal.rules import TASK_RULES
 from holdfast._handler.journal.waiter import AnswerWaiter, SignalWaiter
 from holdfast._handler.steps.model.step import Step, StepDone, StepHolder
@@ -31,7 +31,7 @@ from holdfast.handler import HandlerDefinition
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2
 from holdfast_proto.framing import FEATURES, FRAME_BYTES_MAX, HEADER, HEADER_BYTES, MessageType, is_command
-from holdfast_proto.journal_commands import COMMAND_MESSAGES
+from holdfast_proto.journal_commands import COMMAND_MESSAGES, PATCHED
 
 RESULT_CHARACTERS_MAX = 80
 EMITTED = 2**63

@@ -1,0 +1,138 @@
+"""`why` promises no timeout of a wait that has ended, and names the updates that a run has not answered."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import pytest
+
+from holdfast import Context, Endpoint, Service, Workflow, WorkflowContext
+from holdfast_cluster.admin.waits.causes import WAITING_UPDATES_MAX
+from tests.cluster.admin.live_node import live_node
+
+pytestmark = pytest.mark.slow
+
+DAY_S = 86_400
+loans, plain = Workflow("loans"), Workflow("plain")
+desk = Service("desk")
+
+
+@desk.handler
+async def echo(ctx: Context) -> None: ...
+
+
+@loans.main
+async def lend(ctx: WorkflowContext, wait: str) -> None:
+    """End a wait that has a timeout of 14 days, and then sleep for 30, within a timeout of 60."""
+    votes: list[str] = []
+    if wait == "updates":
+        await ctx.handle_updates(votes, until=lambda: bool(votes), timeout="14d")
+    elif wait == "question":
+        question = ctx.ask("Pay?", bool, timeout="14d")
+        ctx.resolve_awakeable(question.id, True)
+        await question
+    elif wait == "race":
+        await asyncio.wait([ctx.sleep("14d"), ctx.call(echo)], return_when=asyncio.FIRST_COMPLETED)
+    else:
+        async with asyncio.timeout(14 * DAY_S):
+            await (ctx.signal("go", str) if wait == "signal" else ctx.call(echo) if wait == "call" else ctx.run(int))
+    async with asyncio.timeout(60 * DAY_S):
+        await ctx.sleep("30d")
+
+
+@loans.update
+def approve(ctx: WorkflowContext, votes: list[str], who: str) -> None:
+    votes.append(who)
+
+
+@plain.main
+def lend_in_thread(ctx: WorkflowContext, wait: str) -> None:
+    votes: list[str] = []
+    ctx.patched("two votes")
+    ctx.handle_updates(votes, until=lambda: bool(votes), timeout="14d").result()
+    ctx.sleep("30d").result()
+
+
+@plain.update
+def vote(ctx: WorkflowContext, votes: list[str], who: str) -> None:
+    votes.append(who)
+
+
+@pytest.fixture
+async def live(tmp_path):
+    async with (
+        live_node(tmp_path, has_app=False) as live,
+        Endpoint([loans, plain, desk]).running("127.0.0.1:0") as port,
+    ):
+        await live.node.deployment_admin.register(f"127.0.0.1:{port}")
+        yield live
+
+
+async def post(live, path, value):
+    return await live.ok("POST", path, value, port=live.node.http.port)
+
+
+async def wakes_in_days(live, run, days):
+    """Wait until the running invocation is said to wake at exactly these times."""
+
+    def holds(why):
+        timers = [each["at_ms"] for each in why["invocations"][0]["causes"] if each["kind"] == "sleep"]
+        return sorted(round((each / 1000 - time.time()) / DAY_S) for each in timers) == days
+
+    assert (await live.poll(f"/invocations/{run}/why", holds))["invocations"][0]["invocation"]["status"] == "running"
+
+
+async def test_only_the_timers_that_can_wake_a_running_handler_are_promised(live):
+    waits = ("updates", "signal", "question", "race", "call", "step")
+    runs = {wait: (await post(live, f"/loans/{wait}/lend/send", wait))["invocationId"] for wait in waits}
+    in_thread = (await post(live, "/plain/1/lend_in_thread/send", "updates"))["invocationId"]
+    for run in (runs["updates"], runs["signal"], in_thread):
+        await wakes_in_days(live, run, [14])
+
+    await post(live, "/loans/updates/approve", "ann")
+    await post(live, "/plain/1/vote", "ann")
+    await post(live, "/restate/workflow/loans/signal/signal/go", "now")
+    for run in runs.values():
+        await wakes_in_days(live, run, [30, 60])
+    await wakes_in_days(live, in_thread, [30])
+
+
+async def test_why_names_the_updates_that_wait_and_its_advice_withdraws_one(live, monkeypatch):
+    run = (await post(live, "/loans/7/lend/send", "updates"))["invocationId"]
+    await post(live, "/loans/7/approve", "ann")
+    await wakes_in_days(live, run, [30, 60])
+    assert not (await live.cli("invocations", "why", run)).err
+    clicks = [
+        (await post(live, "/loans/7/approve/send", "ann"))["invocationId"] for _ in range(WAITING_UPDATES_MAX + 2)
+    ]
+
+    async def listed():
+        updates = (await live.ok("GET", f"/invocations/{run}/why"))["invocations"][0]["waiting_updates"]
+        return [each["other_id"] for each in updates], sum(each["similar"] for each in updates)
+
+    assert await listed() == (clicks[:WAITING_UPDATES_MAX], 2)
+    piped = await live.cli("invocations", "why", run)
+    assert (piped.code, clicks[0] in piped.out, f"approve ({clicks[0]})" in piped.err) == (0, False, True)
+    as_json = await live.cli("invocations", "why", run, "--json")
+    assert (as_json.err, "waiting_updates" in as_json.out) == ("", False)
+
+    monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True)
+    lines = (await live.cli("invocations", "why", run)).out.splitlines()
+    advised = next(each.split()[1:] for each in lines if each.strip().startswith("holdfast invocations kill"))
+    assert (await live.cli(*advised)).code == 0
+    assert await listed() == (clicks[1 : WAITING_UPDATES_MAX + 1], 1)
+    await wakes_in_days(live, run, [30, 60])
+
+
+async def test_a_terminal_shows_a_patch_as_one_and_a_pipe_as_the_sleep_that_records_it(live, monkeypatch):
+    async def entries():
+        lines = (await live.cli("invocations", "describe", run)).out.splitlines()
+        return [word for line in lines for word in line.split() if word in ("Patch", "Sleep")]
+
+    run = (await post(live, "/plain/1/lend_in_thread/send", "updates"))["invocationId"]
+    await wakes_in_days(live, run, [14])
+    assert await entries() == ["Sleep"] * 3
+    monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True)
+    monkeypatch.setenv("COLUMNS", "200")
+    assert await entries() == ["Patch", "Patch", "Sleep"]

@@ -68,6 +68,24 @@ def test_only_a_terminal_gets_the_table(is_terminal, capsys, monkeypatch):
     assert ("needs attention: 2 holds" in out) is is_terminal
 
 
+@pytest.mark.parametrize(
+    ("is_terminal", "status", "failed", "is_said"),
+    [
+        (True, {}, [], True),
+        (False, {}, [], False),
+        (True, {}, ["3 calls remain failed"], False),
+        (True, {"findings": [pb.Finding(message="node b is behind")]}, [], False),
+        (True, {"troubles": [trouble(pb.Trouble.SERVICE_PAUSED)]}, [], False),
+    ],
+)
+def test_only_a_healthy_status_on_a_terminal_finds_no_problem(
+    is_terminal, status, failed, is_said, capsys, monkeypatch
+):
+    monkeypatch.setattr("sys.stdout.isatty", lambda: is_terminal)
+    _print_status(pb.StatusResponse(node="a", **status), failed)
+    assert ("no problem" in capsys.readouterr().out) is is_said
+
+
 def test_a_command_stands_alone_only_on_a_terminal(monkeypatch):
     command = "holdfast sources forget 'a`holdfast cluster pause`'"
     line = f"set a `timeout`, or run `{command}`; then wait"

@@ -40,7 +40,8 @@ def status(address: str, as_json: bool) -> None:
 
     What a person has stopped on purpose is marked as a hold on a terminal; pipes, JSON and alerts call it a warning.
 
-    On a terminal it also counts the calls of one namespace that remain failed. They don't change the exit code.
+    On a terminal it also counts the calls of one namespace that remain failed. They don't change the exit code. It
+    says there, too, when it has found no problem.
 
     \b
     Example:
@@ -113,6 +114,8 @@ def _print_status(response: admin_pb2.StatusResponse, failed: Sequence[str] = ()
         click.echo(f"\n{line}")
     if response.findings or troubles:
         click.echo("\nneeds attention:" if is_piped or not troubles else "")
+    elif not is_piped:
+        click.echo("\nnothing else needs attention" if failed else "\nno problem found: nothing needs attention")
     # The findings repeat the troubles of the cluster and its nodes. A node before 0.5.0 sends those only as findings.
     if all(each.kind in KINDS and is_of_work(each) for each in troubles):
         for finding in response.findings:

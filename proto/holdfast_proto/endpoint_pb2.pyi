@@ -762,6 +762,7 @@ class Hello(_message.Message):
     FRAGMENTS_FIELD_NUMBER: _builtins.int
     SESSION_ID_FIELD_NUMBER: _builtins.int
     OUTLIVES_REFUSALS_FIELD_NUMBER: _builtins.int
+    TAKES_OFFERS_FIELD_NUMBER: _builtins.int
     INVITATIONS_FIELD_NUMBER: _builtins.int
     CONCURRENCY_FIELD_NUMBER: _builtins.int
     session_version: _builtins.int
@@ -805,6 +806,8 @@ class Hello(_message.Message):
     """endpoint only: a random number for SessionEnded; 0 if it does not understand that"""
     outlives_refusals: _builtins.bool
     """endpoint only: it understands Reset.is_refusal"""
+    takes_offers: _builtins.bool
+    """node only: it understands OFFERED_OUTPUT"""
     invitations: _builtins.bool
     """it understands Waiting, Invite and Capacity"""
     concurrency: _builtins.int
@@ -835,12 +838,13 @@ class Hello(_message.Message):
         fragments: _builtins.bool = ...,
         session_id: _builtins.int = ...,
         outlives_refusals: _builtins.bool = ...,
+        takes_offers: _builtins.bool = ...,
         invitations: _builtins.bool = ...,
         concurrency: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "checks_journals", b"checks_journals", "concurrency", b"concurrency", "fetches_state", b"fetches_state", "finds_steps", b"finds_steps", "fragments", b"fragments", "frame_bytes_max", b"frame_bytes_max", "heartbeats", b"heartbeats", "invitations", b"invitations", "isolates_suspects", b"isolates_suspects", "lists_held", b"lists_held", "log_level", b"log_level", "outlives_refusals", b"outlives_refusals", "peer", b"peer", "pipelines", b"pipelines", "reads_outcomes", b"reads_outcomes", "rules", b"rules", "session_credit_bytes", b"session_credit_bytes", "session_id", b"session_id", "session_version", b"session_version", "stream_credit_bytes", b"stream_credit_bytes", "streams_max", b"streams_max", "watches_threads", b"watches_threads"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "checks_journals", b"checks_journals", "concurrency", b"concurrency", "fetches_state", b"fetches_state", "finds_steps", b"finds_steps", "fragments", b"fragments", "frame_bytes_max", b"frame_bytes_max", "heartbeats", b"heartbeats", "invitations", b"invitations", "isolates_suspects", b"isolates_suspects", "lists_held", b"lists_held", "log_level", b"log_level", "outlives_refusals", b"outlives_refusals", "peer", b"peer", "pipelines", b"pipelines", "reads_outcomes", b"reads_outcomes", "rules", b"rules", "session_credit_bytes", b"session_credit_bytes", "session_id", b"session_id", "session_version", b"session_version", "stream_credit_bytes", b"stream_credit_bytes", "streams_max", b"streams_max", "takes_offers", b"takes_offers", "watches_threads", b"watches_threads"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1763,9 +1767,12 @@ Global___StepStart: _TypeAlias = StepStart  # noqa: Y015
 
 @_typing.final
 class Running(_message.Message):
-    """0xFC41 BARRIER, endpoint to node, empty, from Open.features 5 on and not in request-response mode. The node sends it
-    back when the attempt's earlier frames are durable. An attempt's last frame has no answer, and may be lost with the
-    leader. So a barrier precedes it if the next attempt would otherwise need something that only this process knows.
+    """0xFC56 OFFERED_OUTPUT, endpoint to node, in a session with Hello.takes_offers. Its body is that of the Output which
+    the handler will issue if the result that it has just proposed is the next notification. It must be in the same
+    piece as that proposal, and the session must have at most 16 streams. The node either ignores it, or stores that
+    Output and an End behind the result.
+    0xFC57 OUTPUT_STORED, node to endpoint, empty, the last frame of its stream: the offered output is durable. It stands
+    for the acknowledgement of the result. The endpoint sends no further frame.
 
     0xFC40, endpoint to node, from Open.features 5 on: what would be to blame if the process ended now. It is sent for the
     replay and the steps of a suspect, and for a step's last permitted execution. It is not stored.

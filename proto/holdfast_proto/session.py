@@ -105,6 +105,7 @@ class Limits(msgspec.Struct, frozen=True):
     isolates_suspects: bool = False  # Whether an app sends Running.
     fetches_state: bool = False  # Whether an app understands Open.state_fetching.
     outlives_refusals: bool = False  # Whether an app understands Reset.is_refusal.
+    takes_offers: bool = False  # Whether a node understands OFFERED_OUTPUT.
     invitations: bool = False  # Whether it understands Waiting, Invite and Capacity.
     concurrency: int = 0  # The most handlers that an app runs at once; 0 if it sets no number.
     checks_journals: bool = False  # Whether an app answers CheckJournal.
@@ -375,6 +376,8 @@ class Session(Flow):
         """Likewise for OutcomeReport."""
         self.on_session_ended: Callable[[ep.SessionEnded], None] | None = None
         """Likewise for SessionEnded."""
+        self.on_failed: dict[object, Callable[[], object]] = {}
+        """By their owners, the functions that `fail` calls."""
         self.take_call_times: Callable[[], list[ep.CallTime] | None] | None = None
         """At a worker: returns the `SessionFlush.call_times` of the next message."""
         self.on_call_times: Callable[[Iterable[ep.CallTime]], None] | None = None
@@ -424,6 +427,7 @@ class Session(Flow):
             isolates_suspects=own.isolates_suspects,
             fetches_state=own.fetches_state,
             outlives_refusals=own.outlives_refusals,
+            takes_offers=own.takes_offers,
             invitations=own.invitations,
             concurrency=own.concurrency,
             checks_journals=own.checks_journals,
@@ -552,6 +556,8 @@ class Session(Flow):
         self.streams_lost = len(streams)
         for stream in streams.values():
             stream.user.lost(code, message)
+        while self.on_failed:
+            self.on_failed.popitem()[1]()
 
     # ------------------------------------------------------------ outgoing
 
@@ -752,6 +758,7 @@ class Session(Flow):
             isolates_suspects=hello.isolates_suspects,
             fetches_state=hello.fetches_state,
             outlives_refusals=hello.outlives_refusals,
+            takes_offers=hello.takes_offers,
             invitations=hello.invitations,
             concurrency=hello.concurrency,
             checks_journals=hello.checks_journals,

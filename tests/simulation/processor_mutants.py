@@ -34,6 +34,23 @@ PROCESSOR_MUTANTS = (
         "        kept = filters\n",
         Tests("tests/cluster/sql/test_visibility.py"),
     ),
+    # ------------------------------------------------------------ offered outputs
+    mutant(
+        "offer-ignores-unapplied-commands",
+        "a task's output is stored with its result, although a cancellation is ahead of them in the log",
+        f"{PROCESSOR}.leader.leadership",
+        "may_be_interrupted(row, self._processor.unapplied())",
+        "may_be_interrupted(row, ())",
+        Script("cancellations of tasks"),
+    ),
+    mutant(
+        "offer-confirmed-before-durable",
+        "a task's output is confirmed when it is proposed",
+        f"{PROCESSOR}.invoker.invoker",
+        "            attempt.take_offer()\n",
+        "            attempt.take_offer()\n            self.send(attempt, _OUTPUT_STORED)\n",
+        Script("cancellations of tasks"),
+    ),
     # ------------------------------------------------------------ pipelined calls
     mutant(
         "speculation-always-counts",

@@ -40,6 +40,14 @@ def kills_at_every_moment() -> Iterator[p.Work]:
         yield p.Operate(at + (turn + 1) / 200, "kill", numbers[1])
 
 
+def cancelled_tasks() -> Iterator[p.Work]:
+    """Start tasks one at a time, and cancel each a little later than the one before."""
+    for turn in range(20):
+        at, number = 1 + turn / 3, 4 * turn
+        yield p.ClientCall(at, number, g.Program((g.Run(f"{g.QUIET}job"),), is_task=True), None)
+        yield p.Operate(at + (turn + 1) / 400, "cancel", number)
+
+
 SCRIPTS = {
     "one call": script(calls(1)),
     "election and restart": script(calls(1), *(p.Crash(2, node) for node in range(3)), settings=THREE_NODES),
@@ -64,6 +72,7 @@ SCRIPTS = {
     "kills among queued calls": script(
         list(kills_at_every_moment()), settings=replace(SLOW_SYNCS, endpoint_ms=5), seconds=8
     ),
+    "cancellations of tasks": script(list(cancelled_tasks()), settings=SLOW_SYNCS, seconds=8),
     "learner meets new leaders": script(
         [
             p.Members(1.5, 0, voters=(0, 1), learners=(2,)),

@@ -55,6 +55,7 @@ def late_receipts(monkeypatch: pytest.MonkeyPatch) -> None:
     [
         pytest.param(Program(()), 2, id="no step"),
         pytest.param(Program((Run(f"{QUIET}work"),)), 3, id="one step"),
+        pytest.param(Program((Run(f"{QUIET}work"),), is_task=True), 2, id="task"),
         pytest.param(checkout(inventory_partition=0), 8, id="checkout within a partition"),
         pytest.param(checkout(inventory_partition=1), 10, id="checkout across partitions"),
     ],
@@ -70,7 +71,7 @@ def test_a_caller_waits_for_this_many_commits(program: Program, commits: int) ->
         time.step()
     node.slow_seconds, started_at = SYNC_SECONDS, time.now()
 
-    workload.start(p.ClientCall(started_at, 1, program, key_in(0, "order")))
+    workload.start(p.ClientCall(started_at, 1, program, None if program.is_task else key_in(0, "order")))
     while not workload.finished and time.now() < END_SECONDS:
         time.step()
 

@@ -34,6 +34,7 @@ SOMETIMES = {
     "another leader": 10,
     "a call waits for room under a limit": 90,
     "a step runs under a limit": 90,
+    "an offered output is stored": 90,
     "a long queue spills": 90,
     "a call awaits its app": 120,
     "commit without everybody": 10,

@@ -32,9 +32,8 @@ class Apps:
                 log_level=log_level,
             )
         )
-        self.sessions = EndpointSessions(
-            config.node.name, SessionOptions(Limits(log_level=log_level, invitations=True), tls=tls)
-        )
+        limits = Limits(log_level=log_level, invitations=True, takes_offers=True)
+        self.sessions = EndpointSessions(config.node.name, SessionOptions(limits, tls=tls))
         self.capacity = AppCapacity(self.sessions)
         self.watch = EndpointWatch(self.sessions, self.http)
         self.attempts = AttemptCounts()

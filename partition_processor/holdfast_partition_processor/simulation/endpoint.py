@@ -168,6 +168,10 @@ class EndpointStream:
         self._user = None
         self._to_endpoint.put(self._on_node_closed)
 
+    def finish(self, frames: bytes, last: bytes) -> None:
+        self.send(frames + last)
+        self.close()
+
     def reset(self, code: int, message: str) -> None:
         self.close()
 

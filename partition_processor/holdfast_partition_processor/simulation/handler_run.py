@@ -41,6 +41,9 @@ class RunChecks(Protocol):
     def on_step(self, invocation: bytes, attempt: int, completion: int) -> None:
         """Check a step that starts to run. ``completion`` is its completion id."""
 
+    def on_output_stored(self, invocation: bytes, output: bytes) -> None:
+        """Check a node's confirmation of the ``output`` that a task has offered."""
+
     def on_awake(self, invocation: bytes, due_ms: int) -> None:
         """Check a handler that wakes from a sleep which was due at ``due_ms``."""
 
@@ -92,6 +95,8 @@ class HandlerRun:
         self._admitted: Callable[[], None] | None = None  # Starts the step that waits for a permit.
         self._waits: Waits | None = None
         self._half_closed = False
+        self._is_task = False
+        self._offered = b""  # The output that a task has offered.
         self._out: list[bytes] = []
         self._items = 0  # The number of items that the handler has emitted outside steps in this attempt.
         self._known_items = 0  # How many of those items earlier attempts have already stored.
@@ -127,6 +132,9 @@ class HandlerRun:
                 self._held_step()
         elif code == M.HALF_CLOSE:
             self._half_closed = True
+        elif code == M.OUTPUT_STORED:
+            self._env.checks.on_output_stored(self._id, self._offered)
+            self._answer = None
         elif code == M.STEP_LIMIT:
             start_step, self._admitted = self._admitted, None
             if start_step is not None and ep.StepLimit.FromString(body).step == self._running:
@@ -216,6 +224,7 @@ class HandlerRun:
     def _handle(self, program: p.Program) -> Waits:
         """Run the program as a generator that yields each completion id it waits for, and receives the notification."""
         assert self._state is not None
+        self._is_task = program.is_task
         before = after = None
         edited = 0
         seen: list[str] = []
@@ -302,6 +311,9 @@ class HandlerRun:
             if (number + self._attempt) % 2:  # Both kinds of SDK are simulated: this one keeps the outcome.
                 self._unacknowledged[number] = outcome.value
             self._put(M.PROPOSE_RUN_COMPLETION, outcome, REQUESTED_ACK if number in self._unacknowledged else 0)
+            if self._is_task:
+                self._offered = p.encode_output(p.Output(seen=(name,)))
+                self._put(M.OFFERED_OUTPUT, pb.OutputCommandMessage(value=pb.Value(content=self._offered)))
             self._wait()
 
     def _emit(self, item: str) -> None:

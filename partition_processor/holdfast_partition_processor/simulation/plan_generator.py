@@ -199,7 +199,7 @@ def shortened(rng: random.Random, program: g.Program) -> g.Program:
             steps.append(g.Run(g.QUIET + step.name))
         elif not isinstance(step, g.Sleep | g.Fail) or rng.random() < 0.2:
             steps.append(step)
-    return g.Program(tuple(steps))
+    return replace(program, steps=tuple(steps))
 
 
 def draw_settings(rng: random.Random, focus: Focus) -> p.Settings:
@@ -313,7 +313,7 @@ def draw_group_work(rng: random.Random, at: float, settings: p.Settings) -> p.Wo
 
 def _fixed_program(again: str) -> g.Program:
     """Return a program that depends only on the idempotency key and is valid for both services."""
-    return g.Program((g.Run(again),))
+    return g.Program((g.Run(again),), is_task=True)
 
 
 def draw_program(rng: random.Random, key: str | None, depth: int, above: str = "") -> g.Program:
@@ -323,7 +323,7 @@ def draw_program(rng: random.Random, key: str | None, depth: int, above: str = "
     if rng.random() < 0.2:
         between.insert(rng.randrange(len(between) + 1), g.Fail(rng.randrange(1, 4)))
     if key is None:
-        return g.Program(tuple(between))
+        return g.Program(tuple(between), is_task=[type(step) for step in between] == [g.Run])
     return g.Program((g.Read(), *between, g.Write(rng.randrange(1, 10))))
 
 

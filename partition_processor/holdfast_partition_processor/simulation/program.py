@@ -70,10 +70,12 @@ class Fail(msgspec.Struct, frozen=True, omit_defaults=True, tag="fail"):
 Step: TypeAlias = Read | Write | Run | Sleep | CallHandler | Send | Fail
 
 
-class Program(msgspec.Struct, frozen=True):
+class Program(msgspec.Struct, frozen=True, omit_defaults=True):
     """The steps that a simulated handler performs, in order."""
 
     steps: tuple[Step, ...]
+    is_task: bool = False
+    """Whether it has a single `Run`, and offers its output with that step's result."""
 
 
 class Output(msgspec.Struct, frozen=True):

@@ -14,6 +14,7 @@ stream whole        a stream holds each item once and in order, without the item
 replay              an attempt is sent all that earlier attempts are known to have done, and nothing else
 completed once      each completion is delivered to an attempt once
 step runs once      a step is not run again by an attempt that started after its result was stored
+offer stored        a task's offered output is confirmed only when it is the result, and no cancellation preceded it
 timer not early     no handler wakes before its due time, by the clock of the log
 no run missed       each due time of a schedule has a run, as far as its policy for missed runs requires
 no run doubled      no due time of a schedule has two runs
@@ -270,6 +271,13 @@ class ServiceChecks:
         if row is not None and index is not None and row.attempt == attempt:
             fresh = index >= row.replayed
             require(fresh, "step runs once", f"attempt {attempt} of {invocation.hex()} runs step {completion} again")
+
+    def on_output_stored(self, invocation: bytes, output: bytes) -> None:
+        self.milestones.reach("an offered output is stored")
+        result, row = self.results.get(invocation), self.row(invocation)
+        is_result = result is not None and result.value == output
+        require(is_result, "offer stored", f"the output of {invocation.hex()} is confirmed, but it has {result}")
+        require(row is None or not row.cancelled_ms, "offer stored", f"{invocation.hex()} was cancelled, and succeeds")
 
     def on_awake(self, invocation: bytes, due_ms: int) -> None:
         now_ms = self._references[partition_of_id(invocation, self._partitions)].now_ms

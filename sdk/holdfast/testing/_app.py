@@ -128,7 +128,8 @@ class EngineApp:
 
     def _start_session(self, served: _Served) -> None:
         served.session = session = Session(served.handlers, self._environment, sdk_name(), self._wake)
-        served.node = node = NodeSession(Limits(log_level=logging.INFO), self._process.name, self._wake)
+        limits = Limits(log_level=logging.INFO, takes_offers=True)
+        served.node = node = NodeSession(limits, self._process.name, self._wake)
         for one, other in ((session, node), (node, session)):
             hello = one.take()
             assert hello is not None, "each side starts with a hello"

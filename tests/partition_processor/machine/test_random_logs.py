@@ -13,6 +13,7 @@ from collections.abc import Callable
 
 import pytest
 
+from holdfast_partition_processor.machine.ending.interruptions import may_be_interrupted
 from holdfast_partition_processor.machine.limits.retained_permits import all_releases
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import action as a
@@ -96,7 +97,12 @@ class World:
                 self.apply(number, commands)
 
     def apply(self, number: int, commands: list[c.Command]) -> None:
+        running = (self.row(each) for each, _ in self.partitions[number].storage.scan(t.RUNNING, b""))
+        undisturbed = [row for row in running if row is not None and not may_be_interrupted(row, commands)]
         actions = self.partitions[number].apply(self.now_ms, commands)
+        for before in undisturbed:
+            after = self.row(before.id)
+            assert after is None or not (after.cancelled_ms or after.pause_requested), (before, commands)
         for action in actions:
             match action:
                 case a.StartAttempt(invocation=row):

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from holdfast import TerminalError
 from tests.programs.crashes.ledger import Ledger
-from tests.programs.crashes.programs import OUTAGE_SECONDS, PROGRAMS, app_of, new_ledger
+from tests.programs.crashes.programs import OUTAGE_SECONDS, PROGRAMS, RECEIPT, app_of, new_ledger
 from tests.programs.crashes.rig import CrashRig
 from tests.programs.pairs.rig import reproducible
 from tests.programs.pairs.virtual_loop import VirtualLoop
@@ -43,10 +43,11 @@ class Outcome(NamedTuple):
     standing: list[str]
     error: TerminalError | None
     queues_seen: set[str]
+    result: Any
 
 
 def crashes_of(name: str, *, replays: bool = False, spills: bool = False) -> Iterator[Crash]:
-    losses = LOSSES if PROGRAMS[name].has_saga else ("node",)
+    losses = LOSSES if PROGRAMS[name].has_saga or PROGRAMS[name].is_task else ("node",)
     for sequel in SEQUELS:  # A time limit changes the run before the crash, too.
         count = len(play(Crash(name, sequel=sequel, replays=replays, spills=spills)).boundaries)
         for boundary, lost, lingers in product(range(count), losses, (False, True)):
@@ -62,8 +63,10 @@ def faults(crashes: Iterable[Crash]) -> Iterator[str]:
 
 
 def _judge(crash: Crash, outcome: Outcome) -> Iterator[str]:
-    program, (boundaries, ledger, standing, error, _) = PROGRAMS[crash.program], outcome
-    if standing != (program.effects if error is None else []):
+    program, (boundaries, ledger, standing, error, *_) = PROGRAMS[crash.program], outcome
+    if program.is_task:
+        yield from _judge_task(crash, outcome)
+    elif standing != (program.effects if error is None else []):
         yield f"half done: {standing} stand"
     if program.runs_once and len(set(ledger.names("do"))) < len(ledger.names("do")):
         yield "a step ran twice"
@@ -76,6 +79,17 @@ def _judge(crash: Crash, outcome: Outcome) -> Iterator[str]:
     is_overdue = crash.sequel in ("deadline", "expires") and crash.lost in ("node", "both")
     if is_overdue and "after a flush has reached the app" not in boundaries and (ledger.names("do") or error is None):
         yield "it began too late"
+
+
+def _judge_task(crash: Crash, outcome: Outcome) -> Iterator[str]:
+    runs = len(outcome.ledger.names("do"))
+    if outcome.error is None and (outcome.result != RECEIPT or not runs or outcome.ledger.names("report")):
+        yield f"it succeeded with {outcome.result!r} after {runs} runs"
+    is_stored = "before OUTPUT_STORED reaches the app" in outcome.boundaries
+    if is_stored and outcome.error is not None:
+        yield "a confirmed output was lost"
+    if runs > 1 and (is_stored or crash.lost == "node"):
+        yield "it ran twice, although its result was kept"
 
 
 def play(crash: Crash) -> Outcome:
@@ -113,15 +127,15 @@ async def _play(crash: Crash, ledger: Ledger, rig: CrashRig) -> Outcome:
     if crash.boundary is not None:
         await _disturb(crash, ledger, rig, sent)
     await rig.until_all_have_ended()
-    boundaries, error = list(rig.boundaries), None
+    boundaries, result, error = list(rig.boundaries), None, None
     await asyncio.sleep(2 * OUTAGE_SECONDS)  # A step that was left behind would act by then.
     try:
-        await rig.client.attach(sent.id)
+        result = await rig.client.attach(sent.id)
     except TerminalError as failure:
         error = failure
     if app.is_debited is not None and await rig.client.call(app.is_debited):
         ledger.write("do", "debit")
-    return Outcome(boundaries, ledger, ledger.standing(), error, rig.queues_seen)
+    return Outcome(boundaries, ledger, ledger.standing(), error, rig.queues_seen, result)
 
 
 async def _disturb(crash: Crash, ledger: Ledger, rig: CrashRig, sent: Any) -> None:

@@ -30,6 +30,7 @@ from tests.programs.pairs.scenario import START_MS
 
 OUTAGE_SECONDS = 1.0
 KEY = "anna"
+RECEIPT = "receipt 17"
 
 shop = Service("shop")
 _ledgers: list[Ledger] = []
@@ -43,6 +44,7 @@ class Program(NamedTuple):
     reports_failure: bool = False
     has_state: bool = False
     has_saga: bool = True  # Without one, it can clean up only if its app survives.
+    is_task: bool = False  # Its function is the only step. Nothing undoes that, so a job that fails may have acted.
 
 
 PROGRAMS: dict[str, Program] = {}
@@ -69,6 +71,8 @@ def app_of(name: str, **options: Any) -> App:
     if chosen.reports_failure:
         options["on_failure"] = failed
     orders = VirtualObject("orders") if chosen.has_state else Service("orders")
+    if chosen.is_task:
+        return App([shop, orders], orders.task(**options, at_most_once=chosen.runs_once)(chosen.function))
     order = orders.handler(**options)(chosen.function)
     if chosen.has_state:
         return App([shop, orders], order[KEY], orders.handler(is_debited)[KEY])
@@ -332,3 +336,14 @@ async def own_cleanup(ctx: Context) -> None:
     except Cancelled:
         await ctx.run(undo, "charge")
         raise
+
+
+@program("charge", is_task=True, has_saga=False, reports_failure=True)
+async def task() -> str:
+    await do("charge")
+    return RECEIPT
+
+
+@program("charge", is_task=True, has_saga=False, runs_once=True)
+async def task_at_most_once() -> str:
+    return await task()

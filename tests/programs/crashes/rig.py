@@ -14,6 +14,7 @@ from contextlib import closing
 from functools import partial
 from typing import Any
 
+from holdfast.codec import Codec
 from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.machine.invocation.spills import read_queues
@@ -31,7 +32,13 @@ POLL_SECONDS = 0.1
 
 class CrashRig(Rig):
     def __init__(
-        self, loop: VirtualLoop, *, replays: bool = False, spills: bool = False, sync_seconds: float = SYNC_SECONDS
+        self,
+        loop: VirtualLoop,
+        *,
+        replays: bool = False,
+        spills: bool = False,
+        sync_seconds: float = SYNC_SECONDS,
+        codec: Codec | None = None,
     ) -> None:
         """With ``replays``, each wait suspends the handler. With ``spills``, each attempt passes a stored queue."""
         self._options = InvokerOptions(head_calls_max=0) if spills else InvokerOptions()
@@ -46,7 +53,7 @@ class CrashRig(Rig):
             seed=1, partitions=1, sync_seconds=sync_seconds, has_codec=False, inactivity_seconds=0 if replays else 60,
             scope_at_once=0, versions=(), schedules=(), timeline=(),
         )  # fmt: skip
-        super().__init__(loop, scenario, codec=None)
+        super().__init__(loop, scenario, codec)
         self.app.exchange = self._send_flushes
 
     def cut_at(self, boundary: int | None) -> None:
@@ -160,12 +167,12 @@ class _NodeOfCluster(_Node):
         )
 
 
-def commits_in_a_row(service: Any, handler: Any) -> int:
+def commits_in_a_row(service: Any, handler: Any, codec: Codec | None = None) -> int:
     """Return the latency of an undisturbed call, in syncs that take far longer than all else together."""
 
     async def count() -> int:
         loop = asyncio.get_running_loop()
-        with closing(CrashRig(loop, sync_seconds=SLOW_SYNC_SECONDS)) as rig:
+        with closing(CrashRig(loop, sync_seconds=SLOW_SYNC_SECONDS, codec=codec)) as rig:
             await rig.deploy([service], take_over=False)
             await asyncio.sleep(10 * SLOW_SYNC_SECONDS)  # The node finishes its own writes.
             started = loop.time()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from itertools import product
 
 import pytest
 
@@ -12,7 +13,7 @@ from holdfast._handler.features.sagas.pair import PairedStep
 from holdfast._handler.steps.process.detached import DetachedSteps
 from holdfast_partition_processor.invoker.attempt.attempt import Attempt
 from tests.durations import short_and_long
-from tests.programs.crashes.enumeration import Crash, crashes_of, faults, play
+from tests.programs.crashes.enumeration import LOSSES, Crash, crashes_of, faults, play
 from tests.programs.crashes.programs import PROGRAMS
 
 STRIDE = 23
@@ -41,6 +42,14 @@ def test_an_undisturbed_program_has_its_effects_and_repeats_its_boundaries(name)
 @pytest.mark.sampled(2)
 def test_no_crash_leaves_a_program_half_done(name, stride):
     assert list(faults(list(crashes_of(name))[::stride])) == []
+
+
+@pytest.mark.parametrize("name", ["task", "task_at_most_once"])
+def test_no_crash_around_a_task_s_only_commit_loses_or_repeats_it(name):
+    boundaries = play(Crash(name)).boundaries
+    first, last = boundaries.index("after do charge"), boundaries.index("before OUTPUT_STORED reaches the app") + 1
+    crashes = product(range(first, last + 1), LOSSES, ("nothing", "cancellation"), (False, True))
+    assert list(faults(Crash(name, *each) for each in crashes)) == []
 
 
 @pytest.mark.slow

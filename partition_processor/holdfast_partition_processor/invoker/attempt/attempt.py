@@ -9,7 +9,7 @@
     QUEUED     waits for one of the invoker's slots or for its app's capacity, or in a pipeline for its stream
     WAITING    has a slot, and waits for a stream to its endpoint
     OPEN       was sent to its endpoint
-    ENDING     its last command waits for the log to accept it; further frames are dropped
+    ENDING     its last command waits for the log to accept it, or to store an offered output; frames are dropped
     RETURNING  its app has handed it back; once its commands are stored, a `successor` is queued in its place
     OVER       the invoker has forgotten it; an attempt that is abandoned gets here from any phase
 
@@ -135,6 +135,7 @@ class Attempt(msgspec.Struct, eq=False):
     submitted_bytes: int = 0  # Bytes of the frames that were submitted to the log.
     stored_bytes: int = 0  # The part of `submitted_bytes` that is stored.
     _non_journal_bytes: int = 0  # The part of `submitted_bytes` that does not go into the journal.
+    has_taken_offer: bool = False  # The invoker has ended it with the output that its app has offered.
     _acks: list[tuple[int, bytes]] = []  # Pairs of the `stored_bytes` to wait for and the frame to send then.
 
     # From ENDING on.
@@ -150,6 +151,11 @@ class Attempt(msgspec.Struct, eq=False):
         """The value of `AttemptFailed.refunds_start` if it ends now."""
         is_unsent = self.reader is None and not (self.is_inherited and self.follows_loss)
         return is_unsent and self.invocation.reservation is not None
+
+    @property
+    def awaits_confirmation(self) -> bool:
+        """Whether its app waits to hear that the offered output is stored."""
+        return self.has_taken_offer and self.sent_end
 
     @property
     def is_cleared(self) -> bool:
@@ -429,6 +435,9 @@ class Attempt(msgspec.Struct, eq=False):
     def excuse_silence(self, now_ms: int) -> None:
         """Restart the timeouts, because the endpoint is not to blame for its silence."""
         self.quiet_since_ms = now_ms
+
+    def take_offer(self) -> None:
+        self.has_taken_offer = True
 
     def hold(self, received: Received) -> None:
         self.held, self.progressed = received, True

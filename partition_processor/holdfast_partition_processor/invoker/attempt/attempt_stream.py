@@ -52,6 +52,8 @@ class AttemptStream:
 
     defers_input: ClassVar[bool] = False
     """Whether all that follows the first frames reaches the app only with a further request."""
+    takes_offers: ClassVar[bool] = False
+    """Whether the app may send OFFERED_OUTPUT."""
     is_parked = False
     """Whether the last response has ended, and no further request was made yet."""
 
@@ -147,6 +149,7 @@ class AttemptStream:
 class InSession(AttemptStream):
     __slots__ = ()
     wire: SessionStream
+    takes_offers = True
 
     def __init__(self, wire: SessionStream) -> None:
         self.wire = wire

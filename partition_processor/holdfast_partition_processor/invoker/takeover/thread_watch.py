@@ -6,6 +6,7 @@ A thread can't be stopped, so it keeps counting under its limits; see `machine.l
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
 
@@ -20,7 +21,7 @@ from holdfast_partition_processor.model.command import Deployment
 from holdfast_partition_processor.model.flow import ALL_STEPS
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import DETACHED_STEP_MS, MessageType, encode_frame
+from holdfast_proto.framing import DETACHED_STEP_MS, OFFERING_STREAMS_MAX, MessageType, encode_frame
 from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.session import Session, SessionStream
 
@@ -139,6 +140,7 @@ class DetachedStops:
         self._resumed: dict[bytes, asyncio.TimerHandle] = {}  # By invocation, the expiry of its `resumed` request.
         self._continued: dict[bytes, Session] = {}  # For some of those, the session of the latest attempt since.
         self._refused_at: dict[bytes, str] = {}  # By invocation, the address of the app that keeps its refused steps.
+        self._confirmed: dict[Session, deque[Invocation]] = {}  # The latest jobs whose outputs were confirmed there.
 
     def refused(self, address: str, invocation_id: bytes) -> None:
         """Remember where a refusal has left steps, since an operator may resume the invocation on another version."""
@@ -148,6 +150,26 @@ class DetachedStops:
         """Stop the invocation's steps in all processes. The reason is committed, so it holds under any leader."""
         for each in dict.fromkeys((address, self._refused_at.pop(invocation.id, address))):
             self._sessions.broadcast(each, partial(self._stop_ended, invocation), STOP_SECONDS_MAX, skip=None)
+
+    def confirmed(self, address: str, invocation: Invocation, session: Session) -> None:
+        """Make sure that the process behind ``session`` drops the result of a job whose output was just confirmed.
+
+        If the connection loses the confirmation, no attempt comes for that result, and it would delay the process's
+        shutdown. A stream stays open there until its confirmation arrives, so only the latest few can be missing."""
+        runs = self._confirmed.get(session)
+        if runs is None:
+            runs = self._confirmed[session] = deque(maxlen=OFFERING_STREAMS_MAX)
+            session.on_failed[self] = partial(self._loop.call_soon, self._repeat_confirmations, address, session)
+        runs.append(invocation)
+
+    def _repeat_confirmations(self, address: str, lost: Session) -> None:
+        def stop(session: Session) -> None:
+            if session.worker_name == lost.worker_name:
+                for run in runs:
+                    self._stop_ended(run, session)
+
+        if (runs := self._confirmed.pop(lost, ())) and not lost.peer_is_draining:
+            self._sessions.broadcast(address, stop, STOP_SECONDS_MAX, skip=None)
 
     def is_over(self, invocation: Invocation) -> bool:
         """Return whether the run has completed, was purged, or was replaced by one that was accepted later."""
@@ -233,6 +255,8 @@ class DetachedStops:
     def close(self) -> None:
         """Leave it to the next leader where the invocations continue. The stops of ended runs stay valid."""
         self._is_closed = True
+        while self._confirmed:
+            self._confirmed.popitem()[0].on_failed.pop(self, None)
         for invocation_id in list(self._resumed):
             self.forget(invocation_id)
 

@@ -70,7 +70,12 @@ def _has_crashed_too_often(failure: TerminalError) -> bool:
 
 
 def write_result(core: Core, value: Any) -> bytes:
-    """Serialise the handler's result. Raises TerminalError."""
+    """Serialise the handler's result, unless `offers` has done that. Raises TerminalError."""
+    if (written := core.written_result) is not None:
+        core.written_result = None  # An error's traceback would refer back to it.
+        if isinstance(written, Exception):
+            raise written
+        return written
     definition = core.definition
     serde = definition.resolved()[1]
     if (content := write_scalar(serde, value)) is not None:

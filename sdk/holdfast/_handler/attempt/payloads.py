@@ -38,12 +38,13 @@ Convert = Callable[[Codec, bytes], bytes]
 class AttemptPayloads:
     """Decodes the incoming frames of one attempt, and encodes its outgoing frames."""
 
-    __slots__ = ("_ahead", "_codec", "_coded_items", "_encodes_output", "_is_batch")
+    __slots__ = ("_ahead", "_codec", "_coded_items", "_encodes_output", "_is_batch", "_output")
 
     def __init__(self, codec: Codec, is_batch: bool = False) -> None:
         self._codec = codec
         self._is_batch = is_batch
         self._ahead: tuple[bytes, bytes] | None = None  # A frame that is about to be sent, and its encoding.
+        self._output: tuple[bytes, bytes] | None = None  # Likewise for an Output that was offered.
         self._encodes_output = False
         self._coded_items: list[bool] | None = None  # For the run of a batch, which of its results to encode.
 
@@ -103,7 +104,14 @@ class AttemptPayloads:
         """Encode a frame now, so that sending it can't fail. Raises CodecFailed."""
         self._ahead = frame, self._encode(frame)
 
+    def encode_output(self, frame: bytes) -> bytes:
+        """Encode an Output frame for an offer, and keep the encoding for that frame itself. Raises CodecFailed."""
+        self._output = frame, self._encode(frame)
+        return self._output[1]
+
     def _encode(self, frame: bytes) -> bytes:
+        if self._output is not None and self._output[0] == frame:
+            return self._output[1]
         if self._ahead is not None and self._ahead[0] is frame:
             encoded, self._ahead = self._ahead[1], None
             return encoded

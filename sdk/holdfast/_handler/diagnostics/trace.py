@@ -29,6 +29,11 @@ class Trace:
         if created_ms is not None:
             inject(self.headers, self.context)
 
+    @property
+    def is_recorded_here(self) -> bool:
+        """Whether this process records the invocation's span when the handler ends."""
+        return self.created_ms is not None and bool(self.own.trace_flags.sampled)
+
     def enter(self) -> None:
         """Make the invocation's span the current span."""
         attach_context(self.context)

@@ -8,6 +8,7 @@ from holdfast_log.types import Entry
 from holdfast_partition_processor.leader.clock import ClockCheck
 from holdfast_partition_processor.leader.leadership import LeaderDuties, LeaderHost
 from holdfast_partition_processor.leader.processor import PartitionProcessor, ProcessorOptions
+from holdfast_partition_processor.leader.send_loop import SendLoop
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_partition_processor.tables.memory_store import MemoryStore
 from holdfast_partition_processor.tables.write_back import Store
@@ -28,6 +29,7 @@ class Fixture:
         entries: list[Entry] | None = None,
         clock_check: ClockCheck | None = None,
         partition: int = 0,
+        send_loop: SendLoop | None = None,
     ) -> None:
         self.log = FakeLog(partition, entries=entries)
         self.store = store or MemoryStore()
@@ -45,6 +47,7 @@ class Fixture:
             on_deployments=lambda rows: self.deployments.append(rows.deployments),
             on_fatal=self.fatal.append,
             options=options,
+            send_loop=send_loop,
         )
         self.processor.start()
 

@@ -9,22 +9,27 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import closing
 from contextvars import ContextVar
 from functools import partial
+from itertools import cycle
 from typing import Any
+from unittest import mock
 
 import flask
 import pydantic
 import pytest
 from msgspec.structs import replace
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider, sampling
 
-from holdfast import Context, Interceptor, Limit, RetryPolicy, Service, TerminalError, emit
+from holdfast import Context, Interceptor, Limit, RetryPolicy, Service, TerminalError, emit, saga
 from holdfast._handler.attempt.offers import OFFER_BYTES_MAX
+from holdfast._serving.sessions.session import AttemptStream
 from holdfast.django.connections import DatabaseConnections
 from holdfast.flask import ApplicationContext
 from holdfast.serde import JsonSerde
-from holdfast_partition_processor.leader.leadership import LeaderHost
+from holdfast_partition_processor.leader.leadership import FRAMES_AT_ONCE, LeaderHost
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Cancel, Kill, PauseInvocation
-from holdfast_proto.framing import OFFERING_STREAMS_MAX
+from holdfast_proto.framing import HEADER, OFFERING_STREAMS_MAX, MessageType, encode_frame
 from holdfast_proto.identifiers import decode_invocation_id
 from tests.programs.crashes.rig import SYNC_SECONDS, CrashRig, commits_in_a_row
 from tests.programs.pairs.rig import reproducible
@@ -194,6 +199,63 @@ def test_a_job_that_a_handler_awaits_saves_its_commit_too():
     assert commits_in_a_row(service, caller) == 4
 
 
+def offers_of(service: Service, handler: Any, *arguments: Any) -> tuple[Any, int]:
+    """Return the outcome of a call, and the number of outputs that were offered for it."""
+
+    async def story(rig):
+        return await outcome_of(rig.client.call(handler, *arguments)), rig.boundaries.count(OFFER)
+
+    return play(service, story)
+
+
+def test_a_handler_offers_nothing_since_code_may_follow_its_step():
+    service = Service("jobs")
+
+    @service.handler
+    async def doubled(ctx: Context) -> int:
+        return 2 * (await ctx.run(receipt))["number"]
+
+    assert offers_of(service, doubled) == (34, 0)
+
+
+def test_a_job_that_works_for_a_saga_offers_nothing():
+    service, task = task_of(receipt)
+
+    @service.handler
+    async def caller(ctx: Context) -> dict[str, int]:
+        async with saga(ctx) as steps:
+            steps.undo(nothing)
+            return await ctx.call(task)
+
+    assert offers_of(service, caller) == ({"number": 17}, 0)
+
+
+@pytest.mark.parametrize(("sampler", "offers"), [(sampling.ALWAYS_ON, 0), (sampling.ALWAYS_OFF, 1)])
+def test_a_job_whose_span_its_app_records_ends_there_first(monkeypatch, sampler, offers):
+    monkeypatch.setattr(trace, "_TRACER_PROVIDER", TracerProvider(sampler))
+    assert offers_of(*task_of(receipt)) == ({"number": 17}, offers)
+
+
+def test_an_output_above_the_nodes_limit_fails_the_job_as_without_an_offer():
+    class Growing(JsonSerde[str]):
+        sizes = cycle((10, 5_000))
+
+        def serialize(self, value):
+            return super().serialize("x" * next(self.sizes))
+
+    async def text() -> str:
+        return ""
+
+    service, task = task_of(text, output_serde=Growing(str))
+
+    async def story(rig):
+        for served in rig.app._served.values():
+            served.session.peer = replace(served.session.peer, frame_bytes_max=4_000)
+        return await outcome_of(rig.client.call(task))
+
+    assert play(service, story) == play(service, story, offers=False) == 413
+
+
 def test_a_retried_job_has_its_own_result():
     runs = []
 
@@ -360,6 +422,30 @@ def test_a_stop_before_the_result_ends_as_without_an_offer_and_a_later_one_finds
         else:
             assert (str({"number": 17}) in ended, runs, failures) == (True, 1, 0), moment
     assert len(seen) > 1
+
+
+@pytest.mark.parametrize("frames", [10, 2 * FRAMES_AT_ONCE])
+def test_a_cancellation_may_precede_a_result_that_follows_many_frames(frames):
+    """The leader submits so many frames in parts, each when the one before is applied."""
+    service, task = task_of(slow_receipt)
+    proposal = "before PROPOSE_RUN_COMPLETION reaches the node"
+
+    async def story(rig):
+        send = AttemptStream.send
+
+        def with_log_lines(stream, sent):
+            is_result = any(HEADER.unpack_from(each)[0] == MessageType.PROPOSE_RUN_COMPLETION for each in sent)
+            send(stream, [encode_frame(MessageType.LOG, b"")] * frames * is_result + sent)
+
+        with mock.patch.object(AttemptStream, "send", with_log_lines):
+            job = await rig.client.send(task)
+            while proposal not in rig.boundaries:  # noqa: ASYNC110
+                await asyncio.sleep(0.0005)
+            await rig._submit(Cancel, job.id)
+            return await outcome_of(rig.client.attach(job.id))
+
+    expected = 409 if frames > FRAMES_AT_ONCE else {"number": 17}
+    assert play(service, story) == play(service, story, offers=False) == expected
 
 
 def test_a_job_that_is_about_to_be_killed_with_others_does_not_complete():

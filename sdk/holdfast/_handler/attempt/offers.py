@@ -50,9 +50,7 @@ def offer_of(core: Core, proposal: bytes, payloads: AttemptPayloads | None) -> b
 def _ends_with_result(core: Core) -> bool:
     """Return whether the step has succeeded, and the handler has nothing left to do but return its result."""
     journal, trace = core.journal, core.invocation.trace
-    if len(journal.proposed) != 1 or journal.commands_left or journal.notifications or journal.cancels:
-        return False
-    if core.epilogue is not None or core.conversion is not None:
+    if len(journal.proposed) != 1 or journal.notifications or journal.cancels or core.epilogue is not None:
         return False
     if trace is not None and trace.is_recorded_here:
         return False  # A caller that has the result may look for the invocation's span.

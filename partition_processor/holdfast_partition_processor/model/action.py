@@ -140,6 +140,8 @@ class InvocationTimed(msgspec.Struct, frozen=True, gc=False):
     is_withdrawn: bool = False
     """Whether it was cancelled, killed or superseded, which says nothing about its handler."""
     id: bytes = b""
+    has_caller: bool = False
+    """Whether another invocation waits for it. Clients still do, since `InvocationCompleted` follows this action."""
 
 
 class ScheduleChanged(msgspec.Struct, frozen=True):

@@ -20,6 +20,7 @@ from holdfast_cluster.core.ingress.ingress import Ingress, IngressOptions
 from holdfast_cluster.core.routing.admin_error import AdminError, NotFound
 from holdfast_cluster.core.routing.local_leader import LocalLeader
 from holdfast_cluster.core.routing.router import Router
+from holdfast_cluster.core.troubles.refused_updates import RefusedUpdateLog
 from holdfast_cluster.embedding.in_memory.admin import InMemoryAdmin
 from holdfast_cluster.embedding.in_memory.clock import VirtualClock
 from holdfast_log.node.log_node import LogNode
@@ -40,6 +41,7 @@ from holdfast_partition_processor.leader.timer_queue import due_ms_of
 from holdfast_partition_processor.machine.deployments import CatalogRows
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import RegisterDeployment
+from holdfast_partition_processor.model.counts import PartitionCounts
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_partition_processor.tables.memory_store import MemoryStore
 from holdfast_proto import admin_pb2 as admin
@@ -116,6 +118,7 @@ class InMemoryNode:
             on_fatal=self._failed,
         )
         self._router = Router(1)
+        refused_updates = RefusedUpdateLog(clock_ms)
         self._processor = PartitionProcessor(
             self._log.group(PARTITION),
             MemoryStore(),
@@ -125,6 +128,9 @@ class InMemoryNode:
             on_deployments=self._set_deployments,
             on_fatal=self._failed,
             on_leader=self._router.changed,
+            counts=PartitionCounts(
+                on_failure=lambda ended, *_: refused_updates.note(ended, self._processor.is_awaited)
+            ),
         )
         self.processors[PARTITION] = self._processor
         self._router.host(LocalLeader(self._processor, lambda: self._catalog))

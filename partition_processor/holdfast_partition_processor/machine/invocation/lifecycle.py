@@ -569,11 +569,12 @@ def finish(
         update.row = row = replace(row, stream=update.stream)
     if row.may_have_detached_steps and not by_end:
         context.actions.append(DetachedStepsKilled(row))
-    context.actions.append(InvocationCompleted(row.id, value, failure))
     is_withdrawn = failure is not None and (not is_fault or _was_cancelled(row, failure, by_end=by_end))
+    took_ms = context.now_ms - row.created_ms
     context.actions.append(
-        InvocationTimed(row.target, context.now_ms - row.created_ms, is_fault, failure, is_withdrawn, row.id)
+        InvocationTimed(row.target, took_ms, is_fault, failure, is_withdrawn, row.id, bool(row.sinks))
     )
+    context.actions.append(InvocationCompleted(row.id, value, failure))
     if row.sinks:
         _respond(context, update, value, failure)
     if row.cancelled_ms or (not by_end and row.commands > 1):

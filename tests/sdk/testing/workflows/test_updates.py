@@ -762,3 +762,38 @@ async def test_an_argument_in_the_query_string_is_reported(caplog: pytest.LogCap
         assert "query string" not in caplog.text
         assert await asked.call(add["a"], "tea") == 6
         assert "`count` in the URL's query string" in caplog.text
+
+
+# ---------------------------------------------------------------- refusals that nobody waits for
+
+
+async def test_a_refused_update_is_logged_without_its_input_only_if_nobody_waits_for_it(caplog) -> None:
+    shop, relay = Shop(until_closed), Service("relay")
+
+    @relay.handler
+    async def call(ctx: Context) -> None:
+        with pytest.raises(TerminalError):
+            await ctx.call(shop.add["k"], "knife")
+
+    def logged() -> list[str]:
+        return [each.getMessage() for each in caplog.records if "nobody waits" in each.getMessage()]
+
+    async def send(key: str, item: Any) -> str:
+        sent = await engine.send_by_name("shop", "add", item, key=key)
+        await engine.settle()
+        return sent.id
+
+    async with Engine([shop.workflow, relay]) as engine:
+        await engine.call(shop.add["k"].or_start(shop.run), "tea")
+        assert (await failure_of(engine.call(shop.add["k"], "knife")))[0] == 400
+        assert (await failure_of(engine.call(shop.add["absent"], "tea")))[0] == 404
+        await engine.call(call)
+        await send("k", "pot")
+        assert logged() == []
+        misfit, _, lost = await send("k", {"card": "hunter2"}), await send("k", "knife"), await send("absent", "tea")
+        first, second = logged()
+        assert (f"shop/add ({misfit}) has failed with 400" in first, "hunter2" in caplog.text) == (True, False)
+        assert f"shop/add ({lost}) has failed with 404" in second
+        await engine.advance("61s")
+        await send("k", "knife")
+        assert "as did 1 more" in logged()[2]

@@ -1,0 +1,54 @@
+"""Logs the updates that fail with 400 or 404 while nobody waits for that answer, as after a send.
+
+A worker logs such sends to handlers. It can't do so for updates: it is not told who waits for one, and never sees one
+whose run does not exist.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Callable
+
+from holdfast_partition_processor.model.action import InvocationTimed
+from holdfast_partition_processor.model.command import HandlerType
+from holdfast_proto.identifiers import encode_invocation_id
+
+logger = logging.getLogger(__name__)
+
+INTERVAL_MS = 60_000
+"""Each update gets at most one record for each code in this time, since one faulty sender can send any number."""
+_MEANINGS = {400: "its input was refused", 404: "its run, or something that it names, does not exist"}
+
+
+class RefusedUpdateLog:
+    """A record leaves out the failure's message, which may quote the input."""
+
+    def __init__(self, clock_ms: Callable[[], int]) -> None:
+        self._clock_ms = clock_ms
+        self._logged_at: dict[tuple[str, str, int], int] = {}
+        self._unlogged = Counter[tuple[str, str, int]]()
+
+    def note(self, ended: InvocationTimed, is_awaited: Callable[[bytes], bool]) -> None:
+        """``is_awaited`` tells whether a client waits for an invocation."""
+        target, failure = ended.target, ended.failure
+        if target.type is not HandlerType.WORKFLOW_UPDATE or failure is None or failure.code not in _MEANINGS:
+            return
+        if ended.has_caller or is_awaited(ended.id):
+            return
+        kind, now = (target.service, target.handler, failure.code), self._clock_ms()
+        if kind in self._logged_at and 0 <= now - self._logged_at[kind] < INTERVAL_MS:
+            self._unlogged[kind] += 1
+            return
+        self._logged_at[kind] = now
+        others = self._unlogged.pop(kind, 0)
+        logger.error(
+            "update %s/%s (%s) has failed with %d, because %s, and nobody waits for that answer%s. "
+            "The invocation's recorded failure says more",
+            target.service,
+            target.handler,
+            encode_invocation_id(ended.id),
+            failure.code,
+            _MEANINGS[failure.code],
+            f" (as did {others} more since the last such message)" if others else "",
+        )

@@ -28,6 +28,10 @@ class Address(NamedTuple):
     authority: str = ""
     """The ``name:port`` that resolved to ``target``, if any. The node's certificate must hold that name."""
 
+    def __str__(self) -> str:
+        place = self.target.removeprefix("ipv4:").removeprefix("ipv6:")
+        return f"{self.authority} ({place})" if self.authority else place
+
 
 async def resolve(target: str) -> list[Address]:
     """Return the addresses of a list or a DNS name.

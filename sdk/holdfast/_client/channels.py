@@ -19,6 +19,7 @@ from holdfast._client.forked_channel import ForkedChannel, Metadata, forked_chan
 from holdfast._client.forks import can_use_grpcio
 from holdfast._sdk_logger import SdkLogger
 from holdfast_proto import text
+from holdfast_proto.connect_failures import HEALTH_CHECK
 from holdfast_proto.followed_files import FollowedFiles
 from holdfast_proto.namespaces import method_path
 from holdfast_proto.tls import client_context
@@ -41,6 +42,8 @@ IDLE_MS = 60_000
 """A channel that `LastingChannel` has replaced stops reconnecting after this long without a call."""
 CLOSE_SECONDS_MAX = 0.2
 """How long grpcio may take to report that a channel which was still connecting has been closed."""
+REASON_SECONDS_MAX = 1.0
+"""Limits the call that asks a channel why it has failed, which normally ends at once."""
 
 
 class AuthorizedChannel:
@@ -62,12 +65,6 @@ class AuthorizedChannel:
 
     def _call(self, method: Callable[..., Any], *args: Any, metadata: Metadata = (), **options: Any) -> Any:
         return method(*args, metadata=(*metadata_of(self._credentials), *metadata), **options)
-
-
-def open_channel(address: str, options: Sequence[tuple[str, int]], credentials: Credentials) -> grpc.aio.Channel:
-    """Open a channel. Raises OSError if the CA file can't be read, and ValueError for a malformed address."""
-    channels = Channels(address, options, credentials)
-    return channels.open(Address(channels.target))
 
 
 class _CaFile:
@@ -98,7 +95,7 @@ class Channels:
     """Opens channels to the addresses of one target, of the kind that works in this process."""
 
     def __init__(self, address: str, options: Sequence[tuple[str, int]], credentials: Credentials) -> None:
-        """Validate the arguments as `open_channel` does. This needs no event loop."""
+        """Raises OSError if the CA file can't be read, and ValueError for a malformed address. Needs no event loop."""
         if not isinstance(address, str):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise TypeError(f"address must be a string such as '127.0.0.1:8081', got {address!r}")
         try:
@@ -112,7 +109,7 @@ class Channels:
         self.target = target
         self.credentials = credentials
         self._options = options
-        self._is_secure = ca is not None
+        self.is_secure = ca is not None
         self._ca_file = None if ca in (None, SYSTEM) else _CaFile(text.file_path(ca))
         self._context: tuple[str | None, ssl.SSLContext] | None = None  # With the roots that it trusts.
 
@@ -121,7 +118,7 @@ class Channels:
         return None if self._ca_file is None else self._ca_file.text.current()
 
     def _tls(self) -> ssl.SSLContext | None:
-        if not self._is_secure:
+        if not self.is_secure:
             return None
         roots = self.roots()
         if self._context is None or self._context[0] != roots:
@@ -131,16 +128,20 @@ class Channels:
     def open(self, address: Address) -> grpc.aio.Channel:
         """Return a channel that connects with its first call."""
         if not can_use_grpcio() or not text.grpcio_can_dial(
-            self.target if self._is_secure else address.target, tls=self._is_secure
+            self.target if self.is_secure else address.target, tls=self.is_secure
         ):
             return cast("grpc.aio.Channel", forked_channel(address, self._options, self._tls()))
         options: list[tuple[str, Any]] = list(self._options)
         if address.authority:
             options.append(("grpc.default_authority", address.authority))  # TLS verifies this name too.
-        if not self._is_secure:
+        if not self.is_secure:
             return grpc.aio.insecure_channel(address.target, options=options)
         trusted = grpc.ssl_channel_credentials(None if (roots := self.roots()) is None else roots.encode())
         return grpc.aio.secure_channel(address.target, trusted, options=options)
+
+    def open_target(self) -> grpc.aio.Channel:
+        """Like `open`, but the channel chooses among the target's addresses."""
+        return self.open(Address(self.target))
 
     async def connect(self, address: Address) -> grpc.aio.Channel:
         """Return a connected channel. Raises OSError."""
@@ -164,13 +165,17 @@ class LastingChannel:
     """Provides a channel that reconnects by itself. gRPC fixes its authorities, so a new CA file needs another one."""
 
     def __init__(self, address: str, options: Sequence[tuple[str, int]], credentials: Credentials) -> None:
-        """Raises the same as `open_channel`."""
+        """Raises the same as `Channels`."""
         self._has_ca_file = (credentials.ca or SYSTEM) != SYSTEM
         if self._has_ca_file:
             options = [*options, ("grpc.client_idle_timeout_ms", IDLE_MS)]
         self._channels = Channels(address, options, credentials)
         self._opened: list[grpc.aio.Channel] = []  # The earlier ones stay open, since closing would cancel their calls.
         self._open()
+
+    @property
+    def is_secure(self) -> bool:
+        return self._channels.is_secure
 
     def current(self) -> grpc.aio.Channel:
         """Return the channel for the next call."""
@@ -185,7 +190,7 @@ class LastingChannel:
 
     def _open(self) -> None:
         self._roots = self._channels.roots()
-        self._opened.append(self._channels.open(Address(self._channels.target)))
+        self._opened.append(self._channels.open_target())
 
 
 async def _connect(channel: grpc.aio.Channel | ForkedChannel) -> None:
@@ -195,8 +200,22 @@ async def _connect(channel: grpc.aio.Channel | ForkedChannel) -> None:
         return
     while (state := channel.get_state(try_to_connect=True)) is not grpc.ChannelConnectivity.READY:
         if state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
-            raise ConnectionError("failed to connect")
-        await channel.wait_for_state_change(state)
+            reason = await _reason_of_failure(channel)
+            if channel.get_state() is not grpc.ChannelConnectivity.READY:  # It keeps trying meanwhile.
+                raise ConnectionError(reason)
+        else:
+            await channel.wait_for_state_change(state)
+
+
+async def _reason_of_failure(channel: grpc.aio.Channel) -> str:
+    """grpcio tells the reason only to a call. This one carries no token."""
+    check: Callable[..., Any] = channel.unary_unary(HEALTH_CHECK)
+    try:
+        await check(b"", timeout=REASON_SECONDS_MAX)
+    except grpc.aio.AioRpcError as error:
+        error.__traceback__ = None  # It refers to the call, which keeps even a closed channel's socket open.
+        return error.details() or ""
+    return ""
 
 
 def authorized(channel: grpc.aio.Channel, credentials: Credentials) -> grpc.aio.Channel:

@@ -236,3 +236,13 @@ class CodedConnection(Connection):
         if response.value:
             response.value = decode(self._codec, response.value)
         return response
+
+
+class NotConnected(Exception):
+    """The cause of a cancellation that has ended a wait for a connection. Its text says why there was none."""
+
+
+def why_unconnected(expired: TimeoutError) -> str:
+    """Return the end of a timeout's message, if the time has run out while no node could be reached."""
+    cause = expired.__context__ and expired.__context__.__cause__
+    return f"; there was no connection: {cause}" if isinstance(cause, NotConnected) and str(cause) else ""

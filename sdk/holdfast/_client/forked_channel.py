@@ -23,6 +23,7 @@ import grpc.aio
 
 from holdfast._client.addresses import HTTPS_PORT, Address, candidates
 from holdfast_proto import http2, text
+from holdfast_proto.connect_failures import EXPLAINED, Cause, cause_of, describe_causes
 from holdfast_proto.dialling import first_connection
 from holdfast_proto.framing import FRAME_BYTES_MAX
 from holdfast_proto.grpc_wire import CallFailed, Code, GrpcCall, start_call
@@ -85,6 +86,8 @@ class ForkedChannel:
         host, port, path = parse_target(authority or target)[0]
         self.authority = "localhost" if path else f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         self.secure = tls is not None
+        self.causes: dict[str, Cause] = {}
+        """Why each address has failed in the latest attempt to connect."""
 
     async def __aenter__(self) -> Self:
         return self
@@ -178,16 +181,27 @@ class ForkedChannel:
         return await asyncio.shield(self._connecting)  # Other callers may be waiting for the same task.
 
     async def _connect(self) -> Http2Protocol:
+        causes: dict[str, Cause] = {}
+
         async def attempt(address: Address) -> Http2Protocol:
             host, port, path = parse_target(address.target)[0]
-            resolved = [] if path else await resolve(host, port)
-            async with asyncio.timeout(CONNECT_SECONDS_MAX):
-                return await self._handshake(address, resolved)
+            try:
+                resolved = [] if path else await resolve(host, port)
+                async with asyncio.timeout(CONNECT_SECONDS_MAX):
+                    return await self._handshake(address, resolved)
+            except OSError as error:
+                causes[str(address)] = cause_of(error, has_tls=self.secure)
+                raise
 
         async def discard(protocol: Http2Protocol) -> None:
             protocol.abort("the connection is not needed")
 
-        self._protocol = await first_connection(candidates(self._target), attempt, discard)
+        try:
+            self._protocol = await first_connection(candidates(self._target), attempt, discard)
+        except OSError:
+            self.causes = causes
+            raise
+        self.causes = {}
         return self._protocol
 
     async def _handshake(self, address: Address, resolved: list[tuple[str, int]]) -> Http2Protocol:
@@ -423,7 +437,7 @@ class ForkedCall:
             if requests is not None:
                 await self.done_writing()
         except OSError as error:
-            self._end(Code.UNAVAILABLE, f"failed to connect: {error or 'no answer'}")
+            self._end(Code.UNAVAILABLE, f"{EXPLAINED}{describe_causes(self._channel.causes) or error}")
         except CallFailed as error:
             self._end(error.code, error.details)
         except Exception as error:

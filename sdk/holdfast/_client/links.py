@@ -25,8 +25,10 @@ import grpc.aio
 from holdfast._client.addresses import RANDOM, Address, candidates, host_names
 from holdfast._client.call_stream import CallStreams
 from holdfast._client.channels import Channels, authorized
+from holdfast._client.connection import NotConnected
 from holdfast_proto.admin_pb2_grpc import AdminStub
 from holdfast_proto.back_off import BackOff
+from holdfast_proto.connect_failures import SILENT, Cause, cause_of, describe_causes
 from holdfast_proto.dialling import first_connection
 from holdfast_proto.ingress_pb2_grpc import IngressStub
 from holdfast_proto.resolver import wait_for_names
@@ -47,6 +49,8 @@ LEAVE_SECONDS_MIN = 0.25
 """The least time between two departures, which limits new connections while no node can serve."""
 MOVE_SECONDS_MAX = 1.0
 """How long a retry waits for the next link, before it tries the current one again."""
+SILENT_SECONDS = 1.0
+"""After this time, an attempt's silence replaces the cause of the address's previous failure."""
 PAUSE_SECONDS_MIN = 0.1
 PAUSE_SECONDS_MAX = 1.0
 READY = grpc.ChannelConnectivity.READY
@@ -127,10 +131,11 @@ class _KeyCalls:
 
 
 class NoAnswer(Exception):
-    """No address has answered in time. The time began after ``look_up_seconds``."""
+    """No address has answered in time. The time began after ``look_up_seconds``. ``causes`` may be empty."""
 
-    def __init__(self, look_up_seconds: float) -> None:
-        super().__init__(look_up_seconds)
+    def __init__(self, look_up_seconds: float, causes: str) -> None:
+        super().__init__(look_up_seconds, causes)
+        self.causes = causes
         self.look_up_seconds = look_up_seconds
 
 
@@ -145,6 +150,7 @@ class Links:
         self._links: list[Link] = []  # The last is the current link.
         self._keys: dict[Key, _KeyCalls] = {}
         self._failed: list[Address] = []  # Since the last rebalancing, oldest first.
+        self._causes: dict[str, Cause] = {}  # Why each address has failed, since the last connection was made.
         self._moving: asyncio.Task[None] | None = None
         self._closing: set[asyncio.Task[None]] = set()
         self._waiting = 0  # Requests that wait for a connection.
@@ -181,12 +187,14 @@ class Links:
             while self._is_lost:
                 await asyncio.wait([moving], timeout=deadline - self._loop.time())
                 if not moving.done():
-                    raise NoAnswer(look_up_seconds)
+                    raise NoAnswer(look_up_seconds, describe_causes(self._causes))
                 if moving.cancelled():
                     raise RuntimeError("this client is closed")
                 moving.result()
                 if self._is_lost:
                     moving = self._move()
+        except asyncio.CancelledError as cancelled:  # If the caller's time has run out, its error names the causes.
+            raise cancelled from NotConnected(describe_causes(self._causes))
         finally:
             self._waiting -= 1
 
@@ -272,6 +280,7 @@ class Links:
                 return
         self._links.append(link)
         self._is_lost = False
+        self._causes.clear()
         if len(self._links) > 1:
             self._close_if_unused(self._links[-2])
 
@@ -286,7 +295,20 @@ class Links:
         raise ConnectionError("no address has answered")  # This also ends the attempts at silent addresses.
 
     async def _open(self, address: Address) -> Link:
-        return Link(address, await self._channels.connect(address), self._channels, self._suggested)
+        self._note_cause(address, self._causes.get(str(address), SILENT))
+        silence = self._loop.call_later(SILENT_SECONDS, self._note_cause, address, SILENT)
+        try:
+            return Link(address, await self._channels.connect(address), self._channels, self._suggested)
+        except OSError as error:
+            self._note_cause(address, cause_of(error, has_tls=self._channels.is_secure))
+            raise
+        finally:
+            silence.cancel()
+
+    def _note_cause(self, address: Address, cause: Cause) -> None:
+        self._causes[str(address)] = cause
+        if len(self._causes) > FAILED_MAX:
+            del self._causes[next(iter(self._causes))]
 
     def _close_if_unused(self, link: Link) -> None:
         if not link.requests:

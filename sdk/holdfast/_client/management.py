@@ -22,7 +22,7 @@ from google.protobuf.message import Message
 
 from holdfast._calls.target import ResultTarget, describe
 from holdfast._calls.wire import from_failure
-from holdfast._client.connection import CodedConnection, Connection
+from holdfast._client.connection import CodedConnection, Connection, why_unconnected
 from holdfast._client.filters import filter_of
 from holdfast._client.ingress import BAD_REQUEST, NOT_FOUND
 from holdfast.ingress_errors import CallTimeout, IngressError, Unavailable
@@ -141,8 +141,9 @@ class Management:
         try:
             async with asyncio.timeout(seconds):
                 return await self._connection.administer(method, request, safe_to_repeat=safe_to_repeat)
-        except TimeoutError:
-            raise CallTimeout(f"no answer to {method} within {seconds:g} s; the node may still carry it out") from None
+        except TimeoutError as expired:
+            message = f"no answer to {method} within {seconds:g} s; the node may still carry it out"
+            raise CallTimeout(message + why_unconnected(expired)) from None
 
     async def _ask_about(
         self, target: ResultTarget, method: str, request: _RequestById, *, safe_to_repeat: bool

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from holdfast._sdk_logger import SdkLogger
 from holdfast_proto import text
 from holdfast_proto.back_off import BackOff
+from holdfast_proto.connect_failures import with_cause
 from holdfast_proto.resolver import resolve
 
 if TYPE_CHECKING:
@@ -46,7 +47,7 @@ async def register(
     # An app that only serves handlers does not need grpcio and the admin stubs, which are slow to import.
     import grpc
 
-    from holdfast._client.channels import authorized, open_channel
+    from holdfast._client.channels import Channels, authorized
     from holdfast._client.credentials import with_defaults
     from holdfast_proto import admin_pb2 as pb
     from holdfast_proto.admin_pb2_grpc import AdminStub
@@ -57,8 +58,9 @@ async def register(
     while True:
         node = next(names)
         address = await advertised_address(bind, node, tls)
+        channels = Channels(node, [("grpc.enable_http_proxy", 0)], credentials)
         try:
-            async with open_channel(node, [("grpc.enable_http_proxy", 0)], credentials) as channel:
+            async with channels.open_target() as channel:
                 stub = AdminStub(authorized(channel, credentials))
                 answer = await stub.RegisterDeployment(
                     pb.RegisterDeploymentRequest(address=address), timeout=ANSWER_SECONDS_MAX
@@ -67,8 +69,9 @@ async def register(
             if error.code().name not in _RETRYABLE:
                 logger.error("%s refused to register %s: %s", node, address, error.details())
                 return
-            if not back_off.pauses:
-                logger.warning("can't register at %s yet: %s; retrying", node, error.details())
+            if back_off.pauses < len(nodes):  # Each node may have another cause.
+                reason = with_cause(error.details() or "", has_tls=channels.is_secure)
+                logger.warning("can't register at %s yet: %s; retrying", node, reason)
             await asyncio.sleep(back_off.next_pause())
             continue
         outcome = pb.RegisterDeploymentResponse.Outcome.Name(answer.outcome).lower()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, TypeVar
 
 import grpc
@@ -26,6 +26,7 @@ from holdfast.log_errors import (
 )
 from holdfast_proto import log_pb2 as pb
 from holdfast_proto.back_off import BackOff
+from holdfast_proto.connect_failures import EXPLAINED, SILENT, Cause, cause_of, describe_causes, was_not_sent
 from holdfast_proto.log_pb2_grpc import LogStub
 
 if TYPE_CHECKING:
@@ -114,11 +115,6 @@ def refusal_of(error: grpc.aio.AioRpcError, address: str) -> Refusal:
     return Refusal(f"{message} ({address})" if unavailable else message, details, unavailable)
 
 
-def timeout_refusal(address: str) -> Refusal:
-    """Return the retryable refusal for a node that did not respond in time."""
-    return Refusal(f"{address} does not answer", pb.LogError(), unavailable=True)
-
-
 def new_back_off() -> BackOff:
     return BackOff(PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX, immediate_first=True)
 
@@ -142,6 +138,7 @@ class LogNodes:
         self.seconds_max = seconds_max
         self._credentials = credentials or Credentials.from_environment()
         self._channels: dict[str, LastingChannel] = {}
+        self._causes: dict[str, tuple[float, Cause]] = {}  # When and why each address was last not reached.
         self._closed = False
         self._origin: Origin | None = None  # Set on first use.
 
@@ -172,12 +169,34 @@ class LogNodes:
         stub: LogAsyncStub = LogStub(authorized(channel.current(), self._credentials))
         return stub
 
-    def select_next(self, refusal: Refusal | None) -> None:
+    def refusal(self, address: str, error: grpc.aio.AioRpcError | None) -> Refusal:
+        """Describe a request to ``address`` that has failed with ``error``, or without one has got no response.
+
+        If the node was not reached, the message also says why the others that were tried recently were not.
+        """
+        refusal, cause = Refusal(f"{address} does not answer", pb.LogError(), unavailable=True), SILENT
+        if error is not None:
+            refusal, details = refusal_of(error, address), error.details() or ""
+            is_late = error.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+            if refusal.kind or not (is_late or was_not_sent(details)):
+                self._causes.pop(address, None)
+                return refusal
+            cause = SILENT if is_late else cause_of(details, has_tls=self._channels[address].is_secure)
+        now = asyncio.get_running_loop().time()
+        oldest = now - self.seconds_max - ATTEMPT_SECONDS_MAX
+        self._causes = {name: each for name, each in self._causes.items() if each[0] >= oldest}
+        self._causes[address] = now, cause
+        if len(self._causes) == 1 and (error is None or refusal.message.startswith(EXPLAINED)):
+            return refusal
+        causes = describe_causes({name: each for name, (_, each) in self._causes.items()})
+        return replace(refusal, message=f"{refusal.message}; {causes}")
+
+    def select_next(self, refusal: Refusal) -> None:
         """Select the next node after a refusal or a timeout: the leader that the refusal names, or the next address."""
-        hint = "" if refusal is None else refusal.details.not_leader.address
+        hint = refusal.details.not_leader.address
         if hint and hint != self.address:
             self.address = hint
-        elif refusal is None or refusal.kind not in ("overloaded", "log_full"):
+        elif refusal.kind not in ("overloaded", "log_full"):
             known = self.addresses
             at = known.index(self.address) if self.address in known else -1
             self.address = known[(at + 1) % len(known)]
@@ -188,10 +207,11 @@ class LogNodes:
         loop = asyncio.get_running_loop()
         give_up, back_off = loop.time() + self.seconds_max, new_back_off()
         while True:
+            address = self.address  # Another request may select the next one meanwhile.
             try:
                 return await call(self.stub(), min(ATTEMPT_SECONDS_MAX, self.seconds_max))
             except grpc.aio.AioRpcError as error:
-                refusal = refusal_of(error, self.address)
+                refusal = self.refusal(address, error)
                 if not refusal.is_retryable or loop.time() >= give_up:
                     raise refusal.error() from error
             self.select_next(refusal)

@@ -14,7 +14,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from holdfast._log.nodes import ATTEMPT_SECONDS_MAX, LogNodes, Refusal, new_back_off, refusal_of, wait_to_retry
+from holdfast._log.nodes import ATTEMPT_SECONDS_MAX, LogNodes, Refusal, new_back_off, wait_to_retry
 from holdfast._log.queue import AppendQueue, Group
 from holdfast.log_errors import LogError, LogUnavailable, ProducerConflict
 from holdfast_proto import log_pb2 as pb
@@ -120,7 +120,7 @@ class LogProducer:
                 await self._wake.wait()
             refusal = await self._attempt(back_off)
             self._queue.rewind()
-            if refusal is not None and not refusal.is_retryable:
+            if not refusal.is_retryable:
                 self._refused(refusal)
                 continue
             self._check_time(refusal)
@@ -132,9 +132,9 @@ class LogProducer:
         self._closed = True
         self._give_up(error or LogUnavailable("the client was closed" + UNKNOWN))
 
-    async def _attempt(self, back_off: BackOff) -> Refusal | None:
-        """Append over one stream until it ends. Return the reason, or None if the node stopped responding."""
-        call = self._nodes.stub().AppendStream()
+    async def _attempt(self, back_off: BackOff) -> Refusal:
+        """Append over one stream until it ends or the node stops responding, and return the reason."""
+        address, call = self._nodes.address, self._nodes.stub().AppendStream()
         self._last_response_at = asyncio.get_running_loop().time()
         reader = asyncio.create_task(self._read(call, back_off))
         tasks = (reader, asyncio.create_task(self._write(call)), asyncio.create_task(self._watch()))
@@ -152,10 +152,10 @@ class LogProducer:
             await asyncio.wait(tasks)
         _raise_bugs(*tasks)
         if silent:
-            return None
+            return self._nodes.refusal(address, None)
         error = reader.exception()
         assert isinstance(error, grpc.aio.AioRpcError), "a stream of appends ends with an error"
-        return refusal_of(error, self._nodes.address)
+        return self._nodes.refusal(address, error)
 
     async def _write(self, call: Any) -> None:
         """Write requests until `call.write` raises because the stream has ended. `_read` receives the reason."""
@@ -235,14 +235,13 @@ class LogProducer:
         else:
             self._queue.remove(lambda group: group in large, error)
 
-    def _check_time(self, refusal: Refusal | None) -> None:
+    def _check_time(self, refusal: Refusal) -> None:
         """Fail the groups that have waited longer than the timeout. Called after each failed attempt."""
         oldest, now = self._queue.oldest, asyncio.get_running_loop().time()
         latest = now - self._nodes.seconds_max
         if oldest is None or oldest.since > latest:
             return
-        why = f"{self._nodes.address} does not answer" if refusal is None else refusal.message
-        error = LogUnavailable(f"no answer within {now - oldest.since:.1f} s{UNKNOWN}: {why}")
+        error = LogUnavailable(f"no answer within {now - oldest.since:.1f} s{UNKNOWN}: {refusal.message}")
         self._fail_groups(lambda group: group.attempts > 0 or group.since <= latest, error)
 
     def _give_up(self, error: BaseException) -> None:

@@ -13,7 +13,7 @@ import pytest
 import trustme
 
 from holdfast import Credentials
-from holdfast._client.channels import open_channel
+from holdfast._client.channels import Channels
 from holdfast._client.forked_channel import SETTINGS, ForkedChannel, parse_target
 
 MIB = 1024 * 1024
@@ -149,7 +149,8 @@ async def test_each_address_of_a_list_is_verified_by_its_own_name(server: Server
     await grpc_server.start()
 
     async def ask(addresses: list[str]) -> bytes:
-        async with open_channel("ipv4:" + ",".join(addresses), [], Credentials(str(tmp_path / "ca.crt"))) as channel:
+        channels = Channels("ipv4:" + ",".join(addresses), [], Credentials(str(tmp_path / "ca.crt")))
+        async with channels.open_target() as channel:
             return await channel.unary_unary("/test/large", bytes, bytes)(b"x", timeout=30)
 
     try:
@@ -165,7 +166,7 @@ async def test_a_list_without_a_scheme_works_without_tls(server: Server) -> None
     port = grpc_server.add_insecure_port("127.0.0.1:0")
     await grpc_server.start()
     try:
-        async with open_channel(f"127.0.0.1:1, localhost:{port}", [], Credentials()) as channel:
+        async with Channels(f"127.0.0.1:1, localhost:{port}", [], Credentials()).open_target() as channel:
             assert await channel.unary_unary("/test/large", bytes, bytes)(b"x", timeout=30) == b"xx"
     finally:
         await grpc_server.stop(0)

@@ -6,11 +6,12 @@ import json
 import os
 import queue
 import random
+import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
@@ -27,6 +28,7 @@ from holdfast_cluster.cli.common.failure import (
     CommandFailed,
 )
 from holdfast_cluster.cli.common.options import CA, TOKEN_FILE
+from holdfast_proto.connect_failures import HEALTH_CHECK, UNKNOWN_NAME, cause_of, describe_causes, was_not_sent
 from holdfast_proto.legacy_refusals import has_reason
 from holdfast_proto.namespaces import (
     FOUND_IN_HEADER,
@@ -35,10 +37,12 @@ from holdfast_proto.namespaces import (
     method_path,
     parse_namespace,
 )
+from holdfast_proto.native_threads import start_thread
 from holdfast_proto.refusals import REASON_METADATA, Reason
 from holdfast_proto.text import (
     Unreadable,
     file_path,
+    format_address,
     grpc_target,
     grpcio_can_dial,
     listed_targets,
@@ -65,7 +69,11 @@ MESSAGE_BYTES_MAX = 80 * 1024 * 1024
 PROBE_SECONDS_MAX = 10.0
 NEXT_PROBE_SECONDS = 0.25
 """How long one address of a list may be silent before the next is tried as well, as in gRPC's own choice."""
-HEALTH_CHECK = "/grpc.health.v1.Health/Check"
+EXPLAIN_SECONDS_MAX = 1.0
+"""Limits the look-up of names, and then the requests, that find out why each of several addresses has failed."""
+
+_ACCESS_KEY = "access to {}"
+"""In the click context's ``meta``, the latest `Access` to an address."""
 
 Metadata = tuple[tuple[str, str], ...]
 """The metadata of a gRPC request."""
@@ -174,17 +182,40 @@ class Access:
                     target, probe = ended.get(timeout=NEXT_PROBE_SECONDS if untried else None)
                 except queue.Empty:
                     continue
-                if probe.code() not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED):
+                if not _is_unanswered(probe):
                     return target
                 failures[target], waiting = probe.details() or "", waiting - 1
         return max(failures, key=lambda each: _is_tls_error(failures[each]))
 
-    def _channel_to(self, target: str, library: Any) -> Any:
+    def explain(self, details: str) -> str:
+        """Say why no connection was made, given the details of the gRPC error."""
+        is_unknown_name = cause_of(details, has_tls=False) == UNKNOWN_NAME and "," not in self.target
+        failures = ({} if is_unknown_name else self._failures) or {self.target: details}
+        has_tls = self.ca is not None
+        return describe_causes({name: cause_of(each, has_tls=has_tls, ca="--ca") for name, each in failures.items()})
+
+    @cached_property
+    def _failures(self) -> dict[str, str]:
+        """If there are several addresses, try each again: grpcio reports only the failure of the last."""
+        import grpc
+
+        addresses = _resolved(listed_targets(self.target))
+        if len(addresses) == 1:
+            return {}
+        probes: dict[str, Any] = {}
+        with ExitStack() as channels:
+            for target, name in addresses:
+                check = channels.enter_context(self._channel_to(target, grpc, name)).unary_unary(HEALTH_CHECK)
+                probes[f"{name} ({target})" if name else target] = check.future(b"", timeout=EXPLAIN_SECONDS_MAX)
+            return {name: probe.details() or "" for name, probe in probes.items() if _is_unanswered(probe)}
+
+    def _channel_to(self, target: str, library: Any, authority: str = "") -> Any:
+        """``authority`` is the name that has resolved to ``target``, against which the certificate is verified."""
         import grpc
 
         from holdfast_cluster.core.security.caller import CLI_AGENT
 
-        options = [
+        options: list[tuple[str, Any]] = [
             ("grpc.primary_user_agent", CLI_AGENT),
             ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
             ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
@@ -196,6 +227,8 @@ class Access:
             ("grpc.http2.ping_timeout_ms", 10_000),
             ("grpc.http2.max_pings_without_data", 0),
         ]
+        if authority:
+            options.append(("grpc.default_authority", authority))
         if self.ca is None:
             return library.insecure_channel(target, options=options)
         return library.secure_channel(target, grpc.ssl_channel_credentials(self.ca or None), options=options)
@@ -204,18 +237,57 @@ class Access:
         return AuthorizedChannel(channel, self.token, self.namespace)
 
 
+def _is_unanswered(probe: Any) -> bool:
+    import grpc
+
+    return probe.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
+
+
+def _resolved(targets: Sequence[str]) -> list[tuple[str, str]]:
+    """Replace each name that has several addresses with those, each paired with the name. Others get an empty one."""
+    found = {target: [(target, "")] for target in targets}
+    done = queue.SimpleQueue[None]()
+
+    def look_up(target: str) -> None:
+        host, _, port = (name := target.removeprefix("dns:///")).rpartition(":")
+        with suppress(OSError, ValueError):  # The target is no name, or the request to it will report the failure.
+            rows = socket.getaddrinfo(host, int(port), type=socket.SOCK_STREAM)
+            if len(hosts := {str(row[4][0]) for row in rows}) > 1:
+                found[target] = [(format_address(each, int(port)), name) for each in hosts]
+        done.put(None)
+
+    for target in found:
+        start_thread(partial(look_up, target), "holdfast resolver")  # A look-up can't be interrupted.
+    deadline = time.monotonic() + EXPLAIN_SECONDS_MAX
+    with suppress(queue.Empty):
+        for _ in found:
+            done.get(timeout=max(0.0, deadline - time.monotonic()))
+    return [address for addresses in found.values() for address in addresses]
+
+
 def access_to(address: str) -> Access:
     """Read the command's options. Raise `CommandFailed` if the address is malformed, or a file can't be read."""
     target, secure = _target(address)
     ca, token = _credentials()
     if secure and ca is None:
         ca = b""
-    namespace = click.get_current_context().meta.get(NAMESPACE_VARIABLE)
+    meta = click.get_current_context().meta
+    source: Callable[[], str | None] = token or (lambda: None)
     if token is None and os.path.exists(path := _login_of_command(address, tls=ca is not None)):
         from holdfast_cluster.cli.common.logins import LoginFile
 
-        return Access(target, ca, LoginFile(path).token, namespace)
-    return Access(target, ca, token or (lambda: None), namespace)
+        source = LoginFile(path).token
+    access = meta[_ACCESS_KEY.format(address)] = Access(target, ca, source, meta.get(NAMESPACE_VARIABLE))
+    return access
+
+
+def _explain(address: str, details: str) -> str:
+    """Say why the command's latest channel to ``address`` has not connected, or has lost its connection."""
+    context = click.get_current_context(silent=True)
+    access: Access | None = None if context is None else context.meta.get(_ACCESS_KEY.format(address))
+    if access is None or not _is_connection_error(details):
+        return details
+    return access.explain(details)
 
 
 @contextmanager
@@ -331,13 +403,13 @@ def failure_of_status(code: Any, details: str, address: str, *, names_invocation
             return CommandFailed(f"{address}: {details}; see --token-file or `holdfast login`", FAILED)
         case grpc.StatusCode.UNAVAILABLE if _is_tls_error(details):
             hint = "check that it uses TLS, and that its certificate is for this name and signed by the CA (--ca)."
-            return CommandFailed(f"no TLS connection with {address}: {hint} {details}", UNAVAILABLE)
+            return CommandFailed(
+                f"no TLS connection with {address}: {hint} Cause: {_explain(address, details)}", UNAVAILABLE
+            )
         case grpc.StatusCode.UNAVAILABLE if _is_connection_error(details):
-            # A TLS server closes a plaintext connection without sending an error.
-            tls = "" if "refused" in details else "; if it uses TLS, pass --ca"
             return CommandFailed(
                 f"no node answers at {address}; start one with `holdfast dev` or `holdfast server`, or select one with "
-                f"--address or HOLDFAST_ADDRESS (the node's gRPC port){tls}",
+                f"--address or HOLDFAST_ADDRESS (the node's gRPC port). Cause: {_explain(address, details)}",
                 UNAVAILABLE,
             )
         case grpc.StatusCode.UNIMPLEMENTED:
@@ -360,8 +432,7 @@ def failure_of_status(code: Any, details: str, address: str, *, names_invocation
 
 
 # These phrases are gRPC core's, which gives all such errors the code UNAVAILABLE and no other field.
-_NOT_SENT_MARKERS = ("failed to connect", "DNS resolution", "errors resolving")
-_CONNECTION_ERROR_MARKERS = (*_NOT_SENT_MARKERS, "Connection refused", "Socket closed")
+_CONNECTION_ERROR_MARKERS = ("Connection refused", "Socket closed")
 _TLS_ERROR_MARKERS = ("handshake", "Ssl", "SSL", "Peer name", "Hostname Verification", "certificate")
 
 
@@ -369,14 +440,9 @@ def _is_tls_error(details: str) -> bool:
     return any(marker in details for marker in _TLS_ERROR_MARKERS)
 
 
-def was_not_sent(details: str) -> bool:
-    """Return whether the details of a gRPC error say that the request never left this process."""
-    return any(marker in details for marker in _NOT_SENT_MARKERS)
-
-
 def _is_connection_error(details: str) -> bool:
     """Return whether the error comes from the gRPC library; a node's own UNAVAILABLE errors are about partitions."""
-    return any(marker in details for marker in _CONNECTION_ERROR_MARKERS)
+    return was_not_sent(details) or any(marker in details for marker in _CONNECTION_ERROR_MARKERS)
 
 
 def has_invocation_id(error: Any) -> bool:

@@ -23,6 +23,7 @@ from holdfast_cluster.programs.sources.feed import Blocker
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import endpoint_pb2
 from holdfast_proto.admin_pb2_grpc import AdminStub
+from holdfast_proto.connect_failures import with_cause
 from holdfast_proto.namespaces import NAMESPACE_HEADER, NAMESPACE_VARIABLE
 from holdfast_proto.text import Unreadable
 
@@ -54,6 +55,10 @@ class ClusterClient:
             self._stubs = {channel: AdminStub(authorized(channel, self._credentials))}
         return self._stubs[channel]
 
+    def reason_of(self, error: grpc.aio.AioRpcError) -> str:
+        """Say why one of this client's requests has failed."""
+        return with_cause(error.details() or "", has_tls=self._channel.is_secure)
+
     def connection(self) -> IngressConnection:
         """Return a connection for one more feed."""
         if self._feeds % FEEDS_PER_CONNECTION == 0:
@@ -80,7 +85,7 @@ class ClusterClient:
                     f"the names of consumer groups depend on the namespace: set {NAMESPACE_VARIABLE}={namespace}"
                 )
             except grpc.aio.AioRpcError as error:
-                blocker.set(f"{self.address}: {error.details()}")
+                blocker.set(f"{self.address}: {self.reason_of(error)}")
             has_failed = True
             await asyncio.sleep(RETRY_SECONDS)
 
@@ -89,7 +94,7 @@ class ClusterClient:
         try:
             found = await self._call_admin("GetKafkaPlan", pb.GetKafkaPlanRequest())
         except grpc.aio.AioRpcError as error:
-            self._blocker.set(f"the cluster's subscriptions can't be fetched: {error.details()}")
+            self._blocker.set(f"the cluster's subscriptions can't be fetched: {self.reason_of(error)}")
             return self._plan
         self._blocker.clear()
         clusters = {item.name: dict(item.properties) for item in found.clusters}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import os
 import random
 import re
 import ssl
@@ -15,6 +14,7 @@ from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import DefinitionError
 from holdfast_proto import http2, text
 from holdfast_proto.back_off import BackOff
+from holdfast_proto.connect_failures import Cause, cause_of
 from holdfast_proto.followed_files import FollowedFiles
 from holdfast_proto.grpc_wire import SETTINGS, CallFailed, Code
 from holdfast_proto.http2 import Http2Protocol
@@ -135,15 +135,13 @@ class Dialer:
                 )
             if error.code in (Code.INVALID_ARGUMENT, Code.FAILED_PRECONDITION):
                 return f"{target} refused the worker: {details}"
-            reason = details
-        elif isinstance(error, TimeoutError):
-            reason = "it does not respond"
-        elif isinstance(error, ssl.SSLError) or not error.errno or error.errno < 0:
-            reason = str(error) or "it closed the connection"
-        else:
-            reason = os.strerror(error.errno)
-        tls = "that it has TLS" if self.has_tls else "whether it needs TLS (HOLDFAST_CA)"
-        return f"can't connect to {target}: {reason}; check that it is a running node's gRPC port, and {tls}"
+        what, advice = self.cause_of(error)
+        message = f"can't connect to {target}: {what}; check that it is a running node's gRPC port"
+        return f"{message}; {advice}" if advice else message
+
+    def cause_of(self, error: OSError | CallFailed) -> Cause:
+        """Say why a connection has failed, which may show only in its first call."""
+        return cause_of(error.details if isinstance(error, CallFailed) else error, has_tls=self.has_tls)
 
     def _tls_context(self) -> ssl.SSLContext | None:
         """Return the context for a new connection, which follows changes of the CA file."""

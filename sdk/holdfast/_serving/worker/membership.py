@@ -219,9 +219,11 @@ class Membership:
         A worker that has served keeps trying, since a token or certificate can be renewed while it runs.
         """
         if failures and not self.deployment_id and all(_is_refusal(error) for _, error in failures):
-            raise WorkerRefused(self._dialer.explain(*failures[0]))
+            raise WorkerRefused("; ".join(self._dialer.explain(*each) for each in failures))
         for target, error in failures:
-            kind = _is_refusal(error), isinstance(error, CallFailed) and error.code is Code.UNIMPLEMENTED
+            # Before the first success, each address may be wrong in its own way. Later, an outage gets one warning.
+            mistake = None if self.deployment_id else (target, self._dialer.cause_of(error).advice)
+            kind = _is_refusal(error), isinstance(error, CallFailed) and error.code is Code.UNIMPLEMENTED, mistake
             if kind not in self._logged:
                 self._logged.add(kind)
                 logger.warning("%s; retrying", self._dialer.explain(target, error))

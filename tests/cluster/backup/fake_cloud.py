@@ -72,6 +72,11 @@ class _Request(BaseHTTPRequestHandler):
             return (200, objects[self.key]) if self.key in objects else (404, "")
         # Like a directory bucket, it has no start-after.
         keys = self.server.order([key for key in objects if key.startswith(query.get("prefix", ""))])
+        if "delimiter" in query:
+            prefix = query.get("prefix", "")
+            names = {rest.partition("/")[0] for key in keys if "/" in (rest := key.removeprefix(prefix))}
+            folders = (f"<CommonPrefixes><Prefix>{prefix}{name}/</Prefix></CommonPrefixes>" for name in names)
+            return 200, f"<ListBucketResult>{''.join(folders)}</ListBucketResult>"
         start = int(query.get("continuation-token", 0))
         rows = [
             f"<Contents><Key>{key}</Key><Size>{len(objects[key])}</Size>"

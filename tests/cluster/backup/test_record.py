@@ -223,7 +223,7 @@ async def test_every_node_reports_the_record_and_the_last_verification(site):
 
 
 async def test_verify_fails_on_a_copy_of_the_archive_that_is_behind_the_cluster(site, monkeypatch):
-    monkeypatch.setattr("holdfast_cluster.core.backup.verification.missing_end", lambda group, index: None)
+    monkeypatch.setattr("holdfast_cluster.core.backup.verification.missing_end", lambda *_: None)
     async with site.node() as node:
         await flush(node)
     shutil.copytree(site.directory / "backups", site.directory / "stale")

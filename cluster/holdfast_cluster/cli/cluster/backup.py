@@ -156,7 +156,12 @@ def verify(
       holdfast backup verify --every 24h
       holdfast backup verify s3://backups/holdfast --all
     """
-    once = partial(_verify, url, address, timeout_s, every_object=every_object, as_json=as_json)
+    from holdfast_cluster.cli.node.restore import waiting_for_store
+
+    def once() -> None:
+        with waiting_for_store(as_json):
+            _verify(url, address, timeout_s, every_object=every_object, as_json=as_json)
+
     if every_s is None:
         once()
         return
@@ -212,12 +217,14 @@ def _verify(url: str | None, address: str, timeout_s: float, *, every_object: bo
         show = progress.show if as_json else shown_or_logged(progress, each_step=False)
         try:
             with reporting_errors():
+                contents = read_contents(archive)
                 for group in live:
                     show(f"{group.name}: looking for the end of its log")
-                    if problem := missing_end(archive.group(group.number), group.archived_index):
+                    chain = contents.chain(group.number)
+                    if problem := missing_end(archive.group(group.number), group.archived_index, chain):
                         problems.append(problem)
-                for number in read_contents(archive).groups if every_object else ():
-                    for damage in bad_objects(archive.group(number), show):
+                for number in contents.groups if every_object else ():
+                    for damage in bad_objects(archive.group(number), show, contents.chain(number)):
                         problems.append(damage.message)
                         spoiled_until_ms = max(spoiled_until_ms, damage.spoiled_until_ms)
             restored = try_out(archive, until_ms=None, progress=show)

@@ -8,7 +8,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import asdict
 from datetime import datetime
 from pathlib import Path
@@ -24,6 +24,7 @@ from holdfast_cluster.cli.common.output import Progress, print_json, print_table
 from holdfast_cluster.cli.node.config import load_config
 from holdfast_cluster.core.backup.archive import Archive, open_store
 from holdfast_cluster.core.backup.archive_names import STARTED_EMPTY, describe_archive
+from holdfast_cluster.core.backup.busy_store import Patience
 from holdfast_cluster.core.backup.log_reader import format_time
 from holdfast_cluster.core.backup.object_store import BackupError
 from holdfast_cluster.core.backup.record import read_contents
@@ -115,7 +116,7 @@ def restore(
       holdfast restore s3://backups/holdfast --config /etc/holdfast.toml --data-dir /var/lib/holdfast --partitions 16
     """
     until_ms = _until_ms(until)
-    with reporting_errors(), Progress() as progress:
+    with reporting_errors(), Progress() as progress, waiting_for_store(as_json):
         archive = find_archive(url)
         warn_of_fresh_start(archive)
         archived = _archived_settings(archive)
@@ -170,6 +171,12 @@ def reporting_errors() -> Iterator[None]:
         yield
     except (BackupError, LogError, StoreError, OSError) as error:
         raise CommandFailed(str(error)) from error
+
+
+def waiting_for_store(as_json: bool) -> AbstractContextManager[None]:
+    """Make all requests wait while the store is busy, and say so. With --json, scripts parse stderr as one document."""
+    start = "\r\x1b[K" if sys.stderr.isatty() else ""  # This erases a progress line.
+    return (Patience() if as_json else Patience(lambda text: click.echo(f"{start}warning: {text}", err=True))).applied()
 
 
 def find_archive(text: str) -> Archive:

@@ -24,6 +24,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, NamedTuple, TypeVar
 from urllib.parse import unquote
@@ -32,7 +33,7 @@ import msgspec
 import zstandard
 from msgspec import Meta
 
-from holdfast_cluster.core.backup.object_store import BackupError, BadObject, FolderStore, ObjectStore
+from holdfast_cluster.core.backup.object_store import BackupError, BadObject, FolderStore, ObjectStore, StoreUnavailable
 from holdfast_log.types import (
     PAYLOAD_BYTES_MAX,
     PUBLIC_LOG_FIRST,
@@ -269,11 +270,20 @@ class GroupArchive:
     def snapshot_key(self, id: SnapshotId) -> str:
         return f"{self.folder}/snapshots/{id.applied_index:020}-{id.time_ms:014}-{id.token}"
 
-    def snapshots(self) -> list[SnapshotId]:
-        """Return the ids of the complete snapshots, oldest first."""
+    def snapshots(self, recorded: SnapshotId | None = None) -> list[SnapshotId]:
+        """Return the ids of the complete snapshots, oldest first.
+
+        A listing that omits the ``recorded`` one, although it exists, has failed without saying so.
+        """
         names = (key.rpartition("/")[2] for key, _ in self._store.objects(f"{self.folder}/snapshots"))
         matches = map(_SNAPSHOT_NAME.fullmatch, names)
-        return sorted(SnapshotId(int(match[1]), int(match[2]), match[3]) for match in matches if match)
+        ids = sorted(SnapshotId(int(match[1]), int(match[2]), match[3]) for match in matches if match)
+        if recorded is not None and recorded not in ids:
+            with suppress(BadObject):  # It is lost, or the retention has deleted it.
+                self.snapshot(recorded)
+                key = self.snapshot_key(recorded)
+                raise StoreUnavailable(f"{self.archive.url}: the store's listing is incomplete; it omits {key}")
+        return ids
 
     def snapshot(self, id: SnapshotId) -> Snapshot:
         return self.archive.decode(self.snapshot_key(id), Snapshot)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
+from contextlib import closing
 from functools import partial
 from itertools import islice
 
@@ -19,13 +20,45 @@ LISTED_AT_ONCE = 1_000
 
 
 def read_chunks(
-    group: GroupArchive, start: int, downloads: Downloads, ahead_bytes: int
+    group: GroupArchive, start: int, downloads: Downloads, ahead_bytes: int, known_last: int = 0
 ) -> Iterator[tuple[int, Callable[[], Chunk]]]:
     """Yield the first index of each chunk from ``start`` on, with a function that returns the chunk.
 
     That function raises BadObject or StoreUnavailable. Chunks stay compressed until it is called, because a small
     object may hold megabytes.
+
+    A store can answer a listing with status 200 and an error in the body, which obstore takes for the listing's end. So
+    a chunk that should exist, because a later one or the entry ``known_last`` does, is read even if it is not listed.
     """
+    expected = start  # The first index of the next chunk; 0 while that is unknown.
+
+    def noting_end(download: Callable[[], Chunk]) -> Chunk:
+        nonlocal expected
+        chunk = download()
+        expected = chunk.last + 1
+        return chunk
+
+    def unlisted_before(end: int) -> Iterator[tuple[int, Callable[[], Chunk]]]:
+        nonlocal expected
+        while 0 < expected < end:
+            first, expected = expected, 0
+            try:
+                stored = downloads.call(partial(group.stored_chunk, first), LARGE)
+            except BadObject:  # The caller reports it as missing.
+                return
+            yield first, partial(noting_end, partial(group.decode_chunk, first, stored))
+
+    with closing(_read_listed(group, start, downloads, ahead_bytes)) as listed:
+        for first, download in listed:
+            yield from unlisted_before(first)
+            expected = 0
+            yield first, partial(noting_end, download)
+    yield from unlisted_before(known_last + 1)
+
+
+def _read_listed(
+    group: GroupArchive, start: int, downloads: Downloads, ahead_bytes: int
+) -> Generator[tuple[int, Callable[[], Chunk]]]:
     window, window_bytes = deque[_Download](), 0
     try:
         for first, size in _list_chunks(group, start, downloads):

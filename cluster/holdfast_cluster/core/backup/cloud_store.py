@@ -7,12 +7,14 @@ import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 
 import obstore
 from obstore.exceptions import AlreadyExistsError, BaseError
 from obstore.store import ObjectStore as Client
 
-from holdfast_cluster.core.backup.object_store import BadObject, Listed, StoreUnavailable
+from holdfast_cluster.core.backup.busy_store import patiently
+from holdfast_cluster.core.backup.object_store import BadObject, Listed, StoreBusy, StoreUnavailable
 from holdfast_proto.buckets import (
     CLIENT_SECONDS_MAX,
     ERRORS,
@@ -29,6 +31,9 @@ CLIENT_SECONDS_MIN = 1.0
 LISTED_AT_ONCE = 1_000
 
 _CHECKSUM_UNSUPPORTED = re.compile(r"501 Not Implemented|unsupported|not supported", re.IGNORECASE)
+_STATUS = re.compile(r"status code: (\d{3}) ")
+"""obstore has no class or field for these statuses."""
+_BUSY_STATUSES = (429, 503)
 
 
 class CloudStore:
@@ -50,6 +55,9 @@ class CloudStore:
         """Do nothing: the bucket must exist, and a prefix needs no preparation."""
 
     def create(self, key: str, content: bytes) -> bool:
+        return patiently(partial(self._create, key, content))
+
+    def _create(self, key: str, content: bytes) -> bool:
         """obstore reports every 409 as an existing object, but S3 also sends one for a conflict that stored nothing."""
         with self._translating_errors():
             for _ in range(1 + RETRIES_MAX):
@@ -67,6 +75,9 @@ class CloudStore:
         )
 
     def read(self, key: str, bytes_max: int) -> bytes:
+        return patiently(partial(self._read, key, bytes_max))
+
+    def _read(self, key: str, bytes_max: int) -> bytes:
         with self._translating_errors():
             try:
                 response = obstore.get(self._client(), key)
@@ -83,12 +94,20 @@ class CloudStore:
         passed on as they arrive once the store has shown that it sorts them.
         """
         if not self._sorts_listings:
-            listing = list(self._list(folder, after))
+            listing = patiently(lambda: list(self._list(folder, after)))
             ordered = sorted(listing)
             self._sorts_listings = len(listing) > LISTED_AT_ONCE and listing == ordered
             yield from ordered
             return
-        for listed in self._list(folder, after):
+        rest: Iterator[Listed] | None = None
+
+        def following() -> Listed | None:
+            nonlocal rest
+            current, rest = rest or self._list(folder, after), None  # After a failure, continue with a new listing.
+            found, rest = next(current, None), current
+            return found
+
+        while listed := patiently(following):
             if listed.key < after:
                 self._sorts_listings = False
                 raise StoreUnavailable(f"{self.url}/{folder}: the store has stopped listing objects in order")
@@ -96,6 +115,9 @@ class CloudStore:
             yield listed
 
     def folders(self, folder: str = "") -> list[str]:
+        return patiently(partial(self._folders, folder))
+
+    def _folders(self, folder: str) -> list[str]:
         with self._translating_errors():
             listing = obstore.list_with_delimiter(self._client(), folder or None)
         return sorted(prefix.rstrip("/").rpartition("/")[2] for prefix in listing["common_prefixes"])
@@ -136,4 +158,7 @@ class CloudStore:
             yield
         except ERRORS as error:
             self._expires = self._opened + CLIENT_SECONDS_MIN
-            raise StoreUnavailable(f"{self.url}: {describe_error(self.url, error, context)}") from error
+            message = f"{self.url}: {describe_error(self.url, error, context)}"
+            if (status := _STATUS.search(str(error))) and int(status[1]) in _BUSY_STATUSES:
+                raise StoreBusy(message, int(status[1])) from error
+            raise StoreUnavailable(message) from error

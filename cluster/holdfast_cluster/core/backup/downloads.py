@@ -1,7 +1,8 @@
 """Makes the requests of a restore in threads, as many at once as the store and the link can take.
 
 A store may throttle parallel requests, and on a narrow link they may all time out. So a failure halves the number of
-requests at once, and it counts only if the request also fails when nothing runs beside it.
+requests at once, and it counts only if the request also fails when nothing runs beside it. Only such a request
+waits for a busy store.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any, NamedTuple, TypeVar
 
+from holdfast_cluster.core.backup.busy_store import Patience, current_patience
 from holdfast_cluster.core.backup.object_store import StoreUnavailable
 
 SLOTS_MAX = 64
@@ -45,6 +47,7 @@ class Downloads:
     def __init__(self, while_waiting: Callable[[], None] = lambda: None) -> None:
         """``while_waiting`` is called several times a second during a wait, which it may end with an exception."""
         self._while_waiting = while_waiting
+        self._patience = current_patience() or Patience()
         self._changed = threading.Condition()  # Guards the fields below.
         self._waiting = deque[_Request]()
         self._started = SimpleQueue[tuple[_Request, int] | None]()  # Each with `_halvings` at its start.
@@ -64,7 +67,7 @@ class Downloads:
         """Return the result of an attempt, or of ``work`` alone if the store has failed. Raises StoreUnavailable."""
         with suppress(StoreUnavailable):
             return self._wait(attempt)
-        return self._wait(self._add(partial(_with_retries, work), ALONE, self._waiting.appendleft))
+        return self._wait(self._add(partial(_with_retries, work, self._patience), ALONE, self._waiting.appendleft))
 
     def close(self) -> None:
         with self._changed:
@@ -121,13 +124,14 @@ class Downloads:
             self._changed.notify()
 
 
-def _with_retries(work: Callable[[], T]) -> T:
+def _with_retries(work: Callable[[], T], patience: Patience) -> T:
     deadline = time.monotonic() + PATIENCE_SECONDS
-    for seconds in RETRY_SECONDS:
-        try:
-            return work()
-        except StoreUnavailable:
-            if time.monotonic() >= deadline:
-                raise
-        time.sleep(seconds)
-    return work()
+    with patience.applied():
+        for seconds in RETRY_SECONDS:
+            try:
+                return work()
+            except StoreUnavailable:
+                if time.monotonic() >= deadline:
+                    raise
+            time.sleep(seconds)
+        return work()

@@ -112,8 +112,9 @@ class ArchivedLog:
         """Yield each chunk that has entries after the snapshot, with those entries."""
         group, expected = self._group, self.snapshot.chunk_first
         damage: BadObject | None = None  # It matters only if no later chunk continues the log.
+        known_last = max(self.snapshot.required_index, self._recorded_last)
         try:
-            for first, download in read_chunks(group, expected, self._downloads, self._ahead_bytes):
+            for first, download in read_chunks(group, expected, self._downloads, self._ahead_bytes, known_last):
                 if first > self.index + 1:
                     raise damage or group.archive.bad(group.chunk_key(expected), "is missing")
                 try:
@@ -135,7 +136,7 @@ class ArchivedLog:
                 numbered = islice(enumerate(chunk.entries, first), self.index + 1 - first, None)
                 self.index = chunk.last
                 yield chunk, [Entry(entry.term, index, entry.kind, entry.payload) for index, entry in numbered]
-            if damage or expected <= max(self.snapshot.required_index, self._recorded_last):
+            if damage or expected <= known_last:
                 raise damage or group.archive.bad(group.chunk_key(expected), "is missing")
         except BadObject as error:
             self.problem = str(error)

@@ -29,6 +29,14 @@ class StoreUnavailable(BackupError):
     """The store did not perform a request. A write may have been stored nevertheless."""
 
 
+class StoreBusy(StoreUnavailable):
+    """The store has answered with the HTTP ``status`` 429 or 503, which ask for a later attempt."""
+
+    def __init__(self, message: str, status: int) -> None:
+        super().__init__(message)
+        self.status = status
+
+
 class BadObject(BackupError):
     """An object is missing, truncated or damaged."""
 

@@ -116,6 +116,11 @@ class Contents(NamedTuple):
     def public_logs(self) -> int:
         return max(0, self.groups[-1] - PUBLIC_LOG_FIRST + 1)
 
+    def chain(self, group: int) -> Chain | None:
+        """Return the objects of a group that the record vouches for."""
+        recorded = None if self.record is None else self.record.groups.get(group)
+        return None if recorded is None else recorded.chain
+
     @property
     def predates_records(self) -> bool:
         return not (self.manifest.has_records or self.record or self.damaged)

@@ -193,7 +193,8 @@ class _Restore:
 
     def _list_snapshots(self) -> None:
         for group in map(self._archive.group, self._contents.groups):
-            snapshots = self._downloads.call(group.snapshots)
+            chain = self._contents.chain(group.number)
+            snapshots = self._downloads.call(partial(group.snapshots, None if chain is None else chain.snapshot))
             if not snapshots:
                 raise BackupError(f"{self._archive.url} has no complete snapshot of {group_name(group.number)}")
             if group.number >= PUBLIC_LOG_FIRST and snapshots[0].applied_index == 0:
@@ -232,8 +233,7 @@ class _Restore:
             else:
                 # The partitions are replayed together, and the public logs one after another.
                 ahead_bytes = AHEAD_BYTES_MAX // (self._partitions if group.number < PUBLIC_LOG_FIRST else 2)
-                recorded = self._contents.record.groups.get(group.number) if self._contents.record else None
-                recorded_last = 0 if recorded is None else recorded.chain.last
+                chain = self._contents.chain(group.number)
                 return ArchivedLog(
                     group=group,
                     snapshot_id=id,
@@ -241,7 +241,7 @@ class _Restore:
                     until_ms=self._until_ms,
                     downloads=self._downloads,
                     ahead_bytes=ahead_bytes,
-                    recorded_last=recorded_last,
+                    recorded_last=0 if chain is None else chain.last,
                 )
         raise NotRestorable(self._result.damaged, None)
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from unittest import mock
@@ -10,7 +12,10 @@ from unittest import mock
 import pytest
 
 from holdfast_cluster.cli.common.failure import CommandFailed
-from holdfast_cluster.cli.dev.env_file import load_env_file
+from holdfast_cluster.cli.dev.env_file import hiding_values, load_env_file
+from holdfast_cluster.core.config.loading import ConfigError, describe, load
+from holdfast_cluster.core.tracing.otel import from_environment
+from tests.cluster.real_node import run_cli
 
 TEXT = """export FIRST=one
 # a comment
@@ -56,3 +61,55 @@ def test_a_missing_file_and_a_directory_are_ignored(tmp_path: Path) -> None:
     (tmp_path / ".env").mkdir()
     load_env_file(tmp_path / ".env")
     assert os.environ == before
+
+
+@pytest.mark.slow
+def test_an_accent_reaches_the_app_in_an_ascii_locale(tmp_path: Path) -> None:
+    (tmp_path / ".env").write_text("CITY=Zürich\nPLACE=${CITY} €\n", encoding="utf-8")
+    app = "import os; print(ascii(os.environ['PLACE']))"
+    program = (
+        f"import pathlib, subprocess, sys; from {load_env_file.__module__} import load_env_file; "
+        f"load_env_file(pathlib.Path('.env')); subprocess.run([sys.executable, '-c', {app!r}])"
+    )
+    locale = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+    ended = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, env=locale, capture_output=True, check=False)
+    assert (ended.stdout.decode().strip(), ended.stderr) == (ascii("Zürich €"), b"")
+
+
+@pytest.mark.parametrize(
+    "value", ["hunter2", "hunter2:99999", "a=hunter2,b", "s3://hunter2:pw@x?y=hunter2", "~hunter2"]
+)
+def test_no_error_about_a_setting_shows_a_part_of_its_value(value: str) -> None:
+    errors = []
+    for variable in [key.variable for key in describe()] + ["HOLDFAST_NODE_UNKNOWN"]:
+        try:
+            load(env={variable: value}, secret_variables=[variable])
+        except ConfigError as error:
+            errors.append(str(error))
+    assert errors
+    assert [each for each in errors if "hunter2" in each] == []
+
+
+@pytest.mark.parametrize(
+    ("app", "line"),
+    [
+        ("app.py", "HOLDFAST_NODE_PARTITIONS=hunter2"),
+        ("app.py", "HOLDFAST_CLUSTER_NODES=a=hunter2"),
+        ("app.js", "PORT='hunter2\\ x'"),
+    ],
+)
+def test_dev_names_the_variable_instead_of_its_value(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, app: str, line: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / app).touch()
+    (tmp_path / ".env").write_text(line)
+    result = run_cli("dev", app)
+    assert (result.code, line.partition("=")[0] in result.err, "hunter2" in result.err) == (2, True, False), result
+
+
+def test_a_warning_about_tracing_hides_the_value_and_other_words_stay(caplog: pytest.LogCaptureFixture) -> None:
+    variables = {"OTEL_TRACES_EXPORTER": "Hunter2", "MODE": "node"}
+    with hiding_values(variables):
+        assert from_environment(variables, "node-1", "shop") is None
+    assert "=${OTEL_TRACES_EXPORTER}: a node exports" in caplog.text

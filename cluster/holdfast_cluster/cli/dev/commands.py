@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+from collections.abc import Collection
 
 import click
 
@@ -45,7 +46,8 @@ def dev(
     this terminal, and the node waits for it; a step's own timeout still applies.
 
     A file .env in the current directory adds variables for the node and the app; those that are set already win.
-    ${NAME} in a value is expanded, except in single quotes.
+    ${NAME} in a value is expanded, except in single quotes. The command's errors name a variable instead of its value,
+    but it does show the addresses, folders and namespace that it uses.
 
     \b
     Examples:
@@ -56,22 +58,30 @@ def dev(
       holdfast dev src/app.ts
       holdfast dev app.py --ephemeral
     """
+    from contextlib import ExitStack
     from pathlib import Path
     from tempfile import TemporaryDirectory
 
     from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
     from holdfast_cluster.cli.dev.app_process import AppTarget
-    from holdfast_cluster.cli.dev.env_file import load_env_file
+    from holdfast_cluster.cli.dev.env_file import hiding_values, load_env_file
 
     if ephemeral and data_dir is not None:
         raise CommandFailed("--ephemeral and --data-dir can't be used together", USAGE)
-    load_env_file(Path(".env"))
-    target = AppTarget.of(app, arguments)
-    if not ephemeral:
-        _run(target, data_dir, config_file=config_file, port_base=port_base, log_level=log_level, settings=settings)
-        return
-    with TemporaryDirectory(prefix="holdfast-dev-", ignore_cleanup_errors=True) as directory:
-        _run(target, directory, config_file=config_file, port_base=port_base, log_level=log_level, settings=settings)
+    added = load_env_file(Path(".env"))
+    with hiding_values(added), ExitStack() as stack:
+        target = AppTarget.of(app, arguments)
+        if ephemeral:
+            data_dir = stack.enter_context(TemporaryDirectory(prefix="holdfast-dev-", ignore_cleanup_errors=True))
+        _run(
+            target,
+            data_dir,
+            config_file=config_file,
+            port_base=port_base,
+            log_level=log_level,
+            settings=settings,
+            secret_variables=added,
+        )
 
 
 def _run(
@@ -81,6 +91,7 @@ def _run(
     port_base: int | None,
     log_level: str | None,
     settings: tuple[str, ...],
+    secret_variables: Collection[str],
 ) -> None:
     from holdfast_cluster.cli.dev.app_process import FORK_SUPPORT, AppTarget
 
@@ -103,6 +114,7 @@ def _run(
         settings=settings,
         flags={"node.data_dir": data_dir},
         defaults=defaults,
+        secret_variables=secret_variables,
     )
     if needs_supervisor(config):
         raise CommandFailed(

@@ -1,9 +1,13 @@
-"""Reads the ``.env`` file for `holdfast dev`. It holds secrets, so no message shows a value or a line of it."""
+"""Reads the ``.env`` file for `holdfast dev`. It holds secrets, so no error shows a value or a line of it."""
 
 from __future__ import annotations
 
 import codecs
+import logging
 import os
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from io import StringIO
 from pathlib import Path
 
@@ -11,12 +15,19 @@ from dotenv.parser import parse_stream
 from dotenv.variables import parse_variables
 
 from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
+from holdfast_proto.namespaces import NAME_CHARACTERS_MAX
+from holdfast_proto.text import strip_input
+
+_READ_BY_US = re.compile("(HOLDFAST|OTEL|AWS|AZURE|GOOGLE)_.*|PORT")
+"""The variables that an error may quote. Hiding the app's own values too would only garble words that equal them."""
+_OTEL_LOGGER = logging.getLogger("holdfast_cluster.core.tracing.otel")
+"""Mistakes in the variables for tracing are warnings, not errors."""
 
 
-def load_env_file(path: Path) -> None:
-    """Add the file's variables to the environment, except those that are set already. Raises CommandFailed."""
+def load_env_file(path: Path) -> dict[str, str]:
+    """Add the file's variables that are not set yet to the environment, and return them. Raises CommandFailed."""
     if not path.is_file():  # A directory of this name is a virtual environment.
-        return
+        return {}
     text = _read_text(path)
     variables: dict[str, str] = {}
     for binding in parse_stream(StringIO(text)):
@@ -29,7 +40,57 @@ def load_env_file(path: Path) -> None:
         if binding.key is not None and binding.value is not None:
             is_literal = source.partition("=")[2].lstrip().startswith("'")  # as in a shell; dotenv would expand it
             variables[binding.key] = binding.value if is_literal else _expand(binding.value, variables)
-    os.environ.update({**variables, **os.environ})
+    added = _encodable({name: value for name, value in variables.items() if name not in os.environ})
+    os.environ.update(added)
+    return added
+
+
+def _encodable(variables: dict[str, str]) -> dict[str, str]:
+    """If the locale lacks one of their characters, pass the variables as UTF-8, and make a Python app read them so."""
+    try:
+        os.fsencode("".join((*variables, *variables.values())))
+    except UnicodeEncodeError:
+        return {_as_utf_8(name): _as_utf_8(value) for name, value in variables.items()} | {"PYTHONUTF8": "1"}
+    return variables
+
+
+def _as_utf_8(text: str) -> str:
+    return os.fsdecode(text.encode(errors="surrogateescape"))
+
+
+@contextmanager
+def hiding_values(variables: Mapping[str, str]) -> Iterator[None]:
+    """Write ``${NAME}`` for the values of the file's ``variables`` in a CommandFailed, and in warnings about them."""
+
+    def hide_in_record(record: logging.LogRecord) -> bool:
+        record.msg, record.args = _hidden(record.getMessage(), variables), ()
+        return True
+
+    _OTEL_LOGGER.addFilter(hide_in_record)
+    try:
+        yield
+    except CommandFailed as failure:
+        failure.message = _hidden(failure.message, variables)
+        raise
+    finally:
+        _OTEL_LOGGER.removeFilter(hide_in_record)
+
+
+def _hidden(text: str, variables: Mapping[str, str]) -> str:
+    names = {
+        form.lower(): name
+        for name, value in variables.items()
+        if _READ_BY_US.fullmatch(name)
+        for plain in (value, strip_input(value), value[: NAME_CHARACTERS_MAX + 1])  # A namespace is quoted in part.
+        for form in (plain, repr(plain)[1:-1])
+        if form
+    }
+    if not names:
+        return text
+    forms = sorted(names, key=len, reverse=True)
+    groups = "|".join(f"({re.escape(each)})" for each in forms)
+    whole = re.compile(rf"(?<![\w.])(?:{groups})(?!\w|\.\w)", re.IGNORECASE)
+    return whole.sub(lambda found: f"${{{names[forms[(found.lastindex or 1) - 1]]}}}", text)
 
 
 def _expand(value: str, earlier: dict[str, str]) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import click
 
@@ -45,17 +45,18 @@ def load_config(
     settings: Sequence[str],
     flags: Mapping[str, object],
     defaults: Mapping[str, object] | None = None,
+    secret_variables: Collection[str] = (),
 ) -> Config:
     """Load the configuration, or raise `CommandFailed` if it is invalid.
 
     ``settings`` are strings like "node.partitions=8". ``flags`` holds None for options that were not passed.
-    ``defaults`` apply to settings that no other source sets.
+    ``defaults`` apply to settings that no other source sets. ``secret_variables`` is as for `load`.
     """
     overrides: dict[str, object] = dict(_setting(text) for text in settings)
     given = {"listen.port_base": port_base, "logging.level": log_level, **flags}
     overrides |= {name: value for name, value in given.items() if value is not None}
     try:
-        return load(config_file, overrides=overrides, defaults=defaults)
+        return load(config_file, overrides=overrides, defaults=defaults, secret_variables=secret_variables)
     except ConfigError as error:
         raise CommandFailed(str(error), USAGE) from None
 

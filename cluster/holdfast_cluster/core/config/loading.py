@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from datetime import time
 from difflib import get_close_matches
 from functools import cache
@@ -75,18 +75,20 @@ def load(
     env: Mapping[str, str] | None = None,
     overrides: Mapping[str, object] | None = None,
     defaults: Mapping[str, object] | None = None,
+    secret_variables: Collection[str] = (),
 ) -> Config:
     """Build a validated configuration. Raises ConfigError.
 
     ``overrides`` maps keys to the values of flags, as strings or typed; None means that the flag was not given.
     ``defaults`` has the same form and replaces the defaults of `Config`. ``env`` defaults to the process's environment.
+    An error about one of the ``secret_variables`` shows no part of its value.
     """
     values: dict[str, dict[str, object]] = {}
     for name, value in (defaults or {}).items():
         _set(values, _known(name, value, "default"), value, f"default of {name}")
     if path is not None:
         _read_file(Path(path), values)
-    _read_environment(os.environ if env is None else env, values)
+    _read_environment(os.environ if env is None else env, values, secret_variables)
     for name, value in (overrides or {}).items():
         if value is not None:
             key = _known(name, value, "flag")
@@ -94,7 +96,8 @@ def load(
     config = msgspec.convert(values, Config)
     refusal = refused(config)
     if refusal is not None:
-        raise ConfigError(refusal.key, refusal.value, "flags, environment and file", refusal.why)
+        is_secret = _keys()[refusal.key].variable in secret_variables
+        raise ConfigError(refusal.key, None if is_secret else refusal.value, "flags, environment and file", refusal.why)
     return config
 
 
@@ -135,7 +138,7 @@ _TYPOGRAPHIC_CHARACTERS = re.compile(r"[\u2018-\u201f\u00a0\u200b\u2010-\u2015\u
 """The quotes, spaces and dashes that word processors and web pages substitute for ASCII ones."""
 
 
-def _read_environment(env: Mapping[str, str], values: dict[str, dict[str, object]]) -> None:
+def _read_environment(env: Mapping[str, str], values: dict[str, dict[str, object]], secret: Collection[str]) -> None:
     """Read settings from the environment, refusing unknown variables of a section and likely typos.
 
     Other variables that start with HOLDFAST_ belong to the SDK, the CLI or the app.
@@ -145,9 +148,10 @@ def _read_environment(env: Mapping[str, str], values: dict[str, dict[str, object
     for variable, value in env.items():
         key = by_variable.get(variable)
         if key is not None:
-            _set(values, key, value, f"environment variable {variable}")
+            _set(values, key, value, f"environment variable {variable}", is_secret=variable in secret)
         elif variable.startswith(sections) or _is_misspelt(variable, by_variable):
-            raise ConfigError(variable, value, "environment", f"no such setting{_advice(variable, by_variable)}")
+            shown = None if variable in secret else value
+            raise ConfigError(variable, shown, "environment", f"no such setting{_advice(variable, by_variable)}")
 
 
 def _known(name: str, value: object, where: str) -> Key:
@@ -166,13 +170,15 @@ def _advice(name: str, known: Mapping[str, object]) -> str:
     return f"; did you mean {close[0]}?" if close else ""
 
 
-def _set(values: dict[str, dict[str, object]], key: Key, value: object, where: str) -> None:
+def _set(values: dict[str, dict[str, object]], key: Key, value: object, where: str, *, is_secret: bool = False) -> None:
     try:
         plain = _plain(key, value)
         values.setdefault(key.section, {})[key.field] = msgspec.convert(
             plain, key.hint, strict=not isinstance(value, str)
         )
     except (BadQuantity, text.Unreadable, msgspec.ValidationError) as error:
+        if is_secret:  # The error's own text may quote a part of the value.
+            raise ConfigError(key.name, None, where, f"must be {key.allowed}") from None
         why = f"must be {key.allowed}" if isinstance(error, msgspec.ValidationError) else str(error)
         raise ConfigError(key.name, value, where, why) from None
 

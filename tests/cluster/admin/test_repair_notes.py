@@ -42,8 +42,8 @@ class Shop:
     def __init__(self):
         self.is_down, self.paid = True, {}
 
-    def release(self, version):
-        service = Service("shop", retry=RetryPolicy(max_attempts=1), inactivity_timeout=0)
+    def release(self, version, **options):
+        service = Service("shop", retry=RetryPolicy(max_attempts=1), inactivity_timeout=0, **options)
 
         def transfer(order: str) -> None:
             if self.is_down:
@@ -112,6 +112,17 @@ async def shop(tmp_path):
 
 RESUME = ("invocations", "resume", "--on", "auto")
 BY_ERROR = ("--status", "paused_by_error", "--yes")
+
+
+async def test_resume_warns_of_the_work_that_it_has_not_moved(shop):
+    await shop.serve(shop.release(1, pinned=True))
+    stays, moves, kept = [await shop.send(order) for order in ("stays", "moves", "kept")]
+    await shop.deploy(2)
+    shop.is_down = False
+    assert f"could not move {stays}: " in (await shop.run(*RESUME, stays)).err
+    assert not (await shop.run("invocations", "resume", moves, "--on", "latest")).err
+    assert not (await shop.run("invocations", "resume", kept)).err
+    await until(lambda: shop.paid == {"stays": 1, "moves": 2, "kept": 1})
 
 
 @pytest.mark.parametrize("form", ["single", "ids", "job", "detached", "json", "REST"])

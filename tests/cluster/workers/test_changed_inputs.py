@@ -198,6 +198,9 @@ async def test_calls_with_a_new_parameter_run_on_the_ramp_or_are_stranded_by_a_r
                     with pytest.raises(TerminalError, match="is not valid"):
                         await client.call_by_name("tills", *invalid)
                 await soon(lambda: stranded() == set(NEW_CALLS), "they are stranded")
+                wanted = deployment_of(node, "tills-2")
+                resumed = await asyncio.to_thread(node.cli, "invocations", "resume", sent[1].id, "--on", wanted)
+                assert (resumed.code, f"reset {sent[1].id} --from 1 --on {wanted}" in resumed.err) == (0, True), resumed
             await soon(lambda: node.cli("deployments", "remove", deployment_of(node, "tills-2")).code == 0, "removed")
             await command(node, "invocations", "resume", sent[0].id)
         async with worker(node, "tills-3", billing("tills", is_new=True)):

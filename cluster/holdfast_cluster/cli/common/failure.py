@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import IO, Any
 
 import click
@@ -35,9 +36,9 @@ class CommandFailed(click.ClickException):
     """Whether the commands in the message are a node's advice, which a terminal shows apart. An app's are not."""
 
     def __init__(self, message: str, exit_code: int = FAILED, next_step: str = "") -> None:
-        super().__init__(advice(message))
-        self._without_options = message, next_step
         context = click.get_current_context(silent=True)
+        super().__init__(advice(message + (_id_hint(message, context) if exit_code in (USAGE, NOT_FOUND) else "")))
+        self._without_options = message, next_step
         self._as_json = context is not None and bool(context.meta.get(AS_JSON))
         self._next_step = advice(next_step or _next_step(exit_code, context))
         self.exit_code = exit_code  # type: ignore[misc]  # click declares it as a class variable
@@ -60,6 +61,22 @@ class CommandFailed(click.ClickException):
             click.echo(commands_apart(f"holdfast: {self.message}", err=True), file=file, err=True)
         else:
             click.echo(marked_lines(f"holdfast: {self.message}"), file=file, err=True)
+
+
+def _id_hint(message: str, context: click.Context | None) -> str:
+    """If the message quotes an argument that names an invocation otherwise than by its id, say how to find that."""
+    given = {} if context is None else context.params
+    texts: list[str] = [given.get("invocation_id") or "", *(given.get("ids") or ())]
+    text = next((each for each in texts if each and repr(each[:80]) in message), "")
+    if not text or text.startswith("inv_"):
+        return ""
+    service, slash, key = text.partition("/")
+    if not slash:
+        return f"; if that is a key, `holdfast invocations list --key {shlex.quote(text)}` shows the id"
+    if key.count("/") == 1:  # As in a URL, the handler follows the key.
+        key = key.partition("/")[0]
+    command = shlex.join(["holdfast", "invocations", "list", "--service", service, *(["--key", key] if key else [])])
+    return f"; `{command}` shows the id (leave out --key if the service has no keys)"
 
 
 def _next_step(exit_code: int, context: click.Context | None) -> str:

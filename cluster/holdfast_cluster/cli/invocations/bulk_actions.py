@@ -29,15 +29,15 @@ from holdfast_cluster.cli.common.connection import (
     failure_of,
     failure_of_status,
     is_refused_as,
-    was_not_sent,
 )
 from holdfast_cluster.cli.common.failure import FAILED, NOT_FOUND, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import F, is_dry_run
 from holdfast_cluster.cli.common.output import Progress, advice, commands_apart, print_json, printable
 from holdfast_cluster.cli.common.selection import check_names, filter_of, filter_parameters, matching_ids
 from holdfast_cluster.cli.invocations import jobs
-from holdfast_cluster.cli.invocations.code_checks import report_checks
+from holdfast_cluster.cli.invocations.code_checks import report_resumed
 from holdfast_cluster.cli.invocations.open_calls import report_open_calls
+from holdfast_proto.connect_failures import was_not_sent
 from holdfast_proto.invocation_filter import REPEATABLE, InvocationFilter
 from holdfast_proto.refusals import Reason
 from holdfast_proto.version import FINISH_UPGRADE
@@ -194,8 +194,9 @@ def _print_notes(node: Connection, operation: Operation, tally: Tally) -> None:
     """Say what an action that has succeeded has left undone."""
     from holdfast_proto import admin_pb2
 
-    if _checks_code(operation):
-        report_checks(dict.fromkeys(tally.done, admin_pb2.CodeCheck()) | tally.checks)
+    if operation.rpc == RESUME.rpc:
+        checks = dict.fromkeys(tally.done, admin_pb2.CodeCheck()) | tally.checks
+        report_resumed(node, operation.fields["deployment"], checks)
     elif operation.rpc == PAUSE.rpc:
         if tally.done:
             _report_unrecorded_holds(node, tally.done[:QUERY_IDS_MAX])

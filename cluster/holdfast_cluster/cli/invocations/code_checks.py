@@ -1,12 +1,15 @@
-"""Tells the operator which invocations `resume --on auto` has left on their deployments, or has moved unchecked."""
+"""Tells the operator which invocations `resume --on` has left on their deployments, or has moved unchecked."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from functools import cache
 from typing import TYPE_CHECKING
 
 import click
 
+from holdfast_cluster.cli.common.connection import Connection
+from holdfast_cluster.cli.common.failure import CommandFailed
 from holdfast_cluster.cli.common.output import advice, commands_apart, printable
 
 if TYPE_CHECKING:
@@ -14,7 +17,65 @@ if TYPE_CHECKING:
 
 REASONS_SHOWN_MAX = 3
 IDS_SHOWN_MAX = 100
+LISTED_AT_ONCE = 1_000
 LIST_PAUSED = "holdfast invocations list --status paused_by_error"
+
+
+def report_resumed(node: Connection, where: str, checks: Mapping[str, admin_pb2.CodeCheck]) -> None:
+    """``where`` is the value of --on. ``checks`` has an entry for each invocation that was resumed."""
+    from holdfast_proto.remedy import AUTO, KEEP
+
+    if where == AUTO:
+        report_checks(checks)
+    if where not in ("", KEEP):
+        ids = [
+            each for each, check in checks.items() if where != AUTO or check.result in (check.NOT_NEEDED, check.FITS)
+        ]
+        try:
+            _warn_of_unmoved(node, where, ids)
+        except CommandFailed as error:
+            click.echo(
+                printable(f"warning: whether the invocations have moved is not known: {error.message}"), err=True
+            )
+
+
+def _warn_of_unmoved(node: Connection, where: str, ids: Sequence[str]) -> None:
+    """Warn of those that are not on the requested deployment, or whose attempts ignore it. Raises CommandFailed."""
+    from holdfast_proto import admin_pb2
+    from holdfast_proto.remedy import AUTO, LATEST
+    from holdfast_proto.workers import NEWER_FIELD
+
+    @cache
+    def wanted(service: str) -> str:
+        if where not in (AUTO, LATEST):
+            return where
+        return str(node.rpc(node.admin.GetService, admin_pb2.GetServiceRequest(name=service)).deployment_id)
+
+    stranded: list[str] = []
+    elsewhere: list[str] = []
+    for start in range(0, len(ids), LISTED_AT_ONCE):
+        request = admin_pb2.ListInvocationsRequest(ids=ids[start : start + LISTED_AT_ONCE], page_size=LISTED_AT_ONCE)
+        for each in node.rpc(node.admin.ListInvocations, request).invocations:
+            if each.journal_size <= 1 and each.last_failure_code == NEWER_FIELD:  # See `needs_ramp`.
+                stranded.append(each.id)
+            elif each.deployment_id and each.deployment_id != wanted(each.service):
+                elsewhere.append(each.id)
+    if stranded:
+        target = "DEPLOYMENT" if where in (AUTO, LATEST) else where
+        _warn(
+            stranded,
+            "work that is stranded by its input goes to the canary or the version in use. To choose a version, run "
+            f"`holdfast invocations pause {stranded[0]}` and "
+            f"`holdfast invocations reset {stranded[0]} --from 1 --on {target}`",
+        )
+    if elsewhere:
+        why = "--on auto leaves work that is pinned, or on newer code such as a canary. " if where == AUTO else ""
+        _warn(elsewhere, f"{why}`holdfast invocations describe {elsewhere[0]}` shows its deployment")
+
+
+def _warn(ids: Sequence[str], why: str) -> None:
+    others = f" and {len(ids) - 1:,} more" if len(ids) > 1 else ""
+    click.echo(commands_apart(advice(f"warning: --on could not move {ids[0]}{others}: {why}"), err=True), err=True)
 
 
 def report_checks(checks: Mapping[str, admin_pb2.CodeCheck]) -> None:

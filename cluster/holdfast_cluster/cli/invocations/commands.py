@@ -470,7 +470,8 @@ def resume(ids: tuple[str, ...], where: str, yes: bool, address: str, as_json: b
     answer. It moves unchecked if the app is served over HTTP or has an old SDK.
 
     Work that is stranded by its input goes to the canary or the version in use, whatever --on says. To run it on
-    another version, pause it, and use `reset --from 1 --on DEPLOYMENT`.
+    another version, pause it, and use `reset --from 1 --on DEPLOYMENT`. Without --json, a warning names what --on
+    could not move.
 
     The checks' notes go to stderr, or to the member `checks` with --json, and don't change the exit code. A Python
     client logs them as warnings. For a detached job, `holdfast jobs wait` prints them.

@@ -24,7 +24,7 @@ from holdfast_cluster.cli.common.output import (
     print_table,
     printable,
 )
-from holdfast_cluster.cli.invocations.code_checks import report_checks
+from holdfast_cluster.cli.invocations.code_checks import report_resumed
 from holdfast_cluster.cli.invocations.open_calls import report_open_calls
 from holdfast_proto.back_off import BackOff
 
@@ -232,11 +232,11 @@ def items_of(node: Connection, job_id: str, result: str | None = None) -> Iterat
 
 def _print_notes(node: Connection, job: admin_pb2.Job) -> None:
     """Print the notes that the command which created the job prints without --detach."""
-    from holdfast_proto.remedy import AUTO
+    from holdfast_proto.remedy import KEEP
 
     try:
-        if job.action == job.RESUME and job.deployment == AUTO:
-            report_checks({item.id: item.check for item in items_of(node, job.id, "done")})
+        if job.action == job.RESUME and job.deployment not in ("", KEEP):
+            report_resumed(node, job.deployment, {item.id: item.check for item in items_of(node, job.id, "done")})
         elif job.action == job.PAUSE:
             report_open_calls(node, [item.id for item in items_of(node, job.id, "done")])
     except CommandFailed as error:

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterable, Mapping
+from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -38,6 +39,8 @@ def replay_in_app(detail: admin_pb2.InvocationDetail, app: str, mode: str) -> in
         code = subprocess.run(target.command, env=environment, check=False).returncode
         if code == 0 and recording.exists():  # serve() deletes each recording that it reads.
             raise _not_served(app)
+        if recording.exists() and mode != "json" and (hint := _module_hint(app)):
+            click.echo(f"holdfast: {app} exited with code {code} instead of replaying{hint}", err=True)
         return code
 
 
@@ -66,10 +69,29 @@ def check_in_app(details: Iterable[admin_pb2.InvocationDetail], app: str) -> Che
                 else:
                     click.echo(line, err=True, nl=False)  # This is the app's own output.
         if process.returncode:
-            raise CommandFailed(f"{app} exited with code {process.returncode} instead of replaying", FAILED)
+            hint = "" if outcomes else _module_hint(app)
+            raise CommandFailed(f"{app} exited with code {process.returncode} instead of replaying{hint}", FAILED)
         if os.listdir(directory):  # serve() deletes each recording that it reads.
             raise _not_served(app)
     return Check(outcomes, keys)
+
+
+def _module_hint(app: str) -> str:
+    """Suggest the module's name for a file in a package, which can't import that package when it is run as a file."""
+    place, attribute = (app, "") if app.endswith(".py") else app.rpartition(":")[::2]
+    if not place.endswith(".py"):
+        return ""
+    file, here = Path(os.path.abspath(place)), Path.cwd()
+    regular = list(takewhile(lambda folder: (folder / "__init__.py").is_file(), file.parents))
+    root = regular[-1].parent if regular else here  # A package without __init__.py must lie below this directory.
+    if not file.is_relative_to(root) or file.parent == root:
+        return ""
+    parts = file.relative_to(root).with_suffix("").parts
+    if not all(map(str.isidentifier, parts)):
+        return ""
+    name = ".".join(parts).removesuffix(".__init__") + (f":{attribute}" if attribute else "")
+    where = "" if root == here else f", and run the command in {root}"
+    return f"; if it can't import its package, pass the module's name, {name}{where}"
 
 
 def _not_served(app: str) -> CommandFailed:

@@ -31,8 +31,7 @@ def offer_of(core: Core, proposal: bytes, payloads: AttemptPayloads | None) -> b
         return None
     [value] = core.journal.proposed.values()
     try:
-        # The step's context variables may still be set, and a serde must not see them.
-        core.written_result = content = core.environment.context.copy().run(write_result, core, value)
+        core.written_result = content = write_result(core, value)
     except Exception as error:  # noqa: BLE001 - `write_result` raises it when the handler ends
         core.written_result = error
         return None

@@ -176,6 +176,30 @@ async def test_a_result_is_held_if_its_jobs_end_follows_at_once(deployment, ende
 
 
 @on_virtual_time
+async def test_a_handler_that_waits_ends_only_the_current_loop():
+    node = await in_a_loop()
+    assert not await node.holds(Effects(invocation_id(1), 1, (RUN,)))
+    assert node.sends.is_running
+
+    assert not await node.holds(Effects(invocation_id(1), 1, (RESULT,)))
+    assert not node.sends.is_running
+
+    await node.send(SENDS_MIN)
+    node.processor.submit(Effects(JOB, 1, (RUN, RESULT)))
+    assert await node.holds(END)
+
+
+@on_virtual_time
+async def test_the_end_of_a_handler_with_a_stored_result_is_not_held():
+    node = Node()
+    await node.send()
+    node.processor.submit(Effects(JOB, 1, (RUN, RESULT)))
+    await node.send(SENDS_MIN)
+
+    assert not await node.holds(END)
+
+
+@on_virtual_time
 async def test_a_result_is_not_held_while_jobs_wait_for_a_slot():
     node = await in_a_loop()
     node.has_queue = True

@@ -307,6 +307,12 @@ class Journal:
         except KeyError:
             raise ProtocolError(f"step {number} is acknowledged, but no result of it is pending") from None
 
+    def acknowledge_only_result(self) -> None:
+        """Queue the result that a task has proposed. Raises ProtocolError."""
+        if len(self.proposed) != 1:
+            raise ProtocolError(f"an output is confirmed, but {len(self.proposed)} results are pending")
+        self.notifications.append(self.proposed.popitem())
+
     def receive_list_items(self, body: bytes) -> None:
         """Keep the items in a ListItems frame for the result of their read, which follows. Raises DecodeError."""
         message = ep.ListItems.FromString(body)

@@ -292,3 +292,14 @@ async def test_a_silent_node_with_an_unanswered_batch_leaves_no_slot_idle():
     await worker.run(1)
     silent.seconds = 60
     assert (await worker.run(1)).busy_seconds == pytest.approx(1, rel=0.01)
+
+
+@on_virtual_time
+async def test_an_idle_slot_does_not_wait_for_a_batch_whose_room_is_promised_to_silent_nodes():
+    worker = Worker()
+    first = Node(worker, "a")
+    await worker.run(1)
+    first.seconds = 60
+    await worker.run(TICK_SECONDS)
+    Node(worker, "b", seconds=60), Node(worker, "c")
+    assert (await worker.run(2 * TICK_SECONDS)).busy_seconds == pytest.approx(2 * TICK_SECONDS, rel=0.1)

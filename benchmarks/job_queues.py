@@ -1,6 +1,7 @@
 """Background jobs as a newcomer writes them, on Holdfast and on Celery, Dramatiq and Huey with Redis. Linux only.
 
   send        a plain loop of sends in one thread, while a worker runs the jobs
+  send-alone  the same loop while the worker is stopped
   send-each   one call of Holdfast's `send_each`, while a worker runs the jobs
   job         one job at a time, until the sender has its result
   drain       a new worker runs a backlog
@@ -9,6 +10,7 @@
 Each system has one server, a sender, and its default worker; `systems/job_queues.py` and the apps have the settings.
 Holdfast and `celery-synced`, whose Redis has `appendfsync always`, answer only after a sync. Those two are measured
 again with slower syncs. `make peers` installs the other systems; one that is missing is left out.
+`--production` gives Holdfast three nodes with TLS, tokens and a backup.
 
 A job only appends its number and the time to a ledger. The run fails unless that shows exactly one run of each job,
 after each round and after the workers have ended. A backlog's rate leaves out the first and last tenth of its jobs.
@@ -43,11 +45,12 @@ from benchmarks.harness.work_directory import work_directory
 from benchmarks.systems.installed_peers import DIRECTORY, how_to_install
 from benchmarks.systems.job_queues import SYSTEMS, RunningQueue, running
 
-ROWS = ("send", "send-each", "job", "drain-two", "drain")
-"""In the order of their measurement. The backlogs come last, since they replace the worker that is warmed up."""
+ROWS = ("send", "send-each", "job", "send-alone", "drain-two", "drain")
+"""In the order of their measurement. The last three replace the worker that is warmed up."""
 BACKLOGS, WITH_CPU = ("drain", "drain-two"), ("send", "job")
 TITLES = {
     "send": "a loop of sends, a second",
+    "send-alone": "a loop of sends without a worker, a second",
     "send-each": "`send_each`, a second",
     "drain": "draining a backlog, a second",
     "drain-two": "the same, by two processes of one job each",
@@ -78,6 +81,17 @@ def measure_sends(queue: RunningQueue, row: str, options: argparse.Namespace) ->
     after, jobs = queue.cpu_seconds(), queue.ledger.sent - first
     cpu_ms = {f"{row}-cpu-{part}": (after[part] - before[part]) / jobs * 1e3 for part in after}
     return {row: figure, f"{row}-cpu": sum(cpu_ms.values()), **cpu_ms}
+
+
+def measure_sends_alone(queue: RunningQueue, row: str, options: argparse.Namespace) -> Figures:
+    """Send while the worker is stopped, and then let a new one run the jobs."""
+    queue.stop_worker()
+    time.sleep(REST_SECONDS)
+    figure = queue.ask_sender("send", seconds=options.seconds)
+    assert figure is not None
+    queue.start_worker()
+    queue.wait_for_jobs()
+    return {row: figure}
 
 
 def prepare_backlog(queue: RunningQueue, seconds: float) -> None:
@@ -122,7 +136,7 @@ def run_rounds(up: Mapping[str, RunningQueue], options: argparse.Namespace) -> d
     at_once(warm_up, up.values())
     for row in (row for row in ROWS if row in options.rows):
         print(f"measuring {row}", file=sys.stderr)
-        measure = measure_backlog if row in BACKLOGS else measure_sends
+        measure = measure_backlog if row in BACKLOGS else measure_sends_alone if row == "send-alone" else measure_sends
         for number in range(options.rounds):
             if row in BACKLOGS:
                 at_once(partial(prepare_backlog, seconds=options.seconds), up.values())
@@ -143,7 +157,7 @@ def compare(
             system = SYSTEMS.get(name, SYSTEMS["holdfast"])
             if system.syncs or not sync_ms:
                 folder = directory / f"{sync_ms}ms-{len(up)}-{system.package or 'holdfast'}"
-                up[name] = stack.enter_context(running(system, folder, path, sync_ms))
+                up[name] = stack.enter_context(running(system, folder, path, sync_ms, is_production=options.production))
         values = run_rounds(up, options) if up else {}
     results = []
     for name, figures in values.items():
@@ -200,6 +214,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--peers", type=Path, default=DIRECTORY, help=f"the folder of `make peers` ({DIRECTORY})")
     parser.add_argument("--systems", nargs="+", choices=list(SYSTEMS), default=list(SYSTEMS), help="(all)")
     parser.add_argument("--also", nargs="+", default=[], metavar="VENV", help="environments with other Holdfasts")
+    parser.add_argument("--production", action="store_true", help="Holdfast alone, on three nodes with TLS")
     parser.add_argument("--rows", nargs="+", choices=ROWS, default=ROWS, help="(all)")
     parser.add_argument(
         "--sync-ms", type=int, nargs="+", default=[0, 2], help="added to each sync; above 0 it needs a C compiler (0 2)"
@@ -212,6 +227,8 @@ def arguments() -> argparse.Namespace:
         parser.error("--rounds, --jobs and --seconds must be above 0, and --sync-ms at least 0")
     if options.also and "holdfast" not in options.systems:
         parser.error("--also needs holdfast among --systems")
+    if options.production and options.systems != ["holdfast"]:
+        parser.error("--production needs --systems holdfast")
     if 0 not in options.sync_ms and not any(SYSTEMS[name].syncs for name in options.systems):
         parser.error("none of these systems syncs, so --sync-ms must include 0")
     for venv in options.also:

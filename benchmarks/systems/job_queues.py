@@ -1,4 +1,4 @@
-"""Runs a job queue for `job_queues.py` as local processes: one server, a worker that can be replaced, and a sender."""
+"""Runs a job queue for `job_queues.py` as local processes: its servers, a replaceable worker, and a sender."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from benchmarks.harness.cluster import Cluster, Machine
 from benchmarks.harness.job_ledger import JobLedger
 from benchmarks.harness.loads import LoadFailed
 from benchmarks.harness.process_usage import family_cpu_seconds
 from benchmarks.harness.processes import ROOT, Process, free_ports
 from benchmarks.systems.installed_peers import installed_version
+from benchmarks.systems.shapes import Shape, start_nodes
 from tests.system.bad_disk import BadDisk
 
 ANSWER_SECONDS_MAX = 300.0
@@ -88,7 +88,7 @@ SYSTEMS = {
 class RunningQueue:
     system: System
     python: Path
-    server: Process
+    servers: Sequence[Process]
     worker: Process
     sender: subprocess.Popen[str]
     ledger: JobLedger
@@ -126,19 +126,16 @@ class RunningQueue:
 
     def cpu_seconds(self) -> dict[str, float]:
         self._check_alive()
-        parts = {"sender": self.sender.pid, "server": self.server.pid, "worker": self.worker.pid}
-        return {part: family_cpu_seconds(pid) for part, pid in parts.items()}
+        parts = {
+            "sender": [self.sender.pid],
+            "server": [each.pid for each in self.servers],
+            "worker": [self.worker.pid],
+        }
+        return {part: sum(map(family_cpu_seconds, pids)) for part, pids in parts.items()}
 
     def _check_alive(self) -> None:
-        self.server.check_alive()
-        self.worker.check_alive()
-
-
-def _start_node(directory: Path, python: Path, disk: Mapping[str, str], stack: ExitStack) -> tuple[Process, str]:
-    cluster = Cluster(directory, [Machine(program=[str(python.with_name("holdfast"))], environment=disk)])
-    stack.callback(cluster.close)
-    cluster.start()
-    return cluster.nodes[0], cluster.grpc[0]
+        for process in (*self.servers, self.worker):
+            process.check_alive()
 
 
 def _start_redis(
@@ -155,8 +152,12 @@ def _start_redis(
 
 
 @contextmanager
-def running(system: System, directory: Path, installed: Path, sync_ms: int) -> Iterator[RunningQueue]:
-    """Start a system with its default worker. ``installed`` is Holdfast's virtual environment, or the peers' folder."""
+def running(
+    system: System, directory: Path, installed: Path, sync_ms: int, *, is_production: bool = False
+) -> Iterator[RunningQueue]:
+    """Start a system with its default worker. ``installed`` is Holdfast's virtual environment, or the peers' folder.
+
+    With ``is_production``, Holdfast has the three nodes of that shape; see `shapes`."""
     directory.mkdir()
     with ExitStack() as stack:
         disk: dict[str, str] = {}
@@ -164,14 +165,18 @@ def running(system: System, directory: Path, installed: Path, sync_ms: int) -> I
             bad_disk = BadDisk(directory, "server")
             stack.enter_context(bad_disk.slow(sync_ms / 1000))
             disk = bad_disk.environment()
+        of_sender: dict[str, str] = {}
         if system.package is None:
             python = installed / "bin" / "python"
-            server, address = _start_node(directory, python, disk, stack)
-            variables = {"HOLDFAST_ADDRESS": address, "HOLDFAST_CONNECT": address}
+            shape = Shape(nodes=3 if is_production else 1, is_production=is_production, environment=disk)
+            cluster, secrets = start_nodes(directory, shape, python, stack)
+            servers, variables = cluster.nodes, dict.fromkeys(("HOLDFAST_ADDRESS", "HOLDFAST_CONNECT"), cluster.grpc[0])
+            if secrets is not None:
+                variables, of_sender = variables | secrets.environment("worker"), secrets.environment("ingress")
         else:
             python = installed / "python" / "bin" / "python"
             server, address = _start_redis(directory, installed, disk, stack, syncs=system.syncs)
-            variables = {"SERVER_ADDRESS": address}
+            servers, variables = [server], {"SERVER_ADDRESS": address}
         ledger = JobLedger(directory / "ledger")
         variables |= {"LEDGER": str(ledger.path), **system.environment}
         worker = Process("worker", [], directory / "worker.log", variables)
@@ -179,14 +184,14 @@ def running(system: System, directory: Path, installed: Path, sync_ms: int) -> I
         sender = subprocess.Popen(
             [python, "-m", system.app],
             cwd=ROOT,
-            env=os.environ | variables,
+            env=os.environ | variables | of_sender,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
         )
         stack.enter_context(sender)
         stack.callback(sender.kill)
-        queue = RunningQueue(system, python, server, worker, sender, ledger)
+        queue = RunningQueue(system, python, servers, worker, sender, ledger)
         queue.start_worker()
         if system.package is None:
             worker.wait_for_output("registered")  # The node refuses the jobs of a task that it does not know.

@@ -13,7 +13,10 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
+from functools import partial
+from http import HTTPStatus
 from pathlib import Path
+from urllib.error import HTTPError
 
 import trustme
 
@@ -51,6 +54,8 @@ class Shape:
     """See `harness/profile.py`."""
     is_balanced: bool = False
     """Whether even a small cluster counts as started only when each node leads its share of the partitions."""
+    has_one_leader: bool = False
+    """Whether the first node leads all partitions, as after `holdfast cluster transfer`."""
     environment: Mapping[str, str] = field(default_factory=dict)
     """Further variables for the nodes and the workers."""
 
@@ -62,10 +67,7 @@ def holdfast(
     """Start the Holdfast that is installed for ``python``, with its data and logs in ``directory``. The app is ours,
     or one in an SDK of Restate, whose last argument is its port."""
     with ExitStack() as stack:
-        secrets = _Secrets(directory / "secrets") if shape.is_production else None
-        cluster = _cluster(directory, shape, python, secrets, stack)
-        stack.callback(cluster.close)
-        cluster.start()
+        cluster, secrets = start_nodes(directory, shape, python, stack)
         workers: list[Process] = []
         if shape.is_production or shape.has_worker:
             workers = [_worker(directory, shape, python, cluster, secrets) for _ in range(shape.workers)]
@@ -84,6 +86,8 @@ def holdfast(
         if shape.processes > 1 or shape.nodes > (1 if shape.is_balanced else REPLICAS):
             _wait_until(lambda: _is_spread(cluster), "the partitions were not spread over the processes")
             pids += [child for node in cluster.nodes for child in children(node.pid)]
+        if shape.has_one_leader:
+            _transfer_leaders(cluster, shape.partitions)
         client = secrets and secrets.credentials("ingress")
         yield Running(
             cluster.ports,
@@ -93,6 +97,15 @@ def holdfast(
             administrator=cluster.administrator,
             worker_pids=[each.pid for each in workers],
         )
+
+
+def start_nodes(directory: Path, shape: Shape, python: Path, stack: ExitStack) -> tuple[_Cluster, _Secrets | None]:
+    """Start the nodes without an app. ``stack`` stops them."""
+    secrets = _Secrets(directory / "secrets") if shape.is_production else None
+    cluster = _cluster(directory, shape, python, secrets, stack)
+    stack.callback(cluster.close)
+    cluster.start()
+    return cluster, secrets
 
 
 class _Secrets:
@@ -108,6 +121,10 @@ class _Secrets:
 
     def credentials(self, role: str) -> Credentials:
         return Credentials(str(self._folder / "ca.crt"), self._tokens[role])
+
+    def environment(self, role: str) -> dict[str, str]:
+        """Return the variables that give a client or a worker its `credentials`."""
+        return {"HOLDFAST_CA": str(self._folder / "ca.crt"), "HOLDFAST_TOKEN": self._tokens[role]}
 
     def node_environment(self, name: str) -> dict[str, str]:
         """Issue a node's certificates, and return the variables that name them."""
@@ -176,8 +193,7 @@ def _cluster(directory: Path, shape: Shape, python: Path, secrets: _Secrets | No
 def _worker(directory: Path, shape: Shape, python: Path, cluster: Cluster, secrets: _Secrets | None) -> Process:
     environment = {"HOLDFAST_CONNECT": cluster.grpc[0], **shape.environment}
     if secrets is not None:
-        credentials = secrets.credentials("worker")
-        environment |= {"HOLDFAST_CA": str(credentials.ca), "HOLDFAST_TOKEN": str(credentials.token)}
+        environment |= secrets.environment("worker")
     module = f"benchmarks.apps.{'production' if shape.is_production else shape.app}"
     return Process("worker", [str(python), "-m", module], directory / "worker.log", environment)
 
@@ -193,6 +209,22 @@ def _is_spread(cluster: _Cluster) -> bool:
     status = admin_request(cluster.ports[0] + 2, cluster.administrator, "GET", "/cluster-health")
     leads = [node.get("leads", 0) for node in status["nodes"]]
     return not status.get("findings") and max(leads) - min(leads) <= 1
+
+
+def _transfer_leaders(cluster: _Cluster, partitions: int) -> None:
+    ask, first = partial(admin_request, cluster.ports[0] + 2, cluster.administrator), cluster.names[0]
+
+    def is_led_by_first(partition: int) -> bool:
+        try:
+            ask("PATCH", f"/cluster/partitions/{partition}/placement", {"leader": first})
+        except HTTPError as error:
+            if error.code != HTTPStatus.SERVICE_UNAVAILABLE:  # A new cluster does not know its placements yet.
+                raise
+            return False
+        return bool(ask("GET", "/cluster-health")["partitions"][partition].get("leader") == first)
+
+    for partition in range(partitions):
+        _wait_until(partial(is_led_by_first, partition), f"{first} did not get partition {partition}")
 
 
 def _wait_until(is_done: Callable[[], bool], otherwise: str) -> None:

@@ -111,6 +111,14 @@ def test_light_load_prints_a_row_for_each_load() -> None:
     assert all(row["node_cpu_ms"] > 0 and row["node_mib"] > 0 and row["elections"] >= 0 for row in rows)
 
 
+def test_leaders_compares_spread_leaders_with_one_leading_node() -> None:
+    rows, _ = run_benchmark("leaders --workloads job --rates 20 --rounds 1 --seconds 1 --warm-up 1")
+    assert [row["leaders"] for row in rows] == ["spread", "one node", "ratio"] * 2
+    spread, together, ratio = rows[3:]
+    assert ratio["runs_per_s"] == pytest.approx(together["runs_per_s"] / spread["runs_per_s"], abs=0.01)
+    assert together["busiest_cpu_ms"] / together["nodes_cpu_ms"] > spread["busiest_cpu_ms"] / spread["nodes_cpu_ms"]
+
+
 def test_retries_compares_the_cpu_of_two_installations() -> None:
     rows, _ = run_benchmark(f"retries --steps 200 --rounds 1 --also {sys.prefix}")
     assert [row["what"] for row in rows] == ["holdfast: CPU", f"{sys.prefix}: CPU", f"{sys.prefix}: ratio"]
@@ -133,6 +141,11 @@ def test_job_queues_measures_each_row_and_compares_with_another_environment(tmp_
     assert ours["figures"]["job-cpu"] == pytest.approx(sum(parts), abs=0.005)
     missing = [line.split()[0] for line in stderr.splitlines() if f"make peers PEERS={tmp_path}" in line]
     assert missing == ["celery", "celery-synced", "dramatiq", "huey"]
+
+
+def test_job_queues_measures_three_nodes_with_tls() -> None:
+    (row,), _ = run_benchmark("job_queues --systems holdfast --production --rows job --sync-ms 0 --rounds 1")
+    assert 0 < row["figures"]["job-cpu-server"] < row["figures"]["job-cpu"]
 
 
 @pytest.mark.needs("cc")

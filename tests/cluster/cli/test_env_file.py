@@ -108,6 +108,12 @@ def test_dev_names_the_variable_instead_of_its_value(
     assert (result.code, line.partition("=")[0] in result.err, "hunter2" in result.err) == (2, True, False), result
 
 
+def test_a_path_is_hidden_also_after_its_expansion() -> None:
+    with pytest.raises(CommandFailed) as raised, hiding_values({"HOLDFAST_SECURITY_KEY": "~/hunter2.key"}):
+        raise CommandFailed(f"{os.path.expanduser('~/hunter2.key')} can't be read", 2)
+    assert (raised.value.message, raised.value.exit_code) == ("${HOLDFAST_SECURITY_KEY} can't be read", 2)
+
+
 def test_a_warning_about_tracing_hides_the_value_and_other_words_stay(caplog: pytest.LogCaptureFixture) -> None:
     variables = {"OTEL_TRACES_EXPORTER": "Hunter2", "MODE": "node"}
     with hiding_values(variables):

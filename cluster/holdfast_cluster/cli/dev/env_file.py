@@ -70,8 +70,7 @@ def hiding_values(variables: Mapping[str, str]) -> Iterator[None]:
     try:
         yield
     except CommandFailed as failure:
-        failure.message = _hidden(failure.message, variables)
-        raise
+        raise CommandFailed(_hidden(failure.message, variables), failure.exit_code) from None
     finally:
         _OTEL_LOGGER.removeFilter(hide_in_record)
 
@@ -81,7 +80,7 @@ def _hidden(text: str, variables: Mapping[str, str]) -> str:
         form.lower(): name
         for name, value in variables.items()
         if _READ_BY_US.fullmatch(name)
-        for plain in (value, strip_input(value), value[: NAME_CHARACTERS_MAX + 1])  # A namespace is quoted in part.
+        for plain in _quoted_forms(value)
         for form in (plain, repr(plain)[1:-1])
         if form
     }
@@ -91,6 +90,12 @@ def _hidden(text: str, variables: Mapping[str, str]) -> str:
     groups = "|".join(f"({re.escape(each)})" for each in forms)
     whole = re.compile(rf"(?<![\w.])(?:{groups})(?!\w|\.\w)", re.IGNORECASE)
     return whole.sub(lambda found: f"${{{names[forms[(found.lastindex or 1) - 1]]}}}", text)
+
+
+def _quoted_forms(value: str) -> tuple[str, ...]:
+    """Errors quote a value as it is, tidied, as an expanded path, or cut to the length of a namespace."""
+    tidy = strip_input(value)
+    return value, tidy, os.path.expanduser(tidy.removeprefix("file://")), value[: NAME_CHARACTERS_MAX + 1]
 
 
 def _expand(value: str, earlier: dict[str, str]) -> str:

@@ -269,7 +269,6 @@ class Future(_message.Message):
     WAITING_NAMED_SIGNALS_FIELD_NUMBER: _builtins.int
     NESTED_FUTURES_FIELD_NUMBER: _builtins.int
     COMBINATOR_TYPE_FIELD_NUMBER: _builtins.int
-    IDLE_TIMERS_FIELD_NUMBER: _builtins.int
     combinator_type: Global___CombinatorType.ValueType
     @_builtins.property
     def waiting_completions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
@@ -279,12 +278,6 @@ class Future(_message.Message):
     def waiting_named_signals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def nested_futures(self) -> _containers.RepeatedCompositeFieldContainer[Global___Future]: ...
-    @_builtins.property
-    def idle_timers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Holdfast extension, in AwaitingOn: the sleeps without a result that nothing awaits, such as the timeout of a wait
-        that has ended. They won't wake the handler.
-        """
-
     def __init__(
         self,
         *,
@@ -293,11 +286,10 @@ class Future(_message.Message):
         waiting_named_signals: _abc.Iterable[_builtins.str] | None = ...,
         nested_futures: _abc.Iterable[Global___Future] | None = ...,
         combinator_type: Global___CombinatorType.ValueType = ...,
-        idle_timers: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["combinator_type", b"combinator_type", "idle_timers", b"idle_timers", "nested_futures", b"nested_futures", "waiting_completions", b"waiting_completions", "waiting_named_signals", b"waiting_named_signals", "waiting_signals", b"waiting_signals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["combinator_type", b"combinator_type", "nested_futures", b"nested_futures", "waiting_completions", b"waiting_completions", "waiting_named_signals", b"waiting_named_signals", "waiting_signals", b"waiting_signals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -487,6 +479,7 @@ class AwaitingOnMessage(_message.Message):
     NOTE_FIELD_NUMBER: _builtins.int
     HAS_PROGRESS_FIELD_NUMBER: _builtins.int
     STEP_WAITS_FIELD_NUMBER: _builtins.int
+    IDLE_TIMERS_FIELD_NUMBER: _builtins.int
     executing_side_effects: _builtins.bool
     note: _builtins.str
     """Holdfast extension: why the handler's steps have not started for a long time"""
@@ -498,6 +491,10 @@ class AwaitingOnMessage(_message.Message):
     def step_waits(self) -> _containers.RepeatedCompositeFieldContainer[Global___StepWait]:
         """Holdfast extension: it replaces those of the previous heartbeat"""
 
+    @_builtins.property
+    def idle_timers(self) -> Global___IdleTimers:
+        """Holdfast extension, set alone. An earlier node takes the frame for a heartbeat."""
+
     def __init__(
         self,
         *,
@@ -506,14 +503,37 @@ class AwaitingOnMessage(_message.Message):
         note: _builtins.str = ...,
         has_progress: _builtins.bool = ...,
         step_waits: _abc.Iterable[Global___StepWait] | None = ...,
+        idle_timers: Global___IdleTimers | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["awaiting_on", b"awaiting_on"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["awaiting_on", b"awaiting_on", "idle_timers", b"idle_timers"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaiting_on", b"awaiting_on", "executing_side_effects", b"executing_side_effects", "has_progress", b"has_progress", "note", b"note", "step_waits", b"step_waits"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaiting_on", b"awaiting_on", "executing_side_effects", b"executing_side_effects", "has_progress", b"has_progress", "idle_timers", b"idle_timers", "note", b"note", "step_waits", b"step_waits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AwaitingOnMessage: _TypeAlias = AwaitingOnMessage  # noqa: Y015
+
+@_typing.final
+class IdleTimers(_message.Message):
+    """The sleeps without a result that the blocked handler does not await, such as the timeout of a wait that has ended."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COMPLETION_IDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def completion_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        completion_ids: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completion_ids", b"completion_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___IdleTimers: _TypeAlias = IdleTimers  # noqa: Y015
 
 @_typing.final
 class StepWait(_message.Message):

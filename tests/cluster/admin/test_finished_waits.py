@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import time
 
 import pytest
@@ -96,6 +97,8 @@ async def test_only_the_timers_that_can_wake_a_running_handler_are_promised(live
     for run in runs.values():
         await wakes_in_days(live, run, [30, 60])
     await wakes_in_days(live, in_thread, [30])
+    query = f"SELECT last_awaiting_on_future_json AS future FROM sys_invocation WHERE id = '{runs['step']}'"
+    assert [row.get("future") for row in json.loads((await live.cli("sql", query, "--json")).out)["rows"]] == [None]
 
 
 async def test_why_names_the_updates_that_wait_and_its_advice_withdraws_one(live, monkeypatch):

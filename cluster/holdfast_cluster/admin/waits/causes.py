@@ -281,9 +281,8 @@ def _running(row: Invocation, storage: TableReader, attempt: Attempt | None) -> 
     if row.pause_requested:
         yield Cause(kind=Cause.PAUSING, since_ms=row.modified_ms)
     awaited = open_commands(row, storage, frames_max=row.journal_length)
-    if attempt is not None and attempt.awaiting is not None:
-        for number in attempt.awaiting.idle_timers:
-            awaited.pop(number, None)
+    for number in () if attempt is None else attempt.idle_timers:
+        awaited.pop(number, None)
     reported = (None if attempt is None else attempt.awaited) or protocol_pb2.Future()
     step_waits = {} if attempt is None else {each.step: each for each in attempt.step_waits}
     yield from _signals(row, row.modified_ms, reported.waiting_signals, reported.waiting_named_signals)

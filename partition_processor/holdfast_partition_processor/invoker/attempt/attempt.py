@@ -186,6 +186,11 @@ class Attempt(msgspec.Struct, eq=False):
         return None if self.reader is None else self.reader.awaited
 
     @property
+    def idle_timers(self) -> tuple[int, ...]:
+        """The completion ids of the open sleeps that won't wake the handler."""
+        return () if self.reader is None else self.reader.idle_timers
+
+    @property
     def deployment_id(self) -> str:
         """The deployment that runs it; empty until one is chosen."""
         return "" if self.resolved is None else self.resolved.deployment.id

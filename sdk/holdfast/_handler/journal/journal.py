@@ -57,10 +57,12 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.framing import (
     FRAME_BYTES_MAX,
     HEADER,
+    IDLE_TIMERS_MAX,
     SIGNAL_CANCEL,
     SIGNAL_FIRST_AWAKEABLE,
     SIZE_ADVICE,
     MessageType,
+    encode_frame,
     is_command,
     pack_header,
 )
@@ -147,6 +149,7 @@ class Journal:
         "_awakeables",
         "_cancel_signal",
         "_completed",
+        "_idle_timers",
         "_late_marker",
         "_list_items",
         "_moved_steps",
@@ -155,7 +158,6 @@ class Journal:
         "_patches",
         "_position",
         "_recorded",
-        "_timers",
         "_waiting",
         "annotation",
         "cancel_gate",
@@ -184,6 +186,7 @@ class Journal:
         "rules",
         "signals",
         "size",
+        "timers",
         "urgent",
     )
 
@@ -234,10 +237,12 @@ class Journal:
         self.known_left = 0
         """How many of `notifications` were recorded before this attempt started."""
         self._waiting: dict[int, Waiter] = {}
-        self._timers: dict[int, Waiter] = {}  # those of `_waiting` that wait for a sleep
+        self.timers: dict[int, Waiter] = {}
+        """The waiters of the open sleeps, by completion id."""
+        self._idle_timers: list[int] = []  # what `report_idle_timers` last told the node
         self._list_items: dict[int, list[bytes]] | None = None  # by the completion id of their read
         self.signals: Signals | None = None
-        """None until a signal arrives, the handler asks for one, or a timer may outlast another wait."""
+        """None until a signal arrives, or the handler asks for one."""
         self.readings: Readings | None = None
         """None until one is recorded, or the handler asks for a type that generates values."""
         self._moved_steps: MovedSteps | None = None
@@ -366,7 +371,7 @@ class Journal:
 
     def _create_signals(self) -> Signals:
         if self.signals is None:
-            self.signals = Signals(is_lazy=self.rules >= TASK_RULES, timers=self._timers)
+            self.signals = Signals(is_lazy=self.rules >= TASK_RULES)
         return self.signals
 
     def create_readings(self) -> Readings:
@@ -380,7 +385,7 @@ class Journal:
             if self.failure is None:
                 self._stop(explain_missing(self.invocation_id, f"a result (number {number}) of a command"), None)
             return
-        self._timers.pop(number, None)
+        self.timers.pop(number, None)
         waiter = self._waiting.pop(number, None)
         if waiter is not None:  # Otherwise it is a duplicate, or an abandoned timer.
             waiter.complete(notification)
@@ -522,12 +527,18 @@ class Journal:
 
     def wait(self, completion_id: int, waiter: Waiter) -> None:
         self._waiting[completion_id] = waiter
-        if self._timers and len(self._waiting) > 1:
-            self._create_signals()  # Its report tells the node when a timer is left over.
 
     def wait_for_timer(self, completion_id: int, waiter: Waiter) -> None:
-        self._timers[completion_id] = waiter
-        self.wait(completion_id, waiter)
+        self._waiting[completion_id] = self.timers[completion_id] = waiter
+
+    def report_idle_timers(self) -> list[bytes]:
+        """Return the frame that lists the open sleeps that nothing awaits, unless the node knows them."""
+        timers = self.timers.items() if len(self.timers) <= IDLE_TIMERS_MAX else ()
+        if (idle := [number for number, waiter in timers if not waiter.awaited]) == self._idle_timers:
+            return []
+        self._idle_timers = idle
+        message = pb.AwaitingOnMessage(idle_timers=pb.IdleTimers(completion_ids=idle))
+        return [encode_frame(MessageType.AWAITING_ON, message.SerializeToString())]
 
     def waiter(self, completion_id: int) -> Waiter | None:
         """Return the waiter for this result, even a cancelled one, or None if the result was delivered."""
@@ -786,7 +797,7 @@ class Journal:
         self.owner = 0
         self.signals = self._list_items = self.cancel_gate = None
         self._waiting.clear()
-        self._timers.clear()
+        self.timers.clear()
         self.proposed.clear()
         self.notifications.clear()
 

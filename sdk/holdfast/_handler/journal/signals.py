@@ -14,7 +14,7 @@ empty journal, so it must record which signals were consumed.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from functools import lru_cache
 
 import msgspec
@@ -27,8 +27,6 @@ from holdfast_proto.workflow_messages import UPDATE_SIGNAL
 
 SignalIds = tuple[tuple[int, ...], tuple[str, ...]]
 """The indexes of awakeables, and the names of signals."""
-TIMERS_REPORTED_MAX = 500
-"""With more open timers, none is reported as idle, because all are checked whenever the handler blocks."""
 
 
 class NamedSignals:
@@ -146,23 +144,21 @@ class Signals:
         "_named",
         "_read_answers",
         "_reported",
-        "_timers",
         "promises",
         "update_waiter",
         "updates",
         "waiters_created",
     )
 
-    def __init__(self, is_lazy: bool, timers: Mapping[int, Waiter]) -> None:
+    def __init__(self, is_lazy: bool) -> None:
         self._is_lazy = is_lazy
-        self._timers = timers  # The journal's open timers, by completion id.
         self._awakeables: dict[int, AnswerWaiter] = {}
         self._read_answers: list[int] = []
         self._answered: dict[int, AnswerWaiter | None] = {}  # Answered while not awaited; None if it had given up.
         self._early_awakeables: dict[int, pb.Notification] = {}
         self._named: dict[str, NamedSignals] = {}
         self._asked: dict[str, NamedSignals] = {}  # In the order of their first wait, on which replay may depend.
-        self._reported: tuple[SignalIds, tuple[int, ...]] = ((), ()), ()  # What `take_report` last told the node.
+        self._reported: SignalIds = ((), ())  # The awaited signals that the node last learned of.
         self.updates: deque[pb.Notification] = deque()
         """The signals that are updates, until the run takes them from here."""
         self.update_waiter: Waiter | None = None
@@ -242,15 +238,12 @@ class Signals:
         return tuple(indexes), names
 
     def take_report(self) -> list[bytes]:
-        """Return the frame that lists the awaited signals and the idle timers, unless the node knows them."""
-        idle: tuple[int, ...] = ()
-        if 0 < len(self._timers) <= TIMERS_REPORTED_MAX:
-            idle = tuple([number for number, waiter in self._timers.items() if not waiter.awaited])
-        report = self.awaited_ids(), idle
-        if report == self._reported:
+        """Return the frame that lists the awaited signals, unless the node knows them."""
+        awaited = self.awaited_ids()
+        if awaited == self._reported:
             return []
-        self._reported = report
-        return [_awaiting_frame(*report)]
+        self._reported = awaited
+        return [_awaiting_frame(awaited)]
 
     def record_taken(self, checkpoint: ep.Checkpoint) -> None:
         """Add to a checkpoint which signals and answers the handler has awaited or inspected since they arrived."""
@@ -281,7 +274,7 @@ class Signals:
 
 
 @lru_cache(maxsize=64)
-def _awaiting_frame(ids: SignalIds, idle_timers: tuple[int, ...]) -> bytes:
-    """Encode the frame that shows operators what a handler awaits, as far as the journal does not record that."""
-    future = pb.Future(waiting_signals=ids[0], waiting_named_signals=ids[1], idle_timers=idle_timers)
+def _awaiting_frame(ids: SignalIds) -> bytes:
+    """Encode the frame that shows operators which signals a handler awaits, which the journal does not record."""
+    future = pb.Future(waiting_signals=ids[0], waiting_named_signals=ids[1])
     return encode_frame(MessageType.AWAITING_ON, pb.AwaitingOnMessage(awaiting_on=future).SerializeToString())

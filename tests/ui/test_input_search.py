@@ -40,6 +40,7 @@ def test_a_call_is_found_by_its_argument_and_only_the_matches_are_purged(shop: R
     eventually(lambda: rows_of(page) == {wanted}, "the call is found")
     wait_for_text(page.locator(".rows .input"), customer)
     wait_for_text(page.locator(".note"), "1 longer than 4 KiB")
+    assert page.locator(".rows td.c-input mark").all_text_contents() == [customer]
     page.screenshot(path=tmp_path / "found.png")
 
     page.get_by_role("textbox", name="Search the inputs").fill(group)
@@ -65,6 +66,21 @@ def test_a_call_is_found_by_its_argument_and_only_the_matches_are_purged(shop: R
     page.keyboard.insert_text("müller")
     page.get_by_role("option", name="search the inputs").click()
     eventually(lambda: rows_of(page) == {wanted}, "the dialog leads to the search")
+
+
+def test_inputs_share_a_column_that_shows_a_match_far_from_their_start(shop: RealNode, page: Any, tmp_path: Path):
+    text = f"{'lorem ipsum ' * 100}for (Zoë+co) in Oslo"
+    calls = {send(shop, "desk/echo", text), send(shop, "stock/lamp/offer", text)}
+    open_page(page, shop, "invocations")
+    for call in calls:  # One fails, and one does not.
+        wait_for_text(page.locator(f"tr[data-key={call}] td.c-input"), "lorem ipsum")
+    page.screenshot(path=tmp_path / "column.png")
+    page.get_by_role("textbox", name="Search the inputs").fill("(zoË+CO)")
+    marks = page.locator(".rows td.c-input mark")
+    eventually(lambda: rows_of(page) == calls and marks.all_text_contents() == ["(Zoë+co)"] * 2, "both are marked")
+    is_in_view = "mark => mark.getBoundingClientRect().right <= mark.closest('td').getBoundingClientRect().right"
+    assert all(each.evaluate(is_in_view) for each in marks.all())
+    page.screenshot(path=tmp_path / "marked.png")
 
 
 @pytest.mark.long

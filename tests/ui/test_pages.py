@@ -31,7 +31,7 @@ STATIC = Path(__file__).parents[2] / "cluster" / "holdfast_cluster" / "admin" / 
     ("path", "texts"),
     [
         ("", ["Needs attention", "invoices/bill", "KeyError: 'vat_id'"]),
-        ("invocations", ["Waiting for, failure, or input", "paused"]),
+        ("invocations", ["Waiting for, or failure", "paused"]),
         ("invocations?target=checkout", ["checkout/place"]),  # Unfiltered, they may be off screen.
         ("invocations?status=pending", ["waits for"]),
         (f"invocations?target={quote(HOSTILE)}", [HOSTILE, "stock/"]),

@@ -34,7 +34,12 @@ def test_a_step_gets_its_result_after_a_worker_has_checked_it(page, node, paymen
     wait_for_status(node, invocation, "paused")
 
     press(dialog, "Set result and resume")
-    wait_for_text(dialog, "has its result")
+    dialog.locator(".state.completed").wait_for()
+    with page.expect_response("**/api/deployments?*"):
+        pass  # The dialog is drawn again for each response.
+    with page.expect_response("**/api/deployments?*"):
+        pass
+    assert dialog.locator("[role=status] p").first.inner_text() == "The step convert has its result."
     assert node.done("invocations", "attach", invocation) == "-1.07"
     page.screenshot(path=tmp_path / "done.png")
     press(dialog, "Close")

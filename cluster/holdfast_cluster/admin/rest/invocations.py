@@ -273,6 +273,8 @@ async def _steer_in_batch(request: RestRequest, verb: str, invocation_id: str, d
             message = pb.RestartInvocationRequest(id=invocation_id, deployment=deployment or "")
             response = await request.execute(Admin.RestartInvocation, message)
             return RestartedInBatch(old_invocation_id=invocation_id, new_invocation_id=response.invocation_id)
+        elif verb == "pause":  # Like the command, and unlike Restate's route, it holds one that an error has paused.
+            await request.execute(_OPERATIONS[verb], pb.InvocationRequest(id=invocation_id))
         else:
             await _steer(request, invocation_id, verb)
     except AdminError as error:

@@ -112,7 +112,7 @@ async function table(method, path, body) {
 }
 export const query = sql => table("POST", "query", JSON.stringify({ query: sql }));
 const COLUMNS =
-	"id,target,target_service_name,target_service_key,scope,target_handler_name,status,completion_result,completion_failure,created_at,completed_at,next_retry_at,attempt,retry_count,last_failure,last_failure_related_command_name,waiting_for,invoked_by,invoked_by_id,idempotency_key,pinned_deployment_id,partition,attributes,cancelled_at,unread_signals,resets,earlier_run_id,earlier_run_of,standing_work,unconsumed,recipient_id,batch_id,detailed_status";
+	"id,target,target_service_name,target_service_ty,target_service_key,scope,target_handler_name,status,completion_result,completion_failure,created_at,completed_at,next_retry_at,attempt,retry_count,last_failure,last_failure_related_command_name,waiting_for,invoked_by,invoked_by_id,idempotency_key,pinned_deployment_id,partition,attributes,cancelled_at,unread_signals,resets,earlier_run_id,earlier_run_of,standing_work,unconsumed,recipient_id,batch_id,detailed_status";
 function readable(rows) {
 	for (const row of rows) {
 		row.waiting_for = (row.waiting_for ?? []).join("; ");
@@ -141,6 +141,14 @@ export const unfinishedCounts = () =>
 	query("SELECT target_service_name AS service, pinned_deployment_id AS deployment, status, count(*) AS n FROM sys_invocation WHERE status <> 'completed' GROUP BY 1, 2, 3");
 
 export const services = async () => (await rest("GET", "services")).services;
+/** The name under which a run that waits for updates lists that wait among its signals. No handler reads a signal of this name. */
+export const UPDATE_SIGNAL = "(update)";
+/** Resolves to whether an invocation calls an update. That of a service which has been removed counts as none. */
+export async function isUpdate(row) {
+	if (row.target_service_ty !== "workflow" || row.attempt) return false;
+	const { handlers } = await service(row.target_service_name).catch(error => (error.status === 404 ? { handlers: [] } : Promise.reject(error)));
+	return handlers.some(one => one.name === row.target_handler_name && "holdfast.update" in one.metadata);
+}
 export const service = name => rest("GET", `services/${part(name)}`);
 export const settings = async name => (await rest("GET", `services/${part(name)}/settings`)).settings;
 export const overrideSettings = (name, handler, settings, dry_run) => rest("PATCH", `services/${part(name)}/settings?${parameters({ dry_run })}`, { handler, settings });

@@ -5,7 +5,7 @@ import { lacksLeaders, loadProblems, problems } from "./attention.js";
 import { registerDeployment } from "./deployment-actions.js";
 import { clock, count, toggleUtc, usesUtc } from "./format.js";
 import { actionButton } from "./forms.js";
-import { coversCluster, coversNamespace, empty, icon, link, otherNamespaceOf, permits, richText } from "./parts.js";
+import { advice, coversCluster, coversNamespace, empty, icon, link, otherNamespaceOf, permits, richText } from "./parts.js";
 import { openSearch } from "./search.js";
 import { attend, finishSignOn, signInByLink, signInForm } from "./session.js";
 
@@ -168,7 +168,7 @@ async function show() {
 							),
 							h("p", `${error.message[0].toUpperCase()}${error.message.slice(1)}.`),
 							error.status === 0 || error.status === 503
-								? h("p", richText("Any other node of the cluster serves the same pages. To diagnose this one, check `holdfast status` and its log."))
+								? h("p", advice("Any other node of the cluster serves the same pages. To diagnose this one, check `holdfast status` and its log."))
 								: h("p", link(name, {}, "Back to the list")),
 							h("button", { onclick: load }, "Try again")
 						);

@@ -5,13 +5,15 @@ import { applyRemedy } from "./bulk.js";
 import { callState } from "./calls.js";
 import { count, number } from "./format.js";
 import { actionButton, warning } from "./forms.js";
-import { ago, link, quiet, richText, toInvocation, toReference } from "./parts.js";
+import { advice, ago, link, quiet, richText, toInvocation, toReference } from "./parts.js";
 import { perform } from "./steering.js";
 
 const INDENTED_DEPTH_MAX = 4;
 const NAMING_AN_ATTEMPT = ["running", "backing_off", "paused", "paused_by_operator", "no_session"];
 const RESUMPTIONS = { paused: "Resume it…", backing_off: "Retry it now…" };
-export const sentence = text => richText(text.replace(/^[a-z](?=[a-z]* )/, letter => letter.toUpperCase()));
+const capitalised = text => text.replace(/^[a-z](?=[a-z]* )/, letter => letter.toUpperCase());
+const sentence = text => richText(capitalised(text));
+export const remedySentence = text => advice(capitalised(text));
 
 /** A node of an earlier release names no `member`. It is empty if no cancellation is safe. */
 function deadlockRemedy(member) {
@@ -34,10 +36,11 @@ export function whySection({ invocations, deadlock, member_to_cancel, incomplete
 		incomplete && warning("Not all waits were followed: there are too many, or a partition did not answer.")
 	);
 
-	function causesOf({ invocation, causes, more_causes }, depth) {
+	function causesOf({ invocation, causes, more_causes, waiting_updates = [] }, depth) {
 		unshown.delete(invocation.id);
 		const others = causes.reduce((left, cause) => left - cause.similar, more_causes);
-		return [causes.map(cause => causeView(cause, depth)), others > 0 && h("p.cause.quiet", `And ${count(others, "more cause")}.`)];
+		const view = cause => causeView(cause, depth);
+		return [causes.map(view), others > 0 && h("p.cause.quiet", `And ${count(others, "more cause")}.`), waiting_updates.map(view)];
 	}
 
 	function causeView(cause, depth) {
@@ -53,7 +56,7 @@ export function whySection({ invocations, deadlock, member_to_cancel, incomplete
 				cause.similar > 0 && h("b", `, and ${number(cause.similar)} more like it`),
 				!next && cause.leads_to && (deadlock.includes(cause.leads_to) ? h("b", ", which leads back into the cycle") : [" ", toInvocation(cause.leads_to, "Open")])
 			),
-			cause.remedy && h("p.remedy", h("span", sentence(cause.remedy)), cause.usage && link("limits", {}, "Change the limit")),
+			cause.remedy && h("p.remedy", h("span", remedySentence(cause.remedy)), cause.usage && link("limits", {}, "Change the limit")),
 			next && h(depth < INDENTED_DEPTH_MAX ? "div.branch" : "div", { key: cause.leads_to }, heading(next, cause), causesOf(next, depth + 1))
 		);
 	}

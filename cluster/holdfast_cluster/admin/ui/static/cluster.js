@@ -5,7 +5,7 @@ import { count, number, size } from "./format.js";
 import { changeNode, changeReplication, finishUpgrade, maintainPartition, moveReplica, setClusterPaused, transferLeadership } from "./cluster-actions.js";
 import { actionButton, warning } from "./forms.js";
 import { outageOf } from "./outage.js";
-import { ago, grid, head, icon, part, quiet, richText, state } from "./parts.js";
+import { advice, ago, grid, head, icon, part, quiet, state } from "./parts.js";
 
 const PROCESS_SEPARATOR = "+"; // It precedes the number in the names of a node's further processes.
 
@@ -34,7 +34,7 @@ export default function cluster({ load }) {
 		const changes = upgrade.waiting_changes.map(change => h("li", change));
 		return part(
 			"Upgrade",
-			h("p", richText(upgrade.summary)),
+			h("p", advice(upgrade.summary)),
 			changes.length > 0 && [h("p", "Waiting for the finish:"), h("ul", changes)],
 			upgrade.phase === "reversible" && button("administer", "Finish the upgrade…", () => finishUpgrade(upgrade))
 		);
@@ -67,7 +67,7 @@ export default function cluster({ load }) {
 					? h(
 							"ul.todo",
 							outage && h("li.failed", { key: "outage" }, icon("warning"), h("div", h("p", h("b", outage.names), ` ${outage.effect}`), h("p.quiet", outage.remedy))),
-							wrong.map(finding => h("li.failed", icon("warning"), h("div", h("p", richText(finding.message)))))
+							wrong.map(finding => h("li.failed", icon("warning"), h("div", h("p", advice(finding.message)))))
 						)
 					: h(
 							"p.allwell",

@@ -3,12 +3,12 @@ import { h } from "./dom.js";
 import * as api from "./api.js";
 import { count, number } from "./format.js";
 import { actionButton, commandLine, formDialog, InputError, namedValues, previewList, warning } from "./forms.js";
-import { coversNamespace, link, richText, toast } from "./parts.js";
+import { advice, coversNamespace, link, toast } from "./parts.js";
 
 const isHttp = address => /^\s*https?:/i.test(address ?? "");
 const isLambda = address => /^\s*arn:/.test(address ?? "");
 const addressOf = ({ address }) => ({ [isLambda(address) ? "arn" : "uri"]: address.trim() });
-const notes = texts => texts.map(text => h("p", richText(text)));
+const notes = texts => texts.map(text => h("p", advice(text)));
 const servicesOf = ({ services }) => previewList(services.map(one => [one.name, `revision ${one.revision}, ${count(one.handlers.length, "handler")}`]));
 const pairs = (option, named) => Object.entries(named).flatMap(([name, value]) => [option, `${name}=${value}`]);
 
@@ -143,7 +143,7 @@ export function rampWorkers(version, current) {
 		if (!digits || Number(digits) > 100) throw new InputError("Enter a whole percentage from 0 to 100.");
 		return Number(digits);
 	};
-	const describe = ({ notes: texts }, sentence) => [h("p", sentence), texts.map(text => warning(richText(text)))];
+	const describe = ({ notes: texts }, sentence) => [h("p", sentence), texts.map(text => warning(advice(text)))];
 	return formDialog({
 		title: `Set the share of ${version}`,
 		explanation: "It becomes the newest version and gets this share of the new invocations, by key for objects and workflows. 100 promotes it.",
@@ -175,7 +175,7 @@ export function rollBackWorkers(version) {
 	const describe = ({ changed, deployment, notes: texts }, sentence) => [
 		h("p", changed ? (deployment ? sentence : "The version had been removed:") : "This version is the latest already."),
 		deployment && previewList(deployment.services.map(one => [one.name, `revision ${one.revision}`])),
-		texts.map(text => warning(richText(text)))
+		texts.map(text => warning(advice(text)))
 	];
 	return formDialog({
 		title: version ? `Roll back to ${version}?` : "Roll back to a version",

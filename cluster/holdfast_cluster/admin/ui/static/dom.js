@@ -30,6 +30,15 @@ export function h(what, ...children) {
 let selected = null;
 document.addEventListener("selectionchange", () => (selected = getSelection().isCollapsed ? null : getSelection().anchorNode));
 
+/** Returns a deep copy with the same listeners and values. `patch` takes its new tree apart, so content that is drawn again needs one. */
+export function copyOf(node) {
+	const copy = node.cloneNode();
+	for (const child of node.childNodes) copy.append(copyOf(child));
+	for (const name of EVENTS) if (node[name]) copy[name] = node[name];
+	if (node.given) Object.assign(copy, node.given, { given: node.given });
+	return copy;
+}
+
 const key = node => node.dataset?.key;
 
 export function patch(old, now) {

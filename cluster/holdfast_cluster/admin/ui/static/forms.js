@@ -2,9 +2,9 @@
 //
 //     fields ──▶ preview ──▶ submit ──▶ result
 //        ▲──────────┴──────────┘  An error is shown in the dialog, which retains the input. An edit discards the preview.
-import { h, patch } from "./dom.js";
+import { copyOf, h, patch } from "./dom.js";
 import { ApiError } from "./api.js";
-import { icon, may, richText, toast, withAddress } from "./parts.js";
+import { icon, inlineCommand, may, richText, toast } from "./parts.js";
 
 /** An error in what the user has entered. Throw it from `preview` or `submit` before any request is sent. */
 export class InputError extends Error {}
@@ -196,7 +196,7 @@ export function formDialog({ title, explanation, fields = [], preview, confirm, 
 			controls.length > 0 && h("fieldset.controls", { key: "controls" }, controls),
 			h("div", { key: "preview", role: "status", label: "Preview" }, previewed, busy && h("p.quiet", "Checking…")),
 			error && h("p.note.bad", { key: "error", role: "alert" }, icon("warning"), h("span", richText(error, false))),
-			command && !needsPreview() && h("p.quiet", { key: "command" }, "Equivalent command: ", h("code", withAddress(command(values)))),
+			command && !needsPreview() && h("p.quiet", { key: "command" }, "Equivalent command: ", inlineCommand(command(values))),
 			h(
 				"footer",
 				{ key: "footer" },
@@ -215,8 +215,9 @@ export function formDialog({ title, explanation, fields = [], preview, confirm, 
 		h("div", { key: "result", role: "status", label: "Result" }, outcome),
 		h("footer", { key: "close" }, h("button.primary", { onclick: () => box.close() }, "Close"))
 	];
-	const draw = () =>
-		h("dialog.dialog", { label: title }, h("form", { onsubmit, onkeydown: ignoreRepetition }, h("h2", outcome ? title.replace(/\?$/, "") : title), outcome ? finished() : form()));
+	const body = () => h("form", { onsubmit, onkeydown: ignoreRepetition }, h("h2", outcome ? title.replace(/\?$/, "") : title), outcome ? finished() : form());
+	// The explanation, the preview and the result are the same nodes in each drawing.
+	const draw = () => h("dialog.dialog", { label: title }, copyOf(body()));
 	const redraw = () => patch(box, draw());
 	const box = draw();
 

@@ -1,4 +1,4 @@
-// The inputs in the list of invocations: the search among them, and the start of each. input_search.py has the same search.
+// The inputs in the list of invocations: the search among them, and an excerpt of each. input_search.py has the same search.
 import { h } from "./dom.js";
 import * as api from "./api.js";
 import { number } from "./format.js";
@@ -9,6 +9,7 @@ const SEARCH_CHARACTERS_MAX = 200;
 const TYPING_PAUSE_MS = 700;
 const REFUSAL_FRESH_MS = 120_000;
 const START_CHARACTERS = 200;
+const CHARACTERS_BEFORE_MATCH = 12;
 const START_FRESH_MS = 15_000;
 const HIDDEN_BY = { length: "longer than 4 KiB", codec: "encoded by a codec", binary: "binary", purge: "no longer retained" };
 
@@ -128,24 +129,39 @@ export function inputField(apply) {
 	};
 }
 
-/** Returns a cache of the starts of the inputs in view. They have a request of their own, so its failure costs the list no rows. */
-export function inputStarts(draw) {
+/** Renders the start of an input, or the part around its first match of `searched`, which is marked. */
+function excerpt(text, searched) {
+	const match = searched && new RegExp(searched.normalize().replace(/[\\^$.*+?()[\]{}|]/g, "\\$&"), "iu").exec(text);
+	if (!match) return h("code.input", { title: text.slice(0, START_CHARACTERS) }, text.slice(0, START_CHARACTERS));
+	const before = [...text.slice(0, match.index)],
+		lead = before.length > CHARACTERS_BEFORE_MATCH ? `…${before.slice(-CHARACTERS_BEFORE_MATCH).join("")}` : before.join(""),
+		rest = text.slice(match.index + match[0].length).slice(0, START_CHARACTERS);
+	return h("code.input", { title: lead + match[0] + rest }, lead, h("mark", match[0]), rest);
+}
+
+/**
+ * Returns a cache of the inputs in view. They have a request of their own, so its failure costs the list no rows.
+ * It fetches only their starts, unless `searched()` returns a text, whose match may be anywhere.
+ */
+export function inputExcerpts(draw, searched) {
 	let known = new Map(),
 		wanted = [],
 		isLoading = false;
-	const isStale = ({ id }) => !(Date.now() - known.get(id)?.at < START_FRESH_MS);
+	const suffices = entry => entry && (entry.isWhole || !searched());
+	const isStale = ({ id }) => !(suffices(known.get(id)) && Date.now() - known.get(id).at < START_FRESH_MS);
 
-	async function fetchStarts(ids) {
+	async function fetchInputs(ids) {
+		const isWhole = !!searched();
 		let rows = [],
 			problem;
 		try {
-			rows = await api.query(`SELECT id, left(text, ${START_CHARACTERS}) AS text, hidden_by FROM inputs WHERE id IN ${api.list(ids)}`);
+			rows = await api.query(`SELECT id, ${isWhole ? "text" : `left(text, ${START_CHARACTERS}) AS text`}, hidden_by FROM inputs WHERE id IN ${api.list(ids)}`);
 			problem = rows.gaps[0]?.reason;
 		} catch (error) {
 			problem = error.message;
 		}
 		known = new Map(wanted.map(({ id }) => [id, known.get(id)]));
-		for (const id of ids) known.set(id, { ...(rows.find(row => row.id === id) ?? { problem }), at: Date.now() });
+		for (const id of ids) known.set(id, { ...(rows.find(row => row.id === id) ?? { problem }), isWhole, at: Date.now() });
 	}
 
 	return {
@@ -153,16 +169,16 @@ export function inputStarts(draw) {
 			const { text, hidden_by, problem } = known.get(id) ?? {};
 			if (problem) return h("span.input", { title: problem }, "input not available");
 			if (hidden_by && hidden_by !== "length" && (!text || hidden_by === "binary")) return h("span.input", `input ${HIDDEN_BY[hidden_by]}`);
-			return text && h("code.input", { title: text }, text);
+			return text && excerpt(text, searched());
 		},
 		async load(rows) {
 			wanted = rows.filter(row => seesPayloads(row.target_service_name));
 			if (isLoading || !wanted.some(isStale)) return;
 			isLoading = true;
-			await fetchStarts(wanted.filter(isStale).map(row => row.id));
+			await fetchInputs(wanted.filter(isStale).map(row => row.id));
 			isLoading = false;
 			draw();
-			if (wanted.some(({ id }) => !known.get(id))) await this.load(wanted); // The user has scrolled meanwhile.
+			if (wanted.some(({ id }) => !suffices(known.get(id)))) await this.load(wanted); // The user has scrolled or searched meanwhile.
 		}
 	};
 }

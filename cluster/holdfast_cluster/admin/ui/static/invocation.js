@@ -3,7 +3,7 @@ import { h } from "./dom.js";
 import * as api from "./api.js";
 import { attemptsOf } from "./attempts.js";
 import { callTree } from "./calls.js";
-import { sentence, whySection } from "./causes.js";
+import { remedySentence, whySection } from "./causes.js";
 import { learnDeployments, versionName } from "./deployment-choice.js";
 import { clock, count, duration, moment, number, took } from "./format.js";
 import { actionButton, warning } from "./forms.js";
@@ -14,7 +14,7 @@ import { ago, copy, facts, grid, hiddenPayloads, icon, link, may, part, quiet, s
 import { awaited, sendSignal } from "./signals.js";
 import { ACTIONS, allows, actionLabel, perform, resetFrom, restartFrom } from "./steering.js";
 import { stepResultButton } from "./step-result.js";
-import { lanesOf, timeline } from "./timeline.js";
+import { disguised, endIdleTimers, lanesOf, timeline } from "./timeline.js";
 import { blobList, valueSection } from "./values.js";
 
 const PART = 200;
@@ -27,6 +27,17 @@ const TONES = { debug: "quiet", error: "bad", critical: "bad" };
 
 /** Whether the row only shows an earlier run or an unconsumed message, and so can't be run. */
 const isRecord = row => Boolean(row.earlier_run_of || row.unconsumed);
+
+const canRunAgain = row => !isRecord(row) && !row.isUpdate && row.hasJournal;
+
+/** Returns whether the node would carry out an action. The list of invocations only looks at the state. */
+function offers(verb, row) {
+	if (!allows(verb, row)) return false;
+	if (isRecord(row)) return verb === "purge";
+	if (verb === "cancel") return !(row.isUpdate && row.status === "pending"); // Its run has received it.
+	if (verb === "reset") return canRunAgain(row);
+	return verb !== "restart-as-new" || (row.target_service_ty !== "workflow" && canRunAgain(row));
+}
 
 export default function invocation({ parts: [id], draw, load, go }) {
 	const inner = new Map(); // The journals of expanded callees.
@@ -41,6 +52,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 	let why = null, // The explanation, or { error }.
 		openCalls = null, // Those of a held invocation, or { error }.
 		following = null; // The latest run of `followWaits`.
+	let isUpdate = null;
 	let showsJournal = false; // Its table is rendered only while it is open.
 	let scale = "auto",
 		name = id;
@@ -66,6 +78,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 				if (!caller) break;
 				callers.unshift(caller);
 			}
+			Object.assign(row, { isUpdate: (isUpdate ??= await api.isUpdate(row)), hasJournal: journal.journal.length > 0 });
 			this.title = row.target;
 			repairs.search(row);
 			await learnDeployments(deployments, [row]);
@@ -84,6 +97,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 			const input = journal.journal.find(entry => entry.entry_type === "Command: Input");
 			if (row.unconsumed) return [title(row), message(row, input)];
 			const lanes = lanesOf(row, journal, known, inner, now);
+			if (why?.invocations) endIdleTimers(lanes, why.invocations[0]);
 			const unfold = async callee => {
 				if (inner.has(callee)) return;
 				inner.set(callee, null);
@@ -120,7 +134,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 							gap: journal.gap,
 							rescale: to => ((scale = to), draw()),
 							unfold,
-							again: may("operate", row.target_service_name) && !isRecord(row) && runAgain(row)
+							again: may("operate", row.target_service_name) && runAgain(row)
 						}),
 				lanes.length <= SHORT_TIMELINE_LANES && calls.view(),
 				h(
@@ -168,7 +182,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 			ways.length > 0 &&
 			part(
 				"How to repair it",
-				ways.map(way => h("div.cause", h("p", sentence(way), ".")))
+				ways.map(way => h("div.cause", h("p", remedySentence(way), ".")))
 			)
 		);
 	}
@@ -196,7 +210,9 @@ export default function invocation({ parts: [id], draw, load, go }) {
 	}
 
 	function title(row, lanes = []) {
-		const fits = Object.entries(ACTIONS).filter(([verb]) => allows(verb, row) && (!isRecord(row) || verb === "purge"));
+		const fits = Object.entries(ACTIONS).filter(([verb]) => offers(verb, row));
+		// An update and an item of a batch have no handler of their own, which could read a signal.
+		const isBatchItem = row.batch_id || why?.invocations?.[0].causes.some(cause => cause.kind === "batch");
 		return h(
 			"header.head",
 			row.unconsumed ? state("failed", `unconsumed ${row.unconsumed}`) : stateInDetail(row),
@@ -208,7 +224,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 				may("operate", row.target_service_name) &&
 					fits.map(([verb]) => actionButton("operate", actionLabel(verb, 1), () => act(verb, row), { class: verb === "resume" && row.status !== "suspended" && "primary" })),
 				may("operate", row.target_service_name) && stepResultButton(row, lanes, () => load()),
-				!row.completed_at && may("call", row.target_service_name) && actionButton("call", "Signal…", () => sendSignal(row).then(load))
+				!row.completed_at && !row.isUpdate && !isBatchItem && may("call", row.target_service_name) && actionButton("call", "Signal…", () => sendSignal(row).then(load))
 			)
 		);
 	}
@@ -273,8 +289,9 @@ export default function invocation({ parts: [id], draw, load, go }) {
 
 	/** Returns how the invocation can run again from a line of its timeline, if it can. */
 	function runAgain(row) {
-		if (ACTIONS.reset[1].includes(stateOf(row))) return { word: "Reset", from: lane => resetFrom(row, lane).then(() => load()) };
-		return row.completed_at && { word: "Restart", from: lane => restart(row, lane) };
+		const isEndedRun = row.completed_at && row.target_service_ty === "workflow"; // It keeps its id, so it can't be restarted.
+		if (offers("reset", row) || (isEndedRun && canRunAgain(row))) return { word: "Reset", from: lane => resetFrom(row, lane).then(() => load()) };
+		return offers("restart-as-new", row) && { word: "Restart", from: lane => restart(row, lane) };
 	}
 
 	async function restart(row, lane) {
@@ -318,6 +335,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 	}
 
 	function entries({ journal: all, size }, createdAt) {
+		const patches = new Set(all.filter(entry => disguised(entry)?.word === "patch").map(entry => entry.completion_id));
 		return h(
 			"details.journal",
 			{ key: "journal", ontoggle: event => ((showsJournal = event.target.open), draw()) },
@@ -330,8 +348,8 @@ export default function invocation({ parts: [id], draw, load, go }) {
 						null,
 						String(entry.index),
 						`+${duration(Date.parse(entry.appended_at) - createdAt)}`,
-						[entry.entry_type.startsWith("Notification") && quiet("↳ "), entry.cancels ? "CancelOn" : entry.entry_type.split(": ")[1]],
-						entry.name,
+						[entry.entry_type.startsWith("Notification") && quiet("↳ "), entry.cancels ? "CancelOn" : patches.has(entry.completion_id) ? "Patch" : entry.entry_type.split(": ")[1]],
+						(patches.has(entry.completion_id) && disguised(entry)?.name) || entry.name,
 						h("code", entry.issued_at.split(",")[0]),
 						[h("code.detail", { title: entry.detail }, entry.detail), blobList(entry.blobs)]
 					])

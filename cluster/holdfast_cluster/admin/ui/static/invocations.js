@@ -7,7 +7,7 @@ import { DIRECT_MAX, performAsJob, performOnAll, statusesFor, STOPPING } from ".
 import { learnDeployments, versionName } from "./deployment-choice.js";
 import { count, duration, number, since, took } from "./format.js";
 import { actionButton } from "./forms.js";
-import { inputCondition, inputField, inputSearch, inputStarts } from "./input-search.js";
+import { inputCondition, inputExcerpts, inputField, inputSearch } from "./input-search.js";
 import {
 	ago,
 	choice,
@@ -75,7 +75,7 @@ export default function invocations({ draw, load, go }) {
 		shown, // The result of the latest load whose filter was still in the address when it ended.
 		typing;
 	const questions = questionTexts(draw),
-		inputs = inputStarts(draw),
+		inputs = inputExcerpts(draw, () => filter().get("input")),
 		search = inputSearch(),
 		searchField = inputField(text => text !== (filter().get("input") ?? "") && set("input", text));
 	const filter = () => new URLSearchParams(location.search);
@@ -359,7 +359,8 @@ export default function invocations({ draw, load, go }) {
 					by("age", "Started", ".c-n.c-age"),
 					by("took", "Duration", ".c-n"),
 					by("tries", "Attempts", ".c-n.c-tries"),
-					h("th.c-info", "Waiting for, failure, or input")
+					h("th.c-info", "Waiting for, or failure"),
+					seesPayloads() && h("th.c-input", "Input")
 				)
 			),
 			h("tbody", from > 0 && space(from, "above"), rows, to < total && space(total - to, "below"))
@@ -381,25 +382,18 @@ export default function invocations({ draw, load, go }) {
 			},
 			h("td.pick", h("input", { type: "checkbox", label: `Select ${row.target}`, checked: isChosen(row), onchange: event => toggle(row, event) })),
 			h("td.c-state", row.unconsumed ? state(name, "unconsumed") : stateInDetail(row)),
-			h(
-				"td",
-				link(`invocations/${row.id}`, {}, target(row)),
-				" ",
-				version && h("span.quiet.version", { title: `Version ${version}` }, `${shortened(version)} `),
-				tags(row),
-				hasInfo && inputs.of(row)
-			),
+			h("td", link(`invocations/${row.id}`, {}, target(row)), " ", version && h("span.quiet.version", { title: `Version ${version}` }, `${shortened(version)} `), tags(row)),
 			h("td.c-id", h("code", { title: row.id }, row.id.slice(-8))),
 			h("td.c-n.c-age", ago(row.created_at), " ago"),
 			h("td.c-n", row.completed_at && !row.unconsumed ? duration(took(row)) : ""),
 			h("td.c-n.c-tries", attempts.textOf(row)),
 			h(
-				"td.c-info",
+				hasInfo ? "td.c-info" : "td.c-info.blank-cell",
 				row.cancelled_at && !row.completed_at && h("span.bad", "goes on ", ago(row.cancelled_at), " after it was cancelled; "),
 				name === "backing-off" && row.next_retry_at && quiet("next ", until(row.next_retry_at), " after "),
-				failure && name !== "suspended" && name !== "running" ? h("span", { class: name === "failed" ? "bad" : "", title: failure }, failure) : waitOf(row),
-				!hasInfo && inputs.of(row)
-			)
+				failure && name !== "suspended" && name !== "running" ? h("span", { class: name === "failed" ? "bad" : "", title: failure }, failure) : waitOf(row)
+			),
+			seesPayloads() && h("td.c-input", inputs.of(row))
 		);
 	}
 

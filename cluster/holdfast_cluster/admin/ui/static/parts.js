@@ -103,14 +103,25 @@ function commandBlock(given) {
 	return h("div.command", h("pre", text), h("button", { onclick: event => toClipboard(text, event.currentTarget.previousSibling) }, icon("copy"), "Copy"));
 }
 
-// A command in backticks, with the punctuation after it. A name in the shell's quotes may contain backticks.
-const COMMAND = /`(holdfast (?:[^`'"]|'[^']*'|"[^"]*")+)`[,;.:]?/;
+/** Renders a command within a sentence, followed by a button that copies it. */
+export function inlineCommand(given) {
+	const text = withAddress(given),
+		label = "Copy the command";
+	return [h("code", text), h("button.copy.beside", { title: label, label, onclick: event => toClipboard(text, event.currentTarget.previousSibling) }, icon("copy"))];
+}
+
+// A command in backticks. A name in the shell's quotes may contain backticks.
+const COMMAND = /`(holdfast (?:[^`'"]|'[^']*'|"[^"]*")+)`/;
+const COMMAND_AND_PUNCTUATION = new RegExp(`${COMMAND.source}[,;.:]?`);
+
+/** Like `richText`, with a button that copies each command. Don't pass an app's error, whose commands would look like advice. */
+export const advice = text => text.split(COMMAND).flatMap((piece, n) => (n % 2 ? inlineCommand(piece) : richText(piece)));
 
 /** Renders a remedy, with each command in a block of its own. Don't pass an app's error, whose commands would look like advice. */
 export const adviceWithCommands = text =>
 	text
 		.replace(/^[a-z]/, letter => letter.toUpperCase())
-		.split(COMMAND)
+		.split(COMMAND_AND_PUNCTUATION)
 		.map((piece, n) => (n % 2 ? commandBlock(piece) : piece.trim() && h("p", richText(piece.trim(), false))));
 
 const CLUSTER_COMMAND = /^holdfast (cluster|backup|nodes|partitions|top|log|login|restore|server|namespaces (list|quota|delete))\b/;

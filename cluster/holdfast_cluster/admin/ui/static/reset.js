@@ -2,7 +2,7 @@
 import { h } from "./dom.js";
 import * as api from "./api.js";
 import { commandLine, formDialog, previewList, warning } from "./forms.js";
-import { richText } from "./parts.js";
+import { advice } from "./parts.js";
 
 const names = steps => steps.join(", ") || "nothing";
 const ONLY_FAILED = { name: "only_failed", type: "checkbox", label: "Only the failed steps", hint: "Keep the parallel steps that succeeded. Later steps run again." };
@@ -10,7 +10,7 @@ const ONLY_FAILED = { name: "only_failed", type: "checkbox", label: "Only the fa
 /** Resolves to a warning if another run has taken over this one's work. The preview of a reset would search for more. */
 export const restartWarning = row =>
 	api.rest("POST", "jobs/preview", { action: "restart", ids: [row.id] }).then(
-		({ restart_warning: text }) => text && warning(`${text[0].toUpperCase()}${text.slice(1)}.`),
+		({ restart_warning: text }) => text && warning(advice(`${text[0].toUpperCase()}${text.slice(1)}.`)),
 		error => warning(`Whether it was restarted is not known: ${error.message}`)
 	);
 
@@ -30,7 +30,7 @@ export function resetDialog(row, choice, lane) {
 					["Not kept", names(plan.repeated_steps)]
 				]),
 				plan.new_references && h("p", "Work was undone, so ctx.uuid() gives new values from here on."),
-				plan.warnings.map(text => warning(richText(text))),
+				plan.warnings.map(text => warning(advice(text))),
 				await restartWarning(row),
 				choice.advice?.(deployment)
 			];

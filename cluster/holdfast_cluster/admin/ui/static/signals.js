@@ -1,8 +1,8 @@
 // The dialogs that send a signal to an invocation, that answer its question, and that resolve or reject an awakeable that it waits for.
 import { h } from "./dom.js";
 import * as api from "./api.js";
-import { actionButton, checkedJson, commandLine, formDialog, InputError } from "./forms.js";
-import { copy, part, quiet, until } from "./parts.js";
+import { actionButton, checkedJson, commandLine, formDialog, InputError, warning } from "./forms.js";
+import { copy, link, may, part, quiet, until, url } from "./parts.js";
 import { schemaForm } from "./schema-form.js";
 import { follow } from "./steering.js";
 
@@ -25,7 +25,7 @@ const bodyOf = values => (rejects(values) ? values.message : values.value.trim()
 
 /** Sends a signal to the invocation `row`. `name` is the signal that it waits for, if any. */
 export function sendSignal(row, name = "") {
-	// A signal that is sent again after a lost response is delivered once.
+	// A signal that is sent again after a lost response is delivered once, and reported as the first time.
 	const keys = new Map();
 	return formDialog({
 		title: `Send a signal to ${row.target}`,
@@ -33,13 +33,27 @@ export function sendSignal(row, name = "") {
 		fields: values => [{ name: "name", label: "Name", value: name, required: true }, ...outcomeFields(values)],
 		confirm: "Send",
 		command: values => commandLine("invocations", "signal", row.id, values.name, rejects(values) ? ["--reject", values.message] : values.value),
-		submit(values) {
-			const signal = JSON.stringify(values);
-			if (!keys.has(signal)) keys.set(signal, api.randomKey());
-			return api.signal(row.id, values.name, rejects(values), bodyOf(values), keys.get(signal));
+		async submit(values) {
+			if (values.name === api.UPDATE_SIGNAL) throw new InputError("Nothing was sent: a signal can't call an update.");
+			const signal = JSON.stringify(values),
+				body = bodyOf(values);
+			if (!keys.has(signal)) keys.set(signal, { key: api.randomKey(), awaiting: (await api.journal(row.id, 0, 1)).awaiting });
+			const { key, awaiting } = keys.get(signal);
+			await api.signal(row.id, values.name, rejects(values), body, key);
+			return deliveryReport(values.name, awaiting);
 		},
-		result: (_, update) => follow([row.id], h("p", "The signal was delivered."), update)
+		result: (report, update) => follow([row.id], report, update)
 	});
+}
+
+/** Says what has become of a signal, given what the invocation was `awaiting` when it was sent. */
+function deliveryReport(name, awaiting) {
+	const awaits = wanted => awaiting.some(one => one.name === wanted);
+	if (awaits(name)) return h("p", "The signal was delivered.");
+	return warning(
+		"The signal is stored, but the handler was not waiting for it. It has no effect until the handler waits for a signal of this name.",
+		awaits(api.UPDATE_SIGNAL) && " The run waits for updates, and a signal calls none of them."
+	);
 }
 
 /** Completes the awakeable `id`, which the invocation `row` waits for. */
@@ -86,8 +100,13 @@ function answerQuestion(row, id, question) {
 
 /** Renders what the invocation `row` awaits from outside. `load` is called after an action. */
 export function awaited(row, awaiting, load) {
-	const button = (label, open, props) => actionButton("call", label, () => open().then(load), props);
+	const button = (label, open, props) => may("call", row.target_service_name) && actionButton("call", label, () => open().then(load), props);
 	function line({ type, id, name, question }) {
+		if (name === api.UPDATE_SIGNAL)
+			return [
+				quiet("update"),
+				h("span", "Call one of the updates of ", link(`services/${url(row.target_service_name)}`, {}, row.target_service_name), " with the key ", h("b", row.target_service_key))
+			];
 		if (!id) return [quiet(type), h("b", name), button("Send…", () => sendSignal(row, name))];
 		if (!question) return [quiet(type), copy(id), button("Resolve or reject…", () => completeAwakeable(row, id))];
 		const expiry = question.expires_at && quiet("expires ", until(question.expires_at));

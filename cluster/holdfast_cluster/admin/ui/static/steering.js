@@ -4,7 +4,7 @@ import * as api from "./api.js";
 import { deploymentField } from "./deployment-choice.js";
 import { count, number } from "./format.js";
 import { commandLine, failureText, formDialog, InputError, previewList, warning } from "./forms.js";
-import { richText, state, stateOf, toast, toInvocation } from "./parts.js";
+import { advice, richText, state, stateOf, toast, toInvocation } from "./parts.js";
 import { resetDialog, restartWarning } from "./reset.js";
 
 const STARTED = ["running", "ready", "backing-off", "suspended"];
@@ -95,7 +95,7 @@ export async function perform(verb, rows, { remainder, deployment: advised, rese
 	});
 }
 
-export const previewWarnings = ({ warnings }) => warnings.map(text => warning(richText(`${text[0].toUpperCase()}${text.slice(1)}.`)));
+export const previewWarnings = ({ warnings }) => warnings.map(text => warning(advice(`${text[0].toUpperCase()}${text.slice(1)}.`)));
 const consequences = (action, ids) =>
 	api.rest("POST", "jobs/preview", { action, ids }).then(previewWarnings, error => warning(`It is unknown how many were cancelled or held: ${error.message}`));
 
@@ -143,12 +143,12 @@ async function choiceOfDeployment(rows, advised) {
 		return null;
 	}
 	const which = field?.superseded.length === rows.length ? (rows.length === 1 ? "It" : "They") : `${field?.superseded.length} of them`;
-	function advice(chosen) {
+	function adviceOn(chosen) {
 		if (!field?.superseded.length) return null;
 		if (chosen === "keep") return warning(`${which} will run the same code as before, not that of the latest deployment.`);
 		return h("p.quiet", `${which} ran on a deployment that is not the latest. The chosen code must perform the steps that are kept in the journal.`);
 	}
-	return { fields: [field], advice };
+	return { fields: [field], advice: adviceOn };
 }
 
 /** What the results of a check of the code mean for an invocation that was resumed on "auto". The other results need no note. */

@@ -2,12 +2,12 @@
 import { h } from "./dom.js";
 import * as api from "./api.js";
 import { actionButton, checkedJson, commandLine, formDialog, previewList, warning } from "./forms.js";
-import { seesPayloads } from "./parts.js";
+import { advice, seesPayloads } from "./parts.js";
 import { follow } from "./steering.js";
 
 /** The SDK waits with steps whose names begin like this. They do no work. */
 const WAIT_PREFIX = "(wait for ";
-const sentence = text => `${text[0].toUpperCase()}${text.slice(1)}.`;
+const sentence = text => advice(`${text[0].toUpperCase()}${text.slice(1)}.`);
 
 /** Renders the button that opens the dialog, if the invocation is paused and `lanes` has a step without a result. */
 export function stepResultButton(row, lanes, done) {
@@ -22,7 +22,13 @@ function stepResultDialog(row, steps) {
 		title: `Give a step of ${row.target} its result?`,
 		explanation: "Use this if the step has done its work, but can't succeed. The invocation resumes with this result, and the step does not run again.",
 		fields: [
-			{ name: "step", type: "select", label: "Step", options: failedFirst.map(lane => [String(lane.index), `${lane.name} (entry ${lane.index})`]) },
+			{
+				name: "step",
+				type: "select",
+				label: "Step",
+				hint: steps.length > 1 && "Parallel steps are numbered in the order in which they started.",
+				options: failedFirst.map(lane => [String(lane.index), `${lane.name} (entry ${lane.index})`])
+			},
 			{ name: "value", type: "lines", label: "Result", hint: "JSON; null if the step returns None", required: true },
 			{ name: "force", type: "checkbox", label: "Force", hint: "Go ahead although no worker has checked the value, or the check has a doubt." }
 		],

@@ -1,6 +1,7 @@
 // The waterfall chart of an invocation: one lane per journal command, from its start to its result. A call expands into
 // the lanes of its callee. Long waits can be compressed, which a caption then points out.
 import { h } from "./dom.js";
+import { UPDATE_SIGNAL } from "./api.js";
 import { attemptsOf } from "./attempts.js";
 import { duration, number, pretty } from "./format.js";
 import { choice, icon, quiet, state, stateOf, toInvocation } from "./parts.js";
@@ -19,7 +20,14 @@ const KINDS = {
 	WithdrawEventWait: ["suspended", "stops waiting for"],
 	Awakeable: ["suspended", "awakeable"]
 };
+/** The SDK records a patch, a marker of its own and a reading of the clock as sleeps. Handlers can't choose a sleep's name. */
+const SLEEP_NAMES = [
+	[/^patched (?=\(|random values of task )/, "marker"],
+	[/^patched /, "patch"],
+	[/^now$/, "reads the time"]
+];
 const STEPS = [1, 10, 100, 1000, 1e4, 6e4, 6e5, 36e5, 864e5, 864e6].flatMap(one => [one, 2 * one, 5 * one]);
+const WAITS_OF_HANDLER = ["sleep", "call", "result", "step", "promise", "event", "private_event", "awakeable", "signal", "updates", "hold_permit"];
 const INSTANT_COMMAND = /^(OneWayCall|Set|Clear|Append|Trim|GetEager|Complete|Send|Withdraw|Output|Input)/;
 
 /** Summarises a step's details in one line. Texts, such as a model's name, come first and need no label. */
@@ -27,6 +35,27 @@ function factsOf(details, stepName) {
 	const all = Object.entries(details).filter(([, value]) => value !== stepName),
 		isText = ([, value]) => !/^(-?[\d.]+|true|false)$/.test(value);
 	return [...all.filter(isText).map(([, value]) => value), ...all.filter(one => !isText(one)).map(one => one.join(" "))].join(" · ");
+}
+
+/** Returns what a sleep really records, as { word, name }, or nothing for a real sleep and for any other entry. */
+export function disguised(entry) {
+	const [pattern, word] = (entry.entry_type === "Command: Sleep" && SLEEP_NAMES.find(([pattern]) => pattern.test(entry.name))) || [];
+	return pattern && { word, name: entry.name.replace(pattern, "") };
+}
+
+/**
+ * Ends the lanes of the open sleeps that won't wake the handler, such as the timeout of a wait that has ended. The journal
+ * does not record that, but `explained`, the invocation's part of `api.why`, leaves them out.
+ */
+export function endIdleTimers(lanes, { invocation, causes, more_causes }) {
+	const listsWaits = causes.some(cause => cause.kind === "running" || WAITS_OF_HANDLER.includes(cause.kind));
+	if (!listsWaits || more_causes) return;
+	const awaited = new Set(causes.filter(cause => cause.kind === "sleep").map(cause => cause.at_ms));
+	for (const lane of lanes) {
+		if (lane.kind !== "Sleep" || lane.depth || lane.end !== null || lane.index >= invocation.journal_size) continue;
+		const dueAt = Date.parse(lane.argument.replace(/^until (\S+) (\S+) UTC$/, "$1T$2Z"));
+		if (dueAt && !awaited.has(dueAt)) Object.assign(lane, { end: lane.start, what: "timer", isIdle: true });
+	}
 }
 
 export function lanesOf(row, { journal, size, events, awaiting }, known, inner, now, depth = 0) {
@@ -37,7 +66,7 @@ export function lanesOf(row, { journal, size, events, awaiting }, known, inner, 
 	for (const entry of journal) {
 		if (!entry.entry_type.startsWith("Notification")) continue;
 		if (entry.entry_type.endsWith("CallInvocationId")) ids.set(entry.completion_id, entry.detail);
-		else done.set(entry.completion_id, entry);
+		else if (entry.completion_id) done.set(entry.completion_id, entry); // A signal is no command's result.
 	}
 	if (events.some(event => event.message))
 		lanes.push({
@@ -88,7 +117,7 @@ export function lanesOf(row, { journal, size, events, awaiting }, known, inner, 
 			line: entry.issued_at,
 			name: called ?? (entry.name || (kind === "Run" ? "step" : (entry.subject ?? ""))),
 			start: at(entry),
-			end: result ? at(result) : (calleeEnd ?? (entry.cancels || INSTANT_COMMAND.test(kind) || (entry.completed && entry.completion_id) ? at(entry) : null)),
+			end: result ? at(result) : (calleeEnd ?? (entry.cancels || INSTANT_COMMAND.test(kind) || entry.completed ? at(entry) : null)),
 			isEndUnknown: isResultUnloaded && !calleeEnd,
 			argument: called ? entry.detail.slice(called.length + 1) : kind === "Sleep" || /State|List|Output|Event/.test(kind) ? entry.detail : "",
 			argumentBlobs: entry.blobs,
@@ -101,6 +130,8 @@ export function lanesOf(row, { journal, size, events, awaiting }, known, inner, 
 			facts: entry.progress ?? factsOf(result?.details ?? {}, entry.name),
 			of
 		};
+		const disguise = disguised(entry);
+		if (disguise) Object.assign(lane, { icon: "state", what: disguise.word, name: disguise.name, argument: lane.argument.replace("until ", "") });
 		lanes.push(lane);
 		const unfolded = callee && inner?.get(callee);
 		if (unfolded) lanes.push(...lanesOf(unfolded.row, unfolded.journal, unfolded.known, inner, now, depth + 1));
@@ -137,11 +168,11 @@ export function lanesOf(row, { journal, size, events, awaiting }, known, inner, 
 			key: `${row.id} ${id ?? name}`,
 			depth,
 			icon: "suspended",
-			what: type,
-			name: name ?? `…${id.slice(-8)}`,
+			what: name === UPDATE_SIGNAL ? "waits for" : type,
+			name: name === UPDATE_SIGNAL ? "updates" : (name ?? `…${id.slice(-8)}`),
 			start: Date.parse(since),
 			end: null,
-			argument: id ?? name
+			argument: name !== UPDATE_SIGNAL && (id ?? name)
 		});
 	return lanes;
 }
@@ -233,6 +264,7 @@ export function timeline({ lanes, createdAt, now, row, scale: mode, gap, rescale
 					lane.name && h("b", { title: lane.name }, lane.name),
 					lane.failed && h("span.bad", lane.kind === "Output" ? "with a failure" : lane.isRetried ? "retrying" : "failed"),
 					lane.unfinished && !lane.failed && h("span.word", "no result"),
+					lane.isIdle && h("span.word", "not awaited"),
 					lane.of && !lane.of.completed_at && state(stateOf(lane.of), ""),
 					lane.line && h("code.line", lane.line.split(",")[0].split("/").slice(-2).join("/"))
 				),

@@ -9,7 +9,7 @@ const SEARCH_CHARACTERS_MAX = 200;
 const TYPING_PAUSE_MS = 700;
 const REFUSAL_FRESH_MS = 120_000;
 const START_CHARACTERS = 200;
-const CHARACTERS_BEFORE_MATCH = 12;
+const CHARACTERS_BEFORE_MATCH = 8;
 const START_FRESH_MS = 15_000;
 const HIDDEN_BY = { length: "longer than 4 KiB", codec: "encoded by a codec", binary: "binary", purge: "no longer retained" };
 

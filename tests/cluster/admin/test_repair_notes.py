@@ -151,6 +151,17 @@ async def test_only_work_that_fits_moves_to_a_new_endpoint(shop, form):
     assert (misfit in said, "screen 2" in said, fit in said) == (True, True, False)
 
 
+async def test_a_batch_holds_what_an_error_has_paused_only_on_request(shop):
+    route, (plain, held) = "/internal/invocations_batch_operations", [await shop.send(each) for each in "ab"]
+    await shop.live.ok("POST", f"{route}/pause", {"invocation_ids": [plain]})
+    await shop.live.ok("POST", f"{route}/pause", {"invocation_ids": [held], "holds": True})
+    assert (await shop.live.request("POST", f"{route}/kill", {"invocation_ids": [plain], "holds": True}))[0] == 400
+    shop.is_down = False
+    await shop.run("invocations", "resume", *BY_ERROR)
+    await shop.reach(COMPLETED=1, PAUSED=1)
+    assert shop.paid == {"a": 1}
+
+
 async def test_resuming_many_ids_needs_no_job_and_audits_each(shop):
     ids = [await shop.send(f"order {number}") for number in range(25)]
     for number in range(3):

@@ -63,10 +63,13 @@ TargetDeployment = Annotated[str | None, Query("Where it runs: keep, latest, or 
 
 
 class Batch(msgspec.Struct, forbid_unknown_fields=True):
-    """Unknown fields are refused, because the caller may mean them as filters."""
+    """Unknown fields are refused, because the caller may mean them as filters.
+
+    With ``holds``, a pause also holds the invocations that an error has paused, as the command does."""
 
     invocation_ids: list[str]
     deployment: str | None = None
+    holds: bool = False
 
 
 class StepResult(msgspec.Struct, forbid_unknown_fields=True):
@@ -230,11 +233,13 @@ async def steer_invocations(request: RestRequest, verb: str, body: Batch) -> Rep
     ids = body.invocation_ids
     if len(ids) > BATCH_MAX:
         raise InvalidRequest(f"invocation_ids has {len(ids):,} entries, the limit is {BATCH_MAX:,}")
+    if body.holds and verb != "pause":
+        raise InvalidRequest("holds is only for pause")
     if verb in _OPERATIONS and _OPERATIONS[verb].name in ENDING_METHODS:
         results = await _end_many(request, _OPERATIONS[verb].name, ids)
     else:
         run = run_in_portions if (verb, body.deployment) == ("resume", AUTO) else run_in_batches
-        results = await run(ids, lambda each: _steer_in_batch(request, verb, each, body.deployment))
+        results = await run(ids, lambda each: _steer_in_batch(request, verb, each, body))
     batch = BatchResults(succeeded=[], failed=[])
     for invocation_id, result in zip(ids, results, strict=True):
         if isinstance(result, AdminError):
@@ -262,7 +267,8 @@ async def _end_many(request: RestRequest, method: str, ids: list[str]) -> list[_
     ]
 
 
-async def _steer_in_batch(request: RestRequest, verb: str, invocation_id: str, deployment: str | None) -> _BatchResult:
+async def _steer_in_batch(request: RestRequest, verb: str, invocation_id: str, body: Batch) -> _BatchResult:
+    deployment = body.deployment
     try:
         if verb == "resume":
             return await _resume(request, invocation_id, deployment)
@@ -273,7 +279,7 @@ async def _steer_in_batch(request: RestRequest, verb: str, invocation_id: str, d
             message = pb.RestartInvocationRequest(id=invocation_id, deployment=deployment or "")
             response = await request.execute(Admin.RestartInvocation, message)
             return RestartedInBatch(old_invocation_id=invocation_id, new_invocation_id=response.invocation_id)
-        elif verb == "pause":  # Like the command, and unlike Restate's route, it holds one that an error has paused.
+        elif body.holds:
             await request.execute(_OPERATIONS[verb], pb.InvocationRequest(id=invocation_id))
         else:
             await _steer(request, invocation_id, verb)

@@ -157,7 +157,7 @@ export const controlService = (verb, name) => rest("POST", `services/${part(name
 export const stoppedNames = async () => (await query("SELECT pattern FROM limit_rules WHERE at_once = 0 AND NOT disabled")).map(rule => rule.pattern);
 export const openApi = async name => (await request("GET", `api/services/${part(name)}/openapi`)).text;
 
-export const act = (verb, ids, deployment) => rest("POST", `internal/invocations_batch_operations/${verb}`, { invocation_ids: ids, deployment }, 60);
+export const act = (verb, ids, fields) => rest("POST", `internal/invocations_batch_operations/${verb}`, { invocation_ids: ids, ...fields }, 60);
 export const reset = (id, fields, onlyFailed) => rest("POST", `invocations/${part(id)}/${onlyFailed ? "reset-failed-steps" : "reset"}`, fields);
 /** `value` is JSON text. It is sent unparsed, so that large numbers keep their digits. */
 export const setStepResult = async (id, fields, value) =>

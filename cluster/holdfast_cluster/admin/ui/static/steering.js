@@ -51,7 +51,8 @@ export async function perform(verb, rows, { remainder, deployment: advised, rese
 	const fit = rows.filter(row => allows(verb, row)),
 		ids = fit.map(row => row.id);
 	if (!fit.length) return toast(`Nothing was changed: no invocation is in a state that allows ${word.toLowerCase()}`) ?? null;
-	if (!needsConfirmation(verb, rows.length)) return pauseAtOnce(ids, fit[0].status === "paused");
+	const holds = (verb === "pause" && fit.some(row => row.status === "paused")) || undefined; // An earlier node refuses the field.
+	if (!needsConfirmation(verb, rows.length)) return pauseAtOnce(ids, holds);
 	const choice = ["resume", "reset", "restart-as-new"].includes(verb) ? await choiceOfDeployment(fit, advised) : { fields: [] };
 	if (!choice) return null;
 	if (verb === "reset" && rows.length === 1) return resetDialog(rows[0], choice);
@@ -77,7 +78,7 @@ export async function perform(verb, rows, { remainder, deployment: advised, rese
 		async submit({ deployment, journal_only }) {
 			const still = reselect ? (await reselect(ids)).map(row => row.id) : ids;
 			if (!still.length) throw new InputError("Nothing was changed: none of them has this cause any more.");
-			return { ...(await api.act(journal_only ? "purge-journal" : verb, still, deployment)), left: await remainder?.() };
+			return { ...(await api.act(journal_only ? "purge-journal" : verb, still, { deployment, holds })), left: await remainder?.() };
 		},
 		result({ succeeded, failed, checks = [], left }, update) {
 			const summary = `${past} ${count(succeeded.length, "invocation")}.`;
@@ -120,12 +121,12 @@ export async function restartFrom(row, { index, name }) {
 	});
 }
 
-async function pauseAtOnce(ids, wasPaused) {
+async function pauseAtOnce(ids, holds) {
 	try {
-		const answer = await api.act("pause", ids);
-		const isUnrecorded = wasPaused && (await api.invocations(`id IN ${api.list(ids)}`)).some(row => row.detailed_status === "paused_by_error");
+		const answer = await api.act("pause", ids, { holds });
+		const isUnrecorded = holds && (await api.invocations(`id IN ${api.list(ids)}`)).some(row => row.detailed_status === "paused_by_error");
 		const held = isUnrecorded ? "It can't be held until the upgrade is finished, so a remedy still resumes it." : "It is held, so remedies leave it paused.";
-		toast(answer.failed[0]?.error ?? `${wasPaused ? held : "Asked to pause. A running handler pauses at its next wait."} Any open calls go on.`);
+		toast(answer.failed[0]?.error ?? `${holds ? held : "Asked to pause. A running handler pauses at its next wait."} Any open calls go on.`);
 		return answer;
 	} catch (error) {
 		toast(failureText(error));

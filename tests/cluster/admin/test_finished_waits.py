@@ -9,6 +9,7 @@ import time
 import pytest
 
 from holdfast import Context, Endpoint, Service, Workflow, WorkflowContext
+from holdfast._handler.attempt.attempt import FEW_TIMERS_MAX
 from holdfast_cluster.admin.waits.causes import WAITING_UPDATES_MAX
 from tests.cluster.admin.live_node import live_node
 
@@ -33,6 +34,10 @@ async def lend(ctx: WorkflowContext, wait: str) -> None:
         question = ctx.ask("Pay?", bool, timeout="14d")
         ctx.resolve_awakeable(question.id, True)
         await question
+    elif wait == "many":
+        for _ in range(2 * FEW_TIMERS_MAX):
+            async with asyncio.timeout(14 * DAY_S):
+                await ctx.run(int)
     elif wait == "race":
         await asyncio.wait([ctx.sleep("14d"), ctx.call(echo)], return_when=asyncio.FIRST_COMPLETED)
     else:
@@ -85,7 +90,7 @@ async def wakes_in_days(live, run, days):
 
 
 async def test_only_the_timers_that_can_wake_a_running_handler_are_promised(live):
-    waits = ("updates", "signal", "question", "race", "call", "step")
+    waits = ("updates", "signal", "question", "race", "call", "step", "many")
     runs = {wait: (await post(live, f"/loans/{wait}/lend/send", wait))["invocationId"] for wait in waits}
     in_thread = (await post(live, "/plain/1/lend_in_thread/send", "updates"))["invocationId"]
     for run in (runs["updates"], runs["signal"], in_thread):

@@ -465,8 +465,9 @@ def test_a_job_that_is_about_to_be_killed_with_others_does_not_complete():
 # ---------------------------------------------------------------- lost confirmations
 
 
+@pytest.mark.parametrize("drains", [False, True])
 @pytest.mark.parametrize("lost", ["before its commit", "with its confirmation"])
-def test_an_app_drops_the_result_of_a_job_whose_session_was_lost(lost):
+def test_an_app_drops_the_result_of_a_job_whose_session_was_lost(lost, drains):
     runs = []
 
     async def job() -> int:
@@ -487,6 +488,8 @@ def test_an_app_drops_the_result_of_a_job_whose_session_was_lost(lost):
         rig.cut_at(passed.index(OFFER) + 1 if lost == "before its commit" else passed.index(CONFIRMATION))
         call = asyncio.ensure_future(rig.client.call(task))
         await rig.cut
+        for served in rig.app._served.values():
+            served.node.peer_is_draining = drains
         rig.app.cut_sessions()
         assert len(rig.app.steps.detached.held()) == 1
         await asyncio.sleep(SYNC_SECONDS / 2)

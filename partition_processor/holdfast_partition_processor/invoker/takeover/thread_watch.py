@@ -168,7 +168,7 @@ class DetachedStops:
                 for run in runs:
                     self._stop_ended(run, session)
 
-        if (runs := self._confirmed.pop(lost, ())) and not lost.peer_is_draining:
+        if runs := self._confirmed.pop(lost, ()):
             self._sessions.broadcast(address, stop, STOP_SECONDS_MAX, skip=None)
 
     def is_over(self, invocation: Invocation) -> bool:

@@ -46,6 +46,7 @@ class SessionHost(ABC):
         self._connections: set[Http2Protocol] = set()
         self._servers: list[asyncio.AbstractServer] = []
         self._draining = False
+        self._calls_left: Callable[[], int] | None = None
         self._has_drained = False
         assert environment.capacity is not None
         self._invitations = Invitations(environment.capacity)
@@ -71,9 +72,13 @@ class SessionHost(ABC):
         """Return why a worker must not replace others, or None. A session that is being replaced does not count."""
         return find_failure([report for session, report in self._reports.items() if not session.peer_is_draining])
 
-    def expect_retirement(self) -> None:
+    def expect_retirement(self, calls_left: Callable[[], int]) -> None:
         """Record that another process will replace this one after a number of calls."""
+        self._calls_left = calls_left
         self._invitations.expect_retirement()
+
+    def _may_retire(self) -> bool:
+        return self._calls_left is not None and self._calls_left() <= self.attempts
 
     def _keep_report(self, session: Session, report: ep.OutcomeReport) -> None:
         if session in self._sessions:
@@ -160,7 +165,7 @@ class SessionHost(ABC):
         The session sends nothing until the caller has passed it to `attach_session`."""
         loop = asyncio.get_running_loop()
         session = Session(self._handlers, self._environment, self._manifest.sdk, siblings=self._sessions.keys())
-        session.draining = self._draining
+        session.draining, session.may_retire = self._draining, self._may_retire
         self._sessions[session] = call
         for invocation_id in self._environment.affinity:
             session.announce_affinity(invocation_id, is_wanted=True)

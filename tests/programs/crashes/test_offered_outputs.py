@@ -499,3 +499,27 @@ def test_an_app_drops_the_result_of_a_job_whose_session_was_lost(lost, drains):
         return result, len(runs), leftovers(rig)
 
     assert play(service, story) == (1, 1, [])
+
+
+def test_the_next_leader_lets_an_app_drop_a_result_whose_confirmation_was_lost():
+    service, task = task_of(receipt)
+
+    async def boundaries(rig):
+        await rig.client.send(task)
+        await asyncio.sleep(1)
+        return rig.boundaries
+
+    confirmation = play(service, boundaries).index(CONFIRMATION)
+
+    async def story(rig):
+        rig.cut_at(confirmation)
+        await rig.client.send(task)
+        await rig.cut
+        await rig.lose(node=True, app=False, seconds=1)
+        rig.reconnect()
+        assert len(rig.app.steps.detached.held()) == 1
+        await rig.client.call(task)
+        await asyncio.sleep(1)
+        return leftovers(rig)
+
+    assert play(service, story) == []

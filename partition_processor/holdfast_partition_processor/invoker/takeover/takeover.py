@@ -76,6 +76,11 @@ class Takeover:
             if version_at(deployment.address) is not None:
                 self._inventory(deployment).ask_latecomers()
 
+    def ask_app(self, deployment: Deployment) -> None:
+        """Ask an app that is in use what it holds, unless `ask_workers` or an inherited attempt has led to that."""
+        if deployment.id not in self._inventories:
+            self._inventory(deployment).advance()
+
     def set_aside(self, attempt: Attempt) -> bool:
         """Queue an inherited attempt until it is sorted. Return False if it needs a search of its own instead."""
         row = attempt.invocation

@@ -125,6 +125,16 @@ async def test_resume_warns_of_the_work_that_it_has_not_moved(shop):
     await until(lambda: shop.paid == {"stays": 1, "moves": 2, "kept": 1})
 
 
+async def test_a_later_release_does_not_make_a_detached_resume_look_unmoved(shop):
+    await shop.send("order")
+    await shop.deploy(2)
+    shop.is_down = False
+    job = (await shop.run("invocations", "resume", "--on", "latest", *BY_ERROR, "--detach")).out.strip()
+    await until(lambda: shop.paid == {"order": 2})
+    await shop.deploy(3)
+    assert "could not move" not in (await shop.run("jobs", "wait", job)).err
+
+
 @pytest.mark.parametrize("form", ["single", "ids", "job", "detached", "json", "REST"])
 async def test_only_work_that_fits_moves_to_a_new_endpoint(shop, form):
     fit, misfit, held = [await shop.send(order) for order in ("fit", "misfit", "held")]

@@ -21,6 +21,7 @@ def test_commands_refuse_a_key_and_name_the_command_that_finds_the_id(real: Real
         [advised] = re.findall("`holdfast (invocations list [^`]+)`", result.err)
         assert [each["id"] for each in real.json(*shlex.split(advised))["invocations"]] == [sent]
     assert "invocations list" not in real.cli("invocations", "why", sent[:-1]).err
+    assert "shows the id" not in real.cli("invocations", "why", form.format(key), "--json").err
     real.done("invocations", "kill", sent, bystander)
 
 

@@ -37,9 +37,10 @@ class CommandFailed(click.ClickException):
 
     def __init__(self, message: str, exit_code: int = FAILED, next_step: str = "") -> None:
         context = click.get_current_context(silent=True)
-        super().__init__(advice(message + (_id_hint(message, context) if exit_code in (USAGE, NOT_FOUND) else "")))
-        self._without_options = message, next_step
         self._as_json = context is not None and bool(context.meta.get(AS_JSON))
+        hint = _id_hint(message, context) if exit_code in (USAGE, NOT_FOUND) and not self._as_json else ""
+        super().__init__(advice(message + hint))
+        self._without_options = message, next_step
         self._next_step = advice(next_step or _next_step(exit_code, context))
         self.exit_code = exit_code  # type: ignore[misc]  # click declares it as a class variable
 

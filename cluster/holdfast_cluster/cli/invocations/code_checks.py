@@ -21,8 +21,12 @@ LISTED_AT_ONCE = 1_000
 LIST_PAUSED = "holdfast invocations list --status paused_by_error"
 
 
-def report_resumed(node: Connection, where: str, checks: Mapping[str, admin_pb2.CodeCheck]) -> None:
-    """``where`` is the value of --on. ``checks`` has an entry for each invocation that was resumed."""
+def report_resumed(
+    node: Connection, where: str, checks: Mapping[str, admin_pb2.CodeCheck], *, is_recent: bool = True
+) -> None:
+    """``where`` is the value of --on. ``checks`` has an entry for each invocation that was resumed.
+
+    Unless the resumption ``is_recent``, another deployment may have become the latest since."""
     from holdfast_proto.remedy import AUTO, KEEP
 
     if where == AUTO:
@@ -32,14 +36,14 @@ def report_resumed(node: Connection, where: str, checks: Mapping[str, admin_pb2.
             each for each, check in checks.items() if where != AUTO or check.result in (check.NOT_NEEDED, check.FITS)
         ]
         try:
-            _warn_of_unmoved(node, where, ids)
+            _warn_of_unmoved(node, where, ids, is_recent=is_recent)
         except CommandFailed as error:
             click.echo(
                 printable(f"warning: whether the invocations have moved is not known: {error.message}"), err=True
             )
 
 
-def _warn_of_unmoved(node: Connection, where: str, ids: Sequence[str]) -> None:
+def _warn_of_unmoved(node: Connection, where: str, ids: Sequence[str], *, is_recent: bool) -> None:
     """Warn of those that are not on the requested deployment, or whose attempts ignore it. Raises CommandFailed."""
     from holdfast_proto import admin_pb2
     from holdfast_proto.remedy import AUTO, LATEST
@@ -51,6 +55,7 @@ def _warn_of_unmoved(node: Connection, where: str, ids: Sequence[str]) -> None:
             return where
         return str(node.rpc(node.admin.GetService, admin_pb2.GetServiceRequest(name=service)).deployment_id)
 
+    knows_target = is_recent or where not in (AUTO, LATEST)
     stranded: list[str] = []
     elsewhere: list[str] = []
     for start in range(0, len(ids), LISTED_AT_ONCE):
@@ -58,7 +63,7 @@ def _warn_of_unmoved(node: Connection, where: str, ids: Sequence[str]) -> None:
         for each in node.rpc(node.admin.ListInvocations, request).invocations:
             if each.journal_size <= 1 and each.last_failure_code == NEWER_FIELD:  # See `needs_ramp`.
                 stranded.append(each.id)
-            elif each.deployment_id and each.deployment_id != wanted(each.service):
+            elif knows_target and each.deployment_id and each.deployment_id != wanted(each.service):
                 elsewhere.append(each.id)
     if stranded:
         target = "DEPLOYMENT" if where in (AUTO, LATEST) else where

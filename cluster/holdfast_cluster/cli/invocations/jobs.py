@@ -236,7 +236,8 @@ def _print_notes(node: Connection, job: admin_pb2.Job) -> None:
 
     try:
         if job.action == job.RESUME and job.deployment not in ("", KEEP):
-            report_resumed(node, job.deployment, {item.id: item.check for item in items_of(node, job.id, "done")})
+            checks = {item.id: item.check for item in items_of(node, job.id, "done")}
+            report_resumed(node, job.deployment, checks, is_recent=False)
         elif job.action == job.PAUSE:
             report_open_calls(node, [item.id for item in items_of(node, job.id, "done")])
     except CommandFailed as error:

@@ -42,7 +42,7 @@ class RefusedUpdateLog:
             return
         self._logged_at[kind] = now
         others = self._unlogged.pop(kind, 0)
-        logger.error(
+        logger.warning(
             "update %s/%s (%s) has failed with %d, because %s, and nobody waits for that answer%s. "
             "The invocation's recorded failure says more",
             target.service,

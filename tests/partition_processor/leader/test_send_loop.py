@@ -14,6 +14,7 @@ from holdfast_log.types import LogFull, NotLeader
 from holdfast_partition_processor.leader.proposals import RETRY_SECONDS
 from holdfast_partition_processor.leader.send_loop import HOLD_SECONDS_MAX, PATIENCE, SENDS_MIN, TURN_SECONDS, SendLoop
 from holdfast_partition_processor.leader.unwritten_bytes import CHARGED_BYTES_MIN
+from holdfast_partition_processor.machine.journal.validation import validate
 from holdfast_partition_processor.model.command import (
     AttemptFailed,
     Cancel,
@@ -21,12 +22,13 @@ from holdfast_partition_processor.model.command import (
     Failure,
     HandlerType,
     InvokedBy,
+    ParsedFrame,
     ResponseSink,
     Retry,
     StoredFrame,
     Target,
 )
-from holdfast_partition_processor.model.flow import Flow, StepPermit
+from holdfast_partition_processor.model.flow import FailureHandler, Flow, Limit, StepPermit, Use
 from holdfast_partition_processor.model.invocation import Extras
 from holdfast_partition_processor.model.spill import RecallInvocation, SpillAttempt
 from holdfast_proto import protocol_pb2 as pb
@@ -145,7 +147,8 @@ async def test_this_is_not_held(command):
     [
         {"target": Target("cart", "add", "key", HandlerType.EXCLUSIVE)},
         {"sinks": (ResponseSink(invocation_id(7), 1, M.CALL_COMPLETION),)},
-        {"flow": Flow()},
+        {"flow": Flow((Use("api", Limit(1)),))},
+        {"flow": Flow(is_batch=True)},
         {"steps": (StepPermit(1, "api"),)},
         {"extras": Extras(awaits_events=True)},
         {"by": InvokedBy.SCHEDULE},
@@ -159,6 +162,18 @@ async def test_nothing_is_held_of_a_job_on_which_other_work_may_depend(command, 
 
     assert node.sends.may_hold(0, command, lambda _: row)
     assert not node.sends.may_hold(0, command, lambda _: replace(row, **tie))
+
+
+@pytest.mark.parametrize("fails", [False, True])
+@on_virtual_time
+async def test_an_end_is_held_unless_it_starts_a_failure_handler(fails):
+    node, failure = await in_a_loop(), pb.OutputCommandMessage(failure=pb.Failure(code=500))
+    body = failure.SerializeToString() if fails else ending()[0].body
+    output = ParsedFrame(M.OUTPUT, body, None, validate(M.OUTPUT, body, HandlerType.SERVICE))
+    flow = Flow(priority=1, deadline_ms=60_000, on_failure=FailureHandler("alerts", "failed", HandlerType.SERVICE))
+    row = replace(node.processor.invocation(JOB), flow=flow)
+
+    assert node.sends.may_hold(0, Effects(JOB, 1, (output, ending()[1])), lambda _: row) != fails
 
 
 @pytest.mark.parametrize(

@@ -1,14 +1,16 @@
 """`restore` and `backup verify` against a store that refuses requests for a while, or cuts its listings short."""
 
 import asyncio
+import re
 
+import msgspec
 import pytest
 
 from holdfast_cluster.core.backup import busy_store, cloud_store, downloads
-from holdfast_cluster.core.backup.archive import Archive, Manifest, open_store
+from holdfast_cluster.core.backup.archive import Archive, Manifest, open_store, seal
 from holdfast_cluster.core.backup.busy_store import Patience
 from holdfast_cluster.core.backup.object_store import StoreBusy
-from holdfast_cluster.core.backup.record import Chain, Record, RecordedGroup, add_record
+from holdfast_cluster.core.backup.record import Chain, Record, RecordedGroup, add_record, failed_listing, read_contents
 from holdfast_cluster.core.backup.verification import missing_end
 from holdfast_proto import buckets
 from tests.cluster.backup.built_archive import BuiltArchive, time_of
@@ -151,3 +153,58 @@ async def test_a_failed_listing_of_snapshots_is_the_stores_failure(cloud, comman
     cloud.intercept = lambda request: (200, SLOW_DOWN) if "%2Fsnapshots" in request.path else None
     result = await run(command)
     assert (result.code, "listing is incomplete" in result.err, keys_of(cloud, "failed")) == (1, True, []), result
+
+
+def fail_listings(cloud, is_failing):
+    cloud.intercept = lambda request: (200, SLOW_DOWN) if "list-type" in request.path and is_failing(request) else None
+
+
+def require_records(cloud):
+    cloud.objects["old/manifest"] = seal("manifest", msgspec.msgpack.encode(Manifest("old", 2, has_records=True)))
+
+
+@pytest.mark.parametrize("command", [("restore", "--dry-run"), ("backup", "verify")])
+@pytest.mark.parametrize(("url", "part"), [(f"{URL}/old", ""), (URL, "prefix=old")])
+async def test_an_archive_whose_manifest_can_be_read_is_not_called_absent(cloud, command, url, part):
+    fail_listings(cloud, lambda request: part in request.path)
+    result = await asyncio.to_thread(run_cli, *command, url)
+    assert (result.code, "listing is incomplete" in result.err, keys_of(cloud, "failed")) == (1, True, []), result
+
+
+async def test_without_proof_of_a_failure_the_message_says_what_the_store_lists(cloud):
+    fail_listings(cloud, lambda request: True)
+    result = await run("restore")
+    assert (result.code, f"there is no backup at {URL} that the store lists" in result.err) == (3, True), result
+    fail_listings(cloud, lambda request: False)
+    require_records(cloud)
+    cloud.objects = {key: content for key, content in cloud.objects.items() if "/records/" not in key}
+    result = await run("verify")
+    assert (result.code, "no record that the store lists" in result.err) == (1, True), result
+    assert len(keys_of(cloud, "failed")) == 1
+    cloud.objects = {"old/manifest": cloud.objects["old/manifest"]}  # as before a new cluster's first upload
+    assert (await run("restore")).code == 3
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+@pytest.mark.parametrize("part", ["records", "prefix=old%2Fpartition|records"])
+async def test_a_failed_listing_of_records_is_the_stores_failure(cloud, command, part):
+    require_records(cloud)
+    del cloud.objects[f"old/partition-1/log/{1:020}"]  # Without a record, this could be the retention's work.
+    fail_listings(cloud, lambda request: re.search(part, request.path))
+    result = await run(command)
+    assert (result.code, "listing is incomplete" in result.err, keys_of(cloud, "failed")) == (1, True, []), result
+    assert "--allow-incomplete" not in result.err
+
+
+async def test_a_listing_of_records_that_fails_once_is_noticed(cloud):
+    contents = read_contents(archive := Archive(open_store(f"{URL}/old")))
+    assert not failed_listing(archive, contents)
+    assert "listing is incomplete" in failed_listing(archive, contents._replace(record=None))
+
+
+async def test_a_restore_that_needs_no_record_only_warns_of_their_failed_listing(cloud):
+    require_records(cloud)
+    fail_listings(cloud, lambda request: "records" in request.path)
+    result = await run("restore", "--allow-incomplete")
+    assert (result.code, "listing is incomplete" in result.err) == (0, True), result
+    assert "INCOMPLETE: the archive has no record, so it is not known" in result.out

@@ -190,7 +190,12 @@ def _verify(url: str | None, address: str, timeout_s: float, *, every_object: bo
         warn_of_fresh_start,
     )
     from holdfast_cluster.core.backup.object_store import StoreUnavailable
-    from holdfast_cluster.core.backup.record import add_failed_verification, add_verification, read_contents
+    from holdfast_cluster.core.backup.record import (
+        add_failed_verification,
+        add_verification,
+        failed_listing,
+        read_contents,
+    )
     from holdfast_cluster.core.backup.verification import bad_objects, missing_end
 
     started_ms = wall_clock_ms()
@@ -218,6 +223,8 @@ def _verify(url: str | None, address: str, timeout_s: float, *, every_object: bo
         try:
             with reporting_errors():
                 contents = read_contents(archive)
+                if not contents.predates_records and (failed := failed_listing(archive, contents)):
+                    raise StoreUnavailable(failed)  # Without the record, the checks below may see false damage.
                 for group in live:
                     show(f"{group.name}: looking for the end of its log")
                     chain = contents.chain(group.number)

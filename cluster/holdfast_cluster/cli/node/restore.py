@@ -189,10 +189,13 @@ def find_archive(text: str) -> Archive:
     folders = store.folders()
     if "partition-0" in folders:
         return Archive(store)
-    below = (Archive(open_store(f"{url}/{name}")) for name in folders if Archive.NAME.fullmatch(name))
+    below = [Archive(open_store(f"{url}/{name}")) for name in folders if Archive.NAME.fullmatch(name)]
     archives = [archive for archive in below if "partition-0" in archive.store.folders()]
     if not archives:
-        raise CommandFailed(f"there is no backup at {url}", NOT_FOUND)
+        here = Archive(store)
+        for archive in (here, *below):
+            archive.check_listing()
+        raise CommandFailed(f"there is no backup at {url}{here.as_listed}", NOT_FOUND)
     if len(archives) > 1:
         urls = "".join(f"\n  {describe_archive(archive)}" for archive in archives)
         problem = f"{url} holds an archive for each cluster that was founded or restored with it, named by that time"
@@ -218,6 +221,8 @@ def result_document(archive: Archive, restored: Restored) -> dict[str, Any]:
 
 
 def print_groups(restored: Restored) -> None:
+    if restored.failed_listing:
+        click.echo(printable(f"warning: {restored.failed_listing}"), err=True)
     rows = [
         [
             group_name(group.number),

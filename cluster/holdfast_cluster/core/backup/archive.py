@@ -171,6 +171,27 @@ class Archive:
     def __init__(self, store: ObjectStore) -> None:
         self.store = store
         self.url = store.url
+        self.may_hide_failures = not isinstance(store, FolderStore)
+        """Whether a listing can fail unnoticed: obstore takes an error with the status 200 for the listing's end."""
+
+    @property
+    def as_listed(self) -> str:
+        """The words that follow "no backup" or "no record" in a message, if only a listing says so."""
+        return " that the store lists" if self.may_hide_failures else ""
+
+    def incomplete_listing(self, omitted: str) -> str:
+        return f"{self.url}: the store's listing is incomplete; it omits {omitted}"
+
+    def check_listing(self) -> None:
+        """Raise StoreUnavailable if the store lists nothing here, although the manifest can be read."""
+        if not self.may_hide_failures or self.store.folders():
+            return
+        try:
+            self.manifest()
+        except BackupError:  # Nothing proves that this is an archive.
+            return
+        if not any(self.store.objects("")):
+            raise StoreUnavailable(self.incomplete_listing(f"{_MANIFEST}, which can be read"))
 
     def claim(self, manifest: Manifest) -> None:
         """Create the archive unless it exists, and check that the store refuses to overwrite. Raises BackupError."""
@@ -281,8 +302,7 @@ class GroupArchive:
         if recorded is not None and recorded not in ids:
             with suppress(BadObject):  # It is lost, or the retention has deleted it.
                 self.snapshot(recorded)
-                key = self.snapshot_key(recorded)
-                raise StoreUnavailable(f"{self.archive.url}: the store's listing is incomplete; it omits {key}")
+                raise StoreUnavailable(self.archive.incomplete_listing(self.snapshot_key(recorded)))
         return ids
 
     def snapshot(self, id: SnapshotId) -> Snapshot:

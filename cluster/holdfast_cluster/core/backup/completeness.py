@@ -81,8 +81,12 @@ def judge(
         seconds = (wanted_ms - reached_ms) / 1_000
         missing.append(f"the backup is complete only up to {format_time(reached_ms)}, {seconds:,.3f} s before {goal}")
     elif not missing and (reached_ms < wanted_ms or (until_ms is None and record is None and not predates_records)):
-        missing.append("the archive has no record, so it is not known to have been complete at any time")
+        missing.append(no_record())
     return Completeness(reached_ms, missing)
+
+
+def no_record(as_listed: str = "") -> str:
+    return f"the archive has no record{as_listed}, so it is not known to have been complete at any time"
 
 
 def latest_restorable_ms(ends: Mapping[int, GroupEnd], judged: Callable[[Mapping[int, GroupEnd]], Completeness]) -> int:

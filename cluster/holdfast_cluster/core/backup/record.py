@@ -140,6 +140,20 @@ def read_contents(archive: Archive) -> Contents:
     return Contents(manifest, record, sorted(groups.union(record.groups if record else ())), damaged)
 
 
+def failed_listing(archive: Archive, contents: Contents) -> str:
+    """Return a message if no record was listed for ``contents``, and another listing contradicts that.
+
+    A bucket has a folder only while an object is in it. Stores with real directories are an exception, so the result
+    may explain a failure, but must not cause one.
+    """
+    if contents.record or contents.damaged or not archive.may_hide_failures or _FOLDER not in archive.store.folders():
+        return ""
+    keys = [key for key, _ in archive.store.objects(_FOLDER)]
+    if keys and not any(map(_RECORD_KEY.fullmatch, keys)):
+        return ""
+    return archive.incomplete_listing(f"the objects in {_FOLDER}/, a folder that the store lists; try again")
+
+
 def list_records(archive: Archive) -> Listing:
     keys = [key for key, _ in archive.store.objects(_FOLDER)]
     kinds = (_RECORD_KEY, _VERIFIED_KEY, _FAILED_KEY, _UNVERIFIED_KEY)

@@ -27,11 +27,11 @@ from pathlib import Path
 
 from holdfast_cluster.core.backup.archive import Archive, GroupArchive, Snapshot, SnapshotId
 from holdfast_cluster.core.backup.chunk_stream import AHEAD_BYTES_MAX
-from holdfast_cluster.core.backup.completeness import Completeness, GroupEnd, judge, latest_restorable_ms
+from holdfast_cluster.core.backup.completeness import Completeness, GroupEnd, judge, latest_restorable_ms, no_record
 from holdfast_cluster.core.backup.downloads import LARGE, Downloads
 from holdfast_cluster.core.backup.log_reader import ArchivedLog, archived_end, format_time
-from holdfast_cluster.core.backup.object_store import BackupError, BadObject
-from holdfast_cluster.core.backup.record import read_contents
+from holdfast_cluster.core.backup.object_store import BackupError, BadObject, StoreUnavailable
+from holdfast_cluster.core.backup.record import failed_listing, read_contents
 from holdfast_cluster.core.backup.repartition import repartition
 from holdfast_cluster.core.config.config import Config
 from holdfast_log.node.founding import TERM_MARGIN, NewWal, new_directory
@@ -93,6 +93,8 @@ class Restored:
     """The restore has all that was acknowledged before this time; 0 if the archive has no record to prove any."""
     missing: list[str] = field(default_factory=list)
     """What an incomplete restore lacks."""
+    failed_listing: str = ""
+    """Why the restore has found no record, if the store's listing is the cause."""
     reached: dict[int, int] = field(default_factory=dict)
     """By group, the last entry that was restored, including those of Raft itself, which hold no commands."""
     running: int = 0
@@ -175,6 +177,17 @@ class _Restore:
         self._earlier_ends: dict[int, GroupEnd] = {}  # Where public logs would end with an older snapshot.
 
     async def run(self) -> Restored:
+        self._result.failed_listing = self._downloads.call(partial(failed_listing, self._archive, self._contents))
+        try:
+            return await self._restore()
+        except BackupError as error:
+            if (
+                self._result.failed_listing and not self._allow_incomplete
+            ):  # Without the record, the error may be false.
+                raise StoreUnavailable(self._result.failed_listing) from error
+            raise
+
+    async def _restore(self) -> Restored:
         self._list_snapshots()
         while True:
             async with AsyncExitStack() as stack:
@@ -196,7 +209,8 @@ class _Restore:
             chain = self._contents.chain(group.number)
             snapshots = self._downloads.call(partial(group.snapshots, None if chain is None else chain.snapshot))
             if not snapshots:
-                raise BackupError(f"{self._archive.url} has no complete snapshot of {group_name(group.number)}")
+                name = group_name(group.number)
+                raise BackupError(f"{self._archive.url} has no complete snapshot of {name}{self._archive.as_listed}")
             if group.number >= PUBLIC_LOG_FIRST and snapshots[0].applied_index == 0:
                 snapshots.insert(
                     0, SnapshotId(applied_index=0, time_ms=0, token="")
@@ -441,6 +455,7 @@ class _Restore:
         if missing and not (self._allow_incomplete and has_remainder):
             possible_ms = latest_restorable_ms(ends | self._earlier_ends, self._judge)
             latest_ms = possible_ms if possible_ms >= self._earliest_ms else None
+            missing = [no_record(self._archive.as_listed) if line == no_record() else line for line in missing]
             raise NotRestorable([*self._result.damaged, *missing], latest_ms, has_remainder=has_remainder)
         self._result.missing = missing
         self._result.reached = {number: end.index for number, end in ends.items()}

@@ -5,12 +5,15 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import traceback
 from collections.abc import Iterator
 from pathlib import Path
 from unittest import mock
 
 import pytest
 
+from holdfast._serving.process.options import concurrency_option, process_options
+from holdfast.errors import DefinitionError
 from holdfast_cluster.cli.common.failure import CommandFailed
 from holdfast_cluster.cli.dev.env_file import hiding_values, load_env_file
 from holdfast_cluster.core.config.loading import ConfigError, describe, load
@@ -119,3 +122,37 @@ def test_a_warning_about_tracing_hides_the_value_and_other_words_stay(caplog: py
     with hiding_values(variables):
         assert from_environment(variables, "node-1", "shop") is None
     assert "=${OTEL_TRACES_EXPORTER}: a node exports" in caplog.text
+
+
+def test_an_example_that_differs_from_the_value_only_in_case_stays() -> None:
+    with pytest.raises(CommandFailed) as raised, hiding_values({"HOLDFAST_NAMESPACE": "Staging"}):
+        raise CommandFailed("'Staging' is invalid: use lower case, as in staging", 2)
+    assert raised.value.message == "'${HOLDFAST_NAMESPACE}' is invalid: use lower case, as in staging"
+
+
+def test_a_value_that_is_not_utf_8_is_hidden() -> None:
+    with pytest.raises(ConfigError) as raised:
+        load(env={"HOLDFAST_NODE_PARTITIONS": "hunter2\udce9"}, secret_variables=["HOLDFAST_NODE_PARTITIONS"])
+    assert "hunter2" not in str(raised.value)
+
+
+@pytest.mark.parametrize("name", ["PROCESSES", "CONCURRENCY", "MEMORY_MAX", "CALLS_MAX", "REPLACE_HUNG_AFTER"])
+@pytest.mark.parametrize("value", ["hunter2", "7" * 25])
+def test_the_app_names_the_variable_instead_of_its_value(name: str, value: str) -> None:
+    variables = {f"HOLDFAST_{name}": value}
+    with pytest.raises(DefinitionError, match=f"HOLDFAST_{name}") as raised:
+        process_options(concurrency_option(None, variables), None, None, variables)
+    assert value not in "".join(traceback.format_exception(raised.value))
+
+
+@pytest.mark.slow
+def test_the_node_can_use_an_accent_in_an_ascii_locale(tmp_path: Path) -> None:
+    (tmp_path / ".env").write_text("HOLDFAST_NODE_DATA_DIR=sauvé\n", encoding="utf-8")
+    program = (
+        f"import os, pathlib; from {load_env_file.__module__} import load_env_file; from {load.__module__} import load;"
+        "added = load_env_file(pathlib.Path('.env')); folder = load().node.data_dir; os.mkdir(folder);"
+        "print(ascii(folder), 'HOLDFAST_NODE_DATA_DIR' in added)"
+    )
+    locale = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+    ended = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, env=locale, capture_output=True, check=False)
+    assert (ended.stdout.decode().strip(), ended.stderr) == (f"{'sauvé'!a} True", b"")

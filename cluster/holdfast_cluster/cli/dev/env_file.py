@@ -6,6 +6,7 @@ import codecs
 import logging
 import os
 import re
+import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from io import StringIO
@@ -25,7 +26,10 @@ _OTEL_LOGGER = logging.getLogger("holdfast_cluster.core.tracing.otel")
 
 
 def load_env_file(path: Path) -> dict[str, str]:
-    """Add the file's variables that are not set yet to the environment, and return them. Raises CommandFailed."""
+    """Add the file's variables that are not set yet to the environment, and return them. Raises CommandFailed.
+
+    It may start the program again, so call it before anything that has an effect.
+    """
     if not path.is_file():  # A directory of this name is a virtual environment.
         return {}
     text = _read_text(path)
@@ -40,22 +44,22 @@ def load_env_file(path: Path) -> dict[str, str]:
         if binding.key is not None and binding.value is not None:
             is_literal = source.partition("=")[2].lstrip().startswith("'")  # as in a shell; dotenv would expand it
             variables[binding.key] = binding.value if is_literal else _expand(binding.value, variables)
-    added = _encodable({name: value for name, value in variables.items() if name not in os.environ})
+    added = {name: value for name, value in variables.items() if name not in os.environ}
+    _require_encoding_for(added)
     os.environ.update(added)
     return added
 
 
-def _encodable(variables: dict[str, str]) -> dict[str, str]:
-    """If the locale lacks one of their characters, pass the variables as UTF-8, and make a Python app read them so."""
+def _require_encoding_for(variables: Mapping[str, str]) -> None:
+    """If the locale lacks one of their characters, start this program again in UTF-8 mode, which the app inherits.
+
+    Python fixes its encoding at the start. Without a character in it, no text is both a valid path and valid Unicode.
+    """
     try:
         os.fsencode("".join((*variables, *variables.values())))
     except UnicodeEncodeError:
-        return {_as_utf_8(name): _as_utf_8(value) for name, value in variables.items()} | {"PYTHONUTF8": "1"}
-    return variables
-
-
-def _as_utf_8(text: str) -> str:
-    return os.fsdecode(text.encode(errors="surrogateescape"))
+        assert not sys.flags.utf8_mode, "UTF-8 encodes all that a file or a variable can hold"
+        os.execve(sys.executable, [sys.executable, "-X", "utf8", *sys.orig_argv[1:]], os.environ | {"PYTHONUTF8": "1"})
 
 
 @contextmanager
@@ -76,8 +80,9 @@ def hiding_values(variables: Mapping[str, str]) -> Iterator[None]:
 
 
 def _hidden(text: str, variables: Mapping[str, str]) -> str:
+    """A value that the text has as it was written is matched exactly, so that an example in another case stays."""
     names = {
-        form.lower(): name
+        form: name
         for name, value in variables.items()
         if _READ_BY_US.fullmatch(name)
         for plain in _quoted_forms(value)
@@ -87,9 +92,13 @@ def _hidden(text: str, variables: Mapping[str, str]) -> str:
     if not names:
         return text
     forms = sorted(names, key=len, reverse=True)
-    groups = "|".join(f"({re.escape(each)})" for each in forms)
-    whole = re.compile(rf"(?<![\w.])(?:{groups})(?!\w|\.\w)", re.IGNORECASE)
+    patterns = (each if _whole(each).search(text) else f"(?i:{each})" for each in map(re.escape, forms))
+    whole = _whole("|".join(f"({each})" for each in patterns))
     return whole.sub(lambda found: f"${{{names[forms[(found.lastindex or 1) - 1]]}}}", text)
+
+
+def _whole(pattern: str) -> re.Pattern[str]:
+    return re.compile(rf"(?<![\w.])(?:{pattern})(?!\w|\.\w)")
 
 
 def _quoted_forms(value: str) -> tuple[str, ...]:

@@ -176,9 +176,11 @@ def _set(values: dict[str, dict[str, object]], key: Key, value: object, where: s
         values.setdefault(key.section, {})[key.field] = msgspec.convert(
             plain, key.hint, strict=not isinstance(value, str)
         )
-    except (BadQuantity, text.Unreadable, msgspec.ValidationError) as error:
+    except (BadQuantity, text.Unreadable, msgspec.ValidationError, UnicodeEncodeError) as error:
         if is_secret:  # The error's own text may quote a part of the value.
             raise ConfigError(key.name, None, where, f"must be {key.allowed}") from None
+        if isinstance(error, UnicodeEncodeError):  # The command explains it.
+            raise
         why = f"must be {key.allowed}" if isinstance(error, msgspec.ValidationError) else str(error)
         raise ConfigError(key.name, value, where, why) from None
 

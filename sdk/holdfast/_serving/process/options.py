@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import TypeVar
+from dataclasses import dataclass, replace
+from typing import Generic, TypeVar
 
 from holdfast._serving.process import health
 from holdfast.errors import DefinitionError
@@ -40,19 +40,11 @@ def process_options(
     replace_hung_after: Duration | None = None,
 ) -> ProcessOptions:
     """Validate the arguments of `serve`. Raises DefinitionError."""
-
-    def chosen(argument: T, name: str) -> tuple[T | str, str]:
-        variable = f"HOLDFAST_{name.upper()}"
-        return text.strip_input(environment.get(variable, "")) or argument, f"{name} ({variable})"
-
-    count = _count(*chosen(processes, "processes"))
-    if count is not None and count > PROCESSES_MAX:
-        raise DefinitionError(f"processes (HOLDFAST_PROCESSES) is {count}, and the limit is {PROCESSES_MAX}")
     return ProcessOptions(
-        count,
-        _size(*chosen(memory_max, "memory_max")),
-        _count(*chosen(calls_max, "calls_max")),
-        _seconds(*chosen(replace_hung_after, "replace_hung_after")),
+        _count(_option("processes", processes, environment), PROCESSES_MAX),
+        _size(_option("memory_max", memory_max, environment)),
+        _count(_option("calls_max", calls_max, environment)),
+        _seconds(_option("replace_hung_after", replace_hung_after, environment)),
     )
 
 
@@ -70,38 +62,56 @@ def process_variables(environment: Mapping[str, str]) -> list[str]:
 
 def concurrency_option(concurrency: int | None, environment: Mapping[str, str]) -> int | None:
     """Validate ``concurrency``. Raises DefinitionError."""
-    name = "concurrency (HOLDFAST_CONCURRENCY)"
-    count = _count(text.strip_input(environment.get("HOLDFAST_CONCURRENCY", "")) or concurrency, name)
-    if count is not None and count > CONCURRENCY_MAX:
-        raise DefinitionError(f"{name} is {count}, and the limit is {CONCURRENCY_MAX}")
+    return _count(_option("concurrency", concurrency, environment), CONCURRENCY_MAX)
+
+
+@dataclass(frozen=True, slots=True)
+class _Option(Generic[T]):
+    name: str
+    given: T | str | None
+    is_variable: bool
+    """An error never quotes a variable's value, since a secret may have been assigned to the wrong name."""
+
+
+def _option(name: str, argument: T | None, environment: Mapping[str, str]) -> _Option[T]:
+    variable = f"HOLDFAST_{name.upper()}"
+    value = text.strip_input(environment.get(variable, ""))
+    return _Option(f"{name} ({variable})", value or argument, is_variable=bool(value))
+
+
+def _count(option: _Option[T], limit: int | None = None) -> int | None:
+    if option.given is None:
+        return None
+    digits = plain_digits(text.strip_input(str(option.given)))
+    if not (digits.isascii() and digits.isdecimal() and len(digits) < 20 and int(digits) > 0):
+        got = "" if option.is_variable else f", got {option.given!r}"
+        raise DefinitionError(f"{option.name} must be a positive integer{got}")
+    count = int(digits)
+    if limit is not None and count > limit:
+        raise DefinitionError(
+            f"{option.name} is {'too large' if option.is_variable else count}, and the limit is {limit}"
+        )
     return count
 
 
-def _count(given: object, name: str) -> int | None:
-    if given is None:
-        return None
-    digits = plain_digits(text.strip_input(str(given)))
-    if not (digits.isascii() and digits.isdecimal() and len(digits) < 20 and int(digits) > 0):
-        raise DefinitionError(f"{name} must be a positive integer, got {given!r}")
-    return int(digits)
-
-
-def _seconds(given: Duration | None, name: str) -> float | None:
-    if given is None:
+def _seconds(option: _Option[Duration]) -> float | None:
+    if option.given is None:
         return None
     try:
-        milliseconds = to_ms(given, "it")
+        milliseconds = to_ms(option.given, "it")
     except (TypeError, ValueError) as error:
-        raise DefinitionError(f"{name}: {error}") from None
+        why = "it must be a duration, as in 90s or 15m" if option.is_variable else error
+        raise DefinitionError(f"{option.name}: {why}") from None
     if not milliseconds:  # It could mean "at once" as well as "never".
-        raise DefinitionError(f"{name} must be longer than 0; leave it out to have no hard time limit")
+        raise DefinitionError(f"{option.name} must be longer than 0; leave it out to have no hard time limit")
     return milliseconds / 1000
 
 
-def _size(given: int | str | None, name: str) -> int | None:
-    if not isinstance(given, str):
-        return _count(given, name)
+def _size(option: _Option[int | str]) -> int | None:
+    if not isinstance(option.given, str):
+        return _count(option)
     try:
-        return _count(parse_size(given), name)
+        return _count(replace(option, given=parse_size(option.given)))
     except BadQuantity as error:
-        raise DefinitionError(f"{name}: {error}") from None
+        why = "it must be a size, as in 512MiB or 2GiB" if option.is_variable else error
+        raise DefinitionError(f"{option.name}: {why}") from None

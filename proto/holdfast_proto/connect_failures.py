@@ -48,6 +48,9 @@ _CAUSES = {
     "WRONG_VERSION_NUMBER": Cause("it does not use TLS", "connect without {ca} and grpcs://"),
     "create security handshaker|not contain a certificate": Cause("the CA file has no certificate", "check {ca}"),
     r"http1\.x server|Failed parsing HTTP/2": Cause("it does not speak gRPC", "use the node's gRPC port"),
+    "missing selected ALPN|invalid ALPN": Cause(
+        "it offers HTTPS but not gRPC", "use the node's gRPC port; a proxy must offer h2 by ALPN"
+    ),
     "Connection refused": Cause("Connection refused"),
     "No such file or directory": Cause("No such file or directory"),
     "timed out|Timeout occurred|Deadline Exceeded|Endpoint closing": SILENT,  # The last is a handshake's timeout.

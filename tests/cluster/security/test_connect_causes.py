@@ -2,7 +2,8 @@
 
 import asyncio
 import socket
-from contextlib import AsyncExitStack, suppress
+import ssl
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 
 import grpc
@@ -12,10 +13,14 @@ import pytest
 from holdfast import CallTimeout, Client, Context, Credentials, Endpoint, Service, SyncClient, Unavailable
 from holdfast._client import channels, ingress
 from holdfast._client.registering import register
+from holdfast._serving.worker import membership
+from holdfast._serving.worker.dialer import Dialer, parse_addresses
+from holdfast._serving.worker.version import Release
 from holdfast.errors import WorkerRefused
 from holdfast.log import LogClient, LogUnavailable
 from holdfast_cluster.programs.sources.cluster_client import ClusterClient
 from holdfast_proto.connect_failures import Cause, cause_of, describe_causes
+from holdfast_proto.endpoint_pb2 import DiscoverResponse
 from tests.cluster.real_node import run_cli
 from tests.cluster.security.certificates import DAY, Authority
 from tests.waiting import SECONDS_MAX, until
@@ -226,3 +231,90 @@ def test_an_unknown_cause_is_shown_as_it_is_and_many_addresses_hide_no_other():
     odd = cause_of("failed to connect to all addresses; last error: No route\nto host", has_tls=True)
     causes = {f"a:{port}": Cause("refused") for port in range(9)} | {"b:1": odd}
     assert describe_causes(causes) == "a:0, a:1, a:2, a:3, a:4 and 4 more: refused; b:1: No route\\nto host"
+
+
+@pytest.mark.parametrize(
+    ("fault", "advice"), [("expired", "renew it"), ("other name", "a name that it lists"), ("other CA", "HOLDFAST_CA")]
+)
+async def test_a_worker_gives_only_the_advice_that_fits_the_certificate(peers, caplog, fault, advice):
+    message = await message_naming([fault], said_by_worker, *await peers.with_fault(fault), caplog)
+    assert message.startswith("the certificate of")
+    assert [each for each in ("renew it", "a name that it lists", "HOLDFAST_CA") if each in message] == [advice]
+
+
+@pytest.mark.parametrize("said", [said_by_client, said_by_log, said_by_command])
+async def test_an_https_port_is_not_the_grpc_port(peers, caplog, said):
+    files, tls = peers.ca.files("127.0.0.1"), ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    tls.load_cert_chain(files.certificate, files.key)
+    async with await asyncio.get_running_loop().create_server(asyncio.Protocol, "127.0.0.1", 0, ssl=tls) as server:
+        address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        async with asyncio.timeout(SECONDS_MAX):
+            while "does not respond" in (message := await said(address, peers.ca.file, caplog)):
+                continue
+    assert "use the node's gRPC port" in message
+
+
+class Cluster:
+    """Answers a worker's `Membership` at any address that accepts its connection and is not a bare TLS peer."""
+
+    def __init__(self, monkeypatch, ca, seeds, reachable):
+        self.reachable, self.working, self.polls = reachable, {"good:1"}, 0
+        self._dialer = Dialer(parse_addresses(",".join(seeds)), Credentials(ca))
+        self.worker = membership.Membership(self._dialer, Release("1"), DiscoverResponse(), None, self._connect)
+        monkeypatch.setattr(self.worker, "_call", self._call)
+        for name in ("POLL_SECONDS", "POLL_SECONDS_MIN", "RECHECK_SECONDS"):
+            monkeypatch.setattr(membership, name, 0.01, raising=False)
+
+    @asynccontextmanager
+    async def _connect(self, target):
+        yield None if target in self.working else await self._dialer.connect(target)
+
+    async def _call(self, connection, target, method, request, response):
+        if method == "Register":
+            return response(deployment_id="dp_1")
+        self.polls += 1
+        return response(nodes={"a": "a:1", "b": "b:1"}, reachable=self.reachable)
+
+    async def poll(self):
+        goal = self.polls + 20
+        await until(lambda: self.polls >= goal)
+
+    @asynccontextmanager
+    async def followed(self):
+        task = asyncio.create_task(self.worker.run())
+        try:
+            yield
+        finally:
+            task.cancel()
+            with suppress(asyncio.CancelledError):
+                await task
+
+
+def warnings_in(caplog):
+    return [each.getMessage() for each in caplog.records if each.levelname == "WARNING"]
+
+
+@pytest.mark.parametrize("position", [0, 3])
+async def test_a_worker_that_has_connected_warns_once_of_each_bad_address(peers, caplog, monkeypatch, position):
+    caplog.set_level("INFO", "holdfast")
+    bad = {fault: (await peers.with_fault(fault))[0] for fault in ("closed", "expired", "other name")}
+    seeds = list(bad.values())
+    seeds.insert(position, "good:1")
+    cluster = Cluster(monkeypatch, peers.ca.file, seeds, reachable=["a", "b"])
+    async with cluster.followed():
+        await until(lambda: len(warnings_in(caplog)) >= len(bad))
+        await cluster.poll()
+    for fault, address in bad.items():
+        assert [names(fault, each) for each in warnings_in(caplog) if address in each] == [True]
+    assert "connected to the cluster at good:1" in caplog.text
+
+
+async def test_a_worker_does_not_warn_of_the_address_of_a_node_that_restarts(peers, caplog, monkeypatch):
+    closed, ca = await peers.with_fault("closed")
+    cluster = Cluster(monkeypatch, ca, [closed, "good:1"], reachable=["a"])
+    async with cluster.followed():
+        await cluster.poll()
+        cluster.working.add(closed)
+        cluster.reachable = ["a", "b"]
+        await cluster.poll()
+    assert warnings_in(caplog) == []

@@ -117,10 +117,8 @@ class Dialer:
     def explain(self, target: str, error: OSError | CallFailed) -> str:
         """Describe a failure to reach or use ``target``, with the next step."""
         if isinstance(error, ssl.SSLCertVerificationError):
-            return (
-                f"the certificate of {target} is not trusted: {error.verify_message.rstrip('.')}; set HOLDFAST_CA to "
-                "the CA that signed it, and connect to a name that it lists"
-            )
+            problem = error.verify_message.rstrip(".")
+            return f"the certificate of {target} is not trusted: {problem}; {self.cause_of(error).advice}"
         if isinstance(error, CallFailed):
             details = text.one_line(error.details)
             if error.code in (Code.UNAUTHENTICATED, Code.PERMISSION_DENIED):

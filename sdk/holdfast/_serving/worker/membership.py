@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ssl
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping
 from typing import NoReturn, TypeVar
 
 from google.protobuf.message import DecodeError, Message
@@ -33,6 +33,8 @@ logger = SdkLogger()
 POLL_SECONDS = 5.0
 POLL_SECONDS_MIN = 0.5
 """The shortest interval between two polls, when sessions that end ask for them."""
+RECHECK_SECONDS = 3.0
+"""The pause between two checks of a seed. The cluster notices within it that a node is down."""
 REGISTER_SECONDS_MAX = 15.0
 LIST_SECONDS_MAX = 8.0
 PAUSE_SECONDS_MAX = 5.0
@@ -66,8 +68,11 @@ class Membership:
         self._connect = connect
         self._must_register = True
         self._poll_now = asyncio.Event()
+        self._is_following = asyncio.Event()  # Set while the current connection has answered a poll.
         self._back_off = BackOff(PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX)
         self._logged: set[object] = set()  # The kinds of problems that were logged during the current outage.
+        self._unchecked = list(dict.fromkeys(dialer.seeds))  # The seeds that have neither worked nor been judged.
+        self._mistakes: set[tuple[str, str]] = set()  # Each seed that was logged, with the advice for it.
 
     def poll_soon(self) -> None:
         self._poll_now.set()
@@ -81,7 +86,7 @@ class Membership:
             failures: list[tuple[str, OSError | CallFailed]] = []
             for target in dict.fromkeys((*self._dialer.seeds, *others)):
                 try:
-                    async with self._connect(target) as connection:
+                    async with self._connect(target) as connection, self._checking_seeds(target):
                         await self._follow(connection, target, failures.clear)
                 except (OSError, CallFailed) as error:
                     failures.append((target, error))
@@ -109,6 +114,7 @@ class Membership:
                 logger.info("connected to the cluster at %s", target)
                 self._logged.clear()
             has_succeeded = True
+            self._is_following.set()
             on_success()
             self._back_off.reset()
             self.nodes, self.reachable = dict(listed.nodes), frozenset(listed.reachable)
@@ -122,6 +128,61 @@ class Membership:
             finally:
                 if watch is not None:
                     watch.cancel()
+
+    @contextlib.asynccontextmanager
+    async def _checking_seeds(self, target: str) -> AsyncGenerator[None]:
+        """Check the other seeds only while ``target`` works, since an outage has its own warning."""
+        checking = asyncio.create_task(self._check_seeds(target))
+        try:
+            yield
+        finally:
+            if self._is_following.is_set() and target in self._unchecked:
+                self._unchecked.remove(target)
+            self._is_following.clear()
+            checking.cancel()
+
+    async def _check_seeds(self, working: str) -> None:
+        """Warn once of each seed that has never worked, because the worker will need it when ``working`` fails.
+
+        A restarting node is no mistake. So a failure counts only if it is a refusal, or if it happens twice in a row
+        while all nodes are up.
+        """
+        await self._is_following.wait()
+        was_whole = False
+        while seeds := [seed for seed in self._unchecked if seed != working]:
+            errors = await asyncio.gather(*map(self._try_seed, seeds))
+            is_whole, logged = self._is_whole, len(self._mistakes)
+            for seed, error in zip(seeds, errors, strict=True):
+                if error is None or _is_refusal(error) or (was_whole and is_whole):
+                    self._unchecked.remove(seed)
+                    if error is not None and (mistake := self._mistake(seed, error)) not in self._mistakes:
+                        self._mistakes.add(mistake)
+                        logger.warning("%s; using another address", self._dialer.explain(seed, error))
+            if len(self._mistakes) > logged:
+                logger.info("connected to the cluster at %s", working)
+            was_whole = is_whole
+            if any(errors):
+                self.poll_soon()
+            await asyncio.sleep(RECHECK_SECONDS)
+            while not self._is_whole:
+                was_whole = False
+                await asyncio.sleep(RECHECK_SECONDS)
+
+    @property
+    def _is_whole(self) -> bool:
+        return self.reachable.issuperset(self.nodes)
+
+    async def _try_seed(self, seed: str) -> OSError | CallFailed | None:
+        request = pb.ListNodesRequest(deployment_id=self.deployment_id)
+        try:
+            async with self._connect(seed) as connection:
+                await self._call(connection, seed, "ListNodes", request, pb.ListNodesResponse)
+        except (OSError, CallFailed) as error:
+            return error
+        return None
+
+    def _mistake(self, target: str, error: OSError | CallFailed) -> tuple[str, str]:
+        return target, self._dialer.cause_of(error).advice
 
     async def _watch(self, connection: Http2Protocol, target: str) -> None:
         """Ask for a poll as soon as a node joins or leaves, because a new node may lead partitions at once."""
@@ -222,7 +283,9 @@ class Membership:
             raise WorkerRefused("; ".join(self._dialer.explain(*each) for each in failures))
         for target, error in failures:
             # Before the first success, each address may be wrong in its own way. Later, an outage gets one warning.
-            mistake = None if self.deployment_id else (target, self._dialer.cause_of(error).advice)
+            mistake = None if self.deployment_id else self._mistake(target, error)
+            if mistake is not None:
+                self._mistakes.add(mistake)
             kind = _is_refusal(error), isinstance(error, CallFailed) and error.code is Code.UNIMPLEMENTED, mistake
             if kind not in self._logged:
                 self._logged.add(kind)

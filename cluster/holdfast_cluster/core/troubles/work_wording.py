@@ -335,8 +335,11 @@ def _step(trouble: pb.Trouble) -> str:
 
 
 def _with_main_cause(trouble: pb.Trouble) -> str:
-    is_mixed = 0 < trouble.invocations_with_cause < trouble.invocations
-    return f", {trouble.invocations_with_cause:,} of {trouble.invocations:,} with this cause" if is_mixed else ""
+    """Count the largest group of failures. They share a code and a step, so the message that follows is an example."""
+    if not 0 < trouble.invocations_with_cause < trouble.invocations:
+        return ""
+    share = f"{trouble.invocations_with_cause:,} of {trouble.invocations:,}"
+    return f", {share} with similar errors of code {trouble.failure_code}, for example"
 
 
 def _schedule(trouble: pb.Trouble) -> str:

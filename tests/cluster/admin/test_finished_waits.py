@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
+import shlex
 import time
 
 import pytest
 
-from holdfast import Context, Endpoint, Service, Workflow, WorkflowContext
+from holdfast import Context, Endpoint, RetryPolicy, Service, Workflow, WorkflowContext
 from holdfast._handler.attempt.attempt import FEW_TIMERS_MAX
 from holdfast_cluster.admin.waits.causes import WAITING_UPDATES_MAX
 from tests.cluster.admin.live_node import live_node
@@ -22,6 +24,14 @@ desk = Service("desk")
 
 @desk.handler
 async def echo(ctx: Context) -> None: ...
+
+
+@desk.handler(retry=RetryPolicy(max_attempts=1), on_max_attempts="pause")
+async def pay(ctx: Context) -> int:
+    def bank() -> int:
+        raise ConnectionError("the bank does not answer")
+
+    return await ctx.run(bank)
 
 
 @loans.main
@@ -65,11 +75,35 @@ def vote(ctx: WorkflowContext, votes: list[str], who: str) -> None:
     votes.append(who)
 
 
+dormant = Workflow("dormant")
+
+
+@dormant.main(inactivity_timeout=0)
+async def review(ctx: WorkflowContext) -> None:
+    votes: list[str] = []
+    ctx.set_attributes(stage="risk")
+    await ctx.handle_updates(votes, until=lambda: bool(votes), timeout="14d")
+    await ctx.sleep("30d")
+
+
+@dormant.update
+def accept(ctx: WorkflowContext, votes: list[str], who: str) -> None:
+    votes.append(who)
+
+
+def is_suspended_on(kinds):
+    def holds(why):
+        [run] = why["invocations"]
+        return run["invocation"]["status"] == "suspended" and [each["kind"] for each in run["causes"]] == kinds
+
+    return holds
+
+
 @pytest.fixture
 async def live(tmp_path):
     async with (
         live_node(tmp_path, has_app=False) as live,
-        Endpoint([loans, plain, desk]).running("127.0.0.1:0") as port,
+        Endpoint([loans, plain, desk, dormant]).running("127.0.0.1:0") as port,
     ):
         await live.node.deployment_admin.register(f"127.0.0.1:{port}")
         yield live
@@ -144,3 +178,31 @@ async def test_a_terminal_shows_a_patch_as_one_and_a_pipe_as_the_sleep_that_reco
     monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True)
     monkeypatch.setenv("COLUMNS", "200")
     assert await entries() == ["Patch", "Patch", "Sleep"]
+
+
+async def test_a_terminal_lists_what_can_be_acted_on_before_a_timeout(live, monkeypatch):
+    async def info(key):
+        [line] = [each for each in (await live.cli("invocations", "list")).out.splitlines() if f"{key}/review" in each]
+        return line
+
+    for key, kinds in (("open", ["sleep", "updates"]), ("approved", ["sleep"])):
+        run = (await post(live, f"/dormant/{key}/review/send", None))["invocationId"]
+        if key == "approved":
+            await post(live, "/dormant/approved/accept", "ann")
+        await live.poll(f"/invocations/{run}/why", is_suspended_on(kinds))
+    assert re.search(r"stage=risk, waits for completion \d+; updates\s*$", await info("open"))
+
+    monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True)
+    monkeypatch.setenv("COLUMNS", "250")
+    assert re.search(r"  waits for an update; a timer at [^,]+ UTC, stage=risk", await info("open"))
+    assert "  sleeps until " in await info("approved")
+
+
+async def test_a_terminal_advises_set_result_as_a_whole_command(live, monkeypatch):
+    run = (await post(live, "/desk/pay/send", None))["invocationId"]
+    await live.poll(f"/invocations/{run}/why", lambda why: why["invocations"][0]["invocation"]["status"] == "paused")
+    assert f"`set-result {run} bank VALUE`" in (await live.cli("invocations", "why", run)).out
+
+    monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True)
+    [line] = [each for each in (await live.cli("invocations", "why", run)).out.splitlines() if "set-result" in each]
+    assert shlex.split(line)[:6] == ["holdfast", "invocations", "set-result", run, "bank", "VALUE"]

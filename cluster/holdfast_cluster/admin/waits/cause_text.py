@@ -53,7 +53,7 @@ _KILL_AT_MISMATCH = (
 _SET_RESULT = (
     ". If its step has done its work but can't succeed, `set-result {id} {name_in_shell} VALUE` gives it its result"
 )
-"""It is no whole command, because people and programs run those of a remedy as they are printed."""
+"""It is no whole command, because programs run those of a remedy as they are. A terminal and the UI complete it."""
 _ON_CANARY = (
     "if the canary is at fault, `holdfast workers ramp {version} 0` keeps new calls from it. Then repair its "
     "workers, or stop them: unless it is pinned, the invocation then moves to the version in use if its journal fits, "

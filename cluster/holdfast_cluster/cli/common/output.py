@@ -46,6 +46,16 @@ def advice(text: str, address: str = "") -> str:
     return with_address_option(text, address)
 
 
+def with_whole_commands(remedy: str, invocation_id: str, *, err: bool = False) -> str:
+    """On a terminal, complete the commands that a remedy gives as ``VERB ID ...``. Call `advice` afterwards.
+
+    A node leaves a command incomplete if a program that runs each command of a remedy must not run it.
+    """
+    if not (sys.stderr if err else sys.stdout).isatty():
+        return remedy
+    return re.sub(rf"`(?=[a-z-]+ {re.escape(invocation_id)}\b)", "`holdfast invocations ", remedy)
+
+
 def commands_apart(line: str, indent: str = "", *, err: bool = False) -> str:
     """Return a line of advice, ready to print. On a terminal, each command stands alone on a line, to be copied.
 

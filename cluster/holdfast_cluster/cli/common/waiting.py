@@ -15,7 +15,7 @@ from holdfast_cluster.admin.documents import document_of, value_of
 from holdfast_cluster.cli.common.connection import Connection, Metadata, failure_of, has_invocation_id, retry_overloaded
 from holdfast_cluster.cli.common.durations import format_span
 from holdfast_cluster.cli.common.failure import FAILED, INVOCATION_ID_METADATA, UNAVAILABLE, CommandFailed
-from holdfast_cluster.cli.common.output import advice, one_line, print_json, print_value, printable
+from holdfast_cluster.cli.common.output import advice, one_line, print_json, print_value, printable, with_whole_commands
 from holdfast_proto.stack_traces import split_trace
 from holdfast_proto.wall_clock import wall_clock_ms
 
@@ -127,7 +127,7 @@ class _Watcher:
         pauses = (Cause.PAUSED, Cause.PAUSED_BY_OPERATOR, Cause.STRANDED)
         remedies = (each.remedy for each in why.invocations[0].causes if each.kind in pauses)
         with self._context.scope(cleanup=False):  # Each thread has its own current context.
-            return advice(next(remedies, "it has been resumed meanwhile"))
+            return advice(with_whole_commands(next(remedies, "it has been resumed meanwhile"), self._id, err=True))
 
 
 def _failure_line(event: admin_pb2.InvocationEvent, detail: admin_pb2.InvocationDetail | None) -> str:

@@ -24,7 +24,15 @@ from holdfast_cluster.cli.common.options import (
     timeout_option,
     yes_option,
 )
-from holdfast_cluster.cli.common.output import advice, commands_apart, one_line, print_json, print_table, printable
+from holdfast_cluster.cli.common.output import (
+    advice,
+    commands_apart,
+    one_line,
+    print_json,
+    print_table,
+    printable,
+    with_whole_commands,
+)
 from holdfast_cluster.cli.common.selection import (
     check_names,
     filter_of,
@@ -49,6 +57,7 @@ from holdfast_cluster.cli.invocations.timeline import (
     show_detail,
     show_logs,
 )
+from holdfast_cluster.cli.invocations.waits import in_plain_words, name_commands
 from holdfast_proto.invocation_filter import DECISIONS, quoted
 from holdfast_proto.refusals import Reason
 from holdfast_proto.text import marked_lines
@@ -108,6 +117,8 @@ def list_invocations(texts: tuple[str, ...], limit: int, address: str, as_json: 
                 check_names(node, selection)
             except CommandFailed as error:  # Scripts list invocations while they wait for a service to be registered.
                 click.echo(printable(f"warning: {error.message}"), err=True)
+        if sys.stdout.isatty() and not as_json:
+            name_commands(node, found)
     if as_json:
         print_json({"invocations": [document_of(item) for item in found], "more": more})
         return
@@ -116,7 +127,9 @@ def list_invocations(texts: tuple[str, ...], limit: int, address: str, as_json: 
     def row(item: admin_pb2.Invocation) -> list[str]:
         age = format_span(now - item.created_at_ms)
         attributes = [f"{name}={value}" for name, value in sorted(item.attributes.items())]
-        info = one_line(", ".join(filter(None, (*attributes, _info(item, now)))), INFO_CHARACTERS_MAX)
+        leads = item.waiting_for and sys.stdout.isatty()  # Attributes must not push a wait out of sight.
+        parts = (_info(item, now), *attributes) if leads else (*attributes, _info(item, now))
+        info = one_line(", ".join(filter(None, parts)), INFO_CHARACTERS_MAX)
         return [item.id, target_text(item), status_name(item), age, str(item.attempt), info]
 
     print_table(
@@ -578,7 +591,9 @@ def _status_info(item: Any, now: int) -> str:
         return (
             f"{retry}failed {item.retry_count} times, most recently with {item.last_failure_code}: {item.last_failure}"
         )
-    return f"waits for {'; '.join(item.waiting_for)}" if item.waiting_for else ""
+    if not item.waiting_for:
+        return ""
+    return in_plain_words(item.waiting_for) if sys.stdout.isatty() else f"waits for {'; '.join(item.waiting_for)}"
 
 
 INDENT = "  "
@@ -637,7 +652,7 @@ def _print_causes(
         total = sum(group.count for group in item.calls)
         click.echo(printable(f"{margin}{total:,} calls: {', '.join(map(_group_text, reversed(item.calls)))}"))
     for cause in item.causes:
-        _print_cause(margin, cause)
+        _print_cause(margin, cause, invocation.id)
         if cause.leads_to in explained:
             _print_causes(explained, explained[cause.leads_to], depth + 2)
         elif cause.leads_to:
@@ -646,15 +661,17 @@ def _print_causes(
     if others := item.more_causes - sum(cause.similar for cause in item.causes):
         click.echo(f"{margin}and {others:,} more causes")
     for update in item.waiting_updates:
-        _print_cause(margin, update, err=not sys.stdout.isatty())  # Scripts keep the output of earlier releases.
+        # Scripts keep the output of earlier releases.
+        _print_cause(margin, update, invocation.id, err=not sys.stdout.isatty())
 
 
-def _print_cause(margin: str, cause: admin_pb2.Cause, err: bool = False) -> None:
+def _print_cause(margin: str, cause: admin_pb2.Cause, invocation_id: str, err: bool = False) -> None:
     since = f" (in this state for {format_span(wall_clock_ms() - cause.since_ms)})" if cause.since_ms else ""
     similar = f", and {cause.similar:,} more like it" if cause.similar else ""
     _print_lines(margin, cause.text, since + similar, err=err)
     if cause.remedy:
-        click.echo(commands_apart(f"{margin}→ {advice(cause.remedy)}", margin + INDENT), err=err)
+        remedy = advice(with_whole_commands(cause.remedy, invocation_id))
+        click.echo(commands_apart(f"{margin}→ {remedy}", margin + INDENT), err=err)
 
 
 def _print_lines(margin: str, text: str, note: str = "", err: bool = False) -> None:

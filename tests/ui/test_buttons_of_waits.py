@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from datetime import datetime, timedelta
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -12,6 +13,7 @@ from uuid import uuid4
 
 import pytest
 
+from holdfast_proto.gathering import BATCH_MARK
 from tests.cluster.real_node import RealNode, start_node
 from tests.ui.conftest import confirm, open_dialog, open_page, press, send, wait_for_text
 from tests.waiting import eventually
@@ -90,6 +92,18 @@ def update_of(node: RealNode, key: str, wait: str) -> Run:
     run = start(node, f"loan/{key}/lend", wait)
     run.waits_for(wait) if wait == "promise" else run.becomes(status="completed")
     return start(node, f"loan/{key}/approve", "ann")
+
+
+def run_of_batch(node: RealNode) -> Run:
+    item = start(node, "waits/single", 1).becomes(status="completed")
+    [row] = item.rows("batch_id", "sys_invocation", f"id = '{item.id}'")
+    return Run(node, row["batch_id"]).becomes(status="completed")
+
+
+def superseded(node: RealNode, key: str) -> Run:
+    first = start(node, "waits/debounced", key).waits_for("debounce")
+    start(node, "waits/debounced", key)
+    return first.becomes(status="completed")
 
 
 # ---------------------------------------------------------------- what the buttons do
@@ -217,7 +231,11 @@ def show_all(page: Any, run: Run) -> None:
 def download(page: Any, run: Run) -> None:
     with page.expect_download() as saved:
         press(page.locator("section.value").first, "Download")
-    assert json.loads(Path(saved.value.path()).read_text()) == json.loads(journal_of(run)[0]["detail"])
+    content = Path(saved.value.path()).read_bytes()
+    if run.rows("id", "sys_invocation", f"batch_id = '{run.id}'"):
+        assert content.startswith(BATCH_MARK)
+    else:
+        assert json.loads(content) == json.loads(journal_of(run)[0]["detail"])
 
 
 VIEWS: dict[str, Press] = {
@@ -298,6 +316,8 @@ KINDS: dict[str, tuple[Callable[[RealNode, str], Run], set[str]]] = {
         lambda node, key: start(node, f"loan/{key}/lend", "none").becomes(status="completed"),
         {"Purge…", "Reset from here…"},
     ),
+    "ended batch": (lambda node, _: run_of_batch(node), {"Purge…"}),
+    "superseded": (superseded, {"Purge…"}),
     "failed update": (lambda node, key: update_of(node, key, "none").becomes(status="completed"), {"Purge…"}),
 }
 """How an invocation comes to wait in each way, given a new key, and the actions that its page then offers."""
@@ -358,3 +378,79 @@ def test_a_run_shows_its_patch_its_finished_timeout_and_a_second_click(site, pag
     press(page.locator(".waiting"), "Copy the command")
     is_copied(page, f"holdfast invocations kill {click.id} --address {site.address}")
     page.screenshot(path=tmp_path / "second-click.png")
+
+
+def test_the_list_names_what_can_be_acted_on_before_a_timer(site, page, tmp_path):
+    for wakes_early in (True, False):
+        start(site, "waits/nap", wakes_early).becomes(status="suspended")
+    open_page(page, site, "invocations?target=waits/nap")
+    page.locator("td.c-info").nth(1).wait_for()
+    page.screenshot(path=tmp_path / "list.png")
+    sleeps, waits = page.locator("td.c-info").all_text_contents()
+    assert sleeps.startswith(("sleeps for another 23h", "sleeps for another 1d"))
+    assert waits.startswith("waits for signal 'go'; a timer in 1")
+
+
+def test_resuming_a_suspended_invocation_is_not_said_to_end_its_wait(site, page, tmp_path):
+    run = start(site, "waits/suspended").becomes(status="suspended")
+    open_page(page, site, f"invocations/{run.id}")
+    dialog = open_dialog(page, "Resume…")
+    assert "goes on waiting" in dialog.inner_text()
+    page.screenshot(path=tmp_path / "resume.png")
+
+
+def test_the_advice_to_set_a_result_is_copied_as_a_whole_command(site, page, tmp_path):
+    page.context.grant_permissions(["clipboard-read", "clipboard-write"])
+    run = start(site, "waits/paused").waits_for("paused")
+    open_page(page, site, f"invocations/{run.id}")
+    wait_for_text(page.locator(".waiting"), "set-result")
+    assert page.locator(".waiting button.copy").count() == 2
+    page.locator(".waiting button.copy").last.click()
+    is_copied(page, f"holdfast invocations set-result {run.id} convert VALUE --address {site.address}")
+    page.screenshot(path=tmp_path / "set-result.png")
+
+
+def test_the_timeline_tells_a_rejected_update_from_an_accepted_one(site, page, tmp_path):
+    run = start(site, "loan/L2/lend", "updates").waits_for("updates")
+    for who in ("nobody", "ann"):
+        start(site, "loan/L2/approve", who).becomes(status="completed")
+    open_page(page, site, f"invocations/{run.id}")
+    answers = page.locator(".lane", has_text="answer update")
+    answers.nth(1).wait_for()
+    assert [each.locator("span.bad").all_inner_texts() for each in answers.all()] == [["rejected"], []]
+    answers.first.locator("summary").click()
+    wait_for_text(answers.first, "nobody can't approve")
+    page.screenshot(path=tmp_path / "rejected.png")
+
+
+def test_an_id_with_a_hyphen_is_abbreviated_as_a_whole(site, page):
+    open_page(page, site, "invocations")
+    shown = "async text => (await import('/ui/parts.js')).richText(text).filter(one => typeof one === 'string')"
+    assert page.evaluate(shown, "its awakeable sign_1asIjhVfKqGXU-4hcEiz7iAHh3vVOdJfjAAAAEQ.") == [
+        "its awakeable ",
+        ".",
+    ]
+
+
+OVERLAPS = """() => {
+    const shown = [...document.querySelectorAll('.ticks .track > span')].flatMap(label => {
+        const range = document.createRange();
+        range.selectNodeContents(label);
+        const text = range.getBoundingClientRect();
+        return text.top < label.getBoundingClientRect().bottom - 1 ? [text] : [];
+    });
+    return [shown.length > 2, shown.slice(1).filter((text, n) => text.left < shown[n].right).length];
+}"""
+
+
+@pytest.mark.parametrize("width", [1300, 1000])
+def test_the_labels_of_the_time_axis_do_not_overlap(site, page, tmp_path, width):
+    run = start(site, "waits/sleep").waits_for("sleep")
+    [row] = run.rows("created_at", "sys_invocation", f"id = '{run.id}'")
+    page.set_viewport_size({"width": width, "height": 700})
+    page.clock.set_fixed_time(datetime.fromisoformat(row["created_at"]) + timedelta(seconds=91.5))
+    open_page(page, site, f"invocations/{run.id}")
+    press(page, "Linear")
+    page.get_by_role("button", name="Linear", pressed=True).wait_for()
+    page.screenshot(path=tmp_path / "axis.png")
+    assert page.evaluate(OVERLAPS) == [True, 0]

@@ -37,6 +37,12 @@ async def suspended(ctx: Context) -> int:
     return await ctx.signal("go", int)
 
 
+@waits.handler(inactivity_timeout=0)
+async def nap(ctx: Context, wakes_early: bool) -> None:
+    async with asyncio.timeout(14 * 86_400):
+        await (ctx.signal("go", int) if wakes_early else ctx.sleep("1d"))
+
+
 @waits.handler
 async def awakeable(ctx: Context) -> int:
     return await ctx.awakeable(int)
@@ -87,6 +93,11 @@ async def hold(ctx: Context, name: str) -> None:
 async def batch(ctx: Context, items: list[int]) -> None: ...
 
 
+@waits.handler(batch=1, max_wait="1h")
+async def single(ctx: Context, items: list[int]) -> None:
+    await ctx.run(int)
+
+
 @waits.handler(debounce="1h", per="{input}")
 async def debounced(ctx: Context, name: str) -> None: ...
 
@@ -118,6 +129,8 @@ async def lend(ctx: WorkflowContext, wait: str) -> None:
 
 @loan.update
 def approve(ctx: WorkflowContext, votes: list[str], who: str) -> None:
+    if who == "nobody":
+        raise TerminalError("nobody can't approve")
     votes.append(who)
 
 

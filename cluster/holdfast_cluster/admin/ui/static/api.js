@@ -115,7 +115,8 @@ const COLUMNS =
 	"id,target,target_service_name,target_service_ty,target_service_key,scope,target_handler_name,status,completion_result,completion_failure,created_at,completed_at,next_retry_at,attempt,retry_count,last_failure,last_failure_related_command_name,waiting_for,invoked_by,invoked_by_id,idempotency_key,pinned_deployment_id,partition,attributes,cancelled_at,unread_signals,resets,earlier_run_id,earlier_run_of,standing_work,unconsumed,recipient_id,batch_id,detailed_status";
 function readable(rows) {
 	for (const row of rows) {
-		row.waiting_for = (row.waiting_for ?? []).join("; ");
+		row.waits = row.waiting_for ?? [];
+		row.waiting_for = row.waits.join("; ");
 		const attributes = row.attributes?.startsWith("{") ? row.attributes : "{}"; // They may be hidden from the token.
 		row.attributes = Object.entries(JSON.parse(quoteBigIntegers(attributes))).map(pair => pair.join("="));
 	}

@@ -28,7 +28,10 @@ const TONES = { debug: "quiet", error: "bad", critical: "bad" };
 /** Whether the row only shows an earlier run or an unconsumed message, and so can't be run. */
 const isRecord = row => Boolean(row.earlier_run_of || row.unconsumed);
 
-const canRunAgain = row => !isRecord(row) && !row.isUpdate && row.hasJournal;
+/** A caller that only passes on this failure of its callee does not count as cancelled. */
+const isSuperseded = row => row.detailed_status === "cancelled" && row.completion_failure?.startsWith("[409] superseded by the later call ");
+
+const canRunAgain = row => !isRecord(row) && !row.isUpdate && !isSuperseded(row) && row.hasJournal;
 
 /** Returns whether the node would carry out an action. The list of invocations only looks at the state. */
 function offers(verb, row) {
@@ -36,7 +39,7 @@ function offers(verb, row) {
 	if (isRecord(row)) return verb === "purge";
 	if (verb === "cancel") return !(row.isUpdate && row.status === "pending"); // Its run has received it.
 	if (verb === "reset") return canRunAgain(row);
-	return verb !== "restart-as-new" || (row.target_service_ty !== "workflow" && canRunAgain(row));
+	return verb !== "restart-as-new" || (row.target_service_ty !== "workflow" && !row.isBatchRun && canRunAgain(row));
 }
 
 export default function invocation({ parts: [id], draw, load, go }) {
@@ -79,6 +82,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 				callers.unshift(caller);
 			}
 			Object.assign(row, { isUpdate: (isUpdate ??= await api.isUpdate(row)), hasJournal: journal.journal.length > 0 });
+			row.isBatchRun = callers.at(-1)?.batch_id === id; // A batch's first item counts as the caller of its run.
 			this.title = row.target;
 			repairs.search(row);
 			await learnDeployments(deployments, [row]);

@@ -56,6 +56,19 @@ const TIMES = [
 	["1440", "Last day"]
 ];
 
+const isSleep = wait => wait.startsWith("sleep ");
+const isFromOutside = wait => /^(signal |awakeable |updates$|promise |event )/.test(wait);
+const dueAt = sleep => sleep.split("until ").at(-1);
+
+/** Describes a row's waits as `invocations list` does on a terminal. What can be sent from outside comes first, and the next timer comes last. */
+function inPlainWords(waits) {
+	const timers = waits.filter(isSleep).sort((a, b) => dueAt(a).localeCompare(dueAt(b))),
+		others = waits.filter(wait => !isSleep(wait));
+	if (!others.length) return timers[0].replace("sleep", "sleeps");
+	const ordered = [...others.sort((a, b) => isFromOutside(b) - isFromOutside(a)), ...timers.slice(0, 1)];
+	return `waits for ${ordered.map(wait => wait.replace(/^updates$/, "an update").replace(/^sleep (.*)until /, "a timer $1at ")).join("; ")}`;
+}
+
 export default function invocations({ draw, load, go }) {
 	let anchor,
 		total = 0,
@@ -334,7 +347,8 @@ export default function invocations({ draw, load, go }) {
 	function waitOf(row) {
 		const question = questions.of(row);
 		if (question) return h("span", { title: question }, question);
-		return quiet(row.waiting_for && !row.completed_at && row.status !== "running" && ["waits for ", richText(row.waiting_for, false)]);
+		const text = row.waiting_for && !row.completed_at && row.status !== "running" && inPlainWords(row.waits);
+		return text && h("span.quiet", { title: text }, richText(text, false));
 	}
 
 	function table() {

@@ -135,7 +135,7 @@ export function withAddress(text) {
 
 /** Renders a message from the node, with `commands` as code, ids as links, and times as "in 42 s", "for another 42 s" or "42 s ago". */
 export function richText(text, links = true) {
-	return text.split(/(`[^`]+`|\w*(?:inv|sign)_\w+|(?:at |until )?\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d+ UTC)/).map((piece, n) => {
+	return text.split(/(`[^`]+`|\w*inv_\w+|\w*sign_[\w-]+|(?:at |until )?\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d+ UTC)/).map((piece, n) => {
 		if (n % 2 === 0) return piece;
 		if (piece[0] === "`") return h("code", withAddress(piece.slice(1, -1)));
 		if (piece.endsWith("UTC")) {

@@ -34,6 +34,10 @@ export const ACTIONS = {
 const FOLLOW_INTERVAL_MS = 700;
 const FAILURES_SHOWN = 3;
 
+const resumingSuspended = choice =>
+	"A suspended invocation only replays its journal and goes on waiting: this ends no sleep or other wait. " +
+	(choice.fields.some(Boolean) ? "Use it to move the invocation to the deployment that you choose." : "It could move to another deployment that way, but there is none.");
+
 /** Pausing an invocation that an error has paused holds it. */
 export const allows = (verb, row) => ACTIONS[verb][1].includes(stateOf(row)) || (verb === "pause" && row.detailed_status === "paused_by_error");
 
@@ -61,7 +65,7 @@ export async function perform(verb, rows, { remainder, deployment: advised, rese
 	const mayRestartDjangoTask = verb === "restart-as-new" && fit[0].target_handler_name === "run";
 	return formDialog({
 		title: rows.length === 1 ? `${word} ${rows[0].target}?` : `${word} ${count(fit.length, "invocation")}`,
-		explanation,
+		explanation: verb === "resume" && fit.some(row => row.status === "suspended") ? `${explanation} ${resumingSuspended(choice)}` : explanation,
 		fields: [...choice.fields, verb === "purge" && { name: "journal_only", type: "checkbox", label: "Only the journal", hint: "The result still answers calls." }],
 		preview: async values => [
 			rows.length > 1 && previewList([...groups].map(([name, all]) => [name, number(all.length)])),

@@ -28,6 +28,8 @@ const SLEEP_NAMES = [
 ];
 const STEPS = [1, 10, 100, 1000, 1e4, 6e4, 6e5, 36e5, 864e5, 864e6].flatMap(one => [one, 2 * one, 5 * one]);
 const WAITS_OF_HANDLER = ["sleep", "call", "result", "step", "promise", "event", "private_event", "awakeable", "signal", "updates", "hold_permit"];
+/** The start of the detail of a run's answer to an update. A token without payloads does not get it. */
+const UPDATE_ANSWER = /^\w+( is rejected)?: (failed with \d+: )?/;
 const INSTANT_COMMAND = /^(OneWayCall|Set|Clear|Append|Trim|GetEager|Complete|Send|Withdraw|Output|Input)/;
 
 /** Summarises a step's details in one line. Texts, such as a model's name, come first and need no label. */
@@ -130,6 +132,10 @@ export function lanesOf(row, { journal, size, events, awaiting }, known, inner, 
 			facts: entry.progress ?? factsOf(result?.details ?? {}, entry.name),
 			of
 		};
+		if (kind === "AnswerUpdate") {
+			const [, isRejected, hasFailed] = UPDATE_ANSWER.exec(entry.detail) ?? [];
+			Object.assign(lane, { argument: entry.detail, failed: Boolean(isRejected || hasFailed), isRejected });
+		}
 		const disguise = disguised(entry);
 		if (disguise) Object.assign(lane, { icon: "state", what: disguise.word, name: disguise.name, argument: lane.argument.replace("until ", "") });
 		lanes.push(lane);
@@ -214,7 +220,14 @@ export function timeline({ lanes, createdAt, now, row, scale: mode, gap, rescale
 		last = Math.max(now, ...lanes.map(lane => lane.end ?? 0));
 	const scale = scaleOf(lanes, first, last, mode),
 		percent = t => `${(100 * scale.place(t)).toFixed(2)}%`;
-	const waits = !row.completed_at;
+	const endLabel = row.completed_at ? duration(last - first) : "now";
+	const ticks = scale.ticks.filter(([x]) => x < scale.place(now) - 0.12);
+	/** A label has the room up to the next one. The style sheet hides it if that is too little. */
+	const tick = ([x, t], n) => {
+		const [next, reserved] = ticks[n + 1] ? [ticks[n + 1][0], 0] : [scale.place(now), endLabel.length + 2];
+		const width = `calc(${(100 * (next - x)).toFixed(2)}% - ${reserved}ch)`;
+		return h("span.tick", { style: { left: `${(100 * x).toFixed(2)}%`, width } }, t ? `+${duration(t)}` : "0");
+	};
 	const isAfterGap = lane => lane.index >= gap.to || (lane.kind === "Output" && !lane.depth);
 
 	const bar = lane => {
@@ -262,7 +275,7 @@ export function timeline({ lanes, createdAt, now, row, scale: mode, gap, rescale
 					lane.failed ? icon("failed", "bad") : icon(lane.icon),
 					lane.what && h("span.word", lane.what),
 					lane.name && h("b", { title: lane.name }, lane.name),
-					lane.failed && h("span.bad", lane.kind === "Output" ? "with a failure" : lane.isRetried ? "retrying" : "failed"),
+					lane.failed && h("span.bad", lane.kind === "Output" ? "with a failure" : lane.isRetried ? "retrying" : lane.isRejected ? "rejected" : "failed"),
 					lane.unfinished && !lane.failed && h("span.word", "no result"),
 					lane.isIdle && h("span.word", "not awaited"),
 					lane.of && !lane.of.completed_at && state(stateOf(lane.of), ""),
@@ -319,8 +332,8 @@ export function timeline({ lanes, createdAt, now, row, scale: mode, gap, rescale
 				{ "aria-hidden": "true" },
 				h(
 					"span.track",
-					scale.ticks.filter(([x]) => x < scale.place(now) - 0.12).map(([x, t]) => h("span", { style: { left: `${(100 * x).toFixed(2)}%` } }, t ? `+${duration(t)}` : "0")),
-					h("span.end", { style: { right: `${(100 * (1 - scale.place(now))).toFixed(2)}%` } }, waits ? "now" : duration(last - first))
+					ticks.map(tick),
+					h("span.end", { style: { right: `${(100 * (1 - scale.place(now))).toFixed(2)}%` } }, endLabel)
 				)
 			),
 			gap ? lanes.filter(lane => !isAfterGap(lane)).map(line) : lanes.map(line),

@@ -96,4 +96,4 @@ def test_a_remedy_follows_the_circumstance_and_never_the_wording(kind, circumsta
 def test_the_message_of_a_counted_group_of_failures_is_quoted_as_an_example(kind: pb.Trouble.Kind.ValueType) -> None:
     """A group has one code and step, but its messages may differ."""
     trouble = pb.Trouble(kind=kind, invocations=30, invocations_with_cause=29, failure_code=400, reason="not waiting")
-    assert describe(trouble).summary.endswith(", 29 of 30 with similar errors of code 400, for example: not waiting")
+    assert describe(trouble).summary.endswith(", 29 of 30 with this cause (code 400), for example: not waiting")

@@ -339,7 +339,7 @@ def _with_main_cause(trouble: pb.Trouble) -> str:
     if not 0 < trouble.invocations_with_cause < trouble.invocations:
         return ""
     share = f"{trouble.invocations_with_cause:,} of {trouble.invocations:,}"
-    return f", {share} with similar errors of code {trouble.failure_code}, for example"
+    return f", {share} with this cause (code {trouble.failure_code}), for example"
 
 
 def _schedule(trouble: pb.Trouble) -> str:

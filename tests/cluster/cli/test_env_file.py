@@ -15,6 +15,7 @@ import pytest
 from holdfast._serving.process.options import concurrency_option, process_options
 from holdfast.errors import DefinitionError
 from holdfast_cluster.cli.common.failure import CommandFailed
+from holdfast_cluster.cli.dev import file_watcher
 from holdfast_cluster.cli.dev.env_file import hiding_values, load_env_file
 from holdfast_cluster.core.config.loading import ConfigError, describe, load
 from holdfast_cluster.core.tracing.otel import from_environment
@@ -156,3 +157,10 @@ def test_the_node_can_use_an_accent_in_an_ascii_locale(tmp_path: Path) -> None:
     locale = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
     ended = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, env=locale, capture_output=True, check=False)
     assert (ended.stdout.decode().strip(), ended.stderr) == (f"{'sauvé'!a} True", b"")
+
+
+async def test_a_folder_whose_name_the_locale_lacks_is_scanned_instead_of_watched(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(file_watcher, "SCAN_INTERVAL_SECONDS", 0.01)
+    assert [each async for each in file_watcher._scan_triggers([tmp_path / "sauv\udcc3\udca9"], (".py",))] == [None]

@@ -149,10 +149,18 @@ async def test_chunks_that_a_failed_listing_omits_are_read_and_only_a_lost_one_i
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-async def test_a_failed_listing_of_snapshots_is_the_stores_failure(cloud, command):
+async def test_the_recorded_snapshots_are_read_although_their_listing_fails(cloud, command):
     cloud.intercept = lambda request: (200, SLOW_DOWN) if "%2Fsnapshots" in request.path else None
-    result = await run(command)
-    assert (result.code, "listing is incomplete" in result.err, keys_of(cloud, "failed")) == (1, True, []), result
+    result = await run(command, "--json")
+    assert (result.code, result.json["groups"][1]["index"], keys_of(cloud, "failed")) == (0, LAST, []), result
+
+
+async def test_a_store_that_denies_absent_objects_still_gives_what_it_has(cloud):
+    del cloud.objects[lost := f"old/partition-1/log/{LAST:020}"]
+    cloud.intercept = lambda request: (403, "<Error/>") if request.path.endswith(lost) else None
+    refused, partial = await run("restore"), await run("restore", "--allow-incomplete", "--json")
+    assert (refused.code, "is missing" in refused.err) == (1, True), refused
+    assert (partial.code, partial.json["groups"][1]["index"]) == (0, LAST - 1), partial
 
 
 def fail_listings(cloud, is_failing):

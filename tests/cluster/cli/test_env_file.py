@@ -131,6 +131,12 @@ def test_an_example_that_differs_from_the_value_only_in_case_stays() -> None:
     assert raised.value.message == "'${HOLDFAST_NAMESPACE}' is invalid: use lower case, as in staging"
 
 
+def test_a_short_value_is_hidden_only_where_it_is_quoted() -> None:
+    with pytest.raises(CommandFailed) as raised, hiding_values({"HOLDFAST_VERSION": "1"}):
+        raise CommandFailed("'1' is not a number from 1 to 9", 2)
+    assert raised.value.message == "${HOLDFAST_VERSION} is not a number from 1 to 9"
+
+
 def test_a_value_that_is_not_utf_8_is_hidden() -> None:
     with pytest.raises(ConfigError) as raised:
         load(env={"HOLDFAST_NODE_PARTITIONS": "hunter2\udce9"}, secret_variables=["HOLDFAST_NODE_PARTITIONS"])

@@ -21,6 +21,8 @@ from holdfast_proto.text import strip_input
 
 _READ_BY_US = re.compile("(HOLDFAST|OTEL|AWS|AZURE|GOOGLE)_.*|PORT")
 """The variables that an error may quote. Hiding the app's own values too would only garble words that equal them."""
+SHORT_CHARACTERS_MAX = 3
+"""A value such as 1 or no is hidden only in quotes, since an error may have it as a word of its own."""
 _OTEL_LOGGER = logging.getLogger("holdfast_cluster.core.tracing.otel")
 """Mistakes in the variables for tracing are warnings, not errors."""
 
@@ -86,8 +88,8 @@ def _hidden(text: str, variables: Mapping[str, str]) -> str:
         for name, value in variables.items()
         if _READ_BY_US.fullmatch(name)
         for plain in _quoted_forms(value)
-        for form in (plain, repr(plain)[1:-1])
-        if form
+        for form in ((plain, repr(plain)[1:-1]) if len(plain) > SHORT_CHARACTERS_MAX else (repr(plain),))
+        if plain
     }
     if not names:
         return text

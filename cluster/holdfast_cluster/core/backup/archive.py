@@ -24,7 +24,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Iterator
-from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Annotated, NamedTuple, TypeVar
 from urllib.parse import unquote
@@ -33,7 +33,14 @@ import msgspec
 import zstandard
 from msgspec import Meta
 
-from holdfast_cluster.core.backup.object_store import BackupError, BadObject, FolderStore, ObjectStore, StoreUnavailable
+from holdfast_cluster.core.backup.object_store import (
+    BackupError,
+    BadObject,
+    FolderStore,
+    ObjectStore,
+    StoreUnavailable,
+    read_unlisted,
+)
 from holdfast_log.types import (
     PAYLOAD_BYTES_MAX,
     PUBLIC_LOG_FIRST,
@@ -294,16 +301,14 @@ class GroupArchive:
     def snapshots(self, recorded: SnapshotId | None = None) -> list[SnapshotId]:
         """Return the ids of the complete snapshots, oldest first.
 
-        A listing that omits the ``recorded`` one, although it exists, has failed without saying so.
+        The ``recorded`` one is among them if it can be read, since a listing may fail without saying so.
         """
         names = (key.rpartition("/")[2] for key, _ in self._store.objects(f"{self.folder}/snapshots"))
         matches = map(_SNAPSHOT_NAME.fullmatch, names)
-        ids = sorted(SnapshotId(int(match[1]), int(match[2]), match[3]) for match in matches if match)
-        if recorded is not None and recorded not in ids:
-            with suppress(BadObject):  # It is lost, or the retention has deleted it.
-                self.snapshot(recorded)
-                raise StoreUnavailable(self.archive.incomplete_listing(self.snapshot_key(recorded)))
-        return ids
+        ids = [SnapshotId(int(match[1]), int(match[2]), match[3]) for match in matches if match]
+        if recorded is None or recorded in ids or read_unlisted(partial(self.snapshot, recorded)) is None:
+            return sorted(ids)
+        return sorted([*ids, recorded])
 
     def snapshot(self, id: SnapshotId) -> Snapshot:
         return self.archive.decode(self.snapshot_key(id), Snapshot)

@@ -10,7 +10,7 @@ from itertools import islice
 
 from holdfast_cluster.core.backup.archive import CHUNK_BYTES, Chunk, GroupArchive
 from holdfast_cluster.core.backup.downloads import LARGE, SLOTS_MAX, SMALL, Downloads
-from holdfast_cluster.core.backup.object_store import BadObject
+from holdfast_cluster.core.backup.object_store import BadObject, read_unlisted
 
 SMALL_BYTES = 32 * 1024
 """Stored size up to which a chunk's download takes little more than the store's latency."""
@@ -42,9 +42,8 @@ def read_chunks(
         nonlocal expected
         while 0 < expected < end:
             first, expected = expected, 0
-            try:
-                stored = downloads.call(partial(group.stored_chunk, first), LARGE)
-            except BadObject:  # The caller reports it as missing.
+            stored = downloads.call(partial(read_unlisted, partial(group.stored_chunk, first)), LARGE)
+            if stored is None:  # The caller reports it as missing.
                 return
             yield first, partial(noting_end, partial(group.decode_chunk, first, stored))
 

@@ -6,10 +6,10 @@ import os
 import secrets
 import shutil
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, TypeVar
 
 from holdfast_proto.quantity import format_size
 
@@ -19,6 +19,8 @@ ABANDONED_SECONDS = 3_600
 """Age at which a temporary file is taken to belong to an upload that was interrupted."""
 
 _INCOMING = ".incoming"
+
+T = TypeVar("T")
 
 
 class BackupError(Exception):
@@ -169,3 +171,15 @@ def sync_path(path: Path) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def read_unlisted(read: Callable[[], T]) -> T | None:
+    """Try to read an object that a listing has omitted. Return None if that confirms nothing. Raises StoreBusy.
+
+    Any refusal leaves the listing standing, because a store may answer 403 for an absent object."""
+    try:
+        return read()
+    except StoreBusy:
+        raise
+    except BackupError:
+        return None

@@ -181,9 +181,7 @@ class _Restore:
         try:
             return await self._restore()
         except BackupError as error:
-            if (
-                self._result.failed_listing and not self._allow_incomplete
-            ):  # Without the record, the error may be false.
+            if self._result.failed_listing and not self._allow_incomplete:  # The missing record may have caused it.
                 raise StoreUnavailable(self._result.failed_listing) from error
             raise
 

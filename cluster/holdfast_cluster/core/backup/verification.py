@@ -10,7 +10,7 @@ from typing import NamedTuple
 from holdfast_cluster.core.backup.archive import GroupArchive
 from holdfast_cluster.core.backup.chunk_stream import AHEAD_BYTES_MAX, read_chunks
 from holdfast_cluster.core.backup.downloads import LARGE, Downloads
-from holdfast_cluster.core.backup.object_store import BadObject
+from holdfast_cluster.core.backup.object_store import BadObject, read_unlisted
 from holdfast_cluster.core.backup.record import Chain
 from holdfast_log.types import group_name
 
@@ -67,7 +67,9 @@ def missing_end(group: GroupArchive, archived_index: int, chain: Chain | None = 
         first = max((first for first, _ in group.chunks(start)), default=None)
         expected = start if first is None else group.chunk(first).last + 1
         while expected <= archived_index:  # Only a read shows that a chunk is missing; see `read_chunks`.
-            expected = group.chunk(expected).last + 1
+            if (chunk := read_unlisted(partial(group.chunk, expected))) is None:
+                raise group.archive.bad(group.chunk_key(expected), "is missing")
+            expected = chunk.last + 1
     except BadObject as error:
         return str(error)
     return None

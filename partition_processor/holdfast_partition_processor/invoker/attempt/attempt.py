@@ -135,7 +135,7 @@ class Attempt(msgspec.Struct, eq=False):
     submitted_bytes: int = 0  # Bytes of the frames that were submitted to the log.
     stored_bytes: int = 0  # The part of `submitted_bytes` that is stored.
     _non_journal_bytes: int = 0  # The part of `submitted_bytes` that does not go into the journal.
-    has_taken_offer: bool = False  # The invoker has ended it with the output that its app has offered.
+    has_taken_offer: bool = False  # It ends with the output that its app has offered, which is not confirmed yet.
     _acks: list[tuple[int, bytes]] = []  # Pairs of the `stored_bytes` to wait for and the frame to send then.
 
     # From ENDING on.
@@ -151,11 +151,6 @@ class Attempt(msgspec.Struct, eq=False):
         """The value of `AttemptFailed.refunds_start` if it ends now."""
         is_unsent = self.reader is None and not (self.is_inherited and self.follows_loss)
         return is_unsent and self.invocation.reservation is not None
-
-    @property
-    def awaits_confirmation(self) -> bool:
-        """Whether its app waits to hear that the offered output is stored."""
-        return self.has_taken_offer and self.sent_end
 
     @property
     def is_cleared(self) -> bool:
@@ -443,6 +438,9 @@ class Attempt(msgspec.Struct, eq=False):
 
     def take_offer(self) -> None:
         self.has_taken_offer = True
+
+    def confirm_offer(self) -> None:
+        self.has_taken_offer = False
 
     def hold(self, received: Received) -> None:
         self.held, self.progressed = received, True

@@ -239,7 +239,7 @@ class Journal:
         self._waiting: dict[int, Waiter] = {}
         self.timers: dict[int, Waiter] = {}
         """The waiters of the open sleeps, by completion id."""
-        self._idle_timers: list[int] = []  # what `report_idle_timers` last told the node
+        self._idle_timers: tuple[int, ...] = ()  # what `report_idle_timers` last told the node
         self._list_items: dict[int, list[bytes]] | None = None  # by the completion id of their read
         self.signals: Signals | None = None
         """None until a signal arrives, or the handler asks for one."""
@@ -534,7 +534,7 @@ class Journal:
     def report_idle_timers(self) -> list[bytes]:
         """Return the frame that lists the open sleeps that nothing awaits, unless the node knows them."""
         timers = self.timers.items() if len(self.timers) <= IDLE_TIMERS_MAX else ()
-        if (idle := [number for number, waiter in timers if not waiter.awaited]) == self._idle_timers:
+        if (idle := tuple([number for number, waiter in timers if not waiter.awaited])) == self._idle_timers:
             return []
         self._idle_timers = idle
         message = pb.AwaitingOnMessage(idle_timers=pb.IdleTimers(completion_ids=idle))

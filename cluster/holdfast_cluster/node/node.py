@@ -324,6 +324,7 @@ class Node:
     async def stop(self) -> None:
         """Finish the requests that can still finish, write back the tables and close the write-ahead log."""
         self.router.is_stopping = True
+        self._host.begin_stop()
         if self._watch is not None:
             self._watch.cancel()
         if (provider := self.base.security.provider) is not None:

@@ -53,3 +53,16 @@ async def test_a_result_is_held_until_a_client_waits(
             assert await sent.result() == sends - 1
     finally:
         await node.stop()
+
+
+async def test_a_stop_releases_the_held_commands_before_anything_closes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = await Node.start(load(None, {}, {"node.data_dir": str(tmp_path), "listen.port_base": 0}))
+    events, retire = [], node.log.retire
+    monkeypatch.setattr(node.log, "retire", lambda: events.append("retired") or retire())
+    node._host._send_loop.held[-1] = lambda: events.append("released")
+
+    await node.stop()
+
+    assert events == ["released", "retired"]

@@ -170,10 +170,11 @@ async def test_an_end_is_held_unless_it_starts_a_failure_handler(fails):
     node, failure = await in_a_loop(), pb.OutputCommandMessage(failure=pb.Failure(code=500))
     body = failure.SerializeToString() if fails else ending()[0].body
     output = ParsedFrame(M.OUTPUT, body, None, validate(M.OUTPUT, body, HandlerType.SERVICE))
-    flow = Flow(priority=1, deadline_ms=60_000, on_failure=FailureHandler("alerts", "failed", HandlerType.SERVICE))
+    flow = Flow(priority=1, on_failure=FailureHandler("alerts", "failed", HandlerType.SERVICE))
     row = replace(node.processor.invocation(JOB), flow=flow)
 
     assert node.sends.may_hold(0, Effects(JOB, 1, (output, ending()[1])), lambda _: row) != fails
+    assert not node.sends.may_hold(0, TASK, lambda _: replace(row, flow=Flow(deadline_ms=60_000)))
 
 
 @pytest.mark.parametrize(

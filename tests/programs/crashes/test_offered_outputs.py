@@ -23,7 +23,6 @@ from opentelemetry.sdk.trace import TracerProvider, sampling
 from holdfast import Context, Interceptor, Limit, RetryPolicy, Service, TerminalError, emit, saga
 from holdfast._handler.attempt.offers import OFFER_BYTES_MAX
 from holdfast._serving.sessions.session import AttemptStream
-from holdfast.django.connections import DatabaseConnections
 from holdfast.flask import ApplicationContext
 from holdfast.serde import JsonSerde
 from holdfast_partition_processor.leader.leadership import FRAMES_AT_ONCE, LeaderHost
@@ -131,11 +130,6 @@ class Redacting(Interceptor):
         return {}
 
 
-def django_interceptor() -> DatabaseConnections:
-    """Leave out what needs Django's settings."""
-    return type("Connections", (DatabaseConnections,), {"__init__": lambda _: None, "step": Interceptor.step})()
-
-
 SHAPES = {
     "plain": (receipt, {}, 2),
     "no result": (nothing, {}, 2),
@@ -146,7 +140,6 @@ SHAPES = {
     "single attempt": (receipt, {"retry": RetryPolicy(max_attempts=1)}, 2),
     "at most once": (receipt, {"at_most_once": True}, 3),
     "flask": (receipt, {"interceptors": [ApplicationContext(flask.Flask("shop"))]}, 2),
-    "django": (receipt, {"interceptors": [django_interceptor()]}, 2),
     "interceptor of handlers": (receipt, {"interceptors": [Redacting()]}, 3),
     "large": (large, {}, 3),
     "failure": (declined, {}, 3),
@@ -175,6 +168,15 @@ def test_the_journal_and_the_result_are_the_same_without_an_offer(shape, has_cod
 
     codec = Reversing() if has_codec else None
     assert play(service, story, codec=codec) == play(service, story, offers=False, codec=codec)
+
+
+@pytest.mark.slow
+def test_the_interceptor_of_djangos_connections_costs_no_commit():
+    from holdfast.django.connections import DatabaseConnections
+
+    without_settings = {"__init__": lambda _: None, "step": Interceptor.step}
+    interceptor = type("Connections", (DatabaseConnections,), without_settings)()
+    assert commits_in_a_row(*task_of(receipt, interceptors=[interceptor])) == 2
 
 
 def test_an_app_offers_nothing_to_a_node_that_has_not_announced_it():

@@ -49,7 +49,7 @@ class Worker:
         checked, environment = check_services(services), self._runtime.environment
         self._version = version
         self._connector = _PipedConnector(
-            handlers_of(checked, ()), manifest(checked), environment, None, Release(version)
+            handlers_of(checked, ()), manifest(checked), environment, SimpleNamespace(seeds=()), Release(version)
         )
         return pb.RegisterRequest(
             version=version, manifest=self._connector._manifest, ramp=ramp, reads_declarations=True

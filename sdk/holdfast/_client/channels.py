@@ -209,7 +209,7 @@ async def _connect(channel: grpc.aio.Channel | ForkedChannel) -> None:
 
 async def _reason_of_failure(channel: grpc.aio.Channel) -> str:
     """grpcio tells the reason only to a call. This one carries no token."""
-    check: Callable[..., Any] = channel.unary_unary(HEALTH_CHECK)
+    check = cast("Callable[..., Any]", channel.unary_unary(HEALTH_CHECK))
     try:
         await check(b"", timeout=REASON_SECONDS_MAX)
     except grpc.aio.AioRpcError as error:

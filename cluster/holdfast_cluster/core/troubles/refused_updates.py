@@ -7,17 +7,15 @@ whose run does not exist.
 from __future__ import annotations
 
 import logging
-from collections import Counter
 from collections.abc import Callable
 
 from holdfast_partition_processor.model.action import InvocationTimed
 from holdfast_partition_processor.model.command import HandlerType
 from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.log_throttle import LogThrottle
 
 logger = logging.getLogger(__name__)
 
-INTERVAL_MS = 60_000
-"""Each update gets at most one record for each code in this time, since one faulty sender can send any number."""
 _MEANINGS = {400: "its input was refused", 404: "its run, or something that it names, does not exist"}
 
 
@@ -26,8 +24,7 @@ class RefusedUpdateLog:
 
     def __init__(self, clock_ms: Callable[[], int]) -> None:
         self._clock_ms = clock_ms
-        self._logged_at: dict[tuple[str, str, int], int] = {}
-        self._unlogged = Counter[tuple[str, str, int]]()
+        self._throttle = LogThrottle()
 
     def note(self, ended: InvocationTimed, is_awaited: Callable[[bytes], bool]) -> None:
         """``is_awaited`` tells whether a client waits for an invocation."""
@@ -36,12 +33,9 @@ class RefusedUpdateLog:
             return
         if ended.has_caller or is_awaited(ended.id):
             return
-        kind, now = (target.service, target.handler, failure.code), self._clock_ms()
-        if kind in self._logged_at and 0 <= now - self._logged_at[kind] < INTERVAL_MS:
-            self._unlogged[kind] += 1
+        others = self._throttle.admit((target.service, target.handler, failure.code), self._clock_ms())
+        if others is None:
             return
-        self._logged_at[kind] = now
-        others = self._unlogged.pop(kind, 0)
         logger.warning(
             "update %s/%s (%s) has failed with %d, because %s, and nobody waits for that answer%s. "
             "The invocation's recorded failure says more",
@@ -50,5 +44,5 @@ class RefusedUpdateLog:
             encode_invocation_id(ended.id),
             failure.code,
             _MEANINGS[failure.code],
-            f" (as did {others} more since the last such message)" if others else "",
+            others,
         )

@@ -30,7 +30,7 @@ from holdfast_partition_processor.model.tables import TimerKind, timer
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_partition_processor.tables.store import LmdbStore
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal.framing import MessageType as M
 
 IN_FLIGHT = 64
 OBJECT_KEYS = 1_000

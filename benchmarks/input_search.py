@@ -28,7 +28,7 @@ from benchmarks.sql import ask
 from benchmarks.systems.shapes import Shape, holdfast
 from holdfast_cluster.admin.sql.input_search import survey
 from holdfast_cluster.programs.bench.load import InFlight
-from holdfast_proto.invocation_filter import InvocationFilter
+from holdfast_proto.notation.invocation_filter import InvocationFilter
 
 SEARCHES = 3
 

@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from holdfast_proto import resolver
+from holdfast_proto.network import resolver
 from tests.waiting import until
 
 

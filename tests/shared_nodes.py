@@ -25,8 +25,8 @@ from holdfast_cluster.core.troubles.kinds import is_of_work
 from holdfast_cluster.core.troubles.outcomes import FAILED_MIN
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.admin_pb2_grpc import AdminStub
-from holdfast_proto.namespaces import NAMESPACE_HEADER
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.names.namespaces import NAMESPACE_HEADER
+from holdfast_proto.system.wall_clock import wall_clock_ms
 from tests.waiting import POLL_SECONDS_MIN, SECONDS_MAX
 
 T = TypeVar("T")

@@ -20,7 +20,7 @@ from pathlib import Path
 import grpc
 
 from holdfast_proto import admin_pb2, admin_pb2_grpc
-from holdfast_proto.namespaces import NAMESPACE_HEADER
+from holdfast_proto.names.namespaces import NAMESPACE_HEADER
 
 PORTS_PER_NODE = 4
 PORTS_PER_BLOCK = 20

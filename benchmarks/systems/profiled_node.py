@@ -27,7 +27,7 @@ from holdfast_cluster.core.routing.links import Channel
 from holdfast_log.network.fragments import Reassembly
 from holdfast_log.wal.wal import Wal
 from holdfast_proto.fabric_pb2 import Batch
-from holdfast_proto.session import Session
+from holdfast_proto.sessions.session import Session
 
 SAMPLE_SECONDS = 0.001
 

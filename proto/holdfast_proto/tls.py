@@ -10,7 +10,7 @@ import ssl
 from pathlib import Path
 from typing import NamedTuple
 
-from holdfast_proto.followed_files import FollowedFiles, Log
+from holdfast_proto.system.followed_files import FollowedFiles, Log
 
 
 def client_context(ca_file: str | None = None, *, ca_pem: str | None = None, or_system: bool = True) -> ssl.SSLContext:

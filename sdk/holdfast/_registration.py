@@ -30,7 +30,7 @@ from holdfast.interceptor import Interceptor
 from holdfast.retry_policy import Duration, to_ms
 from holdfast.schedule import ScheduleDefinition, ScheduleOptions
 from holdfast.serde import Serde
-from holdfast_proto.passed_headers import PRIORITY_HEADER
+from holdfast_proto.features.passed_headers import PRIORITY_HEADER
 
 P = ParamSpec("P")
 R = TypeVar("R")

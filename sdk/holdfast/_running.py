@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextvars import ContextVar
 from typing import Any
 
-from holdfast_proto.asyncio_internals import running_loop
+from holdfast_proto.system.asyncio_internals import running_loop
 
 RUNNING: ContextVar[Any] = ContextVar("holdfast_invocation", default=(None, False, 0))
 """`invocation.CURRENT`, without its type."""

@@ -17,7 +17,7 @@ from holdfast._serving.http.application import Application as Application
 from holdfast._serving.http.identity import IdentityKeys
 from holdfast.codec import Codec
 from holdfast.interceptor import Interceptor
-from holdfast_proto.framing import FRAME_BYTES_MAX
+from holdfast_proto.journal.framing import FRAME_BYTES_MAX
 
 __all__ = ["app"]
 

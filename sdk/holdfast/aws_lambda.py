@@ -25,8 +25,8 @@ from holdfast._serving.runtime import HANDLER_THREADS_MAX, STEP_THREADS_MAX
 from holdfast.codec import Codec
 from holdfast.interceptor import Interceptor
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import SIZE_ADVICE, MessageType, decode_frames, encode_frame
-from holdfast_proto.http_binding import INVOCATION_TYPE
+from holdfast_proto.features.http_binding import INVOCATION_TYPE
+from holdfast_proto.journal.framing import SIZE_ADVICE, MessageType, decode_frames, encode_frame
 
 __all__ = ["handler"]
 

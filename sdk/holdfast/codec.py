@@ -24,8 +24,8 @@ from __future__ import annotations
 from typing import Protocol
 
 from holdfast._calls.wire import format_error
-from holdfast_proto.events import CODED_HEADER as CODED_HEADER
-from holdfast_proto.framing import CODEC_MARK
+from holdfast_proto.features.events import CODED_HEADER as CODED_HEADER
+from holdfast_proto.journal.framing import CODEC_MARK
 
 MARK = CODEC_MARK
 

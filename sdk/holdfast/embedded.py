@@ -37,7 +37,7 @@ from holdfast.errors import DefinitionError, FolderInUse
 from holdfast.interceptor import Interceptor
 from holdfast.retry_policy import Duration
 from holdfast.sync_client import SyncClient
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
     from holdfast_cluster.embedding import Folder, NodeProcess, Notice

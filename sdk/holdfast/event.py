@@ -25,8 +25,8 @@ from holdfast._values.type_form import TypeForm
 from holdfast.errors import DefinitionError, InvalidValue, TerminalError
 from holdfast.retry_policy import Duration, to_ms
 from holdfast.serde import Serde, as_serde, type_name
-from holdfast_proto import events
-from holdfast_proto.framing import SIZE_ADVICE
+from holdfast_proto.features import events
+from holdfast_proto.journal.framing import SIZE_ADVICE
 
 T = TypeVar("T")
 

@@ -17,7 +17,7 @@ InvocationPaused      424: under `Embedded`, a failure has paused the work that 
 from __future__ import annotations
 
 from holdfast.errors import TerminalError
-from holdfast_proto.refusals import WORK_PAUSED
+from holdfast_proto.features.refusals import WORK_PAUSED
 
 
 class IngressError(Exception):
@@ -32,7 +32,7 @@ class IngressError(Exception):
         self.invocation_id = invocation_id
         self.may_have_started = code not in range(400, 500)
         """For a call or send, false if it has certainly started nothing."""
-        # For the server's own readers of Kafka and databases; see `holdfast_proto.refusals`.
+        # For the server's own readers of Kafka and databases; see `holdfast_proto.features.refusals`.
         self.reason = ""
         self.offset: int | None = None
 

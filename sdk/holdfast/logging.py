@@ -20,7 +20,7 @@ from holdfast._calls.wire import utf8_safe
 from holdfast._handler.attempt.invocation import LINES_MAX, Invocation, current
 from holdfast._sdk_logger import reenable
 from holdfast_proto.endpoint_pb2 import LogLine
-from holdfast_proto.text import escaped, marked_lines
+from holdfast_proto.notation.text import escaped, marked_lines
 
 FORMAT = "%(asctime)s %(levelname)-7s %(name)s %(invocation)s%(message)s"
 

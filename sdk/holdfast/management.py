@@ -12,7 +12,7 @@ from holdfast.context import Attribute
 from holdfast.errors import TerminalError
 from holdfast.handler import Handler, Keyed
 from holdfast.retry_policy import When
-from holdfast_proto.invocation_filter import DetailedStatus, Unfinished
+from holdfast_proto.notation.invocation_filter import DetailedStatus, Unfinished
 
 InvocationStatus: TypeAlias = Literal[Unfinished, "succeeded", "failed"]
 _StatusFilter: TypeAlias = Literal[InvocationStatus, DetailedStatus, "completed"]

@@ -25,8 +25,8 @@ from holdfast._client.request import encode_body, headers_for, written_for
 from holdfast.codec import CODED_HEADER, Codec, encode
 from holdfast.handler import Handler
 from holdfast.retry_policy import When, point_ms, wait_ms
-from holdfast_proto.quantity import DURATION_MS_MAX
-from holdfast_proto.readings import WRITTEN_FOR_HEADER
+from holdfast_proto.notation.quantity import DURATION_MS_MAX
+from holdfast_proto.values.readings import WRITTEN_FOR_HEADER
 
 P = ParamSpec("P")
 

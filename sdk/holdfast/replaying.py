@@ -32,13 +32,13 @@ from holdfast.handler import HandlerDefinition, HandlerType
 from holdfast.interceptor import Interceptor
 from holdfast_proto import admin_pb2, protocol_pb2
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import (
+from holdfast_proto.features.workflow_messages import UPDATE_SIGNAL
+from holdfast_proto.journal.framing import (
     PROTOCOL_VERSION,
     MessageType,
     completion_of,
 )
-from holdfast_proto.identifiers import JOURNAL_SUFFIX, decode_invocation_id
-from holdfast_proto.workflow_messages import UPDATE_SIGNAL
+from holdfast_proto.names.identifiers import JOURNAL_SUFFIX, decode_invocation_id
 
 _NO_CODEC = (
     "its journal was encoded by a codec, but the replay has none. Replay the program that passes the codec to serve(); "

@@ -7,7 +7,7 @@ import warnings
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
 
-from holdfast_proto.quantity import parse_duration
+from holdfast_proto.notation.quantity import parse_duration
 
 Duration = float | timedelta | str
 """Seconds, a timedelta, or a string such as ``"90s"``, ``"5 min"``, ``"1h 30m"`` or ``"3d"``."""

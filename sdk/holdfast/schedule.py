@@ -97,7 +97,9 @@ class ScheduleDefinition:
             raise DefinitionError(f"schedule {service}/{self.name}: {error}") from None
 
     def _read(self, cron: str | None, every: Duration | None, key: str | None) -> ep.Schedule:
-        from holdfast_proto.recurrence import read_recurrence  # Only apps with schedules should load time zones.
+        from holdfast_proto.notation.recurrence import (
+            read_recurrence,  # Only apps with schedules should load time zones.
+        )
 
         if not isinstance(cron, str | None):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise TypeError(f"cron must be a string, got {cron!r}; for an interval, pass every={cron!r}")

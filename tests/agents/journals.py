@@ -6,7 +6,7 @@ from holdfast_cluster.admin.invocations import journal_view
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import RestartInvocation
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES
-from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
+from holdfast_proto.names.identifiers import decode_invocation_id, encode_invocation_id
 
 
 def journal(engine, invocation_id):

@@ -26,7 +26,7 @@ from holdfast.agents._unanswered import CALLS_MAX, CALLS_UNKNOWN, note_call
 from holdfast.testing import Engine
 from holdfast_partition_processor.machine.journal import list_reads
 from holdfast_partition_processor.model.command import Kill
-from holdfast_proto.identifiers import decode_invocation_id
+from holdfast_proto.names.identifiers import decode_invocation_id
 from tests.sdk.testing.scrambled_codec import Scrambled
 
 

@@ -12,7 +12,7 @@ from holdfast_cluster.admin.waits.graph import WaitGraph
 from holdfast_cluster.admin.waits.inquiry import Inquiry
 from holdfast_cluster.admin.waits.questions import Replicas
 from holdfast_proto import admin_pb2
-from holdfast_proto.identifiers import decode_invocation_id
+from holdfast_proto.names.identifiers import decode_invocation_id
 
 
 def explain_now(processors: Mapping[int, Any], invocation_id: bytes) -> admin_pb2.Explanation:

@@ -34,7 +34,7 @@ NOT_ON_WINDOWS = (
     "holdfast._client.forks",
     "holdfast._serving.process.memory",
     "holdfast._serving.process.supervisor",
-    "holdfast_proto.child_processes",
+    "holdfast_proto.system.child_processes",
 )
 """The modules and packages whose calls of Unix are never reached there."""
 MISSING_NAME = re.compile(r'error: Module ("\S+" )?has no attribute|\[name-defined\]$')

@@ -22,7 +22,7 @@ from holdfast_partition_processor.model.command import (
     ResumeInvocation,
 )
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES
-from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
+from holdfast_proto.names.identifiers import decode_invocation_id, encode_invocation_id
 from tests.programs.interpreter import INCARNATIONS, SERVICES, double, later_services, layers, live
 from tests.programs.model import GeneratorWithVariables, ProgramGenerator, World, expected_incarnation_results
 from tests.programs.operators import operator, read_all

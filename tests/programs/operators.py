@@ -9,7 +9,7 @@ import grpc
 
 from holdfast import Client, ItemStream, Rewind
 from holdfast_proto import admin_pb2, admin_pb2_grpc
-from holdfast_proto.framing import MessageType
+from holdfast_proto.journal.framing import MessageType
 
 ASK_SECONDS = 10.0
 KILLED_BEFORE = (grpc.StatusCode.NOT_FOUND, grpc.StatusCode.FAILED_PRECONDITION)

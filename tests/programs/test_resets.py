@@ -26,7 +26,7 @@ from holdfast_partition_processor.machine.retention import kept_failures
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.ids import partition_of_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_proto.identifiers import decode_invocation_id
+from holdfast_proto.names.identifiers import decode_invocation_id
 from tests.durations import short_and_long
 from tests.programs.pairs import scenario as s
 from tests.programs.pairs.rig import Rig, reproducible

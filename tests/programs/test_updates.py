@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from holdfast import Context, IngressError, Service, TerminalError, Workflow, WorkflowContext
-from holdfast_proto.workflow_messages import start_text
+from holdfast_proto.features.workflow_messages import start_text
 from tests.durations import short_and_long
 from tests.programs.pairs.rig import Rig, reproducible
 from tests.programs.pairs.scenario import Scenario

@@ -1,6 +1,6 @@
 """The series of pauses that every retry loop uses."""
 
-from holdfast_proto.back_off import BackOff
+from holdfast_proto.system.back_off import BackOff
 
 
 def pauses(back_off: BackOff, count: int) -> list[float]:

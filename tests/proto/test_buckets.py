@@ -2,7 +2,7 @@
 
 from obstore.store import LocalStore
 
-from holdfast_proto.buckets import delete_objects
+from holdfast_proto.network.buckets import delete_objects
 
 
 def test_a_deletion_continues_after_an_object_that_is_already_gone(tmp_path):

@@ -7,7 +7,13 @@ import subprocess
 
 import pytest
 
-from holdfast_proto.child_processes import describe_exit, signal_group, signal_process, start_with_socket, wait_or_kill
+from holdfast_proto.system.child_processes import (
+    describe_exit,
+    signal_group,
+    signal_process,
+    start_with_socket,
+    wait_or_kill,
+)
 
 
 def shell(script):

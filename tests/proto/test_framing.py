@@ -3,7 +3,7 @@
 import pytest
 
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import value_prefix
+from holdfast_proto.journal.framing import value_prefix
 
 
 @pytest.mark.parametrize("size", [0, 1, 125, 126, 127, 128, 16_380, 16_384, 3_000_000])

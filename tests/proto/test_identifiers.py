@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from holdfast_proto.identifiers import (
+from holdfast_proto.names.identifiers import (
     MalformedIdentifier,
     decode_awakeable_id,
     decode_invocation_id,

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import MISSING, fields
 
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.framing import completion_of, is_command
-from holdfast_proto.journal_commands import (
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.journal.framing import completion_of, is_command
+from holdfast_proto.journal.journal_commands import (
     RESTATE_COMMANDS,
     TRAITS,
     Delay,

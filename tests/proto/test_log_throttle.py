@@ -1,4 +1,4 @@
-from holdfast_proto.log_throttle import INTERVAL_MS, LogThrottle
+from holdfast_proto.system.log_throttle import INTERVAL_MS, LogThrottle
 
 
 def test_each_kind_gets_one_record_in_an_interval_and_the_next_counts_the_rest():

@@ -4,11 +4,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from holdfast_proto import memory
+from holdfast_proto.system import memory
 
 PROGRAM = """
 import resource
-from holdfast_proto.memory import keep_freed_memory
+from holdfast_proto.system.memory import keep_freed_memory
 keep_freed_memory()
 faults = lambda: resource.getrusage(resource.RUSAGE_SELF).ru_minflt
 def work():
@@ -30,7 +30,7 @@ def test_memory_for_large_payloads_is_used_again():
 
 FRAGMENTED = """
 import asyncio
-from holdfast_proto import memory
+from holdfast_proto.system import memory
 memory.keep_freed_memory()
 memory.RELEASE_INTERVAL_SECONDS = memory.BUSY_RELEASE_INTERVAL_SECONDS = 0
 resident = lambda: int(open("/proc/self/statm").read().split()[1])
@@ -55,7 +55,7 @@ def test_freed_memory_below_a_live_allocation_goes_back_to_the_kernel():
 IN_THREADS = """
 import asyncio, threading
 from holdfast_cluster.node.server import tune_interpreter
-from holdfast_proto import memory
+from holdfast_proto.system import memory
 tune_interpreter()
 memory.RELEASE_INTERVAL_SECONDS = memory.BUSY_RELEASE_INTERVAL_SECONDS = 0
 resident_mib = lambda: int(open("/proc/self/statm").read().split()[1]) // 256
@@ -81,7 +81,7 @@ def test_a_node_returns_the_memory_that_its_threads_have_freed():
 
 IN_CYCLES = """
 import asyncio, gc, weakref
-from holdfast_proto import memory
+from holdfast_proto.system import memory
 memory.keep_freed_memory()
 memory.RELEASE_INTERVAL_SECONDS, memory.RELEASE_TIME_SHARE_MAX = 0, 1
 gc.disable()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast_proto.namespaces import (
+from holdfast_proto.names.namespaces import (
     DEFAULT,
     SEPARATOR,
     BadNamespace,

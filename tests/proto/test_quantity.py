@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast_proto.quantity import BadQuantity, format_duration, format_size, parse_duration, parse_size
+from holdfast_proto.notation.quantity import BadQuantity, format_duration, format_size, parse_duration, parse_size
 
 DURATIONS = {
     "0": 0,

@@ -7,11 +7,11 @@ from collections import deque
 import pytest
 
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.grpc_wire import HEARTBEAT_SECONDS, SETTINGS, attach_session, serve, start_call
 from holdfast_proto.http2 import Http2Protocol
-from holdfast_proto.read_window import HOLD_SECONDS_MAX, TRACKED_MAX, ReadCounter, ReadWindow
-from holdfast_proto.session import EARLY_PIECES_MIN, FLUSH_BYTES_MAX, Limits, Session
-from holdfast_proto.session_flush import join_flush
+from holdfast_proto.sessions.grpc_wire import HEARTBEAT_SECONDS, SETTINGS, attach_session, serve, start_call
+from holdfast_proto.sessions.read_window import HOLD_SECONDS_MAX, TRACKED_MAX, ReadCounter, ReadWindow
+from holdfast_proto.sessions.session import EARLY_PIECES_MIN, FLUSH_BYTES_MAX, Limits, Session
+from holdfast_proto.sessions.session_flush import join_flush
 from tests.programs.pairs.virtual_loop import on_virtual_time
 
 MS = 0.001

@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from holdfast_proto.recurrence import (
+from holdfast_proto.notation.recurrence import (
     BadRecurrence,
     Recurrence,
     cron_time_zone,

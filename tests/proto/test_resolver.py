@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from holdfast_proto import dialling, resolver
-from holdfast_proto.resolver import resolve
+from holdfast_proto.network import dialling, resolver
+from holdfast_proto.network.resolver import resolve
 from tests.name_server import name_server  # noqa: F401
 
 FIRST, SECOND = ("127.0.0.1", 80), ("127.0.0.2", 80)
@@ -56,7 +56,7 @@ async def test_a_caller_that_redials_gets_the_previous_answer_unless_the_name_wa
 def test_a_process_exits_during_a_look_up():
     program = """if True:
         import asyncio, socket, time
-        from holdfast_proto.resolver import resolve
+        from holdfast_proto.network.resolver import resolve
         socket.getaddrinfo = lambda *_, **__: time.sleep(3600)
         async def main():
             await asyncio.wait([asyncio.create_task(resolve("node.test", 80))], timeout=0)

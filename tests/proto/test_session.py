@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 import pytest
 
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto import session as sessions
-from holdfast_proto.framing import HEADER_BYTES, decode_frames, encode_frame
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.session import FrameTooLarge, Limits, Session, SessionStream, SessionViolation
-from holdfast_proto.session_flush import join_flush, split_flush
+from holdfast_proto.journal.framing import HEADER_BYTES, decode_frames, encode_frame
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.sessions import session as sessions
+from holdfast_proto.sessions.session import FrameTooLarge, Limits, Session, SessionStream, SessionViolation
+from holdfast_proto.sessions.session_flush import join_flush, split_flush
 
 
 @dataclass

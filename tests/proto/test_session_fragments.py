@@ -3,9 +3,9 @@
 import pytest
 
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto import session_fragments
-from holdfast_proto.session import MIB, Limits, Session, SessionViolation
-from holdfast_proto.session_fragments import (
+from holdfast_proto.sessions import session_fragments
+from holdfast_proto.sessions.session import MIB, Limits, Session, SessionViolation
+from holdfast_proto.sessions.session_fragments import (
     BURST_BYTES,
     FRAGMENT_BYTES_MAX,
     NARROW_SECONDS,

@@ -8,7 +8,7 @@ import re
 
 import pytest
 
-from holdfast_proto import text
+from holdfast_proto.notation import text
 
 VALUE = {"name": "Zoë", "price": "5 €"}
 JSON = json.dumps(VALUE, ensure_ascii=False, indent=1)

@@ -8,8 +8,8 @@ from importlib.resources import files
 
 import pytest
 
-from holdfast_proto import time_zones
-from holdfast_proto.time_zones import UnknownTimeZone, load_time_zone
+from holdfast_proto.notation import time_zones
+from holdfast_proto.notation.time_zones import UnknownTimeZone, load_time_zone
 
 
 @pytest.fixture

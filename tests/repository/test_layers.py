@@ -247,7 +247,7 @@ def test_private_names_of_asyncio_stay_in_one_module():
         r"|_fut_waiter|_must_cancel|_log_destroy_pending|anyio\._"
     )
     users = {module.title for module in modules() if private.search(module.path.read_text())}
-    assert users == {"holdfast_proto.asyncio_internals"}
+    assert users == {"holdfast_proto.system.asyncio_internals"}
 
 
 def imports_of_tests_and_benchmarks(word: str) -> dict[str, frozenset[str]]:

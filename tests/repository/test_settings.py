@@ -14,8 +14,8 @@ from holdfast_cluster.core.config.loading import describe
 from holdfast_cluster.core.ingress import ingestion
 from holdfast_partition_processor.catalog import catalog
 from holdfast_partition_processor.model import frame_body
-from holdfast_proto.framing import FRAME_BYTES_MAX
-from holdfast_proto.quantity import format_size
+from holdfast_proto.journal.framing import FRAME_BYTES_MAX
+from holdfast_proto.notation.quantity import format_size
 from tests.repository.sources import ROOT
 
 DOCUMENT = ROOT / "docs/reference/settings.md"

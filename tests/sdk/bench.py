@@ -16,7 +16,7 @@ from holdfast._serving.sessions.session import Session
 from holdfast.handler import Handler
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import (
+from holdfast_proto.journal.framing import (
     FEATURES,
     PROTOCOL_VERSION,
     SIGNAL_CANCEL,
@@ -25,11 +25,11 @@ from holdfast_proto.framing import (
     is_command,
     split_frames,
 )
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.identifiers import encode_invocation_id, seed_of
-from holdfast_proto.journal_commands import COMMAND_MESSAGES
-from holdfast_proto.session import Limits, SessionStream
-from holdfast_proto.session import Session as NodeSession
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.journal.journal_commands import COMMAND_MESSAGES
+from holdfast_proto.names.identifiers import encode_invocation_id, seed_of
+from holdfast_proto.sessions.session import Limits, SessionStream
+from holdfast_proto.sessions.session import Session as NodeSession
 from tests.steady_loop import clock_ms_of
 
 ENDS = (M.END, M.SUSPENSION, M.ERROR, M.RESET)

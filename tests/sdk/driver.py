@@ -32,7 +32,7 @@ from holdfast.handler import Handler, HandlerDefinition
 from holdfast_partition_processor.catalog.catalog import Settings
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import (
+from holdfast_proto.journal.framing import (
     FEATURES,
     JOURNAL_BYTES_DEFAULT,
     PROTOCOL_VERSION,
@@ -42,9 +42,9 @@ from holdfast_proto.framing import (
     decode_frames,
     is_command,
 )
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.identifiers import decode_awakeable_id, encode_invocation_id
-from holdfast_proto.journal_commands import COMMAND_MESSAGES
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.journal.journal_commands import COMMAND_MESSAGES
+from holdfast_proto.names.identifiers import decode_awakeable_id, encode_invocation_id
 from tests.steady_loop import clock_ms_of
 from tests.waiting import until
 

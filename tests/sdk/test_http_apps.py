@@ -31,10 +31,10 @@ from holdfast import (
 from holdfast._serving.http.identity import _decode_key
 from holdfast_partition_processor.endpoints.http.request_identity import RequestIdentity, base58, make_key
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto import http_binding
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER, PROTOCOL_VERSION, encode_frame, split_frames
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.features import http_binding
+from holdfast_proto.journal.framing import HEADER, PROTOCOL_VERSION, encode_frame, split_frames
+from holdfast_proto.journal.framing import MessageType as M
 from tests.waiting import until
 
 box = VirtualObject("box")

@@ -10,7 +10,7 @@ import pytest
 
 from holdfast._serving.sessions.invitations import ANSWER_SECONDS_MAX, Invitations
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import HEADER_BYTES
+from holdfast_proto.journal.framing import HEADER_BYTES
 from tests.programs.pairs.virtual_loop import on_virtual_time
 
 RESUMED, HIGH, NORMAL, LOW = 0, 1, 3, 5

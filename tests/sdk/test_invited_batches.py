@@ -19,7 +19,7 @@ from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast._serving.sessions import invitations
 from holdfast._serving.sessions.invitations import Invitations
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import HEADER_BYTES
+from holdfast_proto.journal.framing import HEADER_BYTES
 from tests.programs.pairs.virtual_loop import VirtualLoop, on_virtual_time
 
 HIGH, NORMAL, LOW = 1, 3, 5

@@ -15,7 +15,7 @@ from holdfast._handler.steps.process.isolation import (
     Isolation,
 )
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import HANDLER_CODE, HEADER_BYTES
+from holdfast_proto.journal.framing import HANDLER_CODE, HEADER_BYTES
 
 NO, SHARED, ALONE = ep.Running.NO, ep.Running.SHARED, ep.Running.ALONE
 

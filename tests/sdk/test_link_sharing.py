@@ -7,9 +7,9 @@ import pytest
 
 from holdfast._serving.sessions.link_sharing import LinkSharing
 from holdfast._serving.worker import connector
-from holdfast_proto.session import MIB
-from holdfast_proto.session_fragments import STUCK_SECONDS
-from holdfast_proto.workers import RELAYED_METADATA
+from holdfast_proto.features.workers import RELAYED_METADATA
+from holdfast_proto.sessions.session import MIB
+from holdfast_proto.sessions.session_fragments import STUCK_SECONDS
 from tests.programs.pairs.virtual_loop import on_virtual_time
 from tests.proto.test_session_fragments import connected, deliver
 
@@ -18,7 +18,7 @@ from tests.proto.test_session_fragments import connected, deliver
 @pytest.mark.parametrize("then", ["advances", "stays stuck"])
 @on_virtual_time
 async def test_a_transfer_gives_way_to_a_starving_one_for_a_limited_time(app, then, monkeypatch):
-    monkeypatch.setattr("holdfast_proto.session_fragments.BURST_BYTES", 0)
+    monkeypatch.setattr("holdfast_proto.sessions.session_fragments.BURST_BYTES", 0)
 
     async def advances(sender, receiver):
         deliver(receiver, sender)

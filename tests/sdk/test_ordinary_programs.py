@@ -45,7 +45,7 @@ from holdfast.logging import replaying
 from holdfast.retry_policy import wait_ms
 from holdfast.testing import Engine, HandlerFailed
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal.framing import MessageType as M
 from tests.sdk import programs as p
 from tests.sdk.driver import MakeDriver
 from tests.sdk.inline_handlers import failure, service, settle

@@ -13,8 +13,8 @@ from holdfast._serving.sessions import servicer
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.endpoint_pb2_grpc import EndpointStub
-from holdfast_proto.framing import PROTOCOL_VERSION, encode_frame
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal.framing import PROTOCOL_VERSION, encode_frame
+from holdfast_proto.journal.framing import MessageType as M
 from tests.system.half_open import Proxy
 
 PING_INTERVAL_MS = 1_200

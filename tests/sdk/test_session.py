@@ -15,10 +15,10 @@ from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast._serving.sessions.session import Session
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import PROTOCOL_VERSION, decode_frames, encode_frame
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.session import FLUSH_BYTES_MAX, MIB, Limits, SessionStream
-from holdfast_proto.session import Session as NodeSession
+from holdfast_proto.journal.framing import PROTOCOL_VERSION, decode_frames, encode_frame
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.sessions.session import FLUSH_BYTES_MAX, MIB, Limits, SessionStream
+from holdfast_proto.sessions.session import Session as NodeSession
 from tests.steady_loop import clock_ms_of
 
 ENDS = (M.END, M.SUSPENSION, M.ERROR, M.RESET)

@@ -20,8 +20,8 @@ from holdfast._serving.sessions.session import Session
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.endpoint_pb2_grpc import EndpointStub
-from holdfast_proto.framing import FRAME_BYTES_MAX, PROTOCOL_VERSION, decode_frames, encode_frame
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal.framing import FRAME_BYTES_MAX, PROTOCOL_VERSION, decode_frames, encode_frame
+from holdfast_proto.journal.framing import MessageType as M
 from tests.steady_loop import clock_ms_of
 
 GOOD, BAD = 1, 2  # stream ids

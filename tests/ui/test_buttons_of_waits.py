@@ -13,7 +13,7 @@ from uuid import uuid4
 
 import pytest
 
-from holdfast_proto.gathering import BATCH_MARK
+from holdfast_proto.features.gathering import BATCH_MARK
 from tests.cluster.real_node import RealNode, start_node
 from tests.ui.conftest import confirm, open_dialog, open_page, press, send, wait_for_text
 from tests.waiting import eventually

@@ -28,8 +28,8 @@ from holdfast_cluster.core.security.denials import UNIDENTIFIED, Denial
 from holdfast_cluster.core.security.tokens import TOKEN
 from holdfast_partition_processor.model.audit import CLUSTER, WHOLE_CLUSTER, AuditOutcome, whole_namespace
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.namespaces import DEFAULT, BadNamespace, parse_namespace, qualify
-from holdfast_proto.refusals import Reason
+from holdfast_proto.features.refusals import Reason
+from holdfast_proto.names.namespaces import DEFAULT, BadNamespace, parse_namespace, qualify
 
 logger = logging.getLogger("holdfast_cluster.admin.audit")  # Operators select the audit lines by this name.
 

@@ -23,8 +23,8 @@ from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.audit import LAST_RECORD, AuditRecord
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.invocation_filter import InvalidFilter, InvocationFilter, check_not_empty
-from holdfast_proto.namespaces import local_name, local_text, namespace_of
+from holdfast_proto.names.namespaces import local_name, local_text, namespace_of
+from holdfast_proto.notation.invocation_filter import InvalidFilter, InvocationFilter, check_not_empty
 
 _EQUAL_FIELDS = ("caller", "operation", "service")
 

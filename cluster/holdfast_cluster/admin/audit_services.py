@@ -21,8 +21,8 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.ids import schedule_id
 from holdfast_partition_processor.tables.errors import StoreError
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.identifiers import MalformedIdentifier, decode_awakeable_id, decode_invocation_id
-from holdfast_proto.namespaces import qualify
+from holdfast_proto.names.identifiers import MalformedIdentifier, decode_awakeable_id, decode_invocation_id
+from holdfast_proto.names.namespaces import qualify
 
 logger = logging.getLogger(__name__)
 

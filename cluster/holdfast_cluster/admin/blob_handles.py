@@ -11,8 +11,8 @@ from typing import Annotated
 
 import msgspec
 
-from holdfast_proto.quantity import format_rounded_size
-from holdfast_proto.text import escaped
+from holdfast_proto.notation.quantity import format_rounded_size
+from holdfast_proto.notation.text import escaped
 
 SHOWN_MAX = 10
 """For one payload, so that a step that returns hundreds of blobs does not hide the rest of its journal."""

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from holdfast_partition_processor.model.command import Failure
 from holdfast_partition_processor.model.scope import split
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.gathering import ItemFailure, unpack_items, unpack_results
+from holdfast_proto.features.gathering import ItemFailure, unpack_items, unpack_results
 
 DETAIL_CHARACTERS_MAX = 200
 LISTED_MAX = 5

@@ -17,8 +17,8 @@ from holdfast_cluster.core.routing.messages import Administer, Administered, Ans
 from holdfast_cluster.core.routing.request import Request
 from holdfast_cluster.core.routing.router import Router
 from holdfast_log.types import LogError
-from holdfast_proto.legacy_refusals import has_reason
-from holdfast_proto.refusals import Reason
+from holdfast_proto.features.legacy_refusals import has_reason
+from holdfast_proto.features.refusals import Reason
 
 SECONDS_MAX = 30.0
 """Long enough for an endpoint's discovery, and for the election of a new leader."""

@@ -26,7 +26,7 @@ from holdfast_partition_processor.leader.mover import Mover
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.stalled import StalledInvocations
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
-from holdfast_proto.session import Session
+from holdfast_proto.sessions.session import Session
 
 ANSWER_SECONDS_MAX = 2.0
 

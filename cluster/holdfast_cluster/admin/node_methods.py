@@ -16,7 +16,7 @@ from google.protobuf.message import Message
 from holdfast_cluster.admin.leader_requests import SECONDS_MAX, at_leader
 from holdfast_cluster.core.routing.admin_error import InvalidRequest
 from holdfast_cluster.core.routing.router import Router
-from holdfast_proto.refusals import Reason
+from holdfast_proto.features.refusals import Reason
 
 T = TypeVar("T")
 MessageT = TypeVar("MessageT", bound=Message)

@@ -135,10 +135,10 @@ from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.tables import Storage
 from holdfast_partition_processor.tables.view import read_in_thread
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.invocation_filter import InvalidFilter, check_not_empty
-from holdfast_proto.namespaces import DEFAULT, FOUND_IN_HEADER, NAMESPACE_HEADER, display_name
-from holdfast_proto.refusals import REASON_METADATA
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.features.refusals import REASON_METADATA
+from holdfast_proto.names.namespaces import DEFAULT, FOUND_IN_HEADER, NAMESPACE_HEADER, display_name
+from holdfast_proto.notation.invocation_filter import InvalidFilter, check_not_empty
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 logger = logging.getLogger(__name__)
 

@@ -32,7 +32,7 @@ from holdfast_partition_processor.model.frame_body import STATE_KEY_BYTES_MAX
 from holdfast_partition_processor.model.ids import partition_key_of, partition_of
 from holdfast_partition_processor.model.scope import split
 from holdfast_proto import admin_pb2
-from holdfast_proto.framing import SIZE_ADVICE
+from holdfast_proto.journal.framing import SIZE_ADVICE
 
 RESPONSE_BYTES_MAX = 2 * 1024 * 1024
 """Limit on the values in one response; gRPC clients accept 4 MiB by default. A larger value gets its own page."""

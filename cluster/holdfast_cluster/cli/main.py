@@ -21,7 +21,7 @@ import click
 from holdfast_cluster.cli.common.failure import AS_JSON, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import refuse_empty_values
 from holdfast_cluster.cli.common.streams import escape_missing_characters, is_closed_pipe
-from holdfast_proto.platforms import refusal_of_node
+from holdfast_proto.system.platforms import refusal_of_node
 from holdfast_proto.version import VERSION
 
 

@@ -24,7 +24,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from types import FrameType
 
-from holdfast_proto.platforms import lock_file
+from holdfast_proto.system.platforms import lock_file
 
 SOCKETS = "sockets"
 NODE_LOCK = f"{SOCKETS}/node.lock"

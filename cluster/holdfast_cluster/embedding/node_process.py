@@ -30,7 +30,7 @@ from holdfast_cluster.embedding.messages import (
     Stop,
     line_of,
 )
-from holdfast_proto.back_off import BackOff
+from holdfast_proto.system.back_off import BackOff
 
 logger = logging.getLogger("holdfast.embedded")
 

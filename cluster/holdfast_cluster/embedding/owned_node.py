@@ -54,11 +54,11 @@ from holdfast_log.types import DirectoryInUse, LogError
 from holdfast_partition_processor.model.command import ResumeInvocation
 from holdfast_partition_processor.tables.errors import StoreError
 from holdfast_proto import admin_pb2
-from holdfast_proto.identifiers import decode_invocation_id
-from holdfast_proto.memory import collect_garbage_when_heap_grows, release_freed_memory_periodically
-from holdfast_proto.remedy import LATEST
-from holdfast_proto.text import Unreadable
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.names.identifiers import decode_invocation_id
+from holdfast_proto.notation.remedy import LATEST
+from holdfast_proto.notation.text import Unreadable
+from holdfast_proto.system.memory import collect_garbage_when_heap_grows, release_freed_memory_periodically
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 logger = logging.getLogger(__name__)
 

@@ -24,9 +24,9 @@ from holdfast_cluster.node.foundation import clock_ms
 from holdfast_partition_processor.invoker.attempt.frame_reader import BAD_CALL, UNKNOWN_TARGET
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.admin_pb2 import Cause
-from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
-from holdfast_proto.keys import workflow_id
-from holdfast_proto.refusals import WORK_PAUSED
+from holdfast_proto.features.refusals import WORK_PAUSED
+from holdfast_proto.names.identifiers import decode_invocation_id, encode_invocation_id
+from holdfast_proto.names.keys import workflow_id
 
 CHECK_SECONDS_MIN = 0.2
 REST_FACTOR = 10

@@ -12,8 +12,8 @@ from holdfast_cluster.embedding.messages import Retrying
 from holdfast_cluster.node.foundation import clock_ms
 from holdfast_partition_processor.model.command import AttemptFailed, Retry
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_proto.framing import MessageType
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.names.identifiers import encode_invocation_id
 
 UNSENT_MAX = 1_000
 """Further notices are dropped while the owner does not read, so that it can't block the node."""

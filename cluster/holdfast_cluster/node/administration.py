@@ -33,8 +33,8 @@ from holdfast_cluster.node.apps import Apps
 from holdfast_cluster.node.failed_calls import count_failed_calls
 from holdfast_cluster.node.foundation import Foundation, clock_ms
 from holdfast_partition_processor.endpoints.discovery import discover
+from holdfast_proto.system.wall_clock import wall_clock_ms
 from holdfast_proto.version import PREVIOUS_VERSION, VERSION
-from holdfast_proto.wall_clock import wall_clock_ms
 
 logger = logging.getLogger(__name__)
 

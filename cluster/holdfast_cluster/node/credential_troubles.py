@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 from holdfast_cluster.core.security.security import Security
 from holdfast_log.runtime.tls import EXPIRES_SOON_SECONDS, authority_expires_at, last_expires_at
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.text import one_line
+from holdfast_proto.notation.text import one_line
 
 AUTHORITY_EXPIRES_SOON_SECONDS = 28 * 86_400.0
 """A new authority must reach every client, which takes longer than the renewal of a certificate."""

@@ -27,7 +27,7 @@ from holdfast_cluster.node.start_failure import cannot_listen
 from holdfast_log.node.log_node import LogNode
 from holdfast_log.runtime.tls import Tls
 from holdfast_partition_processor.leader.clock import SteadyClock
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 LAST_RESPONSES_SECONDS = 1.0
 """Extra time after the stop grace period, to send the responses that report that the node is stopping."""

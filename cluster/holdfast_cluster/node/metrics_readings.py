@@ -35,8 +35,8 @@ from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.counts import AttemptCounts
 from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.system.wall_clock import wall_clock_ms
 from holdfast_proto.version import VERSION
-from holdfast_proto.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
     from holdfast_cluster.core.tracing.exporter import Exporter

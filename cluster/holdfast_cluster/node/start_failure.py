@@ -10,7 +10,7 @@ from holdfast_cluster.core.config.config import Config
 from holdfast_cluster.core.security.tokens import TokensError
 from holdfast_log.runtime.tls import TlsError
 from holdfast_partition_processor.endpoints.http.request_identity import IdentityError
-from holdfast_proto.text import format_address
+from holdfast_proto.notation.text import format_address
 
 _LISTENERS = {
     "http": "HTTP ingress",

@@ -17,7 +17,7 @@ from holdfast_cluster.core.routing.ingress_error import IngressError
 from holdfast_cluster.core.security.caller import Caller
 from holdfast_cluster.core.security.guards import http_caller
 from holdfast_proto import ingress_pb2 as pb
-from holdfast_proto.namespaces import qualify
+from holdfast_proto.names.namespaces import qualify
 
 _INVOCATION_ID = re.compile(rb"x-restate-id: (\w+)")
 

@@ -26,8 +26,8 @@ from holdfast_log.runtime.tls import Tls
 from holdfast_log.runtime.tls_grpc import channel_credentials, peer_names, server_credentials
 from holdfast_log.types import server_of
 from holdfast_proto import fabric_pb2, fabric_pb2_grpc
-from holdfast_proto.resolver import resolve
-from holdfast_proto.text import format_address
+from holdfast_proto.network.resolver import resolve
+from holdfast_proto.notation.text import format_address
 
 Accept = Callable[[grpc.aio.ServicerContext[Any, Any]], Awaitable[None]]
 """Handles one stream, by its context's `read` and `write`."""

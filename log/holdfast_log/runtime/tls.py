@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from holdfast_proto.followed_files import FollowedFiles
+from holdfast_proto.system.followed_files import FollowedFiles
 from holdfast_proto.tls import client_context
 
 logger = logging.getLogger(__name__)

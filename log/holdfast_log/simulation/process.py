@@ -16,7 +16,7 @@ from concurrent.futures import Executor, Future
 from typing import Any, TypeVar, TypeVarTuple
 
 from holdfast_log.runtime.virtual_time import Event, VirtualTime, VirtualWorker
-from holdfast_proto.asyncio_internals import abandon_task, enter_loop, leave_loop, running_loop
+from holdfast_proto.system.asyncio_internals import abandon_task, enter_loop, leave_loop, running_loop
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")

@@ -12,7 +12,7 @@ from holdfast_partition_processor.catalog.flow_rules import FlowRules
 from holdfast_partition_processor.catalog.flow_syntax import BadFlow
 from holdfast_partition_processor.model.command import Handler, HandlerType, Service
 from holdfast_partition_processor.model.flow import FailureHandler, Flow
-from holdfast_proto.namespaces import local_name, namespace_of, qualify
+from holdfast_proto.names.namespaces import local_name, namespace_of, qualify
 
 
 def declared_by(service: Service, handler: Handler) -> tuple[str, str] | None:

@@ -41,13 +41,13 @@ from holdfast_partition_processor.model.flow import (
     LimitRule,
     LimitRules,
 )
-from holdfast_proto.endings import (
+from holdfast_proto.features.endings import (
     DEADLINE,
     EXPIRES,
     ON_FAILURE,
 )
-from holdfast_proto.gathering import GATHER, GatherOptions
-from holdfast_proto.namespaces import local_name, namespace_of, qualify
+from holdfast_proto.features.gathering import GATHER, GatherOptions
+from holdfast_proto.names.namespaces import local_name, namespace_of, qualify
 
 LIMITS, PRIORITY, FAIR = "holdfast.limits", "holdfast.priority", "holdfast.fair"
 """The metadata keys of services and handlers."""

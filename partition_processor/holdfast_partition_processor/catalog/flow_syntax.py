@@ -17,7 +17,7 @@ from holdfast_partition_processor.model.flow import (
     UNLIMITED_RATE,
     Limit,
 )
-from holdfast_proto.quantity import BadQuantity, format_duration, parse_duration
+from holdfast_proto.notation.quantity import BadQuantity, format_duration, parse_duration
 
 _PRIORITIES = {"high": 2, "normal": PRIORITY_DEFAULT, "low": 4}
 _RATE = re.compile(r"(\d{1,100})\s*(?:/|per)\s*(\d*)\s*([a-zA-Z]+)")

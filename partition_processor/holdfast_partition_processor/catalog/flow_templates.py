@@ -18,7 +18,7 @@ from holdfast_partition_processor.model.flow import (
     NAME_CHARACTERS_MAX,
     PLACEHOLDER,
 )
-from holdfast_proto.namespaces import DEFAULT
+from holdfast_proto.names.namespaces import DEFAULT
 
 TEMPLATE_FIELD = re.compile(r"\{([^{}]*)\}")
 _PLAIN = re.compile(r'[^"\\\x00-\x1f]*')

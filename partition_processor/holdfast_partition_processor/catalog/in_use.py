@@ -21,7 +21,7 @@ from itertools import takewhile
 import msgspec
 
 from holdfast_partition_processor.model.command import Deployment, OperatorChoice, Service
-from holdfast_proto.workers import FULL_SHARE, version_at
+from holdfast_proto.features.workers import FULL_SHARE, version_at
 
 STORE_METADATA = "holdfast.store/"
 """Followed by a service's name, metadata of a version: that service's entry in ``RegisterRequest.stores``."""

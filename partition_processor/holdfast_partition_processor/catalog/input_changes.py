@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog.in_use import RegisteredService, uses_of
 from holdfast_partition_processor.model.command import Deployment, Handler, Service, VersionUse
-from holdfast_proto.workers import FULL_SHARE, comparable_schema, version_at
+from holdfast_proto.features.workers import FULL_SHARE, comparable_schema, version_at
 
 CHANGES_METADATA = "holdfast.inputs_changed"
 """Metadata of a version: for each ``service/handler`` whose input has ever changed, when it last did, as JSON.

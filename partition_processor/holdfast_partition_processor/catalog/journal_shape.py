@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from holdfast_partition_processor.catalog.catalog import Catalog, ResolvedHandler, is_pinned
-from holdfast_proto.workers import JOURNAL_SHAPE_METADATA
+from holdfast_proto.features.workers import JOURNAL_SHAPE_METADATA
 
 
 def has_same_shape(old: ResolvedHandler, new: ResolvedHandler) -> bool:

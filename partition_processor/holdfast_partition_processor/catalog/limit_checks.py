@@ -15,7 +15,7 @@ from holdfast_partition_processor.catalog.flow_declarations import Declaration, 
 from holdfast_partition_processor.catalog.flow_syntax import BadFlow, format_limit
 from holdfast_partition_processor.catalog.flow_templates import DECODE_ERRORS, parse_template
 from holdfast_partition_processor.model.command import Deployment, Handler, HandlerType, Service
-from holdfast_proto.events import SUBSCRIPTIONS
+from holdfast_proto.features.events import SUBSCRIPTIONS
 
 
 def check_limits(services: Sequence[Service]) -> None:

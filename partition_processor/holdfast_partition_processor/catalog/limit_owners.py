@@ -23,9 +23,9 @@ from holdfast_partition_processor.catalog.rule_book import matches
 from holdfast_partition_processor.model.command import Deployment, ResolvedCall, Service
 from holdfast_partition_processor.model.flow import SCOPE, Flow
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.namespaces import local_name, namespace_of, qualify, split
-from holdfast_proto.passed_headers import PRIORITY_HEADER
-from holdfast_proto.workers import covers
+from holdfast_proto.features.passed_headers import PRIORITY_HEADER
+from holdfast_proto.features.workers import covers
+from holdfast_proto.names.namespaces import local_name, namespace_of, qualify, split
 
 TOKEN_METADATA = "holdfast.token_services"
 """Metadata of a version that a limited token has registered: the token's patterns, separated by spaces."""

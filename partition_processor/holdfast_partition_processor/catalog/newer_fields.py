@@ -20,9 +20,9 @@ from holdfast_partition_processor.catalog.in_use import offers_of
 from holdfast_partition_processor.catalog.input_changes import REVERT_MS, times_in
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.namespaces import local_name
-from holdfast_proto.schemas import Records, records_of
-from holdfast_proto.workers import version_at
+from holdfast_proto.features.workers import version_at
+from holdfast_proto.names.namespaces import local_name
+from holdfast_proto.values.schemas import Records, records_of
 
 ADDED_METADATA = "holdfast.fields_added"
 """Metadata of a version: for each ``type.field`` that was added within `REVERT_MS` before it, when that was."""

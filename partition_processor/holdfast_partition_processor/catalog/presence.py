@@ -21,7 +21,7 @@ from holdfast_partition_processor.catalog.in_use import is_replaced, offers_of, 
 from holdfast_partition_processor.catalog.input_changes import has_inputs_beyond
 from holdfast_partition_processor.catalog.newer_fields import is_needed_by, newer_fields
 from holdfast_partition_processor.model.command import Deployment, OperatorChoice, VersionUse
-from holdfast_proto.workers import FULL_SHARE, RECONNECT_SECONDS_MAX, version_at
+from holdfast_proto.features.workers import FULL_SHARE, RECONNECT_SECONDS_MAX, version_at
 
 PROMOTION_MS_MAX = 60_000
 """A ramp ends by itself when the versions before it have been vacant for this long."""

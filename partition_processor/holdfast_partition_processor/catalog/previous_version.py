@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from holdfast_partition_processor.catalog.in_use import RegisteredService, ServiceUse, offers_of
 from holdfast_partition_processor.model.command import Deployment, Handler, HandlerType, OperatorChoice, Service
-from holdfast_proto.workers import FULL_SHARE, JOURNAL_SHAPE_METADATA, comparable_schema, version_at
+from holdfast_proto.features.workers import FULL_SHARE, JOURNAL_SHAPE_METADATA, comparable_schema, version_at
 
 
 def previous_handlers(

@@ -43,8 +43,8 @@ from holdfast_partition_processor.catalog.schedule_options import (
 )
 from holdfast_partition_processor.model.command import Deployment, HttpEndpoint, ScheduleSpec, Service
 from holdfast_partition_processor.model.schedule import recurrence_of
-from holdfast_proto.framing import PROTOCOL_VERSION, PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN
-from holdfast_proto.recurrence import misleading
+from holdfast_proto.journal.framing import PROTOCOL_VERSION, PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN
+from holdfast_proto.notation.recurrence import misleading
 
 
 class Manifest(Protocol):

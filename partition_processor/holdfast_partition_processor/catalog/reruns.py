@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from holdfast_partition_processor.catalog.flow_syntax import BadFlow
 from holdfast_partition_processor.model.command import HandlerType, Target
-from holdfast_proto.endings import RERUN_HEADER
+from holdfast_proto.features.endings import RERUN_HEADER
 
 
 def reruns_failed(target: Target, headers: Mapping[str, str]) -> bool:

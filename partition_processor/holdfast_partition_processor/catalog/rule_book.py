@@ -28,7 +28,7 @@ from holdfast_partition_processor.model.flow import (
     LimitRules,
     Use,
 )
-from holdfast_proto.namespaces import local_name, namespace_of
+from holdfast_proto.names.namespaces import local_name, namespace_of
 
 NAMES_CACHED_MAX = 10_000
 """Maximum number of cached look-ups; the cache is cleared when full."""

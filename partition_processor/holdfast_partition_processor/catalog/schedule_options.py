@@ -15,11 +15,11 @@ from holdfast_partition_processor.model.command import HandlerType, Missed, Over
 from holdfast_partition_processor.model.schedule import DUE, SCHEDULE_NAME_BYTES_MAX, recurrence_of
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import SIZE_ADVICE
-from holdfast_proto.namespaces import local_name
-from holdfast_proto.quantity import DURATION_MS_MAX, format_size
-from holdfast_proto.readings import shape_field
-from holdfast_proto.recurrence import BadRecurrence, misleading, parse_recurrence
+from holdfast_proto.journal.framing import SIZE_ADVICE
+from holdfast_proto.names.namespaces import local_name
+from holdfast_proto.notation.quantity import DURATION_MS_MAX, format_size
+from holdfast_proto.notation.recurrence import BadRecurrence, misleading, parse_recurrence
+from holdfast_proto.values.readings import shape_field
 
 INPUT_BYTES_MAX = 1024 * 1024
 """Maximum size of a schedule's input. It is in the schedule's row, which is rewritten for each run."""

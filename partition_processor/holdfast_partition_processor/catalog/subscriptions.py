@@ -12,8 +12,8 @@ from collections.abc import Iterable
 from holdfast_partition_processor.catalog.flow_syntax import BadFlow
 from holdfast_partition_processor.catalog.in_use import ServiceUse, is_replaced
 from holdfast_partition_processor.model.command import Handler, Service
-from holdfast_proto.events import SUBSCRIPTIONS, BadEvent, check_name
-from holdfast_proto.namespaces import local_name, namespace_of, qualify
+from holdfast_proto.features.events import SUBSCRIPTIONS, BadEvent, check_name
+from holdfast_proto.names.namespaces import local_name, namespace_of, qualify
 
 SUBSCRIBERS_MAX = 100
 """Most handlers that subscribe to one event. One command calls them all."""

@@ -37,10 +37,10 @@ from holdfast_partition_processor.model.command import (
     Service,
     VersionUse,
 )
-from holdfast_proto.mcp_tools import PARAMETER_METADATA
-from holdfast_proto.readings import READS_DECLARATIONS
-from holdfast_proto.schema_names import with_merged_namesakes
-from holdfast_proto.workers import FULL_SHARE, address_of_version, comparable_schema, version_at
+from holdfast_proto.features.mcp_tools import PARAMETER_METADATA
+from holdfast_proto.features.workers import FULL_SHARE, address_of_version, comparable_schema, version_at
+from holdfast_proto.values.readings import READS_DECLARATIONS
+from holdfast_proto.values.schema_names import with_merged_namesakes
 
 DIFFERENCES_SHOWN_MAX = 5
 SOURCE_METADATA = "holdfast.source"

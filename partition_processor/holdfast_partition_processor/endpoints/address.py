@@ -11,9 +11,10 @@ from ipaddress import ip_address
 import msgspec
 
 from holdfast_log.runtime import tls
-from holdfast_proto import http2, resolver
-from holdfast_proto.grpc_wire import SETTINGS
+from holdfast_proto import http2
 from holdfast_proto.http2 import Http2Protocol
+from holdfast_proto.network import resolver
+from holdfast_proto.sessions.grpc_wire import SETTINGS
 
 KEEPALIVE_MS = 20_000
 """The ping interval. A dead peer is detected after this plus `KEEPALIVE_TIMEOUT_MS`. An endpoint must allow pings this

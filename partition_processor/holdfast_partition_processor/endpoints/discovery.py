@@ -41,14 +41,14 @@ from holdfast_partition_processor.model.command import (
     ServiceType,
 )
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.endings import EXPIRES, unguarded
-from holdfast_proto.grpc_wire import CallFailed, Code, unary_call
+from holdfast_proto.features.endings import EXPIRES, unguarded
+from holdfast_proto.features.workflow_messages import UPDATE_METADATA
 from holdfast_proto.http2.protocol import NotHttp2
-from holdfast_proto.namespaces import qualify
-from holdfast_proto.readings import SHAPE_CHARACTERS_MAX
-from holdfast_proto.resolver import resolve
+from holdfast_proto.names.namespaces import qualify
+from holdfast_proto.network.resolver import resolve
+from holdfast_proto.sessions.grpc_wire import CallFailed, Code, unary_call
 from holdfast_proto.tls import client_context
-from holdfast_proto.workflow_messages import UPDATE_METADATA
+from holdfast_proto.values.readings import SHAPE_CHARACTERS_MAX
 
 NAME_BYTES_MAX = 128
 """Longest service or handler name. A service's name shares one LMDB key with an object key and a state key."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 
 class EndpointHealth:

@@ -22,8 +22,8 @@ from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.command import Deployment, InvocationResponse, MoveInvocation
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.session import Session
-from holdfast_proto.workers import version_at
+from holdfast_proto.features.workers import version_at
+from holdfast_proto.sessions.session import Session
 
 DIFFERENCE_CHARACTERS_MAX = 1_000
 SERVED_OVER_HTTP = "it is served over HTTP, where nodes can't have a journal checked"

@@ -54,9 +54,9 @@ from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_proto import legacy_texts
-from holdfast_proto.session import Session
-from holdfast_proto.workers import NEWER_FIELD, version_at
+from holdfast_proto.features import legacy_texts
+from holdfast_proto.features.workers import NEWER_FIELD, version_at
+from holdfast_proto.sessions.session import Session
 
 logger = logging.getLogger(__name__)
 

@@ -24,7 +24,7 @@ from typing import Protocol
 from holdfast_log.types import LogError
 from holdfast_partition_processor.model.command import Ingest
 from holdfast_partition_processor.tables.overlay import approximate_bytes
-from holdfast_proto.back_off import BackOff
+from holdfast_proto.system.back_off import BackOff
 
 RETRY_SECONDS_MIN = 0.02
 RETRY_SECONDS_MAX = 1.0

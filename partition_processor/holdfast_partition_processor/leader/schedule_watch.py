@@ -17,8 +17,8 @@ from holdfast_partition_processor.model.action import ScheduleChanged
 from holdfast_partition_processor.model.counts import PartitionCounts
 from holdfast_partition_processor.model.schedule import Schedule, format_due_time, recurrence_of
 from holdfast_partition_processor.model.tables import Storage
-from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.recurrence import BadRecurrence
+from holdfast_proto.names.identifiers import encode_invocation_id
+from holdfast_proto.notation.recurrence import BadRecurrence
 
 REPORTED_MS = 3_600_000
 """How long a skipped or missed run is reported at least. It is also reported until a later due time has had a run."""

@@ -26,7 +26,7 @@ from holdfast_partition_processor.model.event import TOPIC_ID_BYTES
 from holdfast_partition_processor.model.flow import Limit
 from holdfast_partition_processor.model.tables import Storage, TimerKind
 from holdfast_partition_processor.tables.errors import StoreCorrupted
-from holdfast_proto.namespaces import DEFAULT, namespace_of
+from holdfast_proto.names.namespaces import DEFAULT, namespace_of
 
 DUE_BYTES = 8
 READ_AHEAD_MS = 6_000

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Command, EditState, Ingest, InvocationResponse, Invoke
 from holdfast_partition_processor.tables.write_back import Store
-from holdfast_proto.namespaces import namespace_of
+from holdfast_proto.names.namespaces import namespace_of
 
 CHARGED_BYTES_MIN = 4_096
 """Smaller commands are charged only as excess, and then with this size, which covers the rows that they cause."""

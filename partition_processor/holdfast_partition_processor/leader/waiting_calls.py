@@ -12,7 +12,7 @@ from collections import defaultdict
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import InvokedBy
 from holdfast_partition_processor.model.invocation import QUEUED, Invocation
-from holdfast_proto.namespaces import namespace_of
+from holdfast_proto.names.namespaces import namespace_of
 
 ROWS_PER_PAGE = 250
 

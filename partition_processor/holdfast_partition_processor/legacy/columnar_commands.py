@@ -12,8 +12,8 @@ from typing import TypeAlias
 
 from holdfast_partition_processor.model import command as c
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType
-from holdfast_proto.identifiers import INVOCATION_ID_BYTES
+from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES
 
 _OUTPUT, _RUN, _PROPOSE = int(MessageType.OUTPUT), int(MessageType.RUN), int(MessageType.PROPOSE_RUN_COMPLETION)
 _END = c.StoredFrame(int(MessageType.END), b"")

@@ -33,7 +33,7 @@ from holdfast_partition_processor.model.audit import (
     whole_namespace,
 )
 from holdfast_partition_processor.model.release import AUDIT_SHARES_FORMAT
-from holdfast_proto.namespaces import namespace_of
+from holdfast_proto.names.namespaces import namespace_of
 
 DELETED_RECORDS_MAX = 100
 """Records of each kind that one command deletes in addition to as many as it adds, so that it does not delay calls."""

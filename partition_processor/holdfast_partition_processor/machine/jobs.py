@@ -35,7 +35,7 @@ from holdfast_partition_processor.model.job import (
     PutJob,
 )
 from holdfast_partition_processor.model.release import HELD_PAUSES_FORMAT
-from holdfast_proto.identifiers import INVOCATION_ID_BYTES
+from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES
 
 DELETED_ITEMS_MAX = 250
 """Items that one command deletes, so that it does not delay calls."""

@@ -47,8 +47,8 @@ from holdfast_partition_processor.model.schedule import (
 )
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.identifiers import DUE_HEADER, INVOCATION_ID_BYTES, SCHEDULE_HEADER, encode_invocation_id
-from holdfast_proto.namespaces import local_name
+from holdfast_proto.names.identifiers import DUE_HEADER, INVOCATION_ID_BYTES, SCHEDULE_HEADER, encode_invocation_id
+from holdfast_proto.names.namespaces import local_name
 
 DEFERRED_MAX = 2 * WAITING_MAX
 """Maximum number of queued runs when a regular run joins them. It leaves space behind the largest backfill."""

@@ -6,7 +6,7 @@ from enum import IntEnum
 
 import msgspec
 
-from holdfast_proto.namespaces import SEPARATOR
+from holdfast_proto.names.namespaces import SEPARATOR
 
 RECORD_ID_BYTES = 16
 REFUSALS_MAX = 10_000

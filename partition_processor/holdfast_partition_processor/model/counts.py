@@ -16,7 +16,7 @@ from holdfast_log.runtime.latency import LatencyCounts
 from holdfast_partition_processor.model.action import InvocationTimed
 from holdfast_partition_processor.model.command import AttemptFailed, Target
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_proto.django_tasks import task_path
+from holdfast_proto.features.django_tasks import task_path
 
 ONE_CRASH_MS = 1_000
 """Attempts that are lost within this time count as one crash."""

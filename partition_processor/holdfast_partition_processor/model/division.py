@@ -21,7 +21,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.history import OUTBOX_COUNTER, SHIPPED_PREFIX
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES, partition_key_of, partition_of
 from holdfast_partition_processor.model.tables import Division, TimerKind
-from holdfast_proto.identifiers import INVOCATION_ID_BYTES
+from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES
 
 
 class Share(Enum):

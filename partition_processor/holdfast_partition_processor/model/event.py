@@ -21,8 +21,8 @@ from enum import IntEnum
 
 import msgspec
 
-from holdfast_proto.namespaces import local_name
-from holdfast_proto.workers import covers
+from holdfast_proto.features.workers import covers
+from holdfast_proto.names.namespaces import local_name
 
 TOPIC_ID_BYTES, RECEIVER_BYTES = 16, 8
 POSITION_TIME_SHIFT = 16

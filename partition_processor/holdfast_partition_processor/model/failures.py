@@ -1,7 +1,7 @@
 """The failures that the node itself gives to invocations and commands, and by which it recognises them later."""
 
 from holdfast_partition_processor.model.command import Failure
-from holdfast_proto.endings import CANCELLED_MESSAGE, KILLED_MESSAGE
+from holdfast_proto.features.endings import CANCELLED_MESSAGE, KILLED_MESSAGE
 
 CANCELLED = Failure(409, CANCELLED_MESSAGE)
 KILLED = Failure(409, KILLED_MESSAGE)

@@ -12,7 +12,7 @@ import msgspec
 
 from holdfast_partition_processor.model.gathering import GatherRule
 from holdfast_partition_processor.model.hold import HoldRequest
-from holdfast_proto import framing
+from holdfast_proto.journal import framing
 
 PRIORITY_FIRST, PRIORITY_DEFAULT, PRIORITY_LAST = 1, 3, 5
 PRIORITY_RESUMED = 0

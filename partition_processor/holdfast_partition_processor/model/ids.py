@@ -21,11 +21,11 @@ from struct import Struct
 from holdfast_partition_processor.model.command import HandlerType, Target
 from holdfast_partition_processor.model.event import RECEIVER_BYTES, TOPIC_ID_BYTES
 from holdfast_partition_processor.model.flow import Flow
-from holdfast_proto.keys import hash_of
-from holdfast_proto.keys import idempotent_id as idempotent_id
-from holdfast_proto.keys import partition_key_of as partition_key_of
-from holdfast_proto.keys import workflow_id as workflow_id
-from holdfast_proto.namespaces import display_name, namespace_of, qualify
+from holdfast_proto.names.keys import hash_of
+from holdfast_proto.names.keys import idempotent_id as idempotent_id
+from holdfast_proto.names.keys import partition_key_of as partition_key_of
+from holdfast_proto.names.keys import workflow_id as workflow_id
+from holdfast_proto.names.namespaces import display_name, namespace_of, qualify
 
 PARTITION_KEY_BYTES = 8
 UUID_BYTES = 16

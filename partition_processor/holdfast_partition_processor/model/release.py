@@ -25,9 +25,9 @@ from holdfast_partition_processor.model.flow import Grant
 from holdfast_partition_processor.model.job import AddJobItems, AdvanceJobPart, DeleteJob, PutJob
 from holdfast_partition_processor.model.namespace import CloseNamespace, DeleteContent, PutNamespace, ReopenNamespace
 from holdfast_partition_processor.model.spill import RecallInvocation, SpillAttempt
-from holdfast_proto.framing import SIZE_ADVICE, SIZE_GUIDE
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.journal_commands import HANDLER_COMMANDS, TRAITS
+from holdfast_proto.journal.framing import SIZE_ADVICE, SIZE_GUIDE
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.journal.journal_commands import HANDLER_COMMANDS, TRAITS
 from holdfast_proto.version import FINISH_UPGRADE, PREVIOUS_VERSION
 
 STABLE_REFERENCES_FORMAT = 4

@@ -26,7 +26,7 @@ import msgspec
 
 from holdfast_partition_processor.model.command import ResolvedCall, ScheduleSpec
 from holdfast_partition_processor.model.periods import Periods, with_period, without_period
-from holdfast_proto.recurrence import Recurrence
+from holdfast_proto.notation.recurrence import Recurrence
 
 RUN_ENDED = 0
 """The value of `ResponseSink.notification` if the caller is a schedule."""

@@ -14,9 +14,9 @@ from __future__ import annotations
 
 import re
 
-from holdfast_proto.keys import MARK as MARK
-from holdfast_proto.keys import split as split
-from holdfast_proto.keys import within as within
+from holdfast_proto.names.keys import MARK as MARK
+from holdfast_proto.names.keys import split as split
+from holdfast_proto.names.keys import within as within
 
 _NAME = re.compile(r"[a-zA-Z0-9_.-]{1,36}")
 

@@ -122,7 +122,7 @@ from holdfast_partition_processor.model.schedule import Schedule
 from holdfast_partition_processor.model.spill import QueueKey, StoredQueue
 from holdfast_partition_processor.model.state_list import ListHead, ListItem
 from holdfast_partition_processor.model.stream import EmittedItems
-from holdfast_proto.identifiers import INVOCATION_ID_BYTES
+from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES
 
 V = TypeVar("V")
 

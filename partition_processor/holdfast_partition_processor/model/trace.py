@@ -18,7 +18,7 @@ from typing import Protocol
 import msgspec
 
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER, HEADER_BYTES
+from holdfast_proto.journal.framing import HEADER, HEADER_BYTES
 
 TRACEPARENT, TRACESTATE = "traceparent", "tracestate"
 STATE_CHARACTERS_MAX = 4_096

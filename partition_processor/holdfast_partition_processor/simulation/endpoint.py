@@ -16,7 +16,7 @@ from holdfast_partition_processor.endpoints.health import EndpointHealth
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_partition_processor.simulation.handler_run import HandlerRun, RunChecks
 from holdfast_partition_processor.simulation.pipe import Pipe
-from holdfast_proto.session import Session, SessionStream, StreamUser
+from holdfast_proto.sessions.session import Session, SessionStream, StreamUser
 
 UNREACHABLE = 503
 PROBE_SECONDS = 0.1

@@ -20,8 +20,8 @@ from holdfast_log.simulation.history import History, require
 from holdfast_partition_processor.simulation import program as p
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import REQUESTED_ACK, decode_frames, encode_frame, is_command, is_notification
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal.framing import REQUESTED_ACK, decode_frames, encode_frame, is_command, is_notification
+from holdfast_proto.journal.framing import MessageType as M
 
 STATE_KEY = b"number"
 EDITED_KEY = b"edited"

@@ -60,7 +60,7 @@ from holdfast_partition_processor.simulation.queue_checks import queue_faults
 from holdfast_partition_processor.simulation.schedules import check_runs, is_over, planned_runs_started
 from holdfast_partition_processor.tables.memory_store import MemoryStorage, digest
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType, split_frames
+from holdfast_proto.journal.framing import MessageType, split_frames
 
 DIGEST_EVERY = 64
 """Entries between two comparisons of tables."""

@@ -21,7 +21,7 @@ from holdfast_partition_processor.model.tables import Division, Erasure, Frame, 
 from holdfast_partition_processor.tables.compression import PLAIN_BYTES_MAX, Compressor, InvalidCompression
 from holdfast_partition_processor.tables.overlay import TOMBSTONE
 from holdfast_partition_processor.tables.stored_table import StoredTable
-from holdfast_proto.framing import HEADER_BYTES
+from holdfast_proto.journal.framing import HEADER_BYTES
 
 JOURNAL_VALUES: Table[bytes] = Table("journal_values", bytes, Division.GROUP_SORTABLE, Erasure.WITH_INVOCATION)
 LARGE_FRAME_BYTES = 8 * 1024

@@ -9,10 +9,10 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import cast
 
-from holdfast_proto.dialling import create_connection
 from holdfast_proto.http2.connection import DEFAULT_SETTINGS, Connection, Http2Stream, Settings
 from holdfast_proto.http2.headers import Head
-from holdfast_proto.resolver import resolve
+from holdfast_proto.network.dialling import create_connection
+from holdfast_proto.network.resolver import resolve
 
 ALPN = "h2"
 JOINED_BYTES_MAX = 64 * 1024

@@ -28,9 +28,16 @@ from holdfast._blobs.stores import PIECE_BYTES, Missing, incoming_name
 from holdfast._blobs.transfer import is_temporary
 from holdfast._blobs.upload_window import UploadWindow
 from holdfast.errors import UsageError
-from holdfast_proto import buckets
-from holdfast_proto.buckets import CLIENT_SECONDS_MAX, ERRORS, NOT_FOUND, delete_objects, describe_error, new_client
-from holdfast_proto.scratch import STORE_VARIABLE
+from holdfast_proto.names.scratch import STORE_VARIABLE
+from holdfast_proto.network import buckets
+from holdfast_proto.network.buckets import (
+    CLIENT_SECONDS_MAX,
+    ERRORS,
+    NOT_FOUND,
+    delete_objects,
+    describe_error,
+    new_client,
+)
 
 PART_BYTES_MIN = 8 * 1024 * 1024
 PARTS_MAX = 9_000

@@ -8,9 +8,9 @@ from pathlib import Path
 from holdfast._blobs.stores import FolderStore, Store
 from holdfast.errors import UsageError
 from holdfast_proto.installation import missing_extra
-from holdfast_proto.scratch import DEFAULT_STORE, STORE_VARIABLE
-from holdfast_proto.store_url import folder_of_store, tidy_store_url
-from holdfast_proto.text import Unreadable
+from holdfast_proto.names.scratch import DEFAULT_STORE, STORE_VARIABLE
+from holdfast_proto.network.store_url import folder_of_store, tidy_store_url
+from holdfast_proto.notation.text import Unreadable
 
 DEFAULTS: list[Store] = []
 """The stores of the engines and embedded nodes that are open. Code outside their steps uses the latest."""

@@ -15,7 +15,7 @@ from _queue import SimpleQueue  # gevent replaces that of `queue` with one that 
 from collections.abc import Callable, Iterable, Iterator
 
 from holdfast._blobs.upload_window import Slot, UploadWindow
-from holdfast_proto.native_threads import native_lock, start_thread
+from holdfast_proto.system.native_threads import native_lock, start_thread
 
 JOINED_BYTES_MAX = 64 * 1024
 """Pieces up to this size are copied together. Larger ones are passed on as they are."""

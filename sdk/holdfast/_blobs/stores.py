@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Protocol
 
 from holdfast._blobs.file_names import file_name_for
-from holdfast_proto.scratch import SCRATCH, STORE_VARIABLE
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.names.scratch import SCRATCH, STORE_VARIABLE
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 PIECE_BYTES = 4 * 1024 * 1024
 """The unit in which a blob is read, encoded and written, so that its size does not matter for memory."""

@@ -20,7 +20,7 @@ from typing import NamedTuple
 from holdfast._blobs.stores import PIECE_BYTES, Missing, Store
 from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import RetryableError, TerminalError, UsageError
-from holdfast_proto.scratch import SCRATCH, STORE_VARIABLE
+from holdfast_proto.names.scratch import SCRATCH, STORE_VARIABLE
 
 logger = SdkLogger()
 

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from holdfast_proto.native_threads import native_lock
+from holdfast_proto.system.native_threads import native_lock
 
 FIRST_BYTES = 16 * 1024 * 1024
 """The window before a request has ended. With a part as the probe, it needs 1.7 Mbit/s."""

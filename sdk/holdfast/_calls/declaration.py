@@ -26,8 +26,8 @@ from holdfast._calls.parameters import Parameters
 from holdfast._values.changes import field_names, member_hints
 from holdfast._values.json import JSON
 from holdfast.serde import JsonSerde, Serde
-from holdfast_proto.readings import ALL_REQUIRED, DECLARATION_SEPARATOR, ONE_VALUE
-from holdfast_proto.workers import comparable_schema
+from holdfast_proto.features.workers import comparable_schema
+from holdfast_proto.values.readings import ALL_REQUIRED, DECLARATION_SEPARATOR, ONE_VALUE
 
 WAIT_MARK = DECLARATION_SEPARATOR + "+"
 """Ends a declaration if the sender's service has ``on_misfit="wait"``. Release 0.9.0 ignores it as an unknown part."""

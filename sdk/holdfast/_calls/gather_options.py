@@ -11,7 +11,7 @@ from typing import Any, Union, get_args, get_origin
 from holdfast._values.json import format_type
 from holdfast.errors import InvalidValue, TerminalError
 from holdfast.retry_policy import to_ms
-from holdfast_proto.gathering import BATCH_BYTES_MAX, BATCH_SIZE_MAX, GatherOptions
+from holdfast_proto.features.gathering import BATCH_BYTES_MAX, BATCH_SIZE_MAX, GatherOptions
 
 GATHER_OPTIONS = ("debounce", "batch", "cancel_running", "max_wait", "batch_bytes", "per")
 

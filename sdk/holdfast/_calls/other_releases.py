@@ -25,7 +25,7 @@ from holdfast._values.json import JSON
 from holdfast._values.nested_bytes import mark_of
 from holdfast.errors import InvalidValue
 from holdfast.serde import schema_text
-from holdfast_proto.readings import ONE_VALUE
+from holdfast_proto.values.readings import ONE_VALUE
 
 _OBJECT = msgspec.json.Decoder(dict[str, msgspec.Raw])
 _OPEN_SCHEMAS = ("", '{"type":"object"}')

@@ -36,7 +36,7 @@ from holdfast._values.unset_fields import serialize_with_unset, without_added_me
 from holdfast.errors import DefinitionError, InvalidValue, TerminalError
 from holdfast.resources import Needed
 from holdfast.serde import TOO_DEEP, BytesSerde, Serde, schema_text, serde_for
-from holdfast_proto.readings import ALL_REQUIRED, ONE_VALUE, shape_of
+from holdfast_proto.values.readings import ALL_REQUIRED, ONE_VALUE, shape_of
 
 Arguments = tuple[list[Any], dict[str, Any]]
 WrapSerde = Callable[[str, Serde[Any]], Serde[Any]]

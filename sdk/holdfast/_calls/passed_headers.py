@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from typing import cast
 
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.passed_headers import PASSED_HEADER, PRIORITY_HEADER
+from holdfast_proto.features.passed_headers import PASSED_HEADER, PRIORITY_HEADER
 
 NAMES_MAX = 32
 _NAME = re.compile(r"[a-z0-9!#$%&'+.^_`|~-]+")

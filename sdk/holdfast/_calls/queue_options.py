@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from typing import Literal, TypedDict
 
 from holdfast.retry_policy import Duration, to_ms
-from holdfast_proto.endings import EXPIRES_HEADER
-from holdfast_proto.passed_headers import PRIORITY_HEADER
+from holdfast_proto.features.endings import EXPIRES_HEADER
+from holdfast_proto.features.passed_headers import PRIORITY_HEADER
 
 Priority = Literal["high", "normal", "low"] | int
 _PRIORITIES = ("high", "normal", "low", 1, 2, 3, 4, 5)

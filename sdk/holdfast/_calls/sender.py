@@ -12,8 +12,8 @@ from holdfast._calls.declaration import WAIT_MARK, Declaration, parse_declaratio
 from holdfast.handler import HandlerDefinition
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.readings import accepted_shape
-from holdfast_proto.schemas import has_shape
+from holdfast_proto.values.readings import accepted_shape
+from holdfast_proto.values.schemas import has_shape
 
 
 class Sender(msgspec.Struct, frozen=True, gc=False):

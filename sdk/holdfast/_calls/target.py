@@ -8,7 +8,7 @@ from typing import Any
 from holdfast.handler import Handler, HandlerDefinition, HandlerType, Keyed
 from holdfast.serde import Serde, as_serde
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.workflow_messages import START_HEADER, start_text
+from holdfast_proto.features.workflow_messages import START_HEADER, start_text
 
 ResultTarget = str | pb.WorkflowTarget | pb.IdempotentRequestTarget
 """An invocation id, or the coordinates from which a node derives one."""

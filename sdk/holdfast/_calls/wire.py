@@ -14,7 +14,7 @@ from typing import Any, TypeVar, cast
 from holdfast.errors import Cancelled, InvalidValue, TerminalError, UsageError, as_failure, text_of, truncated
 from holdfast.serde import Serde, type_name
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import CODEC_MARK
+from holdfast_proto.journal.framing import CODEC_MARK
 
 UNTIL_UPGRADED = "until all nodes of the cluster are upgraded to a release that supports it"
 T = TypeVar("T")

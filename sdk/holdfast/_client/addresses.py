@@ -11,7 +11,8 @@ import random
 from collections.abc import AsyncGenerator, Sequence
 from typing import NamedTuple
 
-from holdfast_proto import resolver, text
+from holdfast_proto.network import resolver
+from holdfast_proto.notation import text
 
 HTTPS_PORT = 443
 """gRPC's default port for an address that has none."""

@@ -21,7 +21,7 @@ from holdfast._client.loop_thread import ClientLoop
 from holdfast.codec import CodecFailed
 from holdfast.ingress_errors import IngressError
 from holdfast_proto import ingress_pb2 as pb
-from holdfast_proto.native_threads import native_lock
+from holdfast_proto.system.native_threads import native_lock
 
 BATCH_ITEMS_MAX = 256
 """About half of a client's requests in flight, so that its other threads need not wait."""

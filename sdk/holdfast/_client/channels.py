@@ -18,10 +18,10 @@ from holdfast._client.credentials import SYSTEM, Credentials, metadata_of, named
 from holdfast._client.forked_channel import ForkedChannel, Metadata, forked_channel
 from holdfast._client.forks import can_use_grpcio
 from holdfast._sdk_logger import SdkLogger
-from holdfast_proto import text
-from holdfast_proto.connect_failures import HEALTH_CHECK
-from holdfast_proto.followed_files import FollowedFiles
-from holdfast_proto.namespaces import method_path
+from holdfast_proto.names.namespaces import method_path
+from holdfast_proto.network.connect_failures import HEALTH_CHECK
+from holdfast_proto.notation import text
+from holdfast_proto.system.followed_files import FollowedFiles
 from holdfast_proto.tls import client_context
 
 logger = SdkLogger()

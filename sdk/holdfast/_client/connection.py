@@ -15,9 +15,9 @@ from holdfast.codec import CODED_HEADER, Codec, decode, encode
 from holdfast.ingress_errors import IngressError
 from holdfast_proto import admin_pb2 as admin
 from holdfast_proto import ingress_pb2 as pb
-from holdfast_proto.events import CODED_AT_RANDOM
-from holdfast_proto.namespaces import DEFAULT
-from holdfast_proto.workflow_messages import START_HEADER, start_body, start_text
+from holdfast_proto.features.events import CODED_AT_RANDOM
+from holdfast_proto.features.workflow_messages import START_HEADER, start_body, start_text
+from holdfast_proto.names.namespaces import DEFAULT
 
 
 class Connection(Protocol):

@@ -10,9 +10,9 @@ from collections.abc import Mapping
 from copy import copy
 from dataclasses import dataclass, field
 
-from holdfast_proto import text
-from holdfast_proto.namespaces import NAMESPACE_HEADER, NAMESPACE_VARIABLE, display_name, parse_namespace
-from holdfast_proto.token_file import TokenFile
+from holdfast_proto.names.namespaces import NAMESPACE_HEADER, NAMESPACE_VARIABLE, display_name, parse_namespace
+from holdfast_proto.network.token_file import TokenFile
+from holdfast_proto.notation import text
 
 SYSTEM = "system"
 

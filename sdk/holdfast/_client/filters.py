@@ -11,9 +11,9 @@ from holdfast._registration import ServiceBase
 from holdfast.handler import Handler, Keyed
 from holdfast.management import InvocationFilters
 from holdfast.retry_policy import point_ms, to_ms
-from holdfast_proto.identifiers import decode_invocation_id
-from holdfast_proto.invocation_filter import REPEATABLE, InvalidFilter, InvocationFilter, check_times
-from holdfast_proto.text import attribute_text
+from holdfast_proto.names.identifiers import decode_invocation_id
+from holdfast_proto.notation.invocation_filter import REPEATABLE, InvalidFilter, InvocationFilter, check_times
+from holdfast_proto.notation.text import attribute_text
 
 IDS_MAX = 1_000
 """The ids become part of an SQL statement, whose length is limited."""

@@ -22,13 +22,14 @@ import grpc
 import grpc.aio
 
 from holdfast._client.addresses import HTTPS_PORT, Address, candidates
-from holdfast_proto import http2, text
-from holdfast_proto.connect_failures import EXPLAINED, Cause, cause_of, describe_causes
-from holdfast_proto.dialling import first_connection
-from holdfast_proto.framing import FRAME_BYTES_MAX
-from holdfast_proto.grpc_wire import CallFailed, Code, GrpcCall, start_call
+from holdfast_proto import http2
 from holdfast_proto.http2 import Head, Http2Protocol, Settings
-from holdfast_proto.resolver import resolve
+from holdfast_proto.journal.framing import FRAME_BYTES_MAX
+from holdfast_proto.network.connect_failures import EXPLAINED, Cause, cause_of, describe_causes
+from holdfast_proto.network.dialling import first_connection
+from holdfast_proto.network.resolver import resolve
+from holdfast_proto.notation import text
+from holdfast_proto.sessions.grpc_wire import CallFailed, Code, GrpcCall, start_call
 
 CONNECT_SECONDS_MAX = 5.0
 TIMEOUT_MS_MAX = 99_999_999

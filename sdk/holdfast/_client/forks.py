@@ -15,7 +15,7 @@ import os
 import signal
 from threading import get_ident
 
-from holdfast_proto.native_threads import has_green_threads
+from holdfast_proto.system.native_threads import has_green_threads
 
 _HANDLERS = ("_sighandler_noop", "_Loop__sighandler")
 """The names of the signal handlers that asyncio and uvloop install."""

@@ -27,11 +27,11 @@ from holdfast._client.call_stream import CallStreams
 from holdfast._client.channels import Channels, authorized
 from holdfast._client.connection import NotConnected
 from holdfast_proto.admin_pb2_grpc import AdminStub
-from holdfast_proto.back_off import BackOff
-from holdfast_proto.connect_failures import SILENT, Cause, cause_of, describe_causes
-from holdfast_proto.dialling import first_connection
 from holdfast_proto.ingress_pb2_grpc import IngressStub
-from holdfast_proto.resolver import wait_for_names
+from holdfast_proto.network.connect_failures import SILENT, Cause, cause_of, describe_causes
+from holdfast_proto.network.dialling import first_connection
+from holdfast_proto.network.resolver import wait_for_names
+from holdfast_proto.system.back_off import BackOff
 
 if TYPE_CHECKING:
     from holdfast_proto.admin_pb2_grpc import AdminAsyncStub

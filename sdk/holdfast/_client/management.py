@@ -37,10 +37,11 @@ from holdfast.management import (
 from holdfast.retry_policy import Duration, finite_or_none, point_ms, wait_ms
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto import keys, protocol_pb2
-from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.invocation_filter import Created, DetailedStatus, InvocationFilter, quoted
-from holdfast_proto.namespaces import qualify
+from holdfast_proto import protocol_pb2
+from holdfast_proto.names import keys
+from holdfast_proto.names.identifiers import encode_invocation_id
+from holdfast_proto.names.namespaces import qualify
+from holdfast_proto.notation.invocation_filter import Created, DetailedStatus, InvocationFilter, quoted
 
 logger = logging.getLogger("holdfast")
 

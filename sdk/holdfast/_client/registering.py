@@ -9,10 +9,10 @@ from itertools import cycle
 from typing import TYPE_CHECKING
 
 from holdfast._sdk_logger import SdkLogger
-from holdfast_proto import text
-from holdfast_proto.back_off import BackOff
-from holdfast_proto.connect_failures import with_cause
-from holdfast_proto.resolver import resolve
+from holdfast_proto.network.connect_failures import with_cause
+from holdfast_proto.network.resolver import resolve
+from holdfast_proto.notation import text
+from holdfast_proto.system.back_off import BackOff
 
 if TYPE_CHECKING:
     from holdfast._client.credentials import Credentials

@@ -15,7 +15,7 @@ from typing import TypeVar
 from holdfast._client.connection import OTHER_BODY, CodedConnection, Connection
 from holdfast._values.order import sorting_dicts
 from holdfast.ingress_errors import IngressError
-from holdfast_proto.bodies import digest_of
+from holdfast_proto.values.bodies import digest_of
 
 T = TypeVar("T")
 

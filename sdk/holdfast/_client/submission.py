@@ -22,7 +22,7 @@ from enum import Enum, auto
 
 from holdfast.ingress_errors import IngressError, Unavailable
 from holdfast_proto import ingress_pb2 as pb
-from holdfast_proto.refusals import NOTHING_STARTED, WORK_PAUSED
+from holdfast_proto.features.refusals import NOTHING_STARTED, WORK_PAUSED
 
 MISPLACED, BAD_REQUEST, CONFLICT, OTHER_BODY, TOO_MANY, UNAVAILABLE = 307, 400, 409, 422, 429, 503
 BURST_CALLS_MAX = 256

@@ -33,7 +33,7 @@ from holdfast.ingress_errors import IngressError
 from holdfast.retry_policy import Duration
 from holdfast.sync_client import SyncClient, SyncInvocationHandle
 from holdfast_proto import ingress_pb2 as pb
-from holdfast_proto.asyncio_internals import running_loop
+from holdfast_proto.system.asyncio_internals import running_loop
 
 # This module belongs to the clients, and joins their parts in a way that users have no need for.
 # pyright: reportPrivateUsage=false

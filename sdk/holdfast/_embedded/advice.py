@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from holdfast_proto import admin_pb2 as admin
-from holdfast_proto.remedy import as_call
+from holdfast_proto.notation.remedy import as_call
 
 AFTER_PAUSE = "Fix the cause and start the program again; the invocation then continues after its last recorded step"
 _LIMIT_RETRIES = "The option retry=RetryPolicy(max_attempts=...) of the handler or the step limits the attempts"

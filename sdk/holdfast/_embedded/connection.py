@@ -18,8 +18,8 @@ from holdfast._sdk_logger import SdkLogger
 from holdfast.ingress_errors import IngressError, InvocationPaused
 from holdfast_proto import admin_pb2 as admin
 from holdfast_proto import ingress_pb2 as pb
-from holdfast_proto.namespaces import DEFAULT_NAME
-from holdfast_proto.refusals import WORK_PAUSED
+from holdfast_proto.features.refusals import WORK_PAUSED
+from holdfast_proto.names.namespaces import DEFAULT_NAME
 
 logger = SdkLogger()
 T = TypeVar("T")

@@ -23,8 +23,8 @@ from holdfast._handler.steps.model.interruption import STEP_CHILDREN, Interrupte
 from holdfast._handler.steps.model.step import RUNNING, Step, StepDone
 from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast._sdk_logger import SdkLogger
-from holdfast_proto.asyncio_internals import running_loop
-from holdfast_proto.native_threads import native_lock
+from holdfast_proto.system.asyncio_internals import running_loop
+from holdfast_proto.system.native_threads import native_lock
 
 logger = SdkLogger()
 

@@ -14,7 +14,7 @@ import sys
 from contextlib import suppress
 
 from holdfast._sdk_logger import SdkLogger
-from holdfast_proto.native_threads import native_lock
+from holdfast_proto.system.native_threads import native_lock
 
 if sys.platform != "win32":
     from os import posix_spawn  # `spawning` must not see this process.

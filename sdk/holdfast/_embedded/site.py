@@ -22,9 +22,9 @@ from holdfast._blobs import location
 from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import DefinitionError, FolderInUse
 from holdfast_proto.installation import require_server
-from holdfast_proto.namespaces import NAMESPACE_VARIABLE
-from holdfast_proto.platforms import refusal_of_node
-from holdfast_proto.scratch import DEFAULT_STORE
+from holdfast_proto.names.namespaces import NAMESPACE_VARIABLE
+from holdfast_proto.names.scratch import DEFAULT_STORE
+from holdfast_proto.system.platforms import refusal_of_node
 
 logger = SdkLogger()
 

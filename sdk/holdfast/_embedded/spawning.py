@@ -17,7 +17,7 @@ from multiprocessing.process import BaseProcess
 from subprocess import Popen
 from typing import Any
 
-from holdfast_proto.native_threads import start_thread
+from holdfast_proto.system.native_threads import start_thread
 
 Observer = Callable[[], Callable[[], None] | None]
 """Called before a child starts. It returns what to call, in any thread, when the child is gone, or else None."""

@@ -25,9 +25,9 @@ from holdfast.log_errors import (
     UnknownLog,
 )
 from holdfast_proto import log_pb2 as pb
-from holdfast_proto.back_off import BackOff
-from holdfast_proto.connect_failures import EXPLAINED, SILENT, Cause, cause_of, describe_causes, was_not_sent
 from holdfast_proto.log_pb2_grpc import LogStub
+from holdfast_proto.network.connect_failures import EXPLAINED, SILENT, Cause, cause_of, describe_causes, was_not_sent
+from holdfast_proto.system.back_off import BackOff
 
 if TYPE_CHECKING:
     from holdfast_proto.log_pb2_grpc import LogAsyncStub  # known to the type checker only

@@ -18,7 +18,7 @@ from holdfast._log.nodes import ATTEMPT_SECONDS_MAX, LogNodes, Refusal, new_back
 from holdfast._log.queue import AppendQueue, Group
 from holdfast.log_errors import LogError, LogUnavailable, ProducerConflict
 from holdfast_proto import log_pb2 as pb
-from holdfast_proto.back_off import BackOff
+from holdfast_proto.system.back_off import BackOff
 
 REQUESTS_MAX = 2
 """Maximum number of requests in flight. Records that arrive meanwhile make the next request larger. It must not exceed

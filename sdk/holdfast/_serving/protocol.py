@@ -8,7 +8,7 @@ from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._serving.schedule_inputs import with_stored_inputs
 from holdfast.codec import Codec
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import PROTOCOL_VERSION, REFUSED_STEPS
+from holdfast_proto.journal.framing import PROTOCOL_VERSION, REFUSED_STEPS
 
 CONGESTED_BYTES = 1024 * 1024
 """A handler is held back while more than this many bytes of its frames wait to be sent."""

@@ -19,7 +19,7 @@ from holdfast._sdk_logger import SdkLogger
 from holdfast._serving.process.options import concurrency_option
 from holdfast.codec import Codec
 from holdfast.errors import DefinitionError
-from holdfast_proto.framing import FRAME_BYTES_MAX
+from holdfast_proto.journal.framing import FRAME_BYTES_MAX
 
 logger = SdkLogger()
 

@@ -21,7 +21,7 @@ import msgspec
 
 from holdfast._values.annotations import annotations_of
 from holdfast.errors import InvalidValue
-from holdfast_proto.schema_names import DEFINITIONS, POINTER, DefinitionNames
+from holdfast_proto.values.schema_names import DEFINITIONS, POINTER, DefinitionNames
 
 JSON = "application/json"
 OCTETS = "application/octet-stream"

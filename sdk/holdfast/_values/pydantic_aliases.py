@@ -19,7 +19,7 @@ from typing import Any, cast
 from holdfast._values.mode import MODE
 from holdfast._values.row_rules import VALIDATORS, inside_validators
 from holdfast._values.rows import is_table, row_schema
-from holdfast_proto.related_rows import without_related_rows
+from holdfast_proto.values.related_rows import without_related_rows
 
 _EXTRA = ("extra_forbidden", "unexpected_keyword_argument")
 _FIELDS = frozenset({"model-fields", "typed-dict", "dataclass-args"})

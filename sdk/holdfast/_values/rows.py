@@ -25,7 +25,7 @@ from holdfast._values.changes import field_names
 from holdfast._values.parts import parts_of
 from holdfast._values.row_rules import without_rules
 from holdfast.errors import InvalidValue
-from holdfast_proto.related_rows import RELATED
+from holdfast_proto.values.related_rows import RELATED
 
 _Links = dict[str, int | list[int] | bool]
 

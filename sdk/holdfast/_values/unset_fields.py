@@ -20,8 +20,8 @@ from holdfast._values.mode import MODE
 from holdfast._values.parts import parts_of
 from holdfast._values.sets import amended
 from holdfast.errors import InvalidValue
-from holdfast_proto.defaulted_fields import DEFAULTED, DEFAULTED_START, without_defaulted
-from holdfast_proto.related_rows import RELATED_START, without_related_rows
+from holdfast_proto.values.defaulted_fields import DEFAULTED, DEFAULTED_START, without_defaulted
+from holdfast_proto.values.related_rows import RELATED_START, without_related_rows
 
 T = TypeVar("T")
 MARK = DEFAULTED_START

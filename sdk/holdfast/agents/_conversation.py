@@ -28,7 +28,7 @@ from holdfast.agents._turn import ApprovalRequest, Decision, TurnRunner
 from holdfast.agents._unanswered import NotedCall, describe_turn, noting_calls, noting_progress
 from holdfast.errors import DefinitionError
 from holdfast.handler import HandlerOptions
-from holdfast_proto.framing import FRAME_BYTES_MAX, SIZE_ADVICE, SIZE_GUIDE
+from holdfast_proto.journal.framing import FRAME_BYTES_MAX, SIZE_ADVICE, SIZE_GUIDE
 
 PAGE_TURNS_MAX = 200
 PAGE_BYTES_MAX = FRAME_BYTES_MAX - 4_096

@@ -43,7 +43,7 @@ from holdfast.agents._options import AgentOptions, is_handler_code, tool_options
 from holdfast.agents._turn import ApprovalRequest, Approver, Decision
 from holdfast.context import Future, StepOptions
 from holdfast.serde import BytesSerde
-from holdfast_proto.journal_commands import WAIT_STEP_PREFIX
+from holdfast_proto.journal.journal_commands import WAIT_STEP_PREFIX
 
 Call: TypeAlias = Callable[[], Awaitable[bytes | Exception]]
 Raises: TypeAlias = Sequence[type[Exception] | ExceptionType]

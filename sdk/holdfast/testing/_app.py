@@ -31,8 +31,8 @@ from holdfast.interceptor import Interceptor
 from holdfast.resources import Provider
 from holdfast_cluster.embedding import Process, VirtualClock
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.session import Limits, StreamUser
-from holdfast_proto.session import Session as NodeSession
+from holdfast_proto.sessions.session import Limits, StreamUser
+from holdfast_proto.sessions.session import Session as NodeSession
 
 HOST, FIRST_PORT = "127.0.0.1", 9080
 """The fictitious addresses that identify deployments. No socket listens on them."""

@@ -15,7 +15,7 @@ from holdfast.interceptor import Interceptor
 from holdfast.resources import Provider
 from holdfast.retry_policy import Duration, to_ms
 from holdfast.testing._driver import EngineConnection, EngineDriver
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 UNWINDING_ITERATIONS = 3
 """Number of loop iterations that cancelled steps get to finish."""

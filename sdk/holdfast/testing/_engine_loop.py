@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from holdfast._client.task_sends import BLOCKS_THE_TASK
 from holdfast.errors import UsageError
-from holdfast_proto.asyncio_internals import running_loop
+from holdfast_proto.system.asyncio_internals import running_loop
 
 T = TypeVar("T")
 

@@ -13,8 +13,8 @@ from holdfast_cluster.core.security.permissions import Permission
 from holdfast_cluster.core.security.tokens import Access, Entry, make_token
 from holdfast_cluster.programs.mcp.node_client import NodeClient
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.namespaces import NAMESPACE_HEADER
-from holdfast_proto.text import with_namespace_option
+from holdfast_proto.names.namespaces import NAMESPACE_HEADER
+from holdfast_proto.notation.text import with_namespace_option
 from tests.cluster.admin.live_node import ENTRIES, TOKENS, live_node, services
 
 STAGING, TYPO = {NAMESPACE_HEADER: "staging"}, {NAMESPACE_HEADER: "stagin"}

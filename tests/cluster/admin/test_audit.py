@@ -19,7 +19,7 @@ from holdfast_cluster.core.security.permissions import Permission
 from holdfast_cluster.node.grpc_server import GrpcServer, GrpcService
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import ingress_pb2, ingress_pb2_grpc
-from holdfast_proto.identifiers import decode_invocation_id, encode_awakeable_id
+from holdfast_proto.names.identifiers import decode_invocation_id, encode_awakeable_id
 from tests.cluster.admin.live_node import ENTRIES, TOKENS, live_node
 from tests.cluster.backup.site import Site, flush
 from tests.cluster.security.tenants import http

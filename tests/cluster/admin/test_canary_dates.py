@@ -15,7 +15,7 @@ from holdfast_partition_processor.catalog.presence import PROMOTION_MS_MAX, Pres
 from holdfast_partition_processor.catalog.worker_versions import WorkerOffer
 from holdfast_partition_processor.invoker.attempt.attempt_opening import _has_foreign_input
 from holdfast_partition_processor.model.command import Command, Deployment, PayloadRule, ServiceType, SetVersionUse
-from holdfast_proto.workers import FULL_SHARE, address_of_version
+from holdfast_proto.features.workers import FULL_SHARE, address_of_version
 from tests.cluster.admin.conftest import FakeManifest, MemoryNode, service
 
 HOUR_MS = 3_600_000

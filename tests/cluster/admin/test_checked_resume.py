@@ -21,8 +21,8 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.session import Limits
-from holdfast_proto.workers import NEWER_FIELD
+from holdfast_proto.features.workers import NEWER_FIELD
+from holdfast_proto.sessions.session import Limits
 from tests.partition_processor.leader.fakes import invocation_id
 from tests.partition_processor.leader.test_mover import NEW, Moving, process, version
 from tests.programs.pairs.virtual_loop import on_virtual_time

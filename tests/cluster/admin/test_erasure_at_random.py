@@ -31,7 +31,7 @@ from holdfast_cluster.admin.erasure import steps, tracker
 from holdfast_cluster.admin.erasure.documents import stored_erasures
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import STALLED
-from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
+from holdfast_proto.names.identifiers import decode_invocation_id, encode_invocation_id
 from tests.cluster.admin.live_node import TOKENS, live_node
 from tests.cluster.admin.test_erasure import places
 from tests.cluster.backup.site import Site

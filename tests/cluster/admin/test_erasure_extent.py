@@ -10,7 +10,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import FORMAT_VERSION
 from holdfast_partition_processor.model.release import OWNERS_FORMAT
 from holdfast_partition_processor.tables.store_file import FILE_TABLES
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.names.identifiers import encode_invocation_id
 from tests.cluster.admin.live_node import live_node
 from tests.cluster.admin.test_erasure_at_random import invocations, rows_with, settle
 from tests.waiting import until

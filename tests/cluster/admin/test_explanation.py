@@ -22,8 +22,8 @@ from holdfast_partition_processor.model.command import (
 )
 from holdfast_proto import admin_pb2
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.names.identifiers import encode_invocation_id
 from tests.cluster.admin.conftest import NOW_MS, MemoryNode
 from tests.cluster.explaining import explain_now
 

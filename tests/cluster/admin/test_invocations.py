@@ -20,8 +20,8 @@ from holdfast_partition_processor.model.command import Kill, StoredFrame
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_proto import admin_pb2, admin_pb2_grpc
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.names.identifiers import encode_invocation_id
 from tests.cluster.admin.conftest import PARTITIONS, MemoryNode, service
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from holdfast_cluster.admin.jobs import parts, runner, store
 from holdfast_cluster.core.routing.admin_error import Unavailable
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.job import JobState
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.names.identifiers import encode_invocation_id
 from tests.cluster.admin.live_node import live_node
 from tests.waiting import until
 
@@ -319,7 +319,7 @@ async def test_a_bulk_command_for_one_key_does_not_need_the_other_partitions(liv
     async def no_leader(self, partition, what):
         raise Unavailable("it has no leader")
 
-    monkeypatch.setattr("holdfast_proto.legacy_refusals._PHRASES", defaultdict(lambda: "an earlier wording"))
+    monkeypatch.setattr("holdfast_proto.features.legacy_refusals._PHRASES", defaultdict(lambda: "an earlier wording"))
     await live.send("/signup/a/run/send?delay=1h")
     monkeypatch.setattr(parts.JobParts, "step", no_leader)
     everything = await live.cli("invocations", "kill", "--service", "signup", "--yes")

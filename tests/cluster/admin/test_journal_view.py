@@ -9,8 +9,8 @@ import pytest
 from holdfast_cluster.admin.access.redaction import redact
 from holdfast_cluster.admin.invocations.journal_view import describe, entry, type_name
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.framing import encode_frame, is_command
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.journal.framing import encode_frame, is_command
 
 
 def value(text: str) -> pb.Value:

@@ -15,7 +15,7 @@ from holdfast_partition_processor.model.history import OUTBOX_COUNTER
 from holdfast_partition_processor.model.ids import partition_of_id
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.identifiers import decode_invocation_id
+from holdfast_proto.names.identifiers import decode_invocation_id
 
 reports = Service("reports")
 

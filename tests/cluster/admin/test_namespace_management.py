@@ -32,7 +32,7 @@ from holdfast_partition_processor.machine.namespaces import contents
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.namespace import Content
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.namespaces import NAMESPACE_HEADER
+from holdfast_proto.names.namespaces import NAMESPACE_HEADER
 from tests.cluster.admin.live_node import ENTRIES, TOKENS, live_node
 from tests.waiting import SECONDS_MAX, until
 

@@ -19,7 +19,7 @@ from holdfast_cluster.core.routing.admin_error import InvalidRequest, NotFound
 from holdfast_cluster.core.security.caller import Caller
 from holdfast_cluster.core.security.permissions import Permission
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.names.identifiers import encode_invocation_id
 from tests.cluster.admin.conftest import service
 
 

@@ -12,7 +12,7 @@ from holdfast_cluster.core.routing.admin_error import AdminError, InvalidRequest
 from holdfast_partition_processor.model.command import Effects, ServiceType, StoredFrame
 from holdfast_proto import admin_pb2
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType
+from holdfast_proto.journal.framing import MessageType
 from tests.cluster.admin.conftest import PARTITIONS, MemoryNode, service
 
 

@@ -17,7 +17,7 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import MessageType
+from holdfast_proto.journal.framing import MessageType
 from tests.partition_processor.leader.fakes import invocation_id
 from tests.partition_processor.leader.test_mover import OLD, Moving, process, version
 from tests.programs.pairs.virtual_loop import on_virtual_time

@@ -28,9 +28,9 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.flow import Flow, Limit, Use
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import protocol_pb2
-from holdfast_proto.framing import MessageType
-from holdfast_proto.identifiers import encode_invocation_id as name_of
-from holdfast_proto.namespaces import qualify
+from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.names.identifiers import encode_invocation_id as name_of
+from holdfast_proto.names.namespaces import qualify
 from tests.cluster.admin.conftest import PARTITIONS, MemoryNode, service
 from tests.cluster.admin.test_explanation import call, suspend
 

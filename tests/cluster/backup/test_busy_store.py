@@ -12,7 +12,7 @@ from holdfast_cluster.core.backup.busy_store import Patience
 from holdfast_cluster.core.backup.object_store import StoreBusy
 from holdfast_cluster.core.backup.record import Chain, Record, RecordedGroup, add_record, failed_listing, read_contents
 from holdfast_cluster.core.backup.verification import missing_end
-from holdfast_proto import buckets
+from holdfast_proto.network import buckets
 from tests.cluster.backup.built_archive import BuiltArchive, time_of
 from tests.cluster.backup.fake_cloud import fake_cloud, isolate
 from tests.cluster.backup.test_restore_guards import call

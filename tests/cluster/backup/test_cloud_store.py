@@ -202,7 +202,7 @@ def test_a_credentials_file_that_is_half_written_fails_only_until_it_is_complete
 @pytest.mark.parametrize("setting", ["AWS_CA_BUNDLE", "REQUESTS_CA_BUNDLE", "profile"])
 def test_a_private_authority_is_named_as_for_the_aws_cli(setting, tmp_path, monkeypatch):
     monkeypatch.setattr(cloud_store, "CLIENT_SECONDS_MIN", 0)
-    monkeypatch.setattr("holdfast_proto.buckets.RETRIES_MAX", 0)
+    monkeypatch.setattr("holdfast_proto.network.buckets.RETRIES_MAX", 0)
     authority, other, tls = trustme.CA(), trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     authority.issue_cert("127.0.0.1").configure_cert(tls)
     bundle, profile = tmp_path / "ca.pem", tmp_path / "config"

@@ -14,7 +14,7 @@ from holdfast_cluster.core.backup.archive_names import new_archive_name, newest_
 from holdfast_cluster.core.coordination.metadata import Addresses, NodeRow
 from holdfast_cluster.core.routing.admin_error import InvalidRequest, Unavailable
 from holdfast_partition_processor.model import tables as t
-from holdfast_proto.refusals import Reason
+from holdfast_proto.features.refusals import Reason
 from tests.cluster.backup.site import Site, flush, shorten_retries, write
 from tests.cluster.node.local_nodes import LocalNodes
 from tests.waiting import SECONDS_MAX, until

@@ -17,8 +17,8 @@ from holdfast_cluster.programs.bench.load import InFlight, Load
 from holdfast_cluster.programs.bench.observer import Observer
 from holdfast_cluster.programs.bench.verdict import Facts, LoopUse, NodeUse, judge
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.framing import MessageType
 from holdfast_proto.ingress_pb2 import InvokeResponse, Target
+from holdfast_proto.journal.framing import MessageType
 
 
 class FakeAdmin:

@@ -4,8 +4,8 @@ import pytest
 
 from holdfast._blobs.stores import INCOMING, MemoryStore
 from holdfast_cluster.programs.blobs.sweep import Look, Sweep, SweepRefused
-from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.scratch import folder_name
+from holdfast_proto.names.identifiers import encode_invocation_id
+from holdfast_proto.names.scratch import folder_name
 
 HOUR_MS = 3_600_000
 

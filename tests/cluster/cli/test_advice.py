@@ -11,7 +11,7 @@ import pytest
 from holdfast import Context, Endpoint, RetryableError, RetryPolicy, Service, TerminalError
 from holdfast_cluster.core.troubles.kinds import describe
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.system.wall_clock import wall_clock_ms
 from tests.waiting import eventually
 
 

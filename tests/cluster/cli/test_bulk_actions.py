@@ -15,7 +15,7 @@ from holdfast_cluster.cli.invocations.bulk_actions import BATCH_SIZE
 from holdfast_cluster.cli.main import cli
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import admin_pb2_grpc
-from holdfast_proto.refusals import REASON_METADATA, Reason
+from holdfast_proto.features.refusals import REASON_METADATA, Reason
 
 IDS = [f"inv_{number}" for number in range(2 * BATCH_SIZE + 20)]
 

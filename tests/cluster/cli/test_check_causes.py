@@ -3,7 +3,7 @@
 import pytest
 
 from holdfast_cluster.cli.invocations.check_causes import Incompatible, causes_of, paragraphs_of
-from holdfast_proto.text import marked_lines
+from holdfast_proto.notation.text import marked_lines
 from tests.cluster.cli.test_replay import APP, waiting
 
 CHANGED = """

@@ -13,7 +13,7 @@ from holdfast import Context, Endpoint, ObjectContext, Service, VirtualObject
 from holdfast.replaying import NotReplayable, check_journals
 from holdfast_cluster.cli.common.connection import connect
 from holdfast_cluster.cli.invocations.journals import read_journals
-from holdfast_proto.invocation_filter import InvocationFilter
+from holdfast_proto.notation.invocation_filter import InvocationFilter
 from tests import app
 from tests.cluster.real_node import RealNode
 from tests.cluster.sql.test_sql import rows

@@ -49,5 +49,5 @@ def test_a_token_in_a_pipe_is_read_only_once(tmp_path, monkeypatch):
     access = access_with(pipe)
     os.mkfifo(tmp_path / "another")
     (tmp_path / "another").replace(pipe)
-    monkeypatch.setattr("holdfast_proto.text.read_secret", lambda path: "a second read, which would block")
+    monkeypatch.setattr("holdfast_proto.notation.text.read_secret", lambda path: "a second read, which would block")
     assert access.token() == "first"

@@ -14,7 +14,7 @@ from holdfast_cluster.cli.cluster.trouble_screen import trouble_screen
 from holdfast_cluster.cli.common.output import commands_apart
 from holdfast_cluster.core.troubles.kinds import KINDS, describe
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.remedy import as_command
+from holdfast_proto.notation.remedy import as_command
 
 
 def trouble(kind, reason="no route", **fields):

@@ -26,7 +26,7 @@ from holdfast_partition_processor.model.command import (
 )
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
-from holdfast_proto.framing import MessageType, encode_frame
+from holdfast_proto.journal.framing import MessageType, encode_frame
 
 JSON = PayloadRule(content_type="application/json")
 

@@ -14,7 +14,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from holdfast_proto.identifiers import encode_awakeable_id
+from holdfast_proto.names.identifiers import encode_awakeable_id
 from tests.cluster.ingress.raw_http import ask, connect
 from tests.cluster.real_node import RealNode, start_node
 from tests.shared_nodes import shared

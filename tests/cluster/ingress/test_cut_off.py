@@ -18,7 +18,7 @@ from holdfast_partition_processor.model.action import InvocationCompleted, Outco
 from holdfast_partition_processor.model.command import Failure
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.names.identifiers import encode_invocation_id
 from tests.cluster.ingress.fakes import CATALOG, FakePartition
 from tests.cluster.ingress.raw_http import Answer, RawClient, ask, connect
 from tests.waiting import until

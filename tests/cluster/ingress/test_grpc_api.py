@@ -23,8 +23,8 @@ from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.command import Invoke
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto import protocol_pb2 as protocol
-from holdfast_proto.identifiers import encode_awakeable_id, encode_invocation_id
 from holdfast_proto.ingress_pb2_grpc import IngressStub, add_IngressServicer_to_server
+from holdfast_proto.names.identifiers import encode_awakeable_id, encode_invocation_id
 from tests.cluster.ingress.fakes import CATALOG, FakePartition
 from tests.waiting import until
 

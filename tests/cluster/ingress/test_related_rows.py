@@ -9,7 +9,7 @@ import pytest
 
 from holdfast import Client, Context, Endpoint, Service
 from holdfast.serde import serde_for
-from holdfast_proto.related_rows import without_related_rows
+from holdfast_proto.values.related_rows import without_related_rows
 from tests.cluster.real_node import start_node
 from tests.sdk.values.tables import Customer, Order
 

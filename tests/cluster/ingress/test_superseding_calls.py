@@ -34,9 +34,9 @@ from holdfast._client.ingress import ingress_error
 from holdfast.testing import Engine
 from holdfast_cluster.core.http.message import Request
 from holdfast_cluster.core.ingress.http_api import IngressHttp
-from holdfast_proto.constraints import misfit_of_input
 from holdfast_proto.endpoint_pb2 import Payload
-from holdfast_proto.schemas import TYPE_CHECKED_BYTES_MAX
+from holdfast_proto.values.constraints import misfit_of_input
+from holdfast_proto.values.schemas import TYPE_CHECKED_BYTES_MAX
 from tests.cluster.ingress.test_workflow_messages import post
 
 carts = Service("carts")

@@ -2,7 +2,7 @@
 
 from holdfast_cluster.core.config.loading import load
 from holdfast_cluster.node.node import Node
-from holdfast_proto.identifiers import INVOCATION_ID_BYTES, encode_invocation_id
+from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES, encode_invocation_id
 from tests.cluster.ingress.raw_http import connect
 
 PATHS = f"/invocations/{encode_invocation_id(bytes(INVOCATION_ID_BYTES))}/journal", "/deployments"

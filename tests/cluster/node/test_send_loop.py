@@ -11,8 +11,8 @@ from holdfast_cluster.core.config.loading import load
 from holdfast_cluster.node.node import Node
 from holdfast_partition_processor.leader import send_loop
 from holdfast_partition_processor.model.command import Effects
-from holdfast_proto.framing import MessageType
-from holdfast_proto.identifiers import decode_invocation_id
+from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.names.identifiers import decode_invocation_id
 from tests.waiting import SECONDS_MAX, until
 
 

@@ -13,7 +13,7 @@ from holdfast_cluster.core.routing.admission import BUDGET_MAX, BUDGET_MIN, Admi
 from holdfast_log.types import Overloaded
 from holdfast_partition_processor.model.command import HandlerType, Invoke, Target
 from holdfast_partition_processor.model.flow import Flow
-from holdfast_proto.namespaces import qualify
+from holdfast_proto.names.namespaces import qualify
 from tests.waiting import until
 
 

@@ -19,8 +19,8 @@ from holdfast._serving.worker.version import Release
 from holdfast.errors import WorkerRefused
 from holdfast.log import LogClient, LogUnavailable
 from holdfast_cluster.programs.sources.cluster_client import ClusterClient
-from holdfast_proto.connect_failures import Cause, cause_of, describe_causes
 from holdfast_proto.endpoint_pb2 import DiscoverResponse
+from holdfast_proto.network.connect_failures import Cause, cause_of, describe_causes
 from tests.cluster.real_node import run_cli
 from tests.cluster.security.certificates import DAY, Authority
 from tests.waiting import SECONDS_MAX, until

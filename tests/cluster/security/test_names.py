@@ -10,7 +10,7 @@ from holdfast_cluster.core.routing.admin_error import Forbidden
 from holdfast_cluster.core.security.caller import ForbiddenNamespace
 from holdfast_cluster.core.security.tokens import Tokens, TokensError, caller_with, make_token
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.namespaces import BadNamespace, namespace_of, qualify
+from holdfast_proto.names.namespaces import BadNamespace, namespace_of, qualify
 from tests.cluster.security.tenants import entry
 
 

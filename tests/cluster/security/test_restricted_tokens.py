@@ -16,7 +16,7 @@ from holdfast_cluster.admin.sql.columns import COLUMNS
 from holdfast_cluster.admin.sql.visibility import OWNERS, STATUS_COLUMNS
 from holdfast_cluster.core.security.tokens import make_token
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.names.identifiers import encode_invocation_id
 from tests.cluster.real_node import run_cli
 from tests.cluster.security.tenants import FOREIGN, FOREIGN_KEY, SECONDS, SECRET, Tenants, entry, http, serving_tenants
 from tests.shared_nodes import shared

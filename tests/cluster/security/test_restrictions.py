@@ -26,7 +26,7 @@ from holdfast_cluster.core.security.permissions import Permission
 from holdfast_cluster.core.security.tokens import Tokens, TokensError, make_token
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.text import Unreadable
+from holdfast_proto.notation.text import Unreadable
 from tests.cluster.security.tenants import entry
 from tests.system.releases import SECOND, THIRD, environment_of
 

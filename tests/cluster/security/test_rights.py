@@ -11,7 +11,7 @@ from holdfast_cluster.core.security.caller import HIDDEN, ForbiddenNamespace
 from holdfast_cluster.core.security.permissions import ROLES, Permission
 from holdfast_cluster.core.security.tokens import Access, Entry, Refusal
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.namespaces import parse_namespace, qualify
+from holdfast_proto.names.namespaces import parse_namespace, qualify
 from tests.cluster.admin.live_node import live_node
 from tests.cluster.security.fake_provider import fake_provider
 from tests.cluster.security.tenants import http

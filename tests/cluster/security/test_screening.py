@@ -22,7 +22,7 @@ from holdfast_cluster.core.security.tokens import Tokens
 from holdfast_cluster.node.grpc_server import GrpcServer, GrpcService
 from holdfast_log.runtime.tls import Tls
 from holdfast_proto import admin_pb2_grpc, http2
-from holdfast_proto.grpc_wire import SETTINGS, Code, start_call
+from holdfast_proto.sessions.grpc_wire import SETTINGS, Code, start_call
 from tests.cluster.ingress.raw_http import ScriptedHandler, connect, serving
 from tests.cluster.ingress.test_http2 import Client
 from tests.cluster.security.certificates import Authority

@@ -21,7 +21,7 @@ from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.model.command import Deployment, HandlerType
 from holdfast_proto.ingress_pb2 import SendRequest
 from holdfast_proto.ingress_pb2_grpc import IngressStub, add_IngressServicer_to_server
-from holdfast_proto.namespaces import qualify
+from holdfast_proto.names.namespaces import qualify
 from tests.cluster.ingress.fakes import COUNTER, GREETER, PUBLISH, FakePartition, handler
 from tests.cluster.ingress.raw_http import connect, serving
 from tests.cluster.security.token_files import ADA

@@ -13,7 +13,7 @@ import pytest
 
 from holdfast_partition_processor.model.scope import within
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.quantity import parse_duration
+from holdfast_proto.notation.quantity import parse_duration
 from tests.cluster.selection.site import FILTERS, parameters_of, populate, running_site, selected_by
 from tests.shared_nodes import shared
 

@@ -12,7 +12,7 @@ pytest.importorskip("confluent_kafka", reason="installed by make install")
 from holdfast_cluster.core.config.kafka_subscription import subscription_of
 from holdfast_cluster.programs.sources.feed import Blocker
 from holdfast_cluster.programs.sources.kafka.group import GroupMember
-from holdfast_proto.text import Unreadable
+from holdfast_proto.notation.text import Unreadable
 
 
 def test_an_invalid_property_is_named() -> None:

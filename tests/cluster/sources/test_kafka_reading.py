@@ -20,7 +20,7 @@ from holdfast_cluster.programs.sources.kafka.broker import watermarks
 from holdfast_cluster.programs.sources.kafka.route import Route, choose_route
 from holdfast_cluster.programs.sources.kafka.start_offset import Start, is_bound
 from holdfast_proto.admin_pb2 import KafkaBookmark, SyncKafkaBookmarksRequest
-from holdfast_proto.namespaces import qualify
+from holdfast_proto.names.namespaces import qualify
 from tests.cluster.sources.kafka_mock import FETCH, LIST_OFFSETS, OFFSET_COMMIT, OFFSET_FETCH, TOPIC, MockKafka
 from tests.cluster.sources.kafka_reading import (
     EARLIEST,

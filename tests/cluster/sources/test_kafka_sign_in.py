@@ -10,7 +10,7 @@ import pytest
 from holdfast_cluster.core.config.kafka_subscription import Plan, subscription_of
 from holdfast_cluster.programs.sources.kafka.sign_in import token_callback
 from holdfast_cluster.programs.sources.process import Subscriptions
-from holdfast_proto.text import Unreadable
+from holdfast_proto.notation.text import Unreadable
 from tests.waiting import until
 
 OAUTH = {"bootstrap.servers": "127.0.0.1:9", "security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "OAUTHBEARER"}

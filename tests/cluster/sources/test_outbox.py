@@ -20,7 +20,7 @@ from holdfast_cluster.programs.sources.outbox import reader
 from holdfast_cluster.programs.sources.outbox.reader import OutboxReader
 from holdfast_cluster.programs.sources.outbox.row import InvalidRow, record_of
 from holdfast_cluster.programs.sources.outbox.table import table_of
-from holdfast_proto.text import Unreadable
+from holdfast_proto.notation.text import Unreadable
 from tests.cluster.sources.fake_node import Node
 from tests.sdk.testing.scrambled_codec import Scrambled
 

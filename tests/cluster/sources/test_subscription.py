@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from holdfast_cluster.core.config.kafka_subscription import Handler, read_plan, subscription_of, with_variables
-from holdfast_proto.text import Unreadable, read
+from holdfast_proto.notation.text import Unreadable, read
 
 CLEAN = """
 [clusters.main]

@@ -14,9 +14,9 @@ from holdfast_cluster.admin.sql.input_search import INPUT_BYTES_MAX, HiddenBy
 from holdfast_cluster.admin.sql.scan.input_table import InputText, text_of
 from holdfast_cluster.admin.sql.scan.pages import MAY_CONTAIN, Filter, value_test
 from holdfast_cluster.cli.invocations import input_search
-from holdfast_proto.framing import CODEC_MARK
-from holdfast_proto.gathering import Item, pack
-from holdfast_proto.invocation_filter import quoted
+from holdfast_proto.features.gathering import Item, pack
+from holdfast_proto.journal.framing import CODEC_MARK
+from holdfast_proto.notation.invocation_filter import quoted
 from tests.cluster.real_node import RealNode
 
 VALUES = ("Müller", "100%", "a_b", "O'Brien", 'say "hi"', "C:\\new\\u0041", "ΟΔΟΣ", "名前 🙂", "a\nb", "Straße")

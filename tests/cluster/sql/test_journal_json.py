@@ -19,7 +19,7 @@ from holdfast_partition_processor.endpoints.http.stream import REFUSED
 from holdfast_partition_processor.machine.invocation.suspension import parse
 from holdfast_partition_processor.model.command import Failure
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal.framing import MessageType as M
 
 CALLEE = "inv_1callee"
 ENTRIES = [

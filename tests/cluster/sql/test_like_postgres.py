@@ -12,7 +12,7 @@ import pytest
 from holdfast_cluster.admin.sql.columns import COLUMNS, QueryError, Type
 from holdfast_cluster.admin.sql.result_formats import as_lists
 from holdfast_cluster.admin.sql.scan.values import signed, time_text
-from holdfast_proto.text import attribute_text
+from holdfast_proto.notation.text import attribute_text
 from tests.cluster.sql.twins import Twins
 from tests.system.sources import postgres
 

@@ -13,7 +13,7 @@ from holdfast_cluster.core.troubles.listing import TroubleLog
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.health import EndpointHealth
 from holdfast_partition_processor.model.command import VersionUse
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.system.wall_clock import wall_clock_ms
 from tests.cluster.troubles.test_activity import CATALOG, version
 
 
@@ -22,7 +22,9 @@ class Release:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self._seconds, self.health, self.queues = 10**9, EndpointHealth(), []
-        monkeypatch.setattr("holdfast_proto.wall_clock.time", SimpleNamespace(time_ns=lambda: self._seconds * 10**9))
+        monkeypatch.setattr(
+            "holdfast_proto.system.wall_clock.time", SimpleNamespace(time_ns=lambda: self._seconds * 10**9)
+        )
         self.catalog = CATALOG
         self._attention = Attention(
             "n1",

@@ -33,8 +33,8 @@ from holdfast_partition_processor.model.command import (
 )
 from holdfast_partition_processor.model.counts import AttemptCounts
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.session import Limits
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.sessions.session import Limits
+from holdfast_proto.system.wall_clock import wall_clock_ms
 from tests.cluster.admin.conftest import service
 from tests.partition_processor.endpoints.test_worker_pool import connect
 

@@ -17,8 +17,8 @@ from holdfast_cluster.core.troubles.listing import listed
 from holdfast_cluster.core.troubles.webhook import NotDelivered, Webhook
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.namespaces import qualify
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.names.namespaces import qualify
+from holdfast_proto.system.wall_clock import wall_clock_ms
 from tests.waiting import until
 from tests.webhook_receiver import SECRET, receiving
 

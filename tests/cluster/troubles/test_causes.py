@@ -15,7 +15,7 @@ from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.model.counts import FailureCause
 from holdfast_partition_processor.model.step_families import within_limit
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.remedy import as_command
+from holdfast_proto.notation.remedy import as_command
 
 NO_DEPLOYMENTS = Catalog.of(())
 HELD = pb.Trouble.BY_OPERATOR

@@ -15,7 +15,7 @@ from holdfast_cluster.core.troubles.kinds import WARNING, kind_name
 from holdfast_cluster.core.troubles.node_troubles import NodeTroubles
 from holdfast_cluster.node.credential_troubles import find_credential_troubles
 from holdfast_partition_processor.endpoints.http.request_identity import make_key
-from holdfast_proto import followed_files
+from holdfast_proto.system import followed_files
 from tests.cluster.security.certificates import DAY, Authority
 from tests.cluster.security.token_files import ADA, BOB, entry, refusal
 from tests.cluster.troubles.test_certificates import issued

@@ -13,7 +13,7 @@ from holdfast_cluster.cli.common import connection
 from holdfast_cluster.core.troubles.kinds import KINDS, describe, kind_name
 from holdfast_cluster.core.troubles.restarts import not_restarted
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.names.identifiers import encode_invocation_id
 from tests.cluster.real_node import run_cli
 from tests.tools import ROOT
 

@@ -17,7 +17,7 @@ from holdfast_cluster.core.troubles.announcer import Record
 from holdfast_cluster.core.troubles.kinds import KINDS, WARNING, describe, key_of
 from holdfast_cluster.node.node import Node
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.system.wall_clock import wall_clock_ms
 from tests.cluster.troubles.test_on_nodes import settings
 from tests.system.releases import PREVIOUS, SIXTH, environment_of
 from tests.waiting import SECONDS_MAX, until

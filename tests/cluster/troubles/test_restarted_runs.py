@@ -21,7 +21,7 @@ from holdfast_cluster.core.troubles.kinds import describe
 from holdfast_cluster.core.troubles.restarts import not_restarted
 from holdfast_cluster.node.failed_calls import count_failed_calls
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.remedy import as_command
+from holdfast_proto.notation.remedy import as_command
 from tests.cluster.admin.live_node import ENTRIES, live_node
 from tests.waiting import until
 from tests.webhook_receiver import receiving

@@ -17,8 +17,8 @@ from holdfast_cluster.admin.waits.explanation import explain
 from holdfast_cluster.core.troubles.listing import listed
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import ingress_pb2
-from holdfast_proto.identifiers import decode_invocation_id
-from holdfast_proto.namespaces import qualify
+from holdfast_proto.names.identifiers import decode_invocation_id
+from holdfast_proto.names.namespaces import qualify
 from holdfast_proto.protocol_pb2 import StepWait
 from tests.cluster.real_node import start_node
 from tests.cluster.troubles.watched_rig import WatchedRig, play

@@ -223,7 +223,7 @@ def play(scenario: Callable[[WatchedRig], Awaitable[None]], seed: int, directory
     with (
         reproducible(seed, loop),
         mock.patch("time.perf_counter", loop.time),
-        mock.patch("holdfast_proto.wall_clock.time", clock),
+        mock.patch("holdfast_proto.system.wall_clock.time", clock),
         mock.patch.object(announcer, "in_daemon_thread", without_thread),
         asyncio.Runner(loop_factory=lambda: loop) as runner,
     ):

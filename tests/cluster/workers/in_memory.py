@@ -16,7 +16,7 @@ from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSession
 from holdfast_partition_processor.invoker.attempt.leader_term import LeaderTerm
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.model.action import StartAttempt
-from holdfast_proto.workers import address_of_version
+from holdfast_proto.features.workers import address_of_version
 from tests.partition_processor.invoker.conftest import Bench, deployment
 
 ADDRESS = address_of_version("v1")

@@ -23,7 +23,7 @@ from benchmarks.harness.processes import free_ports
 from holdfast import Client, Context, Endpoint, Limit, Service, TerminalError
 from holdfast._handler.capacity import permit_waiters
 from holdfast.errors import DefinitionError
-from holdfast_proto.framing import HAND_BACK_SECONDS
+from holdfast_proto.journal.framing import HAND_BACK_SECONDS
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import command, listed, soon, worker
 from tests.shared_nodes import shared

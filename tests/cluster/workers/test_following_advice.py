@@ -7,7 +7,7 @@ import shlex
 import pytest
 
 from holdfast import Client, Context, RetryPolicy, Service
-from holdfast_proto.workers import FAILED_MIN
+from holdfast_proto.features.workers import FAILED_MIN
 from tests.cluster.workers.helpers import command, soon, worker
 from tests.cluster.workers.test_changed_inputs import deployment_of
 from tests.cluster.workers.test_moves import AN_HOUR, QUICK, node, reach, rolled  # noqa: F401

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from holdfast import Client, Context, Service
-from holdfast_proto.session import MIB
-from holdfast_proto.session_fragments import Fragmenter
+from holdfast_proto.sessions.session import MIB
+from holdfast_proto.sessions.session_fragments import Fragmenter
 from tests.cluster.workers.helpers import worker
 from tests.waiting import until
 
@@ -19,7 +19,7 @@ async def test_a_stopping_worker_delivers_its_last_result(real, key, monkeypatch
     monkeypatch.setattr(Fragmenter, "on_receipts", lambda *arguments: withheld.append(arguments))
     monkeypatch.setattr("holdfast._serving.worker.connector.ACKNOWLEDGE_SECONDS_MAX", 0)
     monkeypatch.setattr("holdfast._serving.sessions.session_host.CLOSE_SECONDS_MAX", 10)
-    monkeypatch.setattr("holdfast_proto.session_fragments.STUCK_SECONDS", 60 if receipts == "are late" else 0)
+    monkeypatch.setattr("holdfast_proto.sessions.session_fragments.STUCK_SECONDS", 60 if receipts == "are late" else 0)
 
     @service.handler
     async def echo(ctx: Context, text: str) -> str:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from holdfast_partition_processor.invoker.attempt.leader_term import LeaderTerm
 from holdfast_partition_processor.model.command import AttemptFailed
 from holdfast_partition_processor.model.invocation import Invocation, Reset, Status
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.names.identifiers import encode_invocation_id
 from tests.cluster.workers.in_memory import Leader, Worker
 from tests.waiting import until
 

@@ -12,7 +12,7 @@ import pytest
 from holdfast import Context, RetryPolicy, Service
 from holdfast_cluster.core.troubles.kinds import describe
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.framing import HAND_BACK_SECONDS
+from holdfast_proto.journal.framing import HAND_BACK_SECONDS
 from tests.cluster.workers.helpers import command, soon, worker
 from tests.cluster.workers.test_capacity import Jobs, node, numbered, results, send, served  # noqa: F401
 from tests.waiting import until

@@ -22,9 +22,9 @@ from holdfast_cluster.core.troubles.kinds import KINDS, Scope, advise_in, descri
 from holdfast_cluster.core.troubles.outcomes import SLOT_MS
 from holdfast_cluster.core.troubles.remedies import remedy_for_lost_deployment
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.identifiers import decode_invocation_id
-from holdfast_proto.remedy import as_command
-from holdfast_proto.text import with_namespace_option
+from holdfast_proto.names.identifiers import decode_invocation_id
+from holdfast_proto.notation.remedy import as_command
+from holdfast_proto.notation.text import with_namespace_option
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import command, labelled, listed, soon, worker
 from tests.cluster.workers.test_moves import AN_HOUR, QUICK

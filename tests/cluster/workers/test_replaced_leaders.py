@@ -16,8 +16,8 @@ from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType, encode_frame
-from holdfast_proto.workers import address_of_version
+from holdfast_proto.features.workers import address_of_version
+from holdfast_proto.journal.framing import MessageType, encode_frame
 from tests.cluster.workers.in_memory import ADDRESS, Leader, Worker
 from tests.partition_processor.invoker.conftest import deployment
 from tests.waiting import until

@@ -10,7 +10,7 @@ from holdfast_cluster.core.routing.links import Links
 from holdfast_log.network.transport_memory import MemoryNetwork
 from holdfast_log.runtime.scheduler import LoopScheduler
 from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
-from holdfast_proto.workers import address_of_version
+from holdfast_proto.features.workers import address_of_version
 from tests.partition_processor.endpoints.test_worker_pool import connect
 from tests.programs.pairs.virtual_loop import on_virtual_time
 

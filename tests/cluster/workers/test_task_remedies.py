@@ -8,8 +8,8 @@ from collections import Counter
 import pytest
 
 from holdfast import Client, Context, Service, TerminalError
-from holdfast_proto.django_tasks import task_path
-from holdfast_proto.workers import JOURNAL_SHAPE_METADATA
+from holdfast_proto.features.django_tasks import task_path
+from holdfast_proto.features.workers import JOURNAL_SHAPE_METADATA
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import command, soon, worker
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from holdfast import Client, Context, RetryPolicy, Service
-from holdfast_proto.read_window import ReadWindow
+from holdfast_proto.sessions.read_window import ReadWindow
 from tests.cluster.workers.helpers import check_reads_are_reported, labelled, worker
 
 pytestmark = [pytest.mark.slow, pytest.mark.discards_work]
@@ -18,7 +18,7 @@ async def test_a_node_reports_its_reads_without_waiting_for_frames(real, key):
 
 async def test_a_worker_that_does_not_ask_gets_no_report(real, key, monkeypatch):
     reports = []
-    monkeypatch.setattr("holdfast_proto.workers.WINDOW_METADATA", "holdfast-unknown")
+    monkeypatch.setattr("holdfast_proto.features.workers.WINDOW_METADATA", "holdfast-unknown")
     monkeypatch.setattr(ReadWindow, "on_report", lambda _, count, now: reports.append(count))
     async with worker(real, key, labelled(f"s{key}", "a")), Client(real.address) as client:
         assert [await client.call_by_name(f"s{key}", "who") for _ in range(3)] == ["a"] * 3
@@ -30,7 +30,7 @@ async def test_the_result_of_a_step_that_can_not_run_again_passes_and_so_does_a_
     service, recorded = Service(f"s{key}"), asyncio.Event()
 
     async def pay() -> str:
-        monkeypatch.setattr("holdfast_proto.grpc_wire.HOLD_SECONDS_MAX", 3_600)
+        monkeypatch.setattr("holdfast_proto.sessions.grpc_wire.HOLD_SECONDS_MAX", 3_600)
         monkeypatch.setattr(ReadWindow, "is_full", lambda _, now: True)
         return "paid"
 

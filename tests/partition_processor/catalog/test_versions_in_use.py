@@ -21,9 +21,9 @@ from holdfast_partition_processor.catalog.worker_versions import WorkerOffer, _s
 from holdfast_partition_processor.invoker.attempt.attempt_opening import handler_of
 from holdfast_partition_processor.machine.deployments import schedules_of
 from holdfast_partition_processor.model import command as c
-from holdfast_proto.events import SUBSCRIPTIONS
-from holdfast_proto.framing import PROTOCOL_VERSION
-from holdfast_proto.mcp_tools import PARAMETER_METADATA
+from holdfast_proto.features.events import SUBSCRIPTIONS
+from holdfast_proto.features.mcp_tools import PARAMETER_METADATA
+from holdfast_proto.journal.framing import PROTOCOL_VERSION
 
 EXCLUSIVE, ROLLBACK = c.HandlerType.EXCLUSIVE, c.OperatorChoice.ROLLBACK
 

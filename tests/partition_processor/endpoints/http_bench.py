@@ -22,8 +22,8 @@ from holdfast_partition_processor.model.command import (
     HandlerOptions,
     HttpEndpoint,
 )
-from holdfast_proto.framing import HEADER, decode_frames
 from holdfast_proto.http2 import Head, Http2Protocol, Http2Stream, Receiver, StreamLost, response_block
+from holdfast_proto.journal.framing import HEADER, decode_frames
 from tests.partition_processor.invoker.conftest import SETTINGS, RecordingHost, deployment
 from tests.partition_processor.invoker.conftest import Bench as SessionBench
 from tests.partition_processor.invoker.fake_endpoint import end, output

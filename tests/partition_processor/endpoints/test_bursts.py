@@ -7,9 +7,9 @@ import pytest
 from holdfast_partition_processor.endpoints.grpc import bursts
 from holdfast_partition_processor.endpoints.grpc.workers import WorkerPool
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import MessageType, encode_frame
-from holdfast_proto.namespaces import qualify
-from holdfast_proto.session import Limits
+from holdfast_proto.journal.framing import MessageType, encode_frame
+from holdfast_proto.names.namespaces import qualify
+from holdfast_proto.sessions.session import Limits
 from tests.partition_processor.endpoints.test_worker_pool import connect
 
 OPEN = encode_frame(MessageType.OPEN, b"")

@@ -12,8 +12,8 @@ from holdfast_partition_processor.endpoints.http.endpoints import HttpEndpoints,
 from holdfast_partition_processor.endpoints.http.http1 import Http1Link
 from holdfast_partition_processor.model.command import HttpEndpoint
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType as M
 from holdfast_proto.http2 import Receiver
+from holdfast_proto.journal.framing import MessageType as M
 from tests.partition_processor.endpoints.http1_server import Http1Server, response
 from tests.partition_processor.endpoints.http_bench import V7, effects
 from tests.partition_processor.endpoints.http_bench import bench as bench

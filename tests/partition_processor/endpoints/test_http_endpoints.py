@@ -27,10 +27,10 @@ from holdfast_partition_processor.model.command import (
 )
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import FRAME_BYTES_MAX, HEADER, REQUESTED_ACK, encode_frame
-from holdfast_proto.framing import MessageType as M
 from holdfast_proto.http2 import ErrorCode, Receiver
-from holdfast_proto.stack_traces import TRACE_CHARACTERS_MAX
+from holdfast_proto.journal.framing import FRAME_BYTES_MAX, HEADER, REQUESTED_ACK, encode_frame
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.journal.stack_traces import TRACE_CHARACTERS_MAX
 from tests.partition_processor.endpoints.http_bench import V7, Bench, Request, Script, effects, greets, refuses
 from tests.partition_processor.endpoints.http_bench import bench as bench
 from tests.partition_processor.invoker.attempt.test_hostile_endpoints import BAD_FRAMES

@@ -23,7 +23,7 @@ from holdfast_partition_processor.endpoints.address import (
 )
 from holdfast_partition_processor.endpoints.grpc.session import SessionOptions
 from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
-from holdfast_proto.session import SessionStream
+from holdfast_proto.sessions.session import SessionStream
 from tests.partition_processor.invoker.fake_endpoint import Connection, FakeEndpoint, Seen
 from tests.waiting import until
 

@@ -13,9 +13,9 @@ from holdfast import Service
 from holdfast.endpoint import Endpoint
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
-from holdfast_proto import grpc_wire
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.sessions import grpc_wire
 from tests.partition_processor.invoker.conftest import Bench, deployment
 from tests.partition_processor.invoker.fake_endpoint import frame
 from tests.tools import tool

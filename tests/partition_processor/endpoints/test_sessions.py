@@ -21,9 +21,9 @@ from holdfast_partition_processor.endpoints.grpc.session import SessionOptions
 from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
 from holdfast_partition_processor.model.command import AttemptFailed, Effects
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import MessageType as M
 from holdfast_proto.http2 import Http2Protocol
-from holdfast_proto.session import STREAM_ID_MAX, Limits
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.sessions.session import STREAM_ID_MAX, Limits
 from tests.partition_processor.invoker.conftest import INPUT, Bench
 from tests.partition_processor.invoker.fake_endpoint import (
     HELLO,

@@ -8,10 +8,10 @@ import pytest
 from holdfast._serving.sessions.session import LIMITS
 from holdfast_partition_processor.endpoints.grpc.workers import LOST_TICKS, WorkerPool
 from holdfast_partition_processor.invoker.versions import journal_check
-from holdfast_proto.framing import MessageType, encode_frame
-from holdfast_proto.session import MIB, Limits, Session
-from holdfast_proto.session_fragments import BURST_BYTES
-from holdfast_proto.workers import HEARTBEAT_SECONDS
+from holdfast_proto.features.workers import HEARTBEAT_SECONDS
+from holdfast_proto.journal.framing import MessageType, encode_frame
+from holdfast_proto.sessions.session import MIB, Limits, Session
+from holdfast_proto.sessions.session_fragments import BURST_BYTES
 from tests.partition_processor.endpoints.test_worker_pool import connect, opened
 from tests.programs.pairs.virtual_loop import on_virtual_time
 

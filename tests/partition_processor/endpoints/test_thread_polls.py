@@ -8,7 +8,7 @@ from holdfast_partition_processor.endpoints.http import thread_poll
 from holdfast_partition_processor.model.action import PermitsRetained
 from holdfast_partition_processor.model.command import HttpEndpoint, ReleasePermits
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto import http_binding
+from holdfast_proto.features import http_binding
 from tests.partition_processor.endpoints.http_bench import Bench, Request
 from tests.partition_processor.endpoints.http_bench import bench as bench
 from tests.partition_processor.invoker.conftest import INPUT

@@ -5,7 +5,7 @@ import pytest
 from holdfast_partition_processor.endpoints.grpc import workers
 from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
 from holdfast_partition_processor.endpoints.grpc.workers import WorkerPool
-from holdfast_proto.session import PROTOCOL_VIOLATION, Limits, Session
+from holdfast_proto.sessions.session import PROTOCOL_VIOLATION, Limits, Session
 from tests.waiting import until
 
 

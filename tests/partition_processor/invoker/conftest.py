@@ -33,7 +33,7 @@ from holdfast_partition_processor.model.command import (
 )
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.log_encoding import decode_batch, encode_command, join_batch
-from holdfast_proto.framing import HEADER_BYTES, MessageType, decode_frames, encode_frame
+from holdfast_proto.journal.framing import HEADER_BYTES, MessageType, decode_frames, encode_frame
 from tests.partition_processor.invoker.fake_endpoint import FakeEndpoint
 from tests.steady_loop import pytest_asyncio_loop_factories  # noqa: F401
 

@@ -13,8 +13,8 @@ import grpc.aio
 from benchmarks.harness.processes import free_ports
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.framing import decode_frames, encode_frame
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.journal.framing import decode_frames, encode_frame
 
 HELLO = ep.Hello(
     session_version=1,

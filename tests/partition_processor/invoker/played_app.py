@@ -13,9 +13,9 @@ from holdfast_partition_processor.invoker.queue.app_capacity import AppCapacity
 from holdfast_partition_processor.model.flow import Flow
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.framing import split_frames
-from holdfast_proto.session import Limits, Session
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.journal.framing import split_frames
+from holdfast_proto.sessions.session import Limits, Session
 from tests.partition_processor.invoker.conftest import INPUT, Bench
 from tests.partition_processor.invoker.fake_endpoint import frame
 

@@ -15,8 +15,8 @@ from holdfast_partition_processor.model.action import ForwardNotifications, Susp
 from holdfast_partition_processor.model.command import AttemptFailed, Effects, HandlerOptions, HandlerType
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import REQUESTED_ACK, encode_frame
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal.framing import REQUESTED_ACK, encode_frame
+from holdfast_proto.journal.framing import MessageType as M
 from tests.partition_processor.invoker.conftest import INPUT, NOW_MS, Bench
 from tests.partition_processor.invoker.fake_endpoint import Connection, Seen, end, frame, output, propose, run
 

@@ -30,7 +30,7 @@ from holdfast_partition_processor.model.action import (
 from holdfast_partition_processor.model.command import Batch, Command, Effects, HandlerType, Invoke, StoredFrame, Target
 from holdfast_partition_processor.model.log_encoding import decode_batch
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType
+from holdfast_proto.journal.framing import MessageType
 
 
 class FakeLog:

@@ -17,7 +17,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Effects, HandlerType, InvokedBy, StoredFrame, Target
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
-from holdfast_proto.framing import MessageType
+from holdfast_proto.journal.framing import MessageType
 
 
 class Recorder:

@@ -15,8 +15,8 @@ from holdfast_partition_processor.leader.pace import Pace
 from holdfast_partition_processor.model import command as c
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType
-from holdfast_proto.session import Limits
+from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.sessions.session import Limits
 from tests.partition_processor.leader.fakes import FakeInvoker, invocation_id, invoke
 from tests.partition_processor.leader.fixture import Fixture
 from tests.waiting import until

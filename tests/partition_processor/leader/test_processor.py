@@ -29,7 +29,7 @@ from holdfast_partition_processor.model.command import (
 from holdfast_partition_processor.model.flow import Use
 from holdfast_partition_processor.model.log_encoding import encode_batch, encode_command, join_batch
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType
+from holdfast_proto.journal.framing import MessageType
 from tests.partition_processor.leader.fakes import FakeWaiter, invocation_id, invoke, loop_iterations, output
 from tests.partition_processor.leader.fixture import Fixture, leading
 from tests.waiting import until

@@ -19,7 +19,7 @@ from holdfast_partition_processor.model.command import HandlerType, Missed, Reso
 from holdfast_partition_processor.model.ids import schedule_id
 from holdfast_partition_processor.model.schedule import LATE_MS, Schedule, delay_of
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
-from holdfast_proto.recurrence import Recurrence
+from holdfast_proto.notation.recurrence import Recurrence
 
 HOUR = 3_600_000
 CREATED = 1_000 * HOUR

@@ -9,7 +9,7 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.action import ScheduleChanged
 from holdfast_partition_processor.model.counts import PartitionCounts
 from holdfast_partition_processor.model.schedule import format_due_time
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.names.identifiers import encode_invocation_id
 from tests.partition_processor.machine.test_schedule_backlogs import ID, PERIOD, START, Partition
 
 

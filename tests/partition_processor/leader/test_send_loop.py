@@ -32,7 +32,7 @@ from holdfast_partition_processor.model.flow import FailureHandler, Flow, Limit,
 from holdfast_partition_processor.model.invocation import Extras
 from holdfast_partition_processor.model.spill import RecallInvocation, SpillAttempt
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal.framing import MessageType as M
 from tests.partition_processor.leader.fakes import FakeWaiter, invocation_id, invoke, loop_iterations
 from tests.partition_processor.leader.fixture import Fixture
 from tests.programs.pairs.virtual_loop import on_virtual_time

@@ -29,7 +29,7 @@ from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.schedule import Schedule
 from holdfast_partition_processor.model.tables import TIMERS, TimerKind, timer
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
-from holdfast_proto.namespaces import qualify
+from holdfast_proto.names.namespaces import qualify
 from tests.partition_processor.leader.fakes import loop_iterations
 from tests.waiting import until
 

@@ -17,8 +17,8 @@ from holdfast_partition_processor.tables.errors import StoreFull
 from holdfast_partition_processor.tables.store import LmdbStore, StoreOptions
 from holdfast_partition_processor.tables.write_back import WriteBackOptions
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType
-from holdfast_proto.namespaces import qualify
+from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.names.namespaces import qualify
 from tests.partition_processor.leader.fakes import invoke
 from tests.partition_processor.leader.fixture import Fixture, leading
 

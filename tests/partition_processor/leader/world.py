@@ -34,7 +34,7 @@ from holdfast_partition_processor.tables.memory_store import MemoryStorage, dige
 from holdfast_partition_processor.tables.store import LmdbStore
 from holdfast_partition_processor.tables.write_back import WriteBackOptions
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType
+from holdfast_proto.journal.framing import MessageType
 from tests.partition_processor.leader.fakes import FakeInvoker, FakeLog, output
 from tests.waiting import until
 

@@ -16,12 +16,12 @@ from holdfast_partition_processor.model.command import HandlerType, ResolvedCall
 from holdfast_partition_processor.model.flow import Flow, Limit, Use
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER, HEADER_BYTES, is_notification
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
-from holdfast_proto.journal_commands import COMMAND_MESSAGES
-from holdfast_proto.namespaces import local_name
-from holdfast_proto.scratch import folder_name
+from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, is_notification
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.journal.journal_commands import COMMAND_MESSAGES
+from holdfast_proto.names.identifiers import decode_invocation_id, encode_invocation_id
+from holdfast_proto.names.namespaces import local_name
+from holdfast_proto.names.scratch import folder_name
 
 Names = Callable[[str], str]
 """Maps a name in the script to the id that a handler would pass."""

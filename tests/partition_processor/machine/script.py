@@ -56,8 +56,8 @@ from holdfast_partition_processor.model.namespace import Content, Namespace, Quo
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType
-from holdfast_proto.identifiers import decode_invocation_id, encode_awakeable_id, encode_invocation_id
+from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, MessageType
+from holdfast_proto.names.identifiers import decode_invocation_id, encode_awakeable_id, encode_invocation_id
 from tests.partition_processor.machine.frames import frame_of, options_of, target_of
 from tests.partition_processor.machine.show import Formatter, Rows, read_all
 

@@ -25,8 +25,8 @@ from holdfast_partition_processor.model.schedule import Schedule
 from holdfast_partition_processor.model.tables import Storage
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER_BYTES, decode_frames, encode_frame
-from holdfast_proto.identifiers import decode_invocation_id
+from holdfast_proto.journal.framing import HEADER_BYTES, decode_frames, encode_frame
+from holdfast_proto.names.identifiers import decode_invocation_id
 from tests.partition_processor.machine.frames import show_frame
 
 Name = Callable[[bytes], str]

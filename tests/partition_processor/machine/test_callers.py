@@ -12,11 +12,11 @@ from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.ids import partition_of_id, workflow_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.release import required_format
-from holdfast_proto import endings
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import SIGNAL_CANCEL
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.features import endings
+from holdfast_proto.journal.framing import SIGNAL_CANCEL
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.names.identifiers import encode_invocation_id
 from tests.partition_processor.machine.test_endings import BROKEN, INPUT, TARGET, Partition
 
 PARTITIONS, DAY_MS, RELEASED = 64, 86_400_000, 4

@@ -14,7 +14,7 @@ from holdfast_partition_processor.model.ids import workflow_id
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import SIGNAL_FIRST_AWAKEABLE
+from holdfast_proto.journal.framing import SIGNAL_FIRST_AWAKEABLE
 
 RUN = c.Invoke(
     workflow_id("orders", "o"),

@@ -14,7 +14,7 @@ from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.log_encoding import decode_batch, encode_batch
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType
+from holdfast_proto.journal.framing import MessageType
 
 ID = bytes(8) + b"\x01" * 16
 TARGET = c.Target("shop", "order", None, c.HandlerType.SERVICE)

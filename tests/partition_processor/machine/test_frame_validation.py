@@ -15,10 +15,10 @@ from holdfast_partition_processor.model.command import HandlerType
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_partition_processor.model.invocation import Waiting
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.framing import encode_frame
-from holdfast_proto.identifiers import encode_awakeable_id, encode_invocation_id
-from holdfast_proto.journal_commands import COMMAND_MESSAGES
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.journal.framing import encode_frame
+from holdfast_proto.journal.journal_commands import COMMAND_MESSAGES
+from holdfast_proto.names.identifiers import encode_awakeable_id, encode_invocation_id
 from tests.partition_processor.machine.frames import FRAMES, frame_of
 
 INVOCATION_ID = encode_invocation_id(bytes(24))

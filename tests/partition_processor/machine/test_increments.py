@@ -9,8 +9,8 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.release import INCREMENTS_FORMAT
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import MessageType
-from holdfast_proto.namespaces import DEFAULT
+from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.names.namespaces import DEFAULT
 from tests.partition_processor.machine.test_namespaces import CALLER, Partition, target
 
 

@@ -10,7 +10,7 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.gathering import Membership
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.spill import SpillAttempt
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal.framing import MessageType as M
 from tests.partition_processor.machine.frames import target_of
 
 ID, OTHER = bytes(24), b"\1" * 24

@@ -18,7 +18,7 @@ from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.namespace import CloseNamespace, Content, DeleteContent
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.namespaces import qualify
+from holdfast_proto.names.namespaces import qualify
 
 SERVICE = qualify("eu", "orders")
 TARGET = c.Target(SERVICE, "place", "o", c.HandlerType.WORKFLOW_RUN)

@@ -10,7 +10,7 @@ from holdfast_partition_processor.model.action import Outcome, Reply
 from holdfast_partition_processor.model.log_encoding import decode_batch, encode_batch
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER_BYTES, MessageType
+from holdfast_proto.journal.framing import HEADER_BYTES, MessageType
 
 ID, NEW_ID = bytes(24), bytes(8) + b"n" * 16
 LARGE, SMALL = b"v" * (RETAINED_VALUE_BYTES_MAX + 1), b"v" * RETAINED_VALUE_BYTES_MAX

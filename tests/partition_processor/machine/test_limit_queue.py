@@ -16,7 +16,7 @@ from holdfast_partition_processor.model.invocation import Status
 from holdfast_partition_processor.model.release import RESERVED_STARTS_FORMAT, required_format
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType
+from holdfast_proto.journal.framing import MessageType
 
 USE = Use("model", Limit(3))
 LIMIT = limit_id(USE.name)

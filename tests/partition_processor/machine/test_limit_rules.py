@@ -13,7 +13,7 @@ from holdfast_partition_processor.model.flow import ALL_STEPS, Flow, Limit, Limi
 from holdfast_partition_processor.model.ids import limit_id, partition_of_id
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType
+from holdfast_proto.journal.framing import MessageType
 from tests.partition_processor.machine.test_limit_queue import ENDED, TARGET, World
 
 NAMES = ("model", "bank", "tenant:a", "tenant:b")

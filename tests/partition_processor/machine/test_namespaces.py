@@ -16,8 +16,8 @@ from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.release import NAMESPACES_FORMAT
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType
-from holdfast_proto.namespaces import DEFAULT, qualify
+from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.names.namespaces import DEFAULT, qualify
 
 CALLER = bytes(range(24))
 PAIRS = [("a", "b"), (DEFAULT, "b"), ("a", DEFAULT)]

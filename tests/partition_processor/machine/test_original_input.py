@@ -7,7 +7,7 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType
+from holdfast_proto.journal.framing import MessageType
 from tests.partition_processor.machine.test_large_reads import CART, ID, Partition
 
 

@@ -28,8 +28,8 @@ from holdfast_partition_processor.simulation.queue_checks import queue_faults
 from holdfast_partition_processor.tables.memory_store import MemoryStorage, digest
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER_BYTES, MessageType
-from holdfast_proto.identifiers import encode_awakeable_id, encode_invocation_id
+from holdfast_proto.journal.framing import HEADER_BYTES, MessageType
+from holdfast_proto.names.identifiers import encode_awakeable_id, encode_invocation_id
 from tests.durations import quick_and_slow
 from tests.partition_processor.machine.frames import frame_of, target_of
 

@@ -16,7 +16,7 @@ from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal.framing import MessageType as M
 
 DAY_MS = 86_400_000
 TARGET = c.Target("payments", "charge", None, c.HandlerType.SERVICE)

@@ -27,7 +27,7 @@ from holdfast_partition_processor.model.invocation import Status
 from holdfast_partition_processor.model.pause import paused_since_ms
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType
+from holdfast_proto.journal.framing import MessageType
 from tests.partition_processor.leader.fakes import invoke
 
 COUNT = 3

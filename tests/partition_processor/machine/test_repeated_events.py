@@ -10,7 +10,7 @@ from holdfast_partition_processor.machine.events import topics
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.event import Audience
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
-from holdfast_proto.framing import MessageType
+from holdfast_proto.journal.framing import MessageType
 
 
 @pytest.mark.parametrize(("first_format", "second_format"), [(4, 4), (4, 5), (5, 4), (5, 5)])

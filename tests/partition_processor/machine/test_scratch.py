@@ -7,11 +7,11 @@ from holdfast_partition_processor.machine.retention import scratch
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.release import required_format
-from holdfast_proto.framing import MessageType
-from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.namespaces import qualify
+from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.names.identifiers import encode_invocation_id
+from holdfast_proto.names.namespaces import qualify
+from holdfast_proto.names.scratch import folder_name
 from holdfast_proto.protocol_pb2 import UseScratchCommandMessage
-from holdfast_proto.scratch import folder_name
 from tests.simulation.scratch.world import World, frame
 
 CALL = c.Invoke(bytes(24), c.Target("jobs", "work", None, c.HandlerType.SERVICE), b"")

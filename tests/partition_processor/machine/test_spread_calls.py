@@ -15,7 +15,7 @@ from holdfast_partition_processor.model.ids import colocate_with_limit, limit_id
 from holdfast_partition_processor.model.release import SPREAD_CALLS_FORMAT
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType
+from holdfast_proto.journal.framing import MessageType
 
 PARTITIONS, CALLS = 4, 200
 FRESH = bytes(range(24))

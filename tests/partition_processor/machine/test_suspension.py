@@ -11,7 +11,7 @@ from holdfast_partition_processor.machine.journal.notification import completion
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_partition_processor.model.invocation import Waiting
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType, encode_frame
+from holdfast_proto.journal.framing import MessageType, encode_frame
 
 
 def result(number: int, succeeded: bool) -> bytes:

@@ -23,8 +23,8 @@ from holdfast_partition_processor.model.namespace import Content, Namespace, Quo
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_partition_processor.tables.memory_store import MemoryStorage, digest
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType
-from holdfast_proto.identifiers import encode_awakeable_id, encode_invocation_id
+from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.names.identifiers import encode_awakeable_id, encode_invocation_id
 
 IDS = [bytes([n]) * 24 for n in (0, 3, 0x80, 0xFF)]
 ids = st.sampled_from(IDS) | st.binary(max_size=30)

@@ -17,7 +17,7 @@ from holdfast_partition_processor.model.trace import (
 )
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER_BYTES, MessageType, encode_frame
+from holdfast_proto.journal.framing import HEADER_BYTES, MessageType, encode_frame
 
 TRACE, SPAN = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
 CONTEXT = TraceContext(bytes.fromhex(TRACE), bytes.fromhex(SPAN), 1, "vendor=x")

@@ -18,8 +18,8 @@ from holdfast_partition_processor.tables.large_values import LARGE_FRAME_BYTES, 
 from holdfast_partition_processor.tables.memory_store import MemoryStorage, digest
 from holdfast_partition_processor.tables.store import LmdbStore
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER_BYTES, pack_header
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal.framing import HEADER_BYTES, pack_header
+from holdfast_proto.journal.framing import MessageType as M
 from tests.partition_processor.tables.test_chunks import TARGET, invocation, stored_rows
 
 ID, DAY_MS = bytes(23) + b"\x01", 86_400_000

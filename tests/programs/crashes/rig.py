@@ -20,7 +20,7 @@ from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.machine.invocation.spills import read_queues
 from holdfast_partition_processor.tables.memory_store import MemoryStore
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import MessageType, encode_frame, split_frames
+from holdfast_proto.journal.framing import MessageType, encode_frame, split_frames
 from tests.programs.pairs.rig import Rig, _Node
 from tests.programs.pairs.scenario import Scenario
 from tests.programs.pairs.virtual_loop import VirtualLoop

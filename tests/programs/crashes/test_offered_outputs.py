@@ -28,8 +28,8 @@ from holdfast.serde import JsonSerde
 from holdfast_partition_processor.leader.leadership import FRAMES_AT_ONCE, LeaderHost
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Cancel, Kill, PauseInvocation
-from holdfast_proto.framing import HEADER, OFFERING_STREAMS_MAX, MessageType, encode_frame
-from holdfast_proto.identifiers import decode_invocation_id
+from holdfast_proto.journal.framing import HEADER, OFFERING_STREAMS_MAX, MessageType, encode_frame
+from holdfast_proto.names.identifiers import decode_invocation_id
 from tests.programs.crashes.rig import SYNC_SECONDS, CrashRig, commits_in_a_row
 from tests.programs.pairs.rig import reproducible
 from tests.programs.pairs.virtual_loop import VirtualLoop

@@ -54,8 +54,8 @@ from holdfast_partition_processor.simulation.queue_checks import queue_faults
 from holdfast_partition_processor.tables.memory_store import MemoryStore
 from holdfast_proto import admin_pb2 as admin
 from holdfast_proto import protocol_pb2 as protocol
-from holdfast_proto.framing import HEADER_BYTES
-from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
+from holdfast_proto.journal.framing import HEADER_BYTES
+from holdfast_proto.names.identifiers import decode_invocation_id, encode_invocation_id
 from tests.programs.pairs.scenario import START_MS, Scenario
 from tests.programs.pairs.virtual_loop import LockstepThreads, VirtualLoop
 

@@ -19,7 +19,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import RestartInvocation
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES, partition_of_id
 from holdfast_partition_processor.model.invocation import Status
-from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
+from holdfast_proto.names.identifiers import decode_invocation_id, encode_invocation_id
 from tests.durations import short_and_long
 from tests.programs.engine_run import attempt
 from tests.programs.interpreter import SERVICES, layers

@@ -16,7 +16,7 @@ from google.protobuf.wrappers_pb2 import StringValue
 
 from holdfast import Context, IngressError, Service, TerminalError
 from holdfast.testing import Engine, SyncEngine
-from holdfast_proto.schema_prefix import without_schema_prefix
+from holdfast_proto.values.schema_prefix import without_schema_prefix
 from tests.repository.documents import blocks, load
 from tests.repository.sources import ROOT
 

@@ -18,4 +18,4 @@ class _Unshuffled(random.Random):
 def use_listed_order(monkeypatch: pytest.MonkeyPatch, head_start_seconds: float = 30) -> None:
     """The long head start keeps a stall of the machine from letting the second address win."""
     monkeypatch.setattr(addresses, "RANDOM", _Unshuffled())
-    monkeypatch.setattr("holdfast_proto.dialling.HEAD_START_SECONDS", head_start_seconds)
+    monkeypatch.setattr("holdfast_proto.network.dialling.HEAD_START_SECONDS", head_start_seconds)

@@ -13,7 +13,7 @@ import pytest
 
 from holdfast._client import addresses
 from holdfast._client.addresses import Address, candidates, in_order, resolve
-from holdfast_proto.dialling import first_connection
+from holdfast_proto.network.dialling import first_connection
 
 
 @pytest.mark.parametrize(
@@ -91,7 +91,7 @@ async def test_the_addresses_of_a_target(target: str, expected: object, monkeypa
 async def test_the_first_connection_wins_and_nothing_else_stays_open(
     behaviours: str, outcome: str, attempts: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("holdfast_proto.dialling.HEAD_START_SECONDS", 0.001)
+    monkeypatch.setattr("holdfast_proto.network.dialling.HEAD_START_SECONDS", 0.001)
     tried: list[str] = []
     connected: list[str] = []
     another, tasks = asyncio.Event(), asyncio.all_tasks()

@@ -28,8 +28,8 @@ from holdfast_cluster.core.routing.remote_node import RemoteNode
 from holdfast_log.types import NotLeader
 from holdfast_partition_processor.model.action import Outcome
 from holdfast_proto import ingress_pb2 as pb
-from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.ingress_pb2_grpc import IngressStub, add_IngressServicer_to_server
+from holdfast_proto.names.identifiers import encode_invocation_id
 from tests.cluster.ingress.fakes import CATALOG, FakePartition
 from tests.sdk.client.listed_order import use_listed_order
 from tests.waiting import until

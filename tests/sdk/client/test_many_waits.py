@@ -11,8 +11,8 @@ import pytest
 from holdfast import Client
 from holdfast._client import links
 from holdfast_proto import ingress_pb2 as pb
-from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.ingress_pb2_grpc import IngressServicer, add_IngressServicer_to_server
+from holdfast_proto.names.identifiers import encode_invocation_id
 
 STREAMS_MAX = 4
 

@@ -26,8 +26,8 @@ from holdfast._client import ingress, records
 from holdfast._client.records import BATCH_BYTES_MAX, BATCH_RECORDS_MAX, Window
 from holdfast.testing import Engine
 from holdfast_proto import ingress_pb2 as pb
-from holdfast_proto.legacy_refusals import has_reason, refused_offset
-from holdfast_proto.refusals import Reason
+from holdfast_proto.features.legacy_refusals import has_reason, refused_offset
+from holdfast_proto.features.refusals import Reason
 from tests import app
 from tests.app import Line, add, greet, ping, price, value
 from tests.system.site import Site, create

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from holdfast._client.registering import parse_nodes
-from holdfast_proto.text import Unreadable
+from holdfast_proto.notation.text import Unreadable
 
 
 @pytest.mark.parametrize("given", ["a:8081,b:8081", "a:8081; b:8081", '"a:8081 b:8081"', " a:8081,\n'b:8081',"])

@@ -19,9 +19,9 @@ from holdfast._values.order import sorting_dicts
 from holdfast_cluster.core.ingress.identity import identity_of
 from holdfast_partition_processor.model.command import HandlerType, Target
 from holdfast_proto import ingress_pb2 as pb
-from holdfast_proto.identifiers import decode_invocation_id
 from holdfast_proto.ingress_pb2_grpc import IngressStub
-from holdfast_proto.namespaces import qualify
+from holdfast_proto.names.identifiers import decode_invocation_id
+from holdfast_proto.names.namespaces import qualify
 from tests.sdk.client.ledger_app import book, job, limited, payees, place
 from tests.sdk.client.relay import Relay, Route, relaying
 from tests.shared_nodes import shared

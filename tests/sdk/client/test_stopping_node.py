@@ -9,7 +9,7 @@ import pytest
 from holdfast import Unavailable
 from holdfast._client import ingress
 from holdfast_proto import ingress_pb2, ingress_pb2_grpc
-from holdfast_proto.refusals import REASON_METADATA, Reason
+from holdfast_proto.features.refusals import REASON_METADATA, Reason
 
 STOPS = 10
 

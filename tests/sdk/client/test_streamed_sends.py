@@ -21,8 +21,8 @@ from holdfast_cluster.core.security.guards import GrpcGuard
 from holdfast_cluster.core.security.permissions import Permission
 from holdfast_partition_processor.model.command import Invoke
 from holdfast_proto import ingress_pb2 as pb
-from holdfast_proto.identifiers import encode_invocation_id
 from holdfast_proto.ingress_pb2_grpc import add_IngressServicer_to_server
+from holdfast_proto.names.identifiers import encode_invocation_id
 from tests.cluster.ingress.fakes import CATALOG, FakePartition
 from tests.waiting import until
 

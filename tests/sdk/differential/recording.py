@@ -17,7 +17,7 @@ from holdfast.testing import Engine
 from holdfast_cluster.admin.invocations.view import invocation_detail
 from holdfast_partition_processor.model import tables as t
 from holdfast_proto import admin_pb2
-from holdfast_proto.identifiers import decode_invocation_id
+from holdfast_proto.names.identifiers import decode_invocation_id
 from tests.sdk.differential.programs import DURATION_SECONDS_MAX, KINDS, Case, Interpreter, Program, Trace, draw_case
 from tests.sdk.differential.worlds import play, service_for
 

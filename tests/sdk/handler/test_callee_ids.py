@@ -4,7 +4,7 @@ import pytest
 
 from holdfast import Context
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal.framing import MessageType as M
 from tests.sdk.bench import Bench, BenchCall
 from tests.sdk.inline_handlers import service
 

@@ -5,7 +5,7 @@ import pytest
 from holdfast._handler.journal import commands
 from holdfast._handler.journal.places import issued_at
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import REQUESTED_ACK, MessageType, encode_frame
+from holdfast_proto.journal.framing import REQUESTED_ACK, MessageType, encode_frame
 
 SIZES = [0, 1, 125, 126, 127, 128, 16_380, 16_381, 16_384, 2_097_152]
 

@@ -11,10 +11,10 @@ from holdfast._handler.journal.journal import Journal, ReplayNeeded
 from holdfast._handler.journal.rules import CANCELLED_SAGA_RULES
 from holdfast.errors import Cancelled
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.endings import COMMITTED
-from holdfast_proto.framing import SIGNAL_CANCEL, split_frames
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.journal_commands import PATCHED
+from holdfast_proto.features.endings import COMMITTED
+from holdfast_proto.journal.framing import SIGNAL_CANCEL, split_frames
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.journal.journal_commands import PATCHED
 
 CANCEL = pb.Notification(signal_id=SIGNAL_CANCEL).SerializeToString()
 APPROVAL = pb.Notification(signal_name="approval").SerializeToString()

@@ -10,7 +10,7 @@ import pytest
 from holdfast import ObjectContext, TerminalError, VirtualObject
 from holdfast._handler.attempt.attempt import Attempt
 from holdfast.handler import Handler
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal.framing import MessageType as M
 from tests.sdk import programs as p
 from tests.sdk.driver import Driver, DriverStream, Entry, MakeDriver, Record, check_every_prefix, timeless
 from tests.sdk.handler import asyncio_programs as more

@@ -18,8 +18,8 @@ from holdfast._handler.runners.time_slices import SLICE_MS
 from holdfast.serde import JsonSerde
 from holdfast.testing import Engine, HandlerFailed
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import REQUESTED_ACK
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal.framing import REQUESTED_ACK
+from holdfast_proto.journal.framing import MessageType as M
 from tests.sdk.bench import Bench
 from tests.sdk.inline_handlers import service
 

@@ -21,7 +21,7 @@ from holdfast import (
     VirtualObject,
 )
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal.framing import MessageType as M
 from tests.sdk import programs as p
 from tests.sdk.driver import AttemptFailed, MakeDriver
 from tests.sdk.inline_handlers import failure, service

@@ -11,7 +11,7 @@ from contextvars import ContextVar
 import pytest
 
 from holdfast import Context, Service
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal.framing import MessageType as M
 from tests.sdk.bench import Bench
 
 shared = Service("shared")

@@ -12,7 +12,7 @@ from holdfast._handler.replay.journal_check import JournalCheck
 from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import PROTOCOL_VERSION, MessageType
+from holdfast_proto.journal.framing import PROTOCOL_VERSION, MessageType
 
 approvals = Service("approvals")
 

@@ -9,8 +9,8 @@ from holdfast._handler.attempt.known_entries import SEARCHED_BYTES_MAX, KnownEnt
 from holdfast._handler.journal.journal import Journal
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType
-from holdfast_proto.passed_headers import SAGA_HEADER
+from holdfast_proto.features.passed_headers import SAGA_HEADER
+from holdfast_proto.journal.framing import MessageType
 
 
 @pytest.mark.parametrize("size", [0, SEARCHED_BYTES_MAX])

@@ -11,7 +11,7 @@ import pytest
 from holdfast import Context, Service
 from holdfast._handler.journal.mismatch import same
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal.framing import MessageType as M
 from tests.sdk import programs as p
 from tests.sdk.driver import Driver, DriverStream, MakeDriver
 

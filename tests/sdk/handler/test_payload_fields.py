@@ -2,7 +2,7 @@
 
 from holdfast._handler.attempt.payloads import _PAYLOADS
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.journal_commands import COMMAND_MESSAGES
+from holdfast_proto.journal.journal_commands import COMMAND_MESSAGES
 
 
 def test_every_field_with_a_user_value_is_listed_for_codecs():

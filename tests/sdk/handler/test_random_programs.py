@@ -14,7 +14,7 @@ from random import Random
 import pytest
 
 from holdfast import TerminalError
-from holdfast_proto.framing import SIGNAL_CANCEL
+from holdfast_proto.journal.framing import SIGNAL_CANCEL
 from tests.programs.trees import draw, interpret, machine
 from tests.sdk.driver import MakeDriver, check_every_prefix
 

@@ -10,7 +10,7 @@ from holdfast import Context
 from holdfast._handler.attempt.held_commands import HeldCommands
 from holdfast._handler.runners.async_runner import AsyncRunner
 from holdfast._serving.sessions.session import STAGED_ATTEMPTS_MAX
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal.framing import MessageType as M
 from tests.sdk.bench import Bench
 from tests.sdk.inline_handlers import service
 

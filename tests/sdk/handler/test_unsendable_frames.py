@@ -11,8 +11,8 @@ import pytest
 from holdfast import ObjectContext, VirtualObject, emit, record_progress
 from holdfast.testing import Engine
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.framing import split_frames
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.journal.framing import split_frames
 from tests.sdk.bench import Bench
 
 POISON = "poison"

@@ -9,7 +9,7 @@ from holdfast_cluster.admin.invocations.view import invocation_detail
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto import admin_pb2
-from holdfast_proto.identifiers import decode_invocation_id
+from holdfast_proto.names.identifiers import decode_invocation_id
 
 
 async def pass_time(engine: Engine, seconds: float) -> None:

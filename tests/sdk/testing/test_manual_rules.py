@@ -30,7 +30,7 @@ from holdfast import (
     saga,
 )
 from holdfast.testing import Engine
-from holdfast_proto.identifiers import decode_invocation_id, seed_of
+from holdfast_proto.names.identifiers import decode_invocation_id, seed_of
 from tests.sdk.testing.step_tools import pass_time, row_of, unconsumed
 
 

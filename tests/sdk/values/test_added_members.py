@@ -18,9 +18,9 @@ from holdfast.testing import Engine
 from holdfast_partition_processor.invoker.attempt.added_members import MemberFilter
 from holdfast_partition_processor.model.command import InvokedBy
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.defaulted_fields import without_defaulted
-from holdfast_proto.framing import MessageType, encode_frame
-from holdfast_proto.identifiers import PATH_HEADER
+from holdfast_proto.journal.framing import MessageType, encode_frame
+from holdfast_proto.names.identifiers import PATH_HEADER
+from holdfast_proto.values.defaulted_fields import without_defaulted
 from tests.sdk.values.tables import Login, Member
 
 MARKED = {"active": True, "$defaulted": ["active"]}

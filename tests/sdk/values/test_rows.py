@@ -18,7 +18,7 @@ from sqlmodel import Session, create_engine, select
 from holdfast import Context, InvalidValue, TerminalError, Workflow, WorkflowContext
 from holdfast.serde import serde_for
 from holdfast.testing import Engine
-from holdfast_proto.identifiers import PATH_HEADER
+from holdfast_proto.names.identifiers import PATH_HEADER
 from tests.sdk.inline_handlers import service
 from tests.sdk.values.tables import Customer, Line, Login, Member, Order, Table
 

@@ -27,7 +27,7 @@ from holdfast_partition_processor.simulation.world import World
 from holdfast_partition_processor.tables.overlay import Overlay
 from holdfast_partition_processor.tables.store import StoreOptions
 from holdfast_partition_processor.tables.store_file import StoreFile
-from holdfast_proto import buckets
+from holdfast_proto.network import buckets
 from tests.simulation.backup.bank import PARTITIONS
 from tests.simulation.backup.store import LockstepThread, SimulatedStore
 

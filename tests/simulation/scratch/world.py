@@ -32,11 +32,11 @@ from holdfast_partition_processor.tables.memory_store import MemoryStorage, deco
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.admin_pb2 import BackupStatus
-from holdfast_proto.framing import HEADER_BYTES
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.scratch import SCRATCH, folder_name
-from holdfast_proto.workflow_messages import START_HEADER, start_text
+from holdfast_proto.features.workflow_messages import START_HEADER, start_text
+from holdfast_proto.journal.framing import HEADER_BYTES
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.names.identifiers import encode_invocation_id
+from holdfast_proto.names.scratch import SCRATCH, folder_name
 from tests.programs.repartition.rig import rows_of
 
 HOUR_MS = 3_600_000

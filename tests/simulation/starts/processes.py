@@ -45,9 +45,9 @@ from holdfast_partition_processor.simulation.courier import SimulatedCourier
 from holdfast_partition_processor.simulation.environment import EPOCH_MS
 from holdfast_partition_processor.simulation.pipe import Pipe
 from holdfast_partition_processor.tables.memory_store import MemoryStore
-from holdfast_proto.grpc_wire import Code
-from holdfast_proto.session import MIB, Limits
-from holdfast_proto.workers import HEARTBEAT_SECONDS, address_of_version
+from holdfast_proto.features.workers import HEARTBEAT_SECONDS, address_of_version
+from holdfast_proto.sessions.grpc_wire import Code
+from holdfast_proto.sessions.session import MIB, Limits
 from tests.simulation.starts.scenario import NODES, Scenario
 
 VERSION = "v1"

@@ -20,7 +20,7 @@ from holdfast_partition_processor.catalog.flow_rules import FAIR_HEADER
 from holdfast_partition_processor.catalog.flow_templates import CallFlowOptions
 from holdfast_partition_processor.model.command import HandlerType, Invoke, Target
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.passed_headers import PRIORITY_HEADER
+from holdfast_proto.features.passed_headers import PRIORITY_HEADER
 from tests.simulation.starts.processes import NAMES, Cluster
 from tests.simulation.starts.scenario import LIMIT_NAME, NODES, NORMAL, Call, Disturbance, Scenario
 

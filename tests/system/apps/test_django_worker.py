@@ -11,7 +11,7 @@ from django.core.management import CommandError, call_command
 
 from holdfast.django import _unimported_tasks, discovery
 from holdfast.django.management.commands import holdfast_worker
-from holdfast_proto.workers import check_version
+from holdfast_proto.features.workers import check_version
 
 SERVICES = """
 from django.utils.functional import SimpleLazyObject

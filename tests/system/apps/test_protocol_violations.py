@@ -14,8 +14,8 @@ import pytest
 
 from holdfast_proto import admin_pb2
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import FRAME_BYTES_MAX, HEADER
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal.framing import FRAME_BYTES_MAX, HEADER
+from holdfast_proto.journal.framing import MessageType as M
 from tests.partition_processor.invoker.attempt.test_hostile_endpoints import BAD_FRAMES
 from tests.partition_processor.invoker.fake_endpoint import Connection, Script, Seen, end, error, output
 from tests.shared_nodes import shared

@@ -11,7 +11,7 @@ import pytest
 
 from holdfast import Blob, RetryableError, TerminalError, UsageError
 from holdfast._blobs.location import open_store
-from holdfast_proto.buckets import new_client
+from holdfast_proto.network.buckets import new_client
 
 SIZES = pytest.mark.parametrize("size", [10, 12 * 1024 * 1024])
 

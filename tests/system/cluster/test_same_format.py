@@ -12,8 +12,8 @@ import urllib.request
 import pytest
 
 from holdfast_partition_processor.model.ids import partition_of
-from holdfast_proto.keys import partition_key_of
-from holdfast_proto.session_fragments import FRAGMENT_BYTES_MAX
+from holdfast_proto.names.keys import partition_key_of
+from holdfast_proto.sessions.session_fragments import FRAGMENT_BYTES_MAX
 from holdfast_proto.version import PREVIOUS_VERSION, VERSION
 from tests.system.cluster.rollback_shop import CURRENT, PARTITION_COUNT, Load, Shop
 from tests.system.cluster.upgrade_load import SECONDS_MAX

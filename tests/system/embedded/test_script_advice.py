@@ -8,7 +8,7 @@ import pytest
 
 from holdfast._embedded.advice import with_server_hint
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.remedy import Notation, as_call
+from holdfast_proto.notation.remedy import Notation, as_call
 from tests.repository.sources import ROOT
 
 SERVER_ADVICE = re.compile(r"`holdfast (?!transactions sql)|\b(re)?deploy|\boperator\b|\bserve\(|HOLDFAST_[A-Z]")

@@ -15,7 +15,7 @@ from holdfast import Context, Service, asgi
 from holdfast_partition_processor.endpoints.http import hypercorn
 from holdfast_partition_processor.endpoints.http.endpoints import HttpEndpoints, HttpEnvironment
 from holdfast_partition_processor.model.command import AttemptFailed, Effects, HttpEndpoint
-from holdfast_proto.framing import MessageType
+from holdfast_proto.journal.framing import MessageType
 from tests.partition_processor.endpoints.http_bench import Bench
 from tests.waiting import until
 

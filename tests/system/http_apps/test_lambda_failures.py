@@ -26,7 +26,7 @@ from holdfast import (
 )
 from holdfast._handler.steps.process import retry_rules
 from holdfast._serving.http.attempt_request import AttemptRequest
-from holdfast_proto.framing import MessageType, split_frames
+from holdfast_proto.journal.framing import MessageType, split_frames
 from tests.cluster.real_node import start_node
 from tests.shared_nodes import shared
 from tests.system.http_apps import lambda_runtime

@@ -7,7 +7,7 @@ import pytest
 
 from holdfast_cluster.programs.mcp import tasks
 from holdfast_proto import admin_pb2 as admin
-from holdfast_proto.framing import MessageType
+from holdfast_proto.journal.framing import MessageType
 
 
 def detail(*commands, status=admin.RUNNING, signal=None):

@@ -25,7 +25,7 @@ from holdfast_cluster.programs.mcp.tasks import UnknownTask, was_cancelled
 from holdfast_cluster.programs.mcp.tools import Output, Tool, offered_name, service_of
 from holdfast_proto import admin_pb2
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.questions import Question
+from holdfast_proto.features.questions import Question
 
 
 @dataclass

@@ -13,7 +13,7 @@ import trustme
 from benchmarks.harness.processes import ROOT
 from holdfast.codec import MARK, decode
 from holdfast_cluster.programs.mcp.http import BODY_BYTES_MAX
-from holdfast_proto.questions import OPEN_ATTRIBUTE
+from holdfast_proto.features.questions import OPEN_ATTRIBUTE
 from tests.system.mcp_gateway.app import codec
 from tests.system.mcp_gateway.gateways import APP, HOLDFAST, HttpGateway, RawClient, invocation_of, tagged
 from tests.waiting import SECONDS_MAX

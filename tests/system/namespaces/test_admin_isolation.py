@@ -26,7 +26,7 @@ from holdfast_cluster.admin.sql.columns import COLUMNS
 from holdfast_cluster.core.security.tokens import make_token
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.admin_pb2_grpc import AdminStub
-from holdfast_proto.namespaces import SEPARATOR
+from holdfast_proto.names.namespaces import SEPARATOR
 from tests.cluster.real_node import RealNode
 from tests.cluster.security.endpoints import Endpoint, Outcome, all_endpoints
 from tests.cluster.security.tenants import FOREIGN, FOREIGN_KEY, SECONDS, Data, Tenants, entry, http

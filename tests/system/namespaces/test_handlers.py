@@ -9,7 +9,7 @@ import pytest
 
 import holdfast
 from holdfast import TerminalError
-from holdfast_proto.namespaces import qualify
+from holdfast_proto.names.namespaces import qualify
 from tests.system.namespaces import app
 from tests.system.namespaces.teams import PAIRS, UNTOUCHED, Team
 from tests.waiting import eventually

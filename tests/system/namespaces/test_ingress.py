@@ -14,9 +14,10 @@ import pytest
 from holdfast import Credentials, DefinitionError, Endpoint, IngressError, SyncClient
 from holdfast.discovery import manifest
 from holdfast_cluster.core.ingress import routes
-from holdfast_proto import endpoint_pb2, worker_pb2, workers
+from holdfast_proto import endpoint_pb2, worker_pb2
 from holdfast_proto import ingress_pb2 as pb
-from holdfast_proto.namespaces import SEPARATOR, qualify
+from holdfast_proto.features import workers
+from holdfast_proto.names.namespaces import SEPARATOR, qualify
 from holdfast_proto.worker_pb2_grpc import WorkersStub
 from tests.cluster.security.tenants import SECONDS, http
 from tests.system.namespaces import app

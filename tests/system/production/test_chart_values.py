@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from holdfast_proto.quantity import parse_size
+from holdfast_proto.notation.quantity import parse_size
 from tests.system.production.chart import APP, CHART, COMPANY, adapter_query, chart_of, template
 from tests.system.production.pod import Manifest
 from tests.system.releases import FIFTH

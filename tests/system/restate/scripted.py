@@ -24,9 +24,9 @@ from typing import Any
 from google.protobuf import json_format
 
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import REQUESTED_ACK, encode_frame, is_command, is_notification, split_frames
-from holdfast_proto.framing import MessageType as M
 from holdfast_proto.http2 import Head, Http2Protocol, Http2Stream, Receiver, StreamLost, response_block
+from holdfast_proto.journal.framing import REQUESTED_ACK, encode_frame, is_command, is_notification, split_frames
+from holdfast_proto.journal.framing import MessageType as M
 
 MODES = {"b": "BIDI_STREAM", "r": "REQUEST_RESPONSE"}
 PLACES = [f"{version}{mode}" for version in (5, 6, 7) for mode in MODES]

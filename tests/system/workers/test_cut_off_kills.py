@@ -14,7 +14,7 @@ from benchmarks.apps import endless
 from benchmarks.harness.cluster import Cluster, Machine
 from benchmarks.harness.processes import Process
 from holdfast import SyncClient
-from holdfast_proto.framing import DETACHED_STEP_MS
+from holdfast_proto.journal.framing import DETACHED_STEP_MS
 from tests.cluster.real_node import run_cli
 from tests.system.half_open import Proxy
 from tests.system.releases import unexpected_tracebacks

@@ -24,8 +24,8 @@ from holdfast_cluster.core.routing.admin_error import AdminError, Forbidden
 from holdfast_cluster.core.security.caller import Caller
 from holdfast_cluster.core.troubles.kinds import is_of_work
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.namespaces import local_text, qualify
-from holdfast_proto.text import with_namespace_option
+from holdfast_proto.names.namespaces import local_text, qualify
+from holdfast_proto.notation.text import with_namespace_option
 
 
 def check_reach(operation: Operation[Any, Any], caller: Caller, what: str) -> None:

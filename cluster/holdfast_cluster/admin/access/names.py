@@ -16,8 +16,8 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 from holdfast_cluster.core.routing.admin_error import Forbidden
-from holdfast_proto.namespaces import SEPARATOR, local_text, qualify, reference_to
-from holdfast_proto.text import with_namespace_option
+from holdfast_proto.names.namespaces import SEPARATOR, local_text, qualify, reference_to
+from holdfast_proto.notation.text import with_namespace_option
 
 M = TypeVar("M", bound=Message)
 

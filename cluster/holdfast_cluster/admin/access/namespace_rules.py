@@ -13,7 +13,7 @@ from holdfast_cluster.admin.access.restrictions import RestrictedCall, confine_t
 from holdfast_cluster.admin.deployments.registry import unknown_deployment
 from holdfast_cluster.core.routing.admin_error import Forbidden, InvalidRequest
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.namespaces import NAMESPACE_HEADER, namespace_of
+from holdfast_proto.names.namespaces import NAMESPACE_HEADER, namespace_of
 
 
 async def by_name(call: RestrictedCall, request: Message) -> Any:

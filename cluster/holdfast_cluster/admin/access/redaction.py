@@ -26,8 +26,8 @@ from holdfast_cluster.admin.waits.cause_text import put_into_words
 from holdfast_cluster.core.security.caller import HIDDEN
 from holdfast_cluster.core.troubles.kinds import KINDS, describe
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto import legacy_texts
-from holdfast_proto.framing import MessageType, is_notification
+from holdfast_proto.features import legacy_texts
+from holdfast_proto.journal.framing import MessageType, is_notification
 
 _VISIBLE: Mapping[str, str] = {
     # deployments and services

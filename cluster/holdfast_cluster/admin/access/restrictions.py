@@ -34,7 +34,7 @@ from holdfast_cluster.core.security.caller import HIDDEN, Caller
 from holdfast_cluster.core.troubles.kinds import advise_in, describe, is_of_work
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.namespaces import namespace_of, reference_to
+from holdfast_proto.names.namespaces import namespace_of, reference_to
 
 T = TypeVar("T")
 

@@ -15,8 +15,8 @@ from holdfast_cluster.core.routing.admin_error import AdminError
 from holdfast_partition_processor.leader.clock import SteadyClock
 from holdfast_partition_processor.leader.clock_agreement import ClockAgreement, ClockReport, PeerClock
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.quantity import format_duration
-from holdfast_proto.refusals import Reason
+from holdfast_proto.features.refusals import Reason
+from holdfast_proto.notation.quantity import format_duration
 
 CLOCK_OF_NODE = NodeMethod("ClockOfNode", NOTHING, as_msgpack(ClockReport))
 

@@ -21,9 +21,9 @@ from holdfast_cluster.core.coordination.metadata import NodeState
 from holdfast_cluster.core.routing.admin_error import AdminError
 from holdfast_cluster.core.troubles.kinds import KINDS
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.legacy_refusals import has_reason
-from holdfast_proto.refusals import Reason
-from holdfast_proto.text import with_address_option
+from holdfast_proto.features.legacy_refusals import has_reason
+from holdfast_proto.features.refusals import Reason
+from holdfast_proto.notation.text import with_address_option
 
 logger = logging.getLogger(__name__)
 

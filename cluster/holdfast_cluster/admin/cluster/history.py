@@ -12,7 +12,7 @@ from holdfast_cluster.admin.node_methods import NodeMethod, as_json, as_msgpack
 from holdfast_cluster.core.metrics.history import RINGS, Point, Slots, merged
 from holdfast_cluster.core.routing.admin_error import InvalidRequest
 from holdfast_cluster.core.security.caller import Caller
-from holdfast_proto.namespaces import local_name
+from holdfast_proto.names.namespaces import local_name
 
 HISTORY_OF_NODE = NodeMethod("HistoryOfNode", as_json(int), as_msgpack(Slots))
 

@@ -40,7 +40,7 @@ from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 ANSWER_SECONDS_MAX = 3.0
 """Longest wait for a leader's report on its partition. After that, the partition is shown without a leader."""

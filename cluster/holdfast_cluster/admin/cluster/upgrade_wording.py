@@ -8,7 +8,7 @@ from holdfast_partition_processor.model.command import FORMAT_VERSION, PEER_FORM
 from holdfast_partition_processor.model.release import WAITING_CHANGES
 from holdfast_partition_processor.model.upgrade import Laggards, UpgradePhase
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.quantity import format_duration
+from holdfast_proto.notation.quantity import format_duration
 from holdfast_proto.version import FINISH_UPGRADE, PREVIOUS_VERSION
 
 _UPGRADE = f"upgrade to data format {FORMAT_VERSION}"

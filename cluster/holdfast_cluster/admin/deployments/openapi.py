@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from holdfast_cluster.admin.documents import parse_json
-from holdfast_proto.schema_names import DEFINITIONS, POINTER, DefinitionNames
+from holdfast_proto.values.schema_names import DEFINITIONS, POINTER, DefinitionNames
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2, endpoint_pb2

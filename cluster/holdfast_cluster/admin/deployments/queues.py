@@ -10,7 +10,7 @@ from holdfast_partition_processor.invoker.attempt.attempt import WAITING
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.workers import version_at
+from holdfast_proto.features.workers import version_at
 
 NO_PROCESS = "no process of its app is connected"
 NOT_REACHED = "its app can't be reached, or declines requests"

@@ -81,11 +81,17 @@ from holdfast_partition_processor.model.command import (
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.release import UpgradeIncomplete
 from holdfast_proto.endpoint_pb2 import Options
-from holdfast_proto.identifiers import new_deployment_id
-from holdfast_proto.namespaces import DEFAULT, local_name
-from holdfast_proto.quantity import format_duration
-from holdfast_proto.wall_clock import wall_clock_ms
-from holdfast_proto.workers import ABSENT_WORKERS_ADVICE, FULL_SHARE, address_of_version, check_version, version_at
+from holdfast_proto.features.workers import (
+    ABSENT_WORKERS_ADVICE,
+    FULL_SHARE,
+    address_of_version,
+    check_version,
+    version_at,
+)
+from holdfast_proto.names.identifiers import new_deployment_id
+from holdfast_proto.names.namespaces import DEFAULT, local_name
+from holdfast_proto.notation.quantity import format_duration
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 DISCOVERY_SECONDS_MAX = 10.0
 METADATA_MAX = 64

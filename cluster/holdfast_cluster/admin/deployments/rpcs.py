@@ -33,7 +33,7 @@ from holdfast_partition_processor.catalog.registration import Registration, Regi
 from holdfast_partition_processor.endpoints.http.uri import is_http
 from holdfast_partition_processor.model.command import HttpEndpoint
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.workers import FULL_SHARE
+from holdfast_proto.features.workers import FULL_SHARE
 
 _OUTCOMES = {
     RegistrationOutcome.CREATED: pb.RegisterDeploymentResponse.CREATED,

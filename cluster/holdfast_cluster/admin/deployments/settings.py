@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
 from holdfast_cluster.admin.documents import enum_name
-from holdfast_proto.quantity import BadQuantity, format_duration
-from holdfast_proto.text import strip_input
+from holdfast_proto.notation.quantity import BadQuantity, format_duration
+from holdfast_proto.notation.text import strip_input
 
 if TYPE_CHECKING:
     from google.protobuf.descriptor import FieldDescriptor

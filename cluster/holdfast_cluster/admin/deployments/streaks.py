@@ -17,7 +17,7 @@ from holdfast_cluster.admin.node_core import ANSWER_SECONDS_MAX, NodeCore
 from holdfast_cluster.admin.node_methods import NodeMethod, as_msgpack
 from holdfast_partition_processor.invoker.versions.outcomes import Streaks
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.workers import STREAK_MAX
+from holdfast_proto.features.workers import STREAK_MAX
 
 
 class HandlerOutcomes(msgspec.Struct, frozen=True, array_like=True):

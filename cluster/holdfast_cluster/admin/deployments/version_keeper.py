@@ -20,7 +20,7 @@ from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.presence import Presence
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model.command import OperatorChoice
-from holdfast_proto.workers import version_at
+from holdfast_proto.features.workers import version_at
 
 logger = logging.getLogger(__name__)
 

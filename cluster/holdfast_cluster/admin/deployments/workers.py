@@ -24,9 +24,9 @@ from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.in_use import is_replaced
 from holdfast_partition_processor.model.command import Deployment, OperatorChoice
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.text import one_line
-from holdfast_proto.wall_clock import wall_clock_ms
-from holdfast_proto.workers import version_at
+from holdfast_proto.features.workers import version_at
+from holdfast_proto.notation.text import one_line
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 WORKERS_OF_NODE = NodeMethod("WorkersOfNode", NOTHING, as_protobuf(pb.NodeWorkers))
 """The internal method that returns a node's `local_workers`."""

@@ -8,7 +8,7 @@ import msgspec
 
 from holdfast_cluster.admin.erasure.remains import Marks
 from holdfast_partition_processor.model import tables as t
-from holdfast_proto.namespaces import namespace_of
+from holdfast_proto.names.namespaces import namespace_of
 
 LEFT_IDS_MAX = 100
 """All records are read in each round of the tracker, so they must be small."""

@@ -21,8 +21,8 @@ from holdfast_cluster.core.routing.admin_error import Refused
 from holdfast_partition_processor.machine.events.waits import object_receiver
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES
 from holdfast_partition_processor.model.scope import split as split_scope
-from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.namespaces import local_name, namespace_of
+from holdfast_proto.names.identifiers import encode_invocation_id
+from holdfast_proto.names.namespaces import local_name, namespace_of
 
 NAMED_MAX = 5
 ELSEWHERE = "invocations in another namespace"

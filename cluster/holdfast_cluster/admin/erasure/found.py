@@ -18,12 +18,12 @@ from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES, partitio
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.scope import split as split_scope
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.events import EVENT_HEADER, EVENT_KEY_HEADER
-from holdfast_proto.framing import HEADER_BYTES, SIGNAL_CANCEL
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.gathering import unpack_items
-from holdfast_proto.identifiers import decode_awakeable_id, decode_invocation_id
-from holdfast_proto.namespaces import namespace_of, resolve_reference
+from holdfast_proto.features.events import EVENT_HEADER, EVENT_KEY_HEADER
+from holdfast_proto.features.gathering import unpack_items
+from holdfast_proto.journal.framing import HEADER_BYTES, SIGNAL_CANCEL
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.names.identifiers import decode_awakeable_id, decode_invocation_id
+from holdfast_proto.names.namespaces import namespace_of, resolve_reference
 
 _SENT_AS_CALLS = (MessageKind.CALL, MessageKind.EVENT)
 

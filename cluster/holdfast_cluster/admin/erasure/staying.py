@@ -14,7 +14,7 @@ from typing import NamedTuple
 from holdfast_cluster.admin.erasure.documents import LEFT_IDS_MAX
 from holdfast_cluster.admin.erasure.extent import NAMED_MAX, Extent
 from holdfast_cluster.admin.erasure.found import Found, owner_of
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.names.identifiers import encode_invocation_id
 
 NOT_SEARCHED = (
     "your databases, with the results of transaction steps in holdfast_transactions, and the outbox",

@@ -28,7 +28,7 @@ from holdfast_partition_processor.model.history import OUTBOX_COUNTER
 from holdfast_partition_processor.model.ids import NO_CALLEE
 from holdfast_partition_processor.model.release import OWNERS_FORMAT
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.namespaces import namespace_of
+from holdfast_proto.names.namespaces import namespace_of
 
 ROWS_PER_ITERATION = 200
 SEARCH_SECONDS = 2.0

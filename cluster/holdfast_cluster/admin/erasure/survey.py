@@ -31,7 +31,7 @@ from holdfast_partition_processor.model.job import Job, JobItem, JobPart
 from holdfast_partition_processor.model.schedule import Schedule
 from holdfast_partition_processor.model.scope import split as split_scope
 from holdfast_proto import admin_pb2, protocol_pb2
-from holdfast_proto.namespaces import local_name, namespace_of, qualify
+from holdfast_proto.names.namespaces import local_name, namespace_of, qualify
 
 ROWS_AT_ONCE = 200
 MATCHED_CHARACTERS_MAX = 64

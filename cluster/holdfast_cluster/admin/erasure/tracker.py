@@ -48,8 +48,8 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import PutDocument
 from holdfast_partition_processor.model.history import ARCHIVE_DOCUMENT, HISTORY_START
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.back_off import BackOff
-from holdfast_proto.namespaces import namespace_of
+from holdfast_proto.names.namespaces import namespace_of
+from holdfast_proto.system.back_off import BackOff
 
 logger = logging.getLogger(__name__)
 

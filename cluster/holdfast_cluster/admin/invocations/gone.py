@@ -16,8 +16,8 @@ from holdfast_log.types import LogError
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.history import HISTORY_START
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.names.identifiers import encode_invocation_id
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 IDS_MAX = 1_000
 """The ids in one request, whose rows are read on the event loop."""

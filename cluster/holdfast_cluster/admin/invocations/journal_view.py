@@ -26,7 +26,7 @@ from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.tables import TableReader
 from holdfast_proto import admin_pb2
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import (
+from holdfast_proto.journal.framing import (
     HEADER,
     HEADER_BYTES,
     SIGNAL_CANCEL,
@@ -35,10 +35,10 @@ from holdfast_proto.framing import (
     is_command,
     is_notification,
 )
-from holdfast_proto.identifiers import encode_awakeable_id, encode_invocation_id
-from holdfast_proto.journal_commands import COMMAND_MESSAGES, Visible, commands_where
-from holdfast_proto.quantity import format_duration
-from holdfast_proto.text import attribute_text
+from holdfast_proto.journal.journal_commands import COMMAND_MESSAGES, Visible, commands_where
+from holdfast_proto.names.identifiers import encode_awakeable_id, encode_invocation_id
+from holdfast_proto.notation.quantity import format_duration
+from holdfast_proto.notation.text import attribute_text
 
 M = MessageType
 

@@ -36,9 +36,9 @@ from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.scope import split as split_scope
 from holdfast_partition_processor.model.tables import Storage
 from holdfast_proto import admin_pb2
-from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
-from holdfast_proto.invocation_filter import Condition, InvalidFilter, InvocationFilter
-from holdfast_proto.text import attribute_text
+from holdfast_proto.names.identifiers import MalformedIdentifier, decode_invocation_id
+from holdfast_proto.notation.invocation_filter import Condition, InvalidFilter, InvocationFilter
+from holdfast_proto.notation.text import attribute_text
 
 PAGE_DEFAULT = 100
 PAGE_MAX = 1_000

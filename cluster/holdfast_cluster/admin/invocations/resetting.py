@@ -38,12 +38,12 @@ from holdfast_partition_processor.model.failures import KILLED
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.release import GONE_CALLEES_FORMAT
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.django_tasks import is_task
-from holdfast_proto.framing import MessageType
-from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.remedy import AUTO, KEEP, LATEST, Notation
+from holdfast_proto.features.django_tasks import is_task
+from holdfast_proto.features.workers import JOURNAL_SHAPE_METADATA
+from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.names.identifiers import encode_invocation_id
+from holdfast_proto.notation.remedy import AUTO, KEEP, LATEST, Notation
 from holdfast_proto.version import FINISH_UPGRADE
-from holdfast_proto.workers import JOURNAL_SHAPE_METADATA
 
 STEP_CHARACTERS_MAX = 1_000
 STEPS_LISTED_MAX = 100

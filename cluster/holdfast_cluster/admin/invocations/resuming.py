@@ -24,8 +24,8 @@ from holdfast_partition_processor.model.action import Outcome, Reply
 from holdfast_partition_processor.model.command import Deployment, MoveInvocation, ResumeInvocation
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.remedy import AUTO, KEEP
-from holdfast_proto.workers import NEWER_FIELD
+from holdfast_proto.features.workers import NEWER_FIELD
+from holdfast_proto.notation.remedy import AUTO, KEEP
 
 INACTIVE_STATUSES = frozenset({Status.BACKING_OFF, Status.SUSPENDED, Status.PAUSED})
 _MOVING = (Fit.FITS, Fit.UNSUPPORTED)

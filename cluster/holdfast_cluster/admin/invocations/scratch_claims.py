@@ -13,10 +13,10 @@ from holdfast_cluster.core.routing.admin_error import Forbidden, InvalidRequest,
 from holdfast_cluster.core.security.caller import Caller
 from holdfast_partition_processor.machine.retention import scratch
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.namespaces import display_name
-from holdfast_proto.scratch import LOOKED_UP_MAX, parse_folder
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.names.identifiers import encode_invocation_id
+from holdfast_proto.names.namespaces import display_name
+from holdfast_proto.names.scratch import LOOKED_UP_MAX, parse_folder
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 SURVEY_CLAIMS = NodeMethod("survey scratch claims", as_msgpack(tuple[int, list[str]]), as_msgpack(scratch.Survey))
 

@@ -48,8 +48,8 @@ from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.tables import Storage
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import protocol_pb2
-from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id, encode_invocation_id
-from holdfast_proto.remedy import AUTO, KEEP, LATEST
+from holdfast_proto.names.identifiers import MalformedIdentifier, decode_invocation_id, encode_invocation_id
+from holdfast_proto.notation.remedy import AUTO, KEEP, LATEST
 
 T = TypeVar("T")
 

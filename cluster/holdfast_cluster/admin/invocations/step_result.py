@@ -30,10 +30,10 @@ from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.command import InvocationResponse, ResponseSink, ResumeInvocation
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.framing import HEADER_BYTES, MessageType
-from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.refusals import Reason
-from holdfast_proto.text import Unreadable, check_json, json_bytes
+from holdfast_proto.features.refusals import Reason
+from holdfast_proto.journal.framing import HEADER_BYTES, MessageType
+from holdfast_proto.names.identifiers import encode_invocation_id
+from holdfast_proto.notation.text import Unreadable, check_json, json_bytes
 
 VALUE_BYTES_MAX = 1024 * 1024
 """Far below the frames that workers accept, so that a forced value can't make a journal impossible to send."""

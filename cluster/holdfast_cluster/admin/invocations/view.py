@@ -43,7 +43,8 @@ from holdfast_partition_processor.model.tables import TableReader
 from holdfast_proto import admin_pb2
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import (
+from holdfast_proto.features.workflow_messages import UPDATE_SIGNAL
+from holdfast_proto.journal.framing import (
     FRAME_BYTES_MAX,
     HEADER,
     HEADER_BYTES,
@@ -51,10 +52,9 @@ from holdfast_proto.framing import (
     SIGNAL_FIRST_AWAKEABLE,
     MessageType,
 )
-from holdfast_proto.identifiers import encode_awakeable_id, encode_invocation_id, seed_of
-from holdfast_proto.journal_commands import TRAITS
-from holdfast_proto.text import attribute_text
-from holdfast_proto.workflow_messages import UPDATE_SIGNAL
+from holdfast_proto.journal.journal_commands import TRAITS
+from holdfast_proto.names.identifiers import encode_awakeable_id, encode_invocation_id, seed_of
+from holdfast_proto.notation.text import attribute_text
 
 STATUS: dict[Status, admin_pb2.InvocationStatus.ValueType] = {
     Status.SCHEDULED: admin_pb2.SCHEDULED,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from holdfast_proto.invocation_filter import UNFINISHED
+from holdfast_proto.notation.invocation_filter import UNFINISHED
 
 IDS_MAX = 100_000
 """Invocations that a job's request may name. They are stored in one log entry."""

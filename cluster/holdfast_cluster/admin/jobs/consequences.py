@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 
 from holdfast_cluster.core.troubles.restarts import NOT_RESTARTED
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.django_tasks import WITHOUT_RESTARTS
+from holdfast_proto.features.django_tasks import WITHOUT_RESTARTS
 
 _RUNS_AGAIN = "their work runs again; the status failed_by_error leaves them out"
 _GOES_ON = "their work goes on; the status paused_by_error leaves them out"

@@ -18,9 +18,9 @@ from holdfast_cluster.core.troubles.remedies import comparison_with
 from holdfast_cluster.core.troubles.restarts import NOT_RESTARTED, not_restarted
 from holdfast_partition_processor.model.step_families import ANY_ENDING
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.django_tasks import WITHOUT_RESTARTS
-from holdfast_proto.invocation_filter import InvocationFilter, OneOf
-from holdfast_proto.remedy import AUTO, as_command, list_command
+from holdfast_proto.features.django_tasks import WITHOUT_RESTARTS
+from holdfast_proto.notation.invocation_filter import InvocationFilter, OneOf
+from holdfast_proto.notation.remedy import AUTO, as_command, list_command
 
 MESSAGE_CHARACTERS_MAX = 300
 """Messages are compared up to this length, since a command has to hold them."""

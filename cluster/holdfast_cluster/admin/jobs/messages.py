@@ -13,9 +13,9 @@ from holdfast_partition_processor.machine.jobs import DONE_OUTCOMES, SKIPPED_OUT
 from holdfast_partition_processor.model.action import Outcome, Reply
 from holdfast_partition_processor.model.job import Job, JobItem
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.invocation_filter import InvalidFilter, InvocationFilter
-from holdfast_proto.remedy import filter_parameters
+from holdfast_proto.names.identifiers import encode_invocation_id
+from holdfast_proto.notation.invocation_filter import InvalidFilter, InvocationFilter
+from holdfast_proto.notation.remedy import filter_parameters
 
 FILTER_BYTES_MAX = 64 * 1024
 KEY_CHARACTERS_MAX = 256

@@ -56,9 +56,9 @@ from holdfast_partition_processor.model.job import (
 )
 from holdfast_partition_processor.model.release import HELD_PAUSES_FORMAT
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.invocation_filter import InvocationFilter
-from holdfast_proto.namespaces import qualify
-from holdfast_proto.remedy import AUTO
+from holdfast_proto.names.namespaces import qualify
+from holdfast_proto.notation.invocation_filter import InvocationFilter
+from holdfast_proto.notation.remedy import AUTO
 
 ROWS_MAX = 150
 """Rows that one step examines."""

@@ -54,12 +54,12 @@ from holdfast_cluster.core.troubles.restarts import AUDITED_RESTART, IS_COPY, NO
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model.job import NO_CUTOFF_MS, Job
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.django_tasks import RUN_HANDLER
-from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
-from holdfast_proto.invocation_filter import InvocationFilter, OneOf
-from holdfast_proto.namespaces import qualify
-from holdfast_proto.refusals import Reason
-from holdfast_proto.workers import JOURNAL_SHAPE_METADATA, covers
+from holdfast_proto.features.django_tasks import RUN_HANDLER
+from holdfast_proto.features.refusals import Reason
+from holdfast_proto.features.workers import JOURNAL_SHAPE_METADATA, covers
+from holdfast_proto.names.identifiers import MalformedIdentifier, decode_invocation_id
+from holdfast_proto.names.namespaces import qualify
+from holdfast_proto.notation.invocation_filter import InvocationFilter, OneOf
 
 IDS_PER_ITERATION = 250
 """Ids that are decoded before yielding to the event loop."""

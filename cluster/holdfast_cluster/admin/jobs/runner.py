@@ -51,7 +51,7 @@ from holdfast_partition_processor.model.job import (
     PartStage,
 )
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.identifiers import INVOCATION_ID_BYTES
+from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES
 
 logger = logging.getLogger(__name__)
 

@@ -15,7 +15,7 @@ from holdfast_cluster.core.ingress.service_check import BEYOND_THE_JOURNAL
 from holdfast_cluster.core.routing.admin_error import InvalidRequest, NotFound
 from holdfast_cluster.core.security.caller import Caller
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.namespaces import display_name, namespace_of
+from holdfast_proto.names.namespaces import display_name, namespace_of
 
 LookUp = Callable[[str, Message], Awaitable[Any]]
 """Runs the reading operation with this name without restrictions."""

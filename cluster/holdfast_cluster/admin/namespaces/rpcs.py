@@ -38,7 +38,14 @@ from holdfast_partition_processor.model.namespace import (
     Quotas,
 )
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.namespaces import DEFAULT, BadNamespace, display_name, local_name, namespace_of, parse_namespace
+from holdfast_proto.names.namespaces import (
+    DEFAULT,
+    BadNamespace,
+    display_name,
+    local_name,
+    namespace_of,
+    parse_namespace,
+)
 
 USAGE_SECONDS_MAX = 2.0
 """Longest wait for the usage of a partition, so that the list is also available during an outage."""

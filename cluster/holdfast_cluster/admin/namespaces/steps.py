@@ -27,7 +27,7 @@ from holdfast_partition_processor.model.namespace import (
     DeleteContent,
     ReopenNamespace,
 )
-from holdfast_proto.namespaces import DEFAULT
+from holdfast_proto.names.namespaces import DEFAULT
 
 COUNT_SECONDS_MAX = 2.0
 KEYS_PER_COMMAND = 32

@@ -39,7 +39,7 @@ from holdfast_cluster.core.routing.admin_error import AdminError, Forbidden
 from holdfast_cluster.core.security.denials import Denial
 from holdfast_cluster.core.security.guards import LOOK_UPS_BY_ID, http_caller
 from holdfast_cluster.core.security.permissions import Permission
-from holdfast_proto.namespaces import FOUND_IN_HEADER, display_name
+from holdfast_proto.names.namespaces import FOUND_IN_HEADER, display_name
 
 logger = logging.getLogger(__name__)
 

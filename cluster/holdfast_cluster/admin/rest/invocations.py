@@ -25,10 +25,10 @@ from holdfast_cluster.admin.rest.routes import Query, QueryParameter, Reply, Res
 from holdfast_cluster.admin.servicer import AdminServicer as Admin
 from holdfast_cluster.core.routing.admin_error import AdminError, InvalidRequest, NotFound, Refused
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.framing import MessageType, is_command
-from holdfast_proto.invocation_filter import PARAMETERS, REPEATABLE, InvalidFilter, InvocationFilter
-from holdfast_proto.remedy import AUTO
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.journal.framing import MessageType, is_command
+from holdfast_proto.notation.invocation_filter import PARAMETERS, REPEATABLE, InvalidFilter, InvocationFilter
+from holdfast_proto.notation.remedy import AUTO
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 ROUTES = Routes()
 BATCH_MAX = 1_000

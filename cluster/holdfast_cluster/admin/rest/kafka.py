@@ -21,9 +21,9 @@ from holdfast_cluster.admin.sql.scan.values import time_text
 from holdfast_cluster.core.config.kafka_subscription import check_own_options, properties_of
 from holdfast_cluster.core.routing.admin_error import InvalidRequest, NotFound
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.identifiers import new_subscription_id
-from holdfast_proto.text import Unreadable
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.names.identifiers import new_subscription_id
+from holdfast_proto.notation.text import Unreadable
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 ROUTES = Routes()
 HIDDEN = "********"

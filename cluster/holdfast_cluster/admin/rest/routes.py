@@ -36,7 +36,7 @@ from holdfast_cluster.admin.sql.query import Queries
 from holdfast_cluster.core.routing.admin_error import InvalidRequest, WrongShape
 from holdfast_cluster.core.security.caller import Caller
 from holdfast_cluster.core.security.permissions import Permission, strictest
-from holdfast_proto.invocation_filter import InvalidFilter, single_values
+from holdfast_proto.notation.invocation_filter import InvalidFilter, single_values
 
 T = TypeVar("T")
 

@@ -23,7 +23,7 @@ from holdfast_partition_processor.model.scope import check as check_scope
 from holdfast_partition_processor.model.scope import within
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.quantity import BadQuantity, format_duration, parse_duration
+from holdfast_proto.notation.quantity import BadQuantity, format_duration, parse_duration
 
 ROUTES = Routes()
 

@@ -11,7 +11,7 @@ from holdfast_cluster.admin.rest.routes import Query, Reply, RestRequest, Routes
 from holdfast_cluster.admin.servicer import AdminServicer as Admin
 from holdfast_cluster.core.routing.admin_error import InvalidRequest, NotFound
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.quantity import parse_duration
+from holdfast_proto.notation.quantity import parse_duration
 
 ROUTES = Routes()
 

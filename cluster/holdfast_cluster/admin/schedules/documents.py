@@ -12,9 +12,9 @@ from holdfast_cluster.admin.display import format_target
 from holdfast_cluster.admin.documents import enum_name, text_of, value_of
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.quantity import BadQuantity, format_duration, parse_duration
-from holdfast_proto.recurrence import BadRecurrence, cron_time_zone
-from holdfast_proto.time_zones import UnknownTimeZone, canonical_time_zone, load_time_zone
+from holdfast_proto.notation.quantity import BadQuantity, format_duration, parse_duration
+from holdfast_proto.notation.recurrence import BadRecurrence, cron_time_zone
+from holdfast_proto.notation.time_zones import UnknownTimeZone, canonical_time_zone, load_time_zone
 
 OVERLAPS = tuple(name.lower() for name in ep.Schedule.Overlap.keys())  # noqa: SIM118 - no dictionary
 MISSED = tuple(name.lower() for name in ep.Schedule.Missed.keys())  # noqa: SIM118

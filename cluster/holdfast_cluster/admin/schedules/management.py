@@ -45,8 +45,8 @@ from holdfast_partition_processor.model.schedule import WAITING_MAX, Schedule, c
 from holdfast_partition_processor.model.tables import TableReader
 from holdfast_partition_processor.tables.view import read_in_thread
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
-from holdfast_proto.recurrence import BadRecurrence, Recurrence, misleading
+from holdfast_proto.names.identifiers import decode_invocation_id, encode_invocation_id
+from holdfast_proto.notation.recurrence import BadRecurrence, Recurrence, misleading
 
 DUE_TIMES_DEFAULT, DUE_TIMES_MAX = 10, 100
 """The default and maximum number of due times in a response. Each takes about 50 microseconds to compute."""

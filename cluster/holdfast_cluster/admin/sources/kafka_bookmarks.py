@@ -18,7 +18,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import PutDocument
 from holdfast_partition_processor.model.history import HISTORY_START
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.namespaces import local_name, namespace_of, qualify
+from holdfast_proto.names.namespaces import local_name, namespace_of, qualify
 
 DOCUMENT_BYTES_MAX = 2 * 1024 * 1024
 """Limit for the bookmarks of one subscription; enough for about 10,000 partitions."""

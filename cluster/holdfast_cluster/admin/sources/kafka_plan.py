@@ -26,8 +26,8 @@ from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import PutDocument
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.namespaces import SEPARATOR, local_name, namespace_of, qualify
-from holdfast_proto.text import Unreadable
+from holdfast_proto.names.namespaces import SEPARATOR, local_name, namespace_of, qualify
+from holdfast_proto.notation.text import Unreadable
 
 ENTRIES_MAX = 10_000
 ENTRY_BYTES_MAX = 64 * 1024

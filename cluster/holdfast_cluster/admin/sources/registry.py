@@ -21,9 +21,9 @@ from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import PutDocument
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.namespaces import namespace_of, qualify, split
-from holdfast_proto.text import Unreadable, one_line
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.names.namespaces import namespace_of, qualify, split
+from holdfast_proto.notation.text import Unreadable, one_line
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 SILENT_MS = 15_000
 """A process that has not reported for this long counts as hung or dead."""

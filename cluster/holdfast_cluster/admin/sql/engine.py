@@ -45,7 +45,7 @@ from holdfast_cluster.admin.sql.columns import (
 from holdfast_cluster.admin.sql.dialect import runtime
 from holdfast_cluster.admin.sql.dialect.translation import Translation, translate
 from holdfast_cluster.admin.sql.scan.pages import ID_COLUMNS, MAY_CONTAIN, Filter
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 STATEMENT_BYTES_MAX = 100_000
 ROWS_MAX = 100_000

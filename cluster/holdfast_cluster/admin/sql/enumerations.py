@@ -14,7 +14,7 @@ from holdfast_partition_processor.model.command import HandlerType, InvokedBy
 from holdfast_partition_processor.model.event import Effect
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_partition_processor.model.job import JobState
-from holdfast_proto.invocation_filter import DETAILED_STATUSES
+from holdfast_proto.notation.invocation_filter import DETAILED_STATUSES
 
 SERVICE_TYPES = {
     HandlerType.SERVICE: "service",

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from enum import Enum
 from unicodedata import normalize
 
-from holdfast_proto.invocation_filter import InvocationFilter, like_pattern
+from holdfast_proto.notation.invocation_filter import InvocationFilter, like_pattern
 
 INPUT_BYTES_MAX = 4_096
 """The bytes of each input that the table has. More would make a search of all invocations slow."""

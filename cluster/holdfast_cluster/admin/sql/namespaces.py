@@ -18,7 +18,7 @@ from holdfast_cluster.admin.sql.visibility import Mask, masked
 from holdfast_cluster.core.routing.admin_error import Forbidden
 from holdfast_cluster.core.security.audit_access import may_read_record, single_service
 from holdfast_cluster.core.security.caller import HIDDEN, Caller
-from holdfast_proto.namespaces import local_name, local_text, namespace_of, qualify, reference_to
+from holdfast_proto.names.namespaces import local_name, local_text, namespace_of, qualify, reference_to
 
 
 class Names(NamedTuple):

@@ -33,10 +33,10 @@ from holdfast_log.types import LogError, NotLeader
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.recent import Creation
 from holdfast_partition_processor.tables.view import read_in_thread
-from holdfast_proto import legacy_texts
-from holdfast_proto.framing import PROTOCOL_VERSION_MAX
-from holdfast_proto.legacy_refusals import has_reason
-from holdfast_proto.refusals import Reason
+from holdfast_proto.features import legacy_texts
+from holdfast_proto.features.legacy_refusals import has_reason
+from holdfast_proto.features.refusals import Reason
+from holdfast_proto.journal.framing import PROTOCOL_VERSION_MAX
 from holdfast_proto.version import PREVIOUS_VERSION, VERSION
 
 READ_ROWS = NodeMethod("ReadRows", as_msgpack(tuple[int, Scan]), as_msgpack(Page))

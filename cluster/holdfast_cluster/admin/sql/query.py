@@ -62,9 +62,9 @@ from holdfast_partition_processor.leader.recent import END_OF_TIME_MS
 from holdfast_partition_processor.model.ids import partition_key_of, partition_of, partition_of_id
 from holdfast_partition_processor.model.scope import split as split_scope
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.framing import PROTOCOL_VERSION_MAX
-from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
-from holdfast_proto.namespaces import DEFAULT, local_name
+from holdfast_proto.journal.framing import PROTOCOL_VERSION_MAX
+from holdfast_proto.names.identifiers import MalformedIdentifier, decode_invocation_id
+from holdfast_proto.names.namespaces import DEFAULT, local_name
 
 logger = logging.getLogger(__name__)
 

@@ -45,8 +45,8 @@ from holdfast_cluster.core.troubles.kinds import KINDS, Key, describe, key_of
 from holdfast_cluster.core.troubles.listing import listed
 from holdfast_cluster.core.troubles.outcomes import Handler
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.wall_clock import wall_clock_ms
-from holdfast_proto.workers import version_at
+from holdfast_proto.features.workers import version_at
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 TROUBLES_OF_NODE = NodeMethod("TroublesOfNode", BYTES, as_protobuf(pb.ListTroublesResponse))
 """The request has one byte for each kind that its sender knows. A node reports no others."""

@@ -18,8 +18,8 @@ from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import OWN_PROTOCOL, Invocation
-from holdfast_proto.framing import MessageType
-from holdfast_proto.text import one_line
+from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.notation.text import one_line
 
 FRAMES_PER_SEARCH_MAX = 1_000
 """A search stops reading the journals of a partition after this many entries, and the next one continues."""

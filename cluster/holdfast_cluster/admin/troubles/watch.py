@@ -26,7 +26,7 @@ from holdfast_cluster.core.troubles.announcer import Announcer, Record
 from holdfast_cluster.core.troubles.kinds import KINDS, advise_in
 from holdfast_cluster.core.troubles.listing import TroubleLog
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 logger = logging.getLogger(__name__)
 

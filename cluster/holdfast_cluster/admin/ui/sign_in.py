@@ -27,7 +27,7 @@ from holdfast_cluster.core.security.guards import named_namespace, respond_later
 from holdfast_cluster.core.security.permissions import ROLES, Permission
 from holdfast_cluster.core.security.sessions import Session, Sessions
 from holdfast_cluster.core.security.tokens import TOKEN, Access, Refusal
-from holdfast_proto.namespaces import DEFAULT_NAME
+from holdfast_proto.names.namespaces import DEFAULT_NAME
 
 if TYPE_CHECKING:
     from holdfast_cluster.core.security.sign_on.oauth import Client

@@ -27,9 +27,9 @@ from holdfast_partition_processor.model.flow import LimitState
 from holdfast_partition_processor.model.ids import limit_id, partition_of_id
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
+from holdfast_proto.names.identifiers import decode_invocation_id, encode_invocation_id
 from holdfast_proto.protocol_pb2 import StepWait
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 logger = logging.getLogger(__name__)
 

@@ -23,10 +23,10 @@ from holdfast_cluster.core.troubles.work_wording import (
 from holdfast_partition_processor.invoker.attempt.frame_reader import UNKNOWN_TARGET
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.admin_pb2 import Cause
-from holdfast_proto.namespaces import local_name
+from holdfast_proto.features.workers import NEWER_FIELD, on_worker
+from holdfast_proto.names.namespaces import local_name
+from holdfast_proto.notation.remedy import as_command
 from holdfast_proto.protocol_pb2 import StepWait
-from holdfast_proto.remedy import as_command
-from holdfast_proto.workers import NEWER_FIELD, on_worker
 
 SILENCE_CODE = 504
 """The failure code with which the invoker aborts an attempt that has been silent for too long."""

@@ -29,11 +29,11 @@ from holdfast_partition_processor.model.invocation import FailedStep, Invocation
 from holdfast_partition_processor.model.tables import TableReader
 from holdfast_proto import protocol_pb2
 from holdfast_proto.admin_pb2 import Cause
-from holdfast_proto.framing import HANDLER_CODE, SIGNAL_CANCEL, SIGNAL_FIRST_AWAKEABLE, MessageType
-from holdfast_proto.identifiers import encode_awakeable_id, encode_invocation_id
-from holdfast_proto.journal_commands import WAIT_STEP_PREFIX
-from holdfast_proto.namespaces import namespace_of
-from holdfast_proto.workflow_messages import UPDATE_SIGNAL
+from holdfast_proto.features.workflow_messages import UPDATE_SIGNAL
+from holdfast_proto.journal.framing import HANDLER_CODE, SIGNAL_CANCEL, SIGNAL_FIRST_AWAKEABLE, MessageType
+from holdfast_proto.journal.journal_commands import WAIT_STEP_PREFIX
+from holdfast_proto.names.identifiers import encode_awakeable_id, encode_invocation_id
+from holdfast_proto.names.namespaces import namespace_of
 
 PERMITS_MAX = 10
 """Limit on the permits listed for one invocation."""

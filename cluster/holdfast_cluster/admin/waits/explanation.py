@@ -18,7 +18,7 @@ from holdfast_cluster.admin.waits.questions import CallsOf
 from holdfast_partition_processor.catalog.flow_syntax import format_limit
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.admin_pb2 import Cause
-from holdfast_proto.identifiers import decode_invocation_id
+from holdfast_proto.names.identifiers import decode_invocation_id
 
 INVOCATIONS_MAX = 50
 CAUSES_MAX = 20

@@ -27,7 +27,7 @@ from holdfast_partition_processor.model.flow import LimitState
 from holdfast_partition_processor.model.ids import limit_id
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.admin_pb2 import Cause
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.names.identifiers import encode_invocation_id
 
 BYTES_MAX = 16 * 1024 * 1024
 """Limit on the answers from which one graph is built. That is about 40,000 invocations."""

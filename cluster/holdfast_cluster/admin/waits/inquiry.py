@@ -15,7 +15,7 @@ from holdfast_cluster.admin.waits.questions import AnyQuestion, AwaitedSample, O
 from holdfast_cluster.core.routing.admin_error import Unavailable
 from holdfast_cluster.core.routing.router import Router
 from holdfast_partition_processor.model.ids import partition_of_id
-from holdfast_proto.identifiers import decode_invocation_id
+from holdfast_proto.names.identifiers import decode_invocation_id
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)

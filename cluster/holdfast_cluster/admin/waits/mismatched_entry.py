@@ -11,7 +11,7 @@ from holdfast_partition_processor.leader.mover import Stay
 from holdfast_partition_processor.machine.reset.earlier_runs import ENTRIES_MAX
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_proto.framing import HEADER, is_notification
+from holdfast_proto.journal.framing import HEADER, is_notification
 
 MISMATCH_CODE = 570
 

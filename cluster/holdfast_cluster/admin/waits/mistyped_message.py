@@ -21,10 +21,10 @@ from holdfast_partition_processor.machine.reset.restart import WORKFLOW_TYPES
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER, HEADER_BYTES
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.remedy import Notation
+from holdfast_proto.journal.framing import HEADER, HEADER_BYTES
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.names.identifiers import encode_invocation_id
+from holdfast_proto.notation.remedy import Notation
 
 MISTYPED_CODE = 400
 AFTER_RESET = (

@@ -37,9 +37,9 @@ from holdfast_partition_processor.model.tables import TableReader
 from holdfast_partition_processor.tables.view import read_in_thread
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import protocol_pb2
-from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType
-from holdfast_proto.identifiers import INVOCATION_ID_BYTES, encode_invocation_id
-from holdfast_proto.workers import version_at
+from holdfast_proto.features.workers import version_at
+from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, MessageType
+from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES, encode_invocation_id
 
 T = TypeVar("T")
 

@@ -8,7 +8,7 @@ from itertools import chain
 from holdfast_cluster.admin.waits.inquiry import Inquiry
 from holdfast_cluster.admin.waits.questions import AwaitedSample, OneWait, OneWaitOf
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.identifiers import decode_invocation_id
+from holdfast_proto.names.identifiers import decode_invocation_id
 
 SAMPLE_SIZE = 32
 """Of all partitions together. Each invocation takes about 0.1 ms."""

@@ -49,8 +49,8 @@ from holdfast_partition_processor.endpoints.discovery import MANIFEST_BYTES_MAX,
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_proto import worker_pb2 as pb
-from holdfast_proto import workers
-from holdfast_proto.namespaces import (
+from holdfast_proto.features import workers
+from holdfast_proto.names.namespaces import (
     METHOD_SUFFIX,
     display_name,
     local_name,
@@ -58,8 +58,8 @@ from holdfast_proto.namespaces import (
     namespace_of,
     qualify,
 )
-from holdfast_proto.read_window import ReadCounter
-from holdfast_proto.text import one_line
+from holdfast_proto.notation.text import one_line
+from holdfast_proto.sessions.read_window import ReadCounter
 
 logger = logging.getLogger(__name__)
 

@@ -24,8 +24,8 @@ from holdfast_cluster.cli.common.options import (
 from holdfast_cluster.cli.common.output import printable
 from holdfast_cluster.cli.common.target import checked_body, read_argument, request_of
 from holdfast_cluster.programs.bench.workloads import WORKLOADS
-from holdfast_proto.namespaces import NAMESPACE_VARIABLE
-from holdfast_proto.text import Unreadable, json_bytes
+from holdfast_proto.names.namespaces import NAMESPACE_VARIABLE
+from holdfast_proto.notation.text import Unreadable, json_bytes
 
 if TYPE_CHECKING:
     from holdfast_cluster.cli.bench.runs import Plan, Run

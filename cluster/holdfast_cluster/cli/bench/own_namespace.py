@@ -18,8 +18,8 @@ from holdfast_cluster.cli.common.options import CA, TOKEN_FILE, credential_envir
 from holdfast_cluster.cli.common.output import Progress
 from holdfast_cluster.cli.invocations.jobs import check_completed, follow
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.child_processes import wait_or_kill
-from holdfast_proto.namespaces import NAMESPACE_VARIABLE
+from holdfast_proto.names.namespaces import NAMESPACE_VARIABLE
+from holdfast_proto.system.child_processes import wait_or_kill
 
 APP_MODULE = "holdfast_cluster.programs.bench.app"
 START_SECONDS_MAX = 60.0

@@ -28,7 +28,7 @@ from holdfast_cluster.programs.bench.trial import Trial
 from holdfast_cluster.programs.bench.verdict import Facts
 from holdfast_cluster.programs.event_loop import run_on_fastest_loop
 from holdfast_proto.admin_pb2_grpc import AdminStub
-from holdfast_proto.namespaces import parse_namespace
+from holdfast_proto.names.namespaces import parse_namespace
 
 POLL_SECONDS = 0.1
 LOGGED_PROGRESS_SECONDS = 5.0

@@ -10,7 +10,7 @@ from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
 from holdfast_cluster.programs.bench.places import unserved
 from holdfast_cluster.programs.bench.templates import RequestTemplate
 from holdfast_proto import admin_pb2, endpoint_pb2, ingress_pb2
-from holdfast_proto.schemas import TYPE_CHECKED_BYTES_MAX
+from holdfast_proto.values.schemas import TYPE_CHECKED_BYTES_MAX
 
 HANDLER = "the handler and its input"
 VALUES = "the input's values"

@@ -9,7 +9,7 @@ from holdfast_cluster.cli.common.connection import connect
 from holdfast_cluster.cli.common.durations import DurationType, local_time
 from holdfast_cluster.cli.common.options import client_options
 from holdfast_cluster.cli.common.output import one_line, print_json, print_table
-from holdfast_proto.namespaces import display_name
+from holdfast_proto.names.namespaces import display_name
 
 PAGE_RECORDS = 1_000
 TARGET_CHARACTERS_MAX = 200

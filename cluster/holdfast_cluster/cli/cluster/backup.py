@@ -19,7 +19,7 @@ from holdfast_cluster.cli.common.durations import DurationType, format_span
 from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import client_options, dry_run_option, is_dry_run, timeout_option
 from holdfast_cluster.cli.common.output import print_fields, print_json, print_table, printable
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2

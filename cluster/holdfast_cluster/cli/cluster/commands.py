@@ -371,7 +371,7 @@ def up(nodes: int, data_dir: str, port_base: int, settings: tuple[str, ...]) -> 
     from pathlib import Path
 
     from holdfast_cluster.cli.cluster.local import LocalCluster, NodeStartFailed
-    from holdfast_proto.child_processes import stop_on_hangup
+    from holdfast_proto.system.child_processes import stop_on_hangup
 
     directory = Path(data_dir)
     directory.mkdir(parents=True, exist_ok=True)

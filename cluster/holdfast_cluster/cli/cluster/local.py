@@ -11,7 +11,7 @@ from pathlib import Path
 
 from holdfast_cluster.node.exit_codes import EXIT_REFUSED
 from holdfast_cluster.node.exit_with_parent import tied_to_this_process
-from holdfast_proto.child_processes import describe_exit, wait_or_kill
+from holdfast_proto.system.child_processes import describe_exit, wait_or_kill
 
 PORTS_PER_NODE = 10
 # A node's fabric port, for traffic between nodes, is this far above its first port.

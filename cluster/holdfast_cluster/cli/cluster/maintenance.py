@@ -17,7 +17,7 @@ from holdfast_cluster.cli.common.dry_run import print_dry_run
 from holdfast_cluster.cli.common.failure import FAILED, NOT_FOUND, CommandFailed
 from holdfast_cluster.cli.common.options import client_options, dry_run_option, is_dry_run
 from holdfast_cluster.cli.common.output import Progress, print_json, print_table
-from holdfast_proto.quantity import format_rounded_size
+from holdfast_proto.notation.quantity import format_rounded_size
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2 as pb

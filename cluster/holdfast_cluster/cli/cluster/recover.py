@@ -19,9 +19,9 @@ from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import dry_run_option, is_dry_run, yes_option
 from holdfast_cluster.cli.common.output import Progress, print_json, print_table, printable
 from holdfast_cluster.core.troubles.remedies import remedy_for_lost_deployment
-from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.remedy import as_command
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.names.identifiers import encode_invocation_id
+from holdfast_proto.notation.remedy import as_command
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
     from holdfast_cluster.core.config.config import Config

@@ -18,7 +18,7 @@ from holdfast_cluster.cli.common.failure import CommandFailed
 from holdfast_cluster.cli.common.options import client_options
 from holdfast_cluster.cli.common.output import advice, commands_apart, print_fields, print_json, print_table, printable
 from holdfast_cluster.cli.services.workers import print_queues
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2

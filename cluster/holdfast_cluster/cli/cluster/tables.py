@@ -13,7 +13,7 @@ import click
 
 from holdfast_cluster.cli.common.durations import format_span
 from holdfast_cluster.cli.common.output import advice, columns_needed, print_table
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2 as pb

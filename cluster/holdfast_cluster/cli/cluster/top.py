@@ -26,7 +26,7 @@ from holdfast_cluster.cli.common.connection import connect
 from holdfast_cluster.cli.common.durations import DurationType
 from holdfast_cluster.cli.common.options import client_options
 from holdfast_cluster.cli.common.output import table_of
-from holdfast_proto.platforms import portable_json
+from holdfast_proto.system.platforms import portable_json
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2 as pb

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from holdfast_cluster.core.troubles.kinds import severity_name
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.namespaces import REFERENCE_SEPARATOR
+from holdfast_proto.names.namespaces import REFERENCE_SEPARATOR
 
 LEVELS = ("error", "warning", "hold", "note")
 _HOLDS = (pb.Trouble.CLUSTER_PAUSED, pb.Trouble.SERVICE_PAUSED, pb.Trouble.LIMIT_STOPPED)

@@ -14,7 +14,7 @@ from holdfast_cluster.cli.common.durations import format_span
 from holdfast_cluster.cli.common.output import advice, commands_apart, printable
 from holdfast_cluster.core.troubles.kinds import OF_FAILING_HANDLER
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.namespaces import REFERENCE_SEPARATOR
+from holdfast_proto.names.namespaces import REFERENCE_SEPARATOR
 
 COLOURS = {"error": "red", "warning": "yellow", "hold": "blue", "note": None}
 GAP, INDENT = "  ", "    "

@@ -28,18 +28,18 @@ from holdfast_cluster.cli.common.failure import (
     CommandFailed,
 )
 from holdfast_cluster.cli.common.options import CA, TOKEN_FILE
-from holdfast_proto.connect_failures import HEALTH_CHECK, UNKNOWN_NAME, cause_of, describe_causes, was_not_sent
-from holdfast_proto.legacy_refusals import has_reason
-from holdfast_proto.namespaces import (
+from holdfast_proto.features.legacy_refusals import has_reason
+from holdfast_proto.features.refusals import REASON_METADATA, Reason
+from holdfast_proto.names.namespaces import (
     FOUND_IN_HEADER,
     NAMESPACE_HEADER,
     NAMESPACE_VARIABLE,
     method_path,
     parse_namespace,
 )
-from holdfast_proto.native_threads import start_thread
-from holdfast_proto.refusals import REASON_METADATA, Reason
-from holdfast_proto.text import (
+from holdfast_proto.network.connect_failures import HEALTH_CHECK, UNKNOWN_NAME, cause_of, describe_causes, was_not_sent
+from holdfast_proto.network.token_file import TokenFile
+from holdfast_proto.notation.text import (
     Unreadable,
     file_path,
     format_address,
@@ -49,7 +49,7 @@ from holdfast_proto.text import (
     read,
     secret,
 )
-from holdfast_proto.token_file import TokenFile
+from holdfast_proto.system.native_threads import start_thread
 
 if TYPE_CHECKING:
     import grpc

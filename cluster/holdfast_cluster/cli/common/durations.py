@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from holdfast_proto.quantity import BadQuantity, parse_duration
+from holdfast_proto.notation.quantity import BadQuantity, parse_duration
 
 _NUMBER = re.compile(r"[0-9]+(\.[0-9]+)?")
 

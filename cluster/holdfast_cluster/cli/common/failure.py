@@ -8,8 +8,8 @@ from typing import IO, Any
 import click
 
 from holdfast_cluster.cli.common.output import advice, commands_apart
-from holdfast_proto.platforms import portable_json
-from holdfast_proto.text import marked_lines, printable_json
+from holdfast_proto.notation.text import marked_lines, printable_json
+from holdfast_proto.system.platforms import portable_json
 
 FAILED = 1
 USAGE = 2

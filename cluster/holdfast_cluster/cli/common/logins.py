@@ -20,7 +20,7 @@ from holdfast_cluster.core.security.sign_on.oauth import (
     SignOnFailed,
     unverified_claims,
 )
-from holdfast_proto.platforms import lock_file
+from holdfast_proto.system.platforms import lock_file
 
 RENEWAL_MARGIN_SECONDS = 30
 """A token is renewed this long before it expires, because the node's clock may be ahead."""

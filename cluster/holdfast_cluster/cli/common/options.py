@@ -10,7 +10,7 @@ import click
 
 from holdfast_cluster.cli.common.durations import DurationType
 from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
-from holdfast_proto.namespaces import DEFAULT_NAME, NAMESPACE_VARIABLE, BadNamespace, parse_namespace
+from holdfast_proto.names.namespaces import DEFAULT_NAME, NAMESPACE_VARIABLE, BadNamespace, parse_namespace
 
 F = TypeVar("F", bound=Callable[..., Any])
 

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
-from holdfast_proto.namespaces import FOUND_IN_HEADER, NAMESPACE_VARIABLE
-from holdfast_proto.platforms import portable_json
-from holdfast_proto.text import escaped, printable_json, with_address_option, with_namespace_option
+from holdfast_proto.names.namespaces import FOUND_IN_HEADER, NAMESPACE_VARIABLE
+from holdfast_proto.notation.text import escaped, printable_json, with_address_option, with_namespace_option
+from holdfast_proto.system.platforms import portable_json
 
 if TYPE_CHECKING:
     from rich.table import Table

@@ -17,8 +17,8 @@ from holdfast_cluster.admin.documents import enum_name
 from holdfast_cluster.cli.common.connection import Connection
 from holdfast_cluster.cli.common.durations import DurationType
 from holdfast_cluster.cli.common.failure import NOT_FOUND, UNAVAILABLE, USAGE, CommandFailed
-from holdfast_proto.invocation_filter import DETAILED_STATUSES, STATUSES, InvalidFilter, InvocationFilter
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.notation.invocation_filter import DETAILED_STATUSES, STATUSES, InvalidFilter, InvocationFilter
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2

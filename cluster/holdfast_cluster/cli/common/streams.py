@@ -10,7 +10,7 @@ import errno
 import io
 import sys
 
-from holdfast_proto.platforms import has_code_page
+from holdfast_proto.system.platforms import has_code_page
 
 _STAND_INS = {"→": "->", "─": "-", "…": "...", "✗": "x", "‖": "=", "◀": "<", "●": "*", "○": "o"}
 """For the marks that the commands draw with."""

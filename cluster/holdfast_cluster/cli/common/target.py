@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
-from holdfast_proto.text import Unreadable, check_json, json_bytes, one_line
+from holdfast_proto.notation.text import Unreadable, check_json, json_bytes, one_line
 
 if TYPE_CHECKING:
     from holdfast_proto import ingress_pb2

@@ -16,8 +16,8 @@ from holdfast_cluster.cli.common.connection import Connection, Metadata, failure
 from holdfast_cluster.cli.common.durations import format_span
 from holdfast_cluster.cli.common.failure import FAILED, INVOCATION_ID_METADATA, UNAVAILABLE, CommandFailed
 from holdfast_cluster.cli.common.output import advice, one_line, print_json, print_value, printable, with_whole_commands
-from holdfast_proto.stack_traces import split_trace
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.journal.stack_traces import split_trace
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2, ingress_pb2

@@ -12,9 +12,9 @@ from holdfast_cluster.cli.common.durations import DurationType, format_span
 from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import client_options, dry_run_option, is_dry_run
 from holdfast_cluster.cli.common.output import print_json
-from holdfast_proto.quantity import format_rounded_size
-from holdfast_proto.scratch import STORE_VARIABLE
-from holdfast_proto.text import Unreadable, strip_input
+from holdfast_proto.names.scratch import STORE_VARIABLE
+from holdfast_proto.notation.quantity import format_rounded_size
+from holdfast_proto.notation.text import Unreadable, strip_input
 
 if TYPE_CHECKING:
     from holdfast_cluster.programs.blobs.sweep import Swept, Total

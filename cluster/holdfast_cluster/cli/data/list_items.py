@@ -32,7 +32,7 @@ def read_list(
 def add_list_items(node: Connection, detail: admin_pb2.InvocationDetail) -> admin_pb2.InvocationDetail:
     """Add to a journal the items that its reads of lists refer to, as far as they still exist, and return it."""
     from holdfast_proto import protocol_pb2
-    from holdfast_proto.framing import MessageType
+    from holdfast_proto.journal.framing import MessageType
 
     service, key = detail.invocation.service, detail.invocation.key
     for entry in detail.journal:

@@ -15,7 +15,7 @@ from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import client_options
 from holdfast_cluster.cli.common.output import print_json, print_table
 from holdfast_cluster.cli.common.target import read_argument
-from holdfast_proto.text import Unreadable, decode
+from holdfast_proto.notation.text import Unreadable, decode
 
 _FORMULA_PREFIXES = tuple("=+-@\t\r＝＋－＠")
 """A spreadsheet evaluates a cell that starts with one of these characters as a formula."""

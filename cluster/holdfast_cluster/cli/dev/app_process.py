@@ -20,7 +20,7 @@ from typing import Any
 
 from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
 from holdfast_cluster.node.exit_with_parent import tied_to_this_process
-from holdfast_proto.child_processes import signal_group, signal_process
+from holdfast_proto.system.child_processes import signal_group, signal_process
 
 if sys.platform != "win32":  # Commands that replay journals use `AppTarget` there too.
     import termios

@@ -16,8 +16,8 @@ from dotenv.parser import parse_stream
 from dotenv.variables import parse_variables
 
 from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
-from holdfast_proto.namespaces import NAME_CHARACTERS_MAX
-from holdfast_proto.text import strip_input
+from holdfast_proto.names.namespaces import NAME_CHARACTERS_MAX
+from holdfast_proto.notation.text import strip_input
 
 _READ_BY_US = re.compile("(HOLDFAST|OTEL|AWS|AZURE|GOOGLE)_.*|PORT")
 """The variables that an error may quote. Hiding the app's own values too would only garble words that equal them."""

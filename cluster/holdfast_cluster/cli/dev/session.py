@@ -42,12 +42,12 @@ from holdfast_log.types import LogError
 from holdfast_partition_processor.model.command import AttemptFailed, Deployment, Pause, Retry
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.tables.errors import StoreError
-from holdfast_proto.back_off import BackOff
-from holdfast_proto.child_processes import describe_exit, stop_on_hangup
-from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.namespaces import NAMESPACE_HEADER, local_text
-from holdfast_proto.scratch import DEFAULT_STORE, STORE_VARIABLE
-from holdfast_proto.text import with_namespace_option
+from holdfast_proto.names.identifiers import encode_invocation_id
+from holdfast_proto.names.namespaces import NAMESPACE_HEADER, local_text
+from holdfast_proto.names.scratch import DEFAULT_STORE, STORE_VARIABLE
+from holdfast_proto.notation.text import with_namespace_option
+from holdfast_proto.system.back_off import BackOff
+from holdfast_proto.system.child_processes import describe_exit, stop_on_hangup
 
 RESTART_DELAY_SECONDS_MIN = 0.5
 RESTART_DELAY_SECONDS_MAX = 10.0

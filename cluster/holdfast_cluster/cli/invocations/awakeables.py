@@ -75,7 +75,7 @@ def reject(awakeable_id: str, message: str, address: str, as_json: bool) -> None
 
 def _invocation_of(awakeable_id: str) -> str:
     """Return the id of the invocation that created an awakeable."""
-    from holdfast_proto.identifiers import MalformedIdentifier, decode_awakeable_id, encode_invocation_id
+    from holdfast_proto.names.identifiers import MalformedIdentifier, decode_awakeable_id, encode_invocation_id
 
     try:
         return encode_invocation_id(decode_awakeable_id(awakeable_id)[0])

@@ -37,11 +37,11 @@ from holdfast_cluster.cli.common.selection import check_names, filter_of, filter
 from holdfast_cluster.cli.invocations import jobs
 from holdfast_cluster.cli.invocations.code_checks import report_resumed
 from holdfast_cluster.cli.invocations.open_calls import report_open_calls
-from holdfast_proto.connect_failures import was_not_sent
-from holdfast_proto.invocation_filter import REPEATABLE, InvocationFilter
-from holdfast_proto.refusals import Reason
+from holdfast_proto.features.refusals import Reason
+from holdfast_proto.network.connect_failures import was_not_sent
+from holdfast_proto.notation.invocation_filter import REPEATABLE, InvocationFilter
+from holdfast_proto.system.wall_clock import wall_clock_ms
 from holdfast_proto.version import FINISH_UPGRADE
-from holdfast_proto.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
     import grpc
@@ -185,7 +185,7 @@ def run(
 
 
 def _checks_code(operation: Operation) -> bool:
-    from holdfast_proto.remedy import AUTO
+    from holdfast_proto.notation.remedy import AUTO
 
     return operation.rpc == RESUME.rpc and operation.fields["deployment"] == AUTO
 
@@ -248,7 +248,7 @@ def _warn_if_django_task(node: Connection, invocation_id: str) -> None:
 
     from holdfast_cluster.admin.jobs.consequences import task_restart_warning
     from holdfast_proto import admin_pb2
-    from holdfast_proto.django_tasks import is_task
+    from holdfast_proto.features.django_tasks import is_task
 
     request = admin_pb2.ListInvocationsRequest(ids=[invocation_id], page_size=1)
     try:
@@ -316,7 +316,7 @@ def _check_rate(rate: str | None) -> None:
 
 def _are_valid_for_job(ids: tuple[str, ...]) -> bool:
     """Return whether a job would accept the ids. Without a job, a malformed id does not stop the others."""
-    from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
+    from holdfast_proto.names.identifiers import MalformedIdentifier, decode_invocation_id
 
     try:
         return len([decode_invocation_id(each) for each in ids]) <= IDS_MAX

@@ -25,7 +25,7 @@ from holdfast_cluster.cli.common.options import (
 from holdfast_cluster.cli.common.output import print_json
 from holdfast_cluster.cli.common.target import request_of
 from holdfast_cluster.cli.common.waiting import print_result, wait_for_result, watch_invocation
-from holdfast_proto.text import escaped
+from holdfast_proto.notation.text import escaped
 
 if TYPE_CHECKING:
     from holdfast_proto import ingress_pb2

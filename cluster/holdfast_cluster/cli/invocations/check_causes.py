@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from holdfast_proto.text import marked_lines
+from holdfast_proto.notation.text import marked_lines
 
 SHOWN_IDS_MAX = 3
 """These are enough to try `invocations replay` on more than one, and the rest are in the JSON."""

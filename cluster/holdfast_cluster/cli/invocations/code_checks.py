@@ -27,7 +27,7 @@ def report_resumed(
     """``where`` is the value of --on. ``checks`` has an entry for each invocation that was resumed.
 
     Unless the resumption ``is_recent``, another deployment may have become the latest since."""
-    from holdfast_proto.remedy import AUTO, KEEP
+    from holdfast_proto.notation.remedy import AUTO, KEEP
 
     if where == AUTO:
         report_checks(checks)
@@ -46,8 +46,8 @@ def report_resumed(
 def _warn_of_unmoved(node: Connection, where: str, ids: Sequence[str], *, is_recent: bool) -> None:
     """Warn of those that are not on the requested deployment, or whose attempts ignore it. Raises CommandFailed."""
     from holdfast_proto import admin_pb2
-    from holdfast_proto.remedy import AUTO, LATEST
-    from holdfast_proto.workers import NEWER_FIELD
+    from holdfast_proto.features.workers import NEWER_FIELD
+    from holdfast_proto.notation.remedy import AUTO, LATEST
 
     @cache
     def wanted(service: str) -> str:

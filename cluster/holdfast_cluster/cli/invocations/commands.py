@@ -58,11 +58,11 @@ from holdfast_cluster.cli.invocations.timeline import (
     show_logs,
 )
 from holdfast_cluster.cli.invocations.waits import in_plain_words, name_commands
-from holdfast_proto.invocation_filter import DECISIONS, quoted
-from holdfast_proto.refusals import Reason
-from holdfast_proto.text import marked_lines
-from holdfast_proto.wall_clock import wall_clock_ms
-from holdfast_proto.workers import on_worker
+from holdfast_proto.features.refusals import Reason
+from holdfast_proto.features.workers import on_worker
+from holdfast_proto.notation.invocation_filter import DECISIONS, quoted
+from holdfast_proto.notation.text import marked_lines
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2

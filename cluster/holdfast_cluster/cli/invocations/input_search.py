@@ -10,7 +10,7 @@ import click
 from holdfast_cluster.admin.sql.input_search import INPUT_BYTES_MAX, SEARCH_CHARACTERS_MAX, HiddenBy, containing, survey
 from holdfast_cluster.cli.common.connection import Connection
 from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
-from holdfast_proto.invocation_filter import InvocationFilter
+from holdfast_proto.notation.invocation_filter import InvocationFilter
 
 IDS_MAX = 1_000
 """Up to this many matches are listed by their ids. More don't fit into a statement, and take a second scan."""

@@ -26,7 +26,7 @@ from holdfast_cluster.cli.common.output import (
 )
 from holdfast_cluster.cli.invocations.code_checks import report_resumed
 from holdfast_cluster.cli.invocations.open_calls import report_open_calls
-from holdfast_proto.back_off import BackOff
+from holdfast_proto.system.back_off import BackOff
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
@@ -232,7 +232,7 @@ def items_of(node: Connection, job_id: str, result: str | None = None) -> Iterat
 
 def _print_notes(node: Connection, job: admin_pb2.Job) -> None:
     """Print the notes that the command which created the job prints without --detach."""
-    from holdfast_proto.remedy import KEEP
+    from holdfast_proto.notation.remedy import KEEP
 
     try:
         if job.action == job.RESUME and job.deployment not in ("", KEEP):

@@ -12,7 +12,7 @@ from holdfast_cluster.cli.common.failure import FAILED, NOT_FOUND, CommandFailed
 from holdfast_cluster.cli.common.selection import check_names, matching_ids, newest
 from holdfast_cluster.cli.data.list_items import add_list_items
 from holdfast_cluster.cli.invocations.timeline import read_detail
-from holdfast_proto.invocation_filter import InvocationFilter
+from holdfast_proto.notation.invocation_filter import InvocationFilter
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
@@ -47,7 +47,7 @@ def _details(node: Connection, ids: list[str]) -> Iterator[admin_pb2.InvocationD
 
 def save_journals(details: Iterable[admin_pb2.InvocationDetail], directory: Path) -> list[Path]:
     """Write one file for each invocation that has begun, which only its owner can read. Raises CommandFailed."""
-    from holdfast_proto.identifiers import JOURNAL_SUFFIX
+    from holdfast_proto.names.identifiers import JOURNAL_SUFFIX
 
     files = []
     try:

@@ -23,8 +23,8 @@ from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import connection_options, credential_environment
 from holdfast_proto.frameworks import checked_framework
 from holdfast_proto.installation import install_hint
-from holdfast_proto.quantity import parse_size
-from holdfast_proto.text import Unreadable, file_path, host_port
+from holdfast_proto.notation.quantity import parse_size
+from holdfast_proto.notation.text import Unreadable, file_path, host_port
 
 if TYPE_CHECKING:
     from holdfast.codec import Codec

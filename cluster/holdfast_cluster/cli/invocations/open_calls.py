@@ -11,7 +11,7 @@ import click
 from holdfast_cluster.cli.common.connection import Connection
 from holdfast_cluster.cli.common.failure import CommandFailed
 from holdfast_cluster.cli.common.output import advice, commands_apart, printable
-from holdfast_proto.invocation_filter import OneOf
+from holdfast_proto.notation.invocation_filter import OneOf
 
 IDS_MAX = 1_000
 """Ids in one SQL statement, and in one advised command. The lengths of both are limited."""

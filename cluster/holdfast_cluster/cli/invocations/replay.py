@@ -18,7 +18,7 @@ from holdfast_cluster.cli.common.failure import FAILED, CommandFailed
 from holdfast_cluster.cli.common.output import print_json
 from holdfast_cluster.cli.dev.app_process import AppTarget
 from holdfast_cluster.cli.invocations.check_causes import Incompatible, paragraphs_of
-from holdfast_proto.text import marked_lines
+from holdfast_proto.notation.text import marked_lines
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2

@@ -15,7 +15,7 @@ from holdfast_cluster.cli.common.options import client_options, dry_run_option, 
 from holdfast_cluster.cli.common.output import advice, commands_apart, print_json, printable
 from holdfast_cluster.cli.common.selection import filter_of, filter_options
 from holdfast_cluster.cli.invocations import bulk_actions
-from holdfast_proto.invocation_filter import DETAILED_STATUSES, InvocationFilter
+from holdfast_proto.notation.invocation_filter import DETAILED_STATUSES, InvocationFilter
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2

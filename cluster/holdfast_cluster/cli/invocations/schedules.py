@@ -404,7 +404,7 @@ def _print_next(state: admin_pb2.ScheduleState, count: int) -> None:
 
 
 def _format_recurrence(state: admin_pb2.ScheduleState) -> str:
-    from holdfast_proto.recurrence import Recurrence
+    from holdfast_proto.notation.recurrence import Recurrence
 
     schedule = state.schedule
     return Recurrence(schedule.cron, schedule.every_ms, schedule.time_zone).describe()
@@ -420,7 +420,7 @@ def _format_last_run(state: admin_pb2.ScheduleState) -> str:
 
 def _format_time(state: admin_pb2.ScheduleState, due_ms: int) -> str:
     """Format a due time in the schedule's time zone, or in the local one if it has none."""
-    from holdfast_proto.time_zones import UnknownTimeZone, load_time_zone
+    from holdfast_proto.notation.time_zones import UnknownTimeZone, load_time_zone
 
     moment = datetime.fromtimestamp(due_ms / 1000, UTC)
     try:

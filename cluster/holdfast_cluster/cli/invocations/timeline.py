@@ -23,9 +23,9 @@ from holdfast_cluster.cli.common.output import (
     printable,
 )
 from holdfast_cluster.cli.common.selection import status_name, target_text
-from holdfast_proto.django_tasks import is_task
-from holdfast_proto.text import marked_lines
-from holdfast_proto.workers import on_worker
+from holdfast_proto.features.django_tasks import is_task
+from holdfast_proto.features.workers import on_worker
+from holdfast_proto.notation.text import marked_lines
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
@@ -125,7 +125,7 @@ def rerun_command(item: admin_pb2.Invocation) -> str:
 
 
 def failed_undo_remedy(item: admin_pb2.Invocation) -> str:
-    from holdfast_proto.endings import StandingWork, reasons_for
+    from holdfast_proto.features.endings import StandingWork, reasons_for
 
     if item.earlier_run_of or reasons_for(StandingWork.FAILED_UNDO) not in item.standing_work:
         return ""
@@ -156,8 +156,8 @@ def _rows(detail: admin_pb2.InvocationDetail) -> Iterator[list[str]]:
 
 def _with_patches(journal: Iterable[admin_pb2.JournalEntry]) -> Iterator[admin_pb2.JournalEntry]:
     """Yield the entries, with each sleep that marks a patch, and its result, named as a patch."""
-    from holdfast_proto.framing import MessageType
-    from holdfast_proto.journal_commands import PATCHED
+    from holdfast_proto.journal.framing import MessageType
+    from holdfast_proto.journal.journal_commands import PATCHED
 
     patches: set[int] = set()
     for recorded in journal:

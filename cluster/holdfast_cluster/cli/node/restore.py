@@ -36,9 +36,9 @@ from holdfast_cluster.core.config.rules import parse_members
 from holdfast_log.node.founding import check_empty
 from holdfast_log.types import LogError, group_name
 from holdfast_partition_processor.tables.errors import StoreError
-from holdfast_proto.store_url import tidy_store_url
-from holdfast_proto.text import Unreadable
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.network.store_url import tidy_store_url
+from holdfast_proto.notation.text import Unreadable
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 CLOCK_SKEW_MS_MAX = 60_000
 """How far ``--until`` may be ahead of this machine's clock."""

@@ -16,9 +16,9 @@ from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import client_options, dry_run_option, is_dry_run, yes_option
 from holdfast_cluster.cli.common.output import advice, print_fields, print_json, print_table, printable
 from holdfast_cluster.cli.common.target import parse_pair
-from holdfast_proto.text import Unreadable, file_path, read, strip_input
-from holdfast_proto.wall_clock import wall_clock_ms
-from holdfast_proto.workers import ABSENT_WORKERS_ADVICE, version_at
+from holdfast_proto.features.workers import ABSENT_WORKERS_ADVICE, version_at
+from holdfast_proto.notation.text import Unreadable, file_path, read, strip_input
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2

@@ -15,7 +15,7 @@ from holdfast_cluster.cli.common.failure import NOT_FOUND, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import client_options, dry_run_option, is_dry_run, yes_option
 from holdfast_cluster.cli.common.output import print_json, print_table
 from holdfast_cluster.cli.invocations.jobs import follow
-from holdfast_proto.namespaces import BadNamespace, parse_namespace
+from holdfast_proto.names.namespaces import BadNamespace, parse_namespace
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2

@@ -14,8 +14,8 @@ from holdfast_cluster.cli.common.durations import format_span, local_time
 from holdfast_cluster.cli.common.options import client_options
 from holdfast_cluster.cli.common.output import advice, print_json, print_table, printable
 from holdfast_cluster.cli.services.deployments import format_revision
-from holdfast_proto.wall_clock import wall_clock_ms
-from holdfast_proto.workers import FULL_SHARE, STREAK_MAX, parse_share
+from holdfast_proto.features.workers import FULL_SHARE, STREAK_MAX, parse_share
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2

@@ -13,7 +13,7 @@ import click
 from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import connection_options, credential_environment, environment_namespace
 from holdfast_proto.installation import install_hint
-from holdfast_proto.text import Unreadable, file_path, host_port, read
+from holdfast_proto.notation.text import Unreadable, file_path, host_port, read
 
 if TYPE_CHECKING:
     from holdfast_cluster.programs.sources.cluster_client import ClusterClient

@@ -14,7 +14,7 @@ from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import client_options, dry_run_option, is_dry_run
 from holdfast_cluster.cli.common.output import print_json
 from holdfast_proto.installation import install_hint
-from holdfast_proto.text import Unreadable
+from holdfast_proto.notation.text import Unreadable
 
 
 @click.group()

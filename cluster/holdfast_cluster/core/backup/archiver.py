@@ -34,7 +34,7 @@ from holdfast_cluster.core.config.config import BackupConfig
 from holdfast_log.node.replica import Replica
 from holdfast_log.types import PUBLIC_LOG_FIRST, Entry, EntryKind, LogError
 from holdfast_partition_processor.tables.errors import StoreError
-from holdfast_proto.back_off import BackOff
+from holdfast_proto.system.back_off import BackOff
 
 logger = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ from math import inf
 from typing import TypeVar
 
 from holdfast_cluster.core.backup.object_store import StoreBusy
-from holdfast_proto.back_off import BackOff
+from holdfast_proto.system.back_off import BackOff
 
 BUSY_SECONDS_MAX = 130.0
 """How long a store may refuse all requests. Quotas count by the minute, and a refusal can last for two."""

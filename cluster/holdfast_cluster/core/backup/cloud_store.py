@@ -15,7 +15,7 @@ from obstore.store import ObjectStore as Client
 
 from holdfast_cluster.core.backup.busy_store import patiently
 from holdfast_cluster.core.backup.object_store import BadObject, Listed, StoreBusy, StoreUnavailable
-from holdfast_proto.buckets import (
+from holdfast_proto.network.buckets import (
     CLIENT_SECONDS_MAX,
     ERRORS,
     NOT_FOUND,

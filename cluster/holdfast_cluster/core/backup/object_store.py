@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple, Protocol, TypeVar
 
-from holdfast_proto.quantity import format_size
+from holdfast_proto.notation.quantity import format_size
 
 FREE_BYTES_MIN = 512 * 1024 * 1024
 """Disk space that a backup leaves free, because a node's data may be on the same disk."""

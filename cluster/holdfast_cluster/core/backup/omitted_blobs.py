@@ -6,9 +6,9 @@ import os
 from pathlib import Path
 
 from holdfast_cluster.core.config.config import Config
-from holdfast_proto.scratch import DEFAULT_STORE, STORE_VARIABLE
-from holdfast_proto.store_url import folder_of_store
-from holdfast_proto.text import Unreadable
+from holdfast_proto.names.scratch import DEFAULT_STORE, STORE_VARIABLE
+from holdfast_proto.network.store_url import folder_of_store
+from holdfast_proto.notation.text import Unreadable
 
 
 def omitted_blobs(config: Config, *, even_if_empty: bool = False) -> str:

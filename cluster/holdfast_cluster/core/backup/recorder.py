@@ -42,7 +42,7 @@ from holdfast_cluster.core.backup.record import (
 from holdfast_cluster.core.backup.retention import DELETED_AT_ONCE
 from holdfast_cluster.core.backup.threads import StoreThreads
 from holdfast_log.types import group_name
-from holdfast_proto.back_off import BackOff
+from holdfast_proto.system.back_off import BackOff
 
 logger = logging.getLogger(__name__)
 

@@ -50,7 +50,7 @@ from holdfast_partition_processor.model.pause import mark_paused
 from holdfast_partition_processor.tables.errors import StoreError
 from holdfast_partition_processor.tables.store import LmdbStore
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 PENDING_BYTES_MAX = 32 * 1024 * 1024
 """Replayed changes that all partitions together hold in memory before they are written back."""

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import Literal
 
 from holdfast_cluster.core.config.config import GRPC_PORT, ListenConfig
-from holdfast_proto.text import format_address
+from holdfast_proto.notation.text import format_address
 
 ListenerName = Literal["http", "grpc", "admin"]
 

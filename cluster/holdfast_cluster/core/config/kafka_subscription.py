@@ -22,9 +22,9 @@ from urllib.parse import quote, unquote
 import msgspec
 
 from holdfast_cluster.core.config.loading import parse_toml
-from holdfast_proto.namespaces import DEFAULT
-from holdfast_proto.schema_prefix import STRIP_OPTION
-from holdfast_proto.text import Unreadable, strip_input
+from holdfast_proto.names.namespaces import DEFAULT
+from holdfast_proto.notation.text import Unreadable, strip_input
+from holdfast_proto.values.schema_prefix import STRIP_OPTION
 
 REFUSED = "holdfast.refused"
 WAIT, SKIP = "wait", "skip"

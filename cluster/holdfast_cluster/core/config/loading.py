@@ -18,9 +18,16 @@ import msgspec
 from holdfast_cluster.core.config.config import Config, Section
 from holdfast_cluster.core.config.origins import normalize_origins
 from holdfast_cluster.core.config.rules import checked_webhook_url, normalize_members, refused
-from holdfast_proto import text
-from holdfast_proto.quantity import BadQuantity, format_duration, format_size, parse_duration, parse_size, plain_digits
-from holdfast_proto.store_url import tidy_store_url
+from holdfast_proto.network.store_url import tidy_store_url
+from holdfast_proto.notation import text
+from holdfast_proto.notation.quantity import (
+    BadQuantity,
+    format_duration,
+    format_size,
+    parse_duration,
+    parse_size,
+    plain_digits,
+)
 
 ENVIRONMENT_PREFIX = "HOLDFAST_"
 MISSPELT_RATIO = 0.9

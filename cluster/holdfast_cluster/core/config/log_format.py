@@ -7,7 +7,7 @@ import sys
 from datetime import UTC, datetime
 
 from holdfast_cluster.core.config.config import LoggingConfig
-from holdfast_proto.text import marked_lines, one_line, printable_json
+from holdfast_proto.notation.text import marked_lines, one_line, printable_json
 
 FIELDS = ("partition", "term", "invocation", "trace", "who", "did")
 """Attributes passed as ``extra`` that become JSON fields. In text format the message includes them where they matter.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from holdfast_proto.text import PORT_MAX, Unreadable
+from holdfast_proto.notation.text import PORT_MAX, Unreadable
 
 ANY, NONE = "*", "none"
 _ORIGIN = re.compile(

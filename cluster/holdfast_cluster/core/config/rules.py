@@ -13,7 +13,7 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from holdfast_cluster.core.config.config import Config
-from holdfast_proto.text import PORT_MAX, Unreadable, host_port, strip_input
+from holdfast_proto.notation.text import PORT_MAX, Unreadable, host_port, strip_input
 
 WILDCARD_HOSTS = ("0.0.0.0", "::")
 

@@ -13,7 +13,7 @@ from http import HTTPStatus
 
 import msgspec
 
-from holdfast_proto.framing import SIZE_ADVICE
+from holdfast_proto.journal.framing import SIZE_ADVICE
 
 MIB = 1024 * 1024
 ANONYMOUS_BODY_BYTES_MAX = 64 * 1024

@@ -39,12 +39,12 @@ from holdfast_partition_processor.model.trace import TRACEPARENT, TRACESTATE
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto import ingress_pb2_grpc
 from holdfast_proto import protocol_pb2 as protocol
-from holdfast_proto.events import Receipt
-from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.namespaces import DEFAULT, qualify
-from holdfast_proto.readings import accepted_shape
-from holdfast_proto.refusals import CAN_MOVE_METADATA, HOLD_METADATA, OFFSET_METADATA, REASON_METADATA, Reason
-from holdfast_proto.workflow_messages import START_HEADER
+from holdfast_proto.features.events import Receipt
+from holdfast_proto.features.refusals import CAN_MOVE_METADATA, HOLD_METADATA, OFFSET_METADATA, REASON_METADATA, Reason
+from holdfast_proto.features.workflow_messages import START_HEADER
+from holdfast_proto.names.identifiers import encode_invocation_id
+from holdfast_proto.names.namespaces import DEFAULT, qualify
+from holdfast_proto.values.readings import accepted_shape
 
 logger = logging.getLogger(__name__)
 

@@ -60,11 +60,11 @@ from holdfast_partition_processor.catalog.flow_rules import LIMIT_KEY_HEADER, SC
 from holdfast_partition_processor.model import scope
 from holdfast_partition_processor.model.command import Failure, Invoke
 from holdfast_partition_processor.model.ids import workflow_id
-from holdfast_proto.events import Receipt
-from holdfast_proto.identifiers import encode_invocation_id, invocation_id_bytes
-from holdfast_proto.namespaces import DEFAULT, NAMESPACE_HEADER, local_name, qualify
-from holdfast_proto.text import Unreadable, json_bytes
-from holdfast_proto.workflow_messages import START_HEADER
+from holdfast_proto.features.events import Receipt
+from holdfast_proto.features.workflow_messages import START_HEADER
+from holdfast_proto.names.identifiers import encode_invocation_id, invocation_id_bytes
+from holdfast_proto.names.namespaces import DEFAULT, NAMESPACE_HEADER, local_name, qualify
+from holdfast_proto.notation.text import Unreadable, json_bytes
 
 logger = logging.getLogger(__name__)
 

@@ -19,7 +19,7 @@ from holdfast_cluster.core.routing.ingress_error import IngressError, bad_reques
 from holdfast_partition_processor.model.command import Target
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES, UUID_BYTES
 from holdfast_proto import ingress_pb2 as pb
-from holdfast_proto.refusals import NOTHING_STARTED
+from holdfast_proto.features.refusals import NOTHING_STARTED
 
 
 class Misplaced(IngressError):

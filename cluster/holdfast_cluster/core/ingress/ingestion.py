@@ -36,8 +36,8 @@ from holdfast_partition_processor.machine.delivery import PRODUCER_BYTES
 from holdfast_partition_processor.model.command import Ingest
 from holdfast_partition_processor.model.ids import producer_suffix, record_fresh_id
 from holdfast_proto import ingress_pb2 as pb
-from holdfast_proto.namespaces import qualify
-from holdfast_proto.readings import ALL_REQUIRED, DECLARATION_SEPARATOR, WRITTEN_FOR_HEADER, accepted_shape
+from holdfast_proto.names.namespaces import qualify
+from holdfast_proto.values.readings import ALL_REQUIRED, DECLARATION_SEPARATOR, WRITTEN_FOR_HEADER, accepted_shape
 
 PRODUCER_NAME_BYTES_MAX = 256
 OFFSET_MAX = 2**64 - 2

@@ -100,13 +100,13 @@ from holdfast_partition_processor.model.ids import (
     workflow_id,
 )
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import FRAME_BYTES_MAX, SIZE_ADVICE, value_prefix
-from holdfast_proto.identifiers import MalformedIdentifier, decode_awakeable_id, decode_invocation_id
-from holdfast_proto.namespaces import qualify
-from holdfast_proto.quantity import DURATION_MS_MAX
-from holdfast_proto.readings import READS_DECLARATIONS, declaration_field, shape_field
-from holdfast_proto.refusals import Reason
-from holdfast_proto.workflow_messages import START_HEADER
+from holdfast_proto.features.refusals import Reason
+from holdfast_proto.features.workflow_messages import START_HEADER
+from holdfast_proto.journal.framing import FRAME_BYTES_MAX, SIZE_ADVICE, value_prefix
+from holdfast_proto.names.identifiers import MalformedIdentifier, decode_awakeable_id, decode_invocation_id
+from holdfast_proto.names.namespaces import qualify
+from holdfast_proto.notation.quantity import DURATION_MS_MAX
+from holdfast_proto.values.readings import READS_DECLARATIONS, declaration_field, shape_field
 
 LOCAL_REQUESTS_MAX = 512
 """With this many requests outstanding, new calls use all partitions at any rate, since slow ones need their slots."""

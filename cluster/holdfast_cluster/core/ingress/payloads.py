@@ -15,18 +15,18 @@ from holdfast_partition_processor.machine.invocation.attributes import ATTRIBUTE
 from holdfast_partition_processor.model.command import Attribute, PayloadRule
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.bodies import DIGEST_BYTES
-from holdfast_proto.constraints import misfit_of_input
-from holdfast_proto.events import CODED_HEADER
-from holdfast_proto.framing import SIZE_ADVICE
-from holdfast_proto.identifiers import PATH_HEADER
-from holdfast_proto.passed_headers import PASSED_HEADER
-from holdfast_proto.refusals import Reason
-from holdfast_proto.related_rows import without_related_rows
-from holdfast_proto.schema_prefix import schema_prefix_hint
-from holdfast_proto.schemas import TYPE_CHECKED_BYTES_MAX
-from holdfast_proto.text import Unreadable, check_json, json_bytes, original_encoding, parse_attribute
-from holdfast_proto.workflow_messages import START_HEADER, split_start
+from holdfast_proto.features.events import CODED_HEADER
+from holdfast_proto.features.passed_headers import PASSED_HEADER
+from holdfast_proto.features.refusals import Reason
+from holdfast_proto.features.workflow_messages import START_HEADER, split_start
+from holdfast_proto.journal.framing import SIZE_ADVICE
+from holdfast_proto.names.identifiers import PATH_HEADER
+from holdfast_proto.notation.text import Unreadable, check_json, json_bytes, original_encoding, parse_attribute
+from holdfast_proto.values.bodies import DIGEST_BYTES
+from holdfast_proto.values.constraints import misfit_of_input
+from holdfast_proto.values.related_rows import without_related_rows
+from holdfast_proto.values.schema_prefix import schema_prefix_hint
+from holdfast_proto.values.schemas import TYPE_CHECKED_BYTES_MAX
 
 # ---------------------------------------------------------------- declared input and output
 

@@ -21,11 +21,11 @@ from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.command import PublishEvent, Subscriber
 from holdfast_partition_processor.model.event import Audience
 from holdfast_partition_processor.model.ids import event_id, topic_id
-from holdfast_proto import events
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.bodies import digest_of
-from holdfast_proto.framing import SIZE_ADVICE
-from holdfast_proto.namespaces import qualify
+from holdfast_proto.features import events
+from holdfast_proto.journal.framing import SIZE_ADVICE
+from holdfast_proto.names.namespaces import qualify
+from holdfast_proto.values.bodies import digest_of
 
 TOKEN_BYTES_MAX = 64
 

@@ -33,7 +33,7 @@ from holdfast_log.types import LogError, LogFull, NotLeader
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome
 from holdfast_partition_processor.model.command import Failure
-from holdfast_proto.refusals import NOTHING_STARTED, Reason
+from holdfast_proto.features.refusals import NOTHING_STARTED, Reason
 
 SWEEP_SECONDS = 1.0
 """Interval at which the deadlines of all requests are checked."""

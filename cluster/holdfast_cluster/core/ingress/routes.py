@@ -19,7 +19,7 @@ from urllib.parse import parse_qsl, unquote_to_bytes
 import msgspec
 from msgspec.structs import replace
 
-from holdfast_proto.quantity import BadQuantity, parse_duration
+from holdfast_proto.notation.quantity import BadQuantity, parse_duration
 
 PREFIXES = ("restate", "holdfast")
 READ_METHODS = (b"GET", b"HEAD")

@@ -20,7 +20,7 @@ from holdfast_cluster.core.routing.router import Router
 from holdfast_cluster.core.security.caller import Caller
 from holdfast_log.types import LogError
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.names.identifiers import encode_invocation_id
 
 BEYOND_THE_JOURNAL = 2**32 - 1
 """With this ``journal_from``, GetInvocation returns no entries, events or logs."""

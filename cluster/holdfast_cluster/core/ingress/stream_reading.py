@@ -25,7 +25,7 @@ from holdfast_cluster.core.routing.ingress_error import IngressError, TimedOut
 from holdfast_cluster.core.routing.messages import Answer, Result, StreamRead
 from holdfast_cluster.core.security.caller import Caller
 from holdfast_partition_processor.model.stream import StreamPart
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.names.identifiers import encode_invocation_id
 
 SILENCE_SECONDS_MAX = 15.0
 """Idle time after which a comment is sent, because proxies close idle connections."""

@@ -22,9 +22,9 @@ from holdfast_cluster.core.security.caller import Caller, ForbiddenNamespace
 from holdfast_cluster.core.security.permissions import Permission
 from holdfast_cluster.core.security.stream_signature import Signature
 from holdfast_cluster.core.security.tokens import Refusal, Tokens
-from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.namespaces import DEFAULT_NAME, NAMESPACE_HEADER, BadNamespace
-from holdfast_proto.quantity import format_duration
+from holdfast_proto.names.identifiers import encode_invocation_id
+from holdfast_proto.names.namespaces import DEFAULT_NAME, NAMESPACE_HEADER, BadNamespace
+from holdfast_proto.notation.quantity import format_duration
 
 STREAM_PATH = "/holdfast/stream/"
 NAMESPACE_PARAMETER = NAMESPACE_HEADER

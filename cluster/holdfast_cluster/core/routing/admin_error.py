@@ -23,7 +23,7 @@ class AdminError(Exception):
         super().__init__(message)
         self.message = message
         self.reason = reason
-        """A `holdfast_proto.refusals.Reason`, or nothing."""
+        """A `holdfast_proto.features.refusals.Reason`, or nothing."""
         self.from_catalog = from_catalog
         """Whether nothing was done because this node's catalog lacks something; see `admin.stale_catalog`."""
 

@@ -35,8 +35,8 @@ from holdfast_partition_processor.invoker.queue.fair_queue import Backlog, FairQ
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.command import HandlerType, Invoke
 from holdfast_partition_processor.model.flow import PRIORITY_DEFAULT
-from holdfast_proto.namespaces import namespace_of
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.names.namespaces import namespace_of
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 CYCLE_SECONDS = 0.03
 """The budget shrinks if requests were held for more CPU time than this before a batch, and grows otherwise. Elapsed

@@ -17,10 +17,10 @@ from holdfast_partition_processor.machine.journal.notification import signal_key
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.constraints import misfit_with_constraints
-from holdfast_proto.framing import CODEC_MARK
-from holdfast_proto.identifiers import encode_awakeable_id
-from holdfast_proto.questions import OPEN_ATTRIBUTE, Question, question_in
+from holdfast_proto.features.questions import OPEN_ATTRIBUTE, Question, question_in
+from holdfast_proto.journal.framing import CODEC_MARK
+from holdfast_proto.names.identifiers import encode_awakeable_id
+from holdfast_proto.values.constraints import misfit_with_constraints
 
 WINDOW_ITEMS = 16
 """A stream is searched backwards in windows of this size. An open question is usually among its last items."""

@@ -24,10 +24,10 @@ from __future__ import annotations
 from holdfast_cluster.core.http.message import STATUS_NOT_READY
 from holdfast_log.types import LogError, Overloaded, PayloadTooLarge
 from holdfast_partition_processor.catalog.catalog import CatalogError, InvalidInput, UnknownHandler, UnknownService
-from holdfast_proto.framing import SIZE_ADVICE
-from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.namespaces import without_prefixes
-from holdfast_proto.refusals import NOTHING_STARTED, Reason
+from holdfast_proto.features.refusals import NOTHING_STARTED, Reason
+from holdfast_proto.journal.framing import SIZE_ADVICE
+from holdfast_proto.names.identifiers import encode_invocation_id
+from holdfast_proto.names.namespaces import without_prefixes
 
 RETRY_SECONDS = 1
 

@@ -73,8 +73,8 @@ from holdfast_partition_processor.model.ids import publication_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.stream import size_of
 from holdfast_partition_processor.model.tables import EVENT_PUBLICATIONS
-from holdfast_proto.events import Receipt
-from holdfast_proto.identifiers import decode_invocation_id
+from holdfast_proto.features.events import Receipt
+from holdfast_proto.names.identifiers import decode_invocation_id
 
 logger = logging.getLogger(__name__)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from holdfast_cluster.core.security.caller import Caller
 from holdfast_partition_processor.model.audit import WHOLE_CLUSTER, whole_namespace
-from holdfast_proto.namespaces import namespace_of
+from holdfast_proto.names.namespaces import namespace_of
 
 
 def may_read_record(reader: Caller, author: str, service: str) -> bool:

@@ -7,7 +7,8 @@ from typing import Protocol
 
 import msgspec
 
-from holdfast_proto.namespaces import (
+from holdfast_proto.features.workers import covers
+from holdfast_proto.names.namespaces import (
     DEFAULT,
     NAMESPACE_HEADER,
     NAMESPACE_VARIABLE,
@@ -18,7 +19,6 @@ from holdfast_proto.namespaces import (
     parse_namespace,
     quoted,
 )
-from holdfast_proto.workers import covers
 
 ANONYMOUS = "anonymous"
 """The caller's name on a node that requires no tokens."""

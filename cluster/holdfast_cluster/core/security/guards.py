@@ -32,7 +32,7 @@ from holdfast_cluster.core.security.caller import ANYONE, Caller, ForbiddenNames
 from holdfast_cluster.core.security.denials import Denial
 from holdfast_cluster.core.security.permissions import Permission
 from holdfast_cluster.core.security.tokens import NEEDS_PROVIDER, Access, Credential, Refusal, Tokens
-from holdfast_proto.namespaces import METHOD_SUFFIX, NAMESPACE_HEADER, BadNamespace
+from holdfast_proto.names.namespaces import METHOD_SUFFIX, NAMESPACE_HEADER, BadNamespace
 
 logger = logging.getLogger(__name__)
 

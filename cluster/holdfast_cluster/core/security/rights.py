@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from holdfast_cluster.core.security.caller import Caller
 from holdfast_cluster.core.security.permissions import ROLES, Permission
-from holdfast_proto.namespaces import DEFAULT
+from holdfast_proto.names.namespaces import DEFAULT
 
 
 class Right(NamedTuple):

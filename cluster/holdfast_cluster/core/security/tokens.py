@@ -46,10 +46,10 @@ from holdfast_cluster.core.security.permissions import (
 )
 from holdfast_cluster.core.security.rewriting import rewrite
 from holdfast_cluster.core.security.rights import Right, Rights
-from holdfast_proto.followed_files import FollowedFiles
-from holdfast_proto.namespaces import DEFAULT, DEFAULT_NAME, BadNamespace, display_name, parse_namespace
-from holdfast_proto.text import Unreadable, read
-from holdfast_proto.workers import covers
+from holdfast_proto.features.workers import covers
+from holdfast_proto.names.namespaces import DEFAULT, DEFAULT_NAME, BadNamespace, display_name, parse_namespace
+from holdfast_proto.notation.text import Unreadable, read
+from holdfast_proto.system.followed_files import FollowedFiles
 
 TOKEN = re.compile(r"hf_([a-z0-9][a-z0-9-]{0,40})_([A-Za-z0-9_-]{20,200})")
 NAME = re.compile(r"[a-z0-9][a-z0-9-]{0,40}")

@@ -31,9 +31,9 @@ from holdfast_cluster.core.http.redirects import NoRedirects
 from holdfast_cluster.core.tracing.otel import TracingOptions
 from holdfast_partition_processor.model.trace import Attributes, Span
 from holdfast_proto import otlp_pb2 as pb
-from holdfast_proto.back_off import BackOff
-from holdfast_proto.retry_after import retry_after_ms
-from holdfast_proto.text import one_line
+from holdfast_proto.network.retry_after import retry_after_ms
+from holdfast_proto.notation.text import one_line
+from holdfast_proto.system.back_off import BackOff
 from holdfast_proto.tls import client_context
 
 logger = logging.getLogger(__name__)

@@ -14,7 +14,7 @@ from urllib.parse import unquote, urlsplit
 
 import msgspec
 
-from holdfast_proto.text import strip_input
+from holdfast_proto.notation.text import strip_input
 from holdfast_proto.tls import client_context
 from holdfast_proto.version import VERSION
 

@@ -36,8 +36,8 @@ from holdfast_partition_processor.model.command import Deployment
 from holdfast_partition_processor.model.counts import ONE_CRASH_MS, AttemptCounts, FailureCause
 from holdfast_partition_processor.model.step_families import family_of
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.workers import FAILED_MIN, version_at
+from holdfast_proto.features.workers import FAILED_MIN, version_at
+from holdfast_proto.names.identifiers import encode_invocation_id
 
 NO_SLOT = "its partition runs the maximum number of attempts (invoker.concurrent_attempts_max)"
 CRASHES_MIN, CRASH_GAP_MS = 3, 7 * 60_000

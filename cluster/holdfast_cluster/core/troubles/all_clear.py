@@ -14,7 +14,7 @@ from holdfast_cluster.core.troubles.handler_health import HandlerHealth
 from holdfast_cluster.core.troubles.kinds import KINDS, OF_FAILING_HANDLER, Key, Scope, is_of_held_work
 from holdfast_cluster.core.troubles.outcomes import Handler
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.namespaces import qualify
+from holdfast_proto.names.namespaces import qualify
 
 _REPORTED_BY_LEADERS = (pb.Trouble.BACKUP_FAILING, pb.Trouble.EMPTY_BESIDE_BACKUP, pb.Trouble.UNDER_REPLICATED)
 _HIDDEN_BY_PAUSE = (

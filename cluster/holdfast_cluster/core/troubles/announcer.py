@@ -43,7 +43,7 @@ from holdfast_cluster.core.troubles.kinds import (
 )
 from holdfast_cluster.core.troubles.webhook import NotDelivered, in_daemon_thread
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.text import one_line
+from holdfast_proto.notation.text import one_line
 
 logger = logging.getLogger(__name__)
 

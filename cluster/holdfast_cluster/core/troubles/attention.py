@@ -27,9 +27,9 @@ from holdfast_partition_processor.leader.stalled import StallCause, StalledInvoc
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.wall_clock import wall_clock_ms
-from holdfast_proto.workers import version_at
+from holdfast_proto.features.workers import version_at
+from holdfast_proto.names.identifiers import encode_invocation_id
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 logger = logging.getLogger(__name__)
 

@@ -19,9 +19,9 @@ from holdfast_cluster.core.troubles import work_wording
 from holdfast_cluster.core.troubles.future_times import is_from_future
 from holdfast_cluster.core.troubles.remedies import quoted_commands, remedy_for
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.namespaces import DEFAULT, REFERENCE_SEPARATOR, SEPARATOR, display_name
-from holdfast_proto.text import with_namespace_option
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.names.namespaces import DEFAULT, REFERENCE_SEPARATOR, SEPARATOR, display_name
+from holdfast_proto.notation.text import with_namespace_option
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 NOTE, WARNING, ERROR = pb.Finding.NOTE, pb.Finding.WARNING, pb.Finding.ERROR
 STANDSTILL_MS = 5 * 60_000

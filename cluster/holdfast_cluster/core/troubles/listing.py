@@ -11,9 +11,9 @@ from holdfast_cluster.core.troubles.causes import by_family, varies
 from holdfast_cluster.core.troubles.kinds import Key, describe, has_settled, key_of, resolved_message
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.namespaces import namespace_of
-from holdfast_proto.text import with_address_option
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.names.namespaces import namespace_of
+from holdfast_proto.notation.text import with_address_option
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 logger = logging.getLogger(__name__)
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from holdfast_cluster.core.troubles.future_times import not_from_future
 from holdfast_cluster.core.troubles.kinds import KINDS, Scope, describe
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 Detector = Callable[[], Iterable[pb.Trouble]]
 """Yields a new message for each present trouble, with ``kind``, ``reason`` and, if it is known, ``since_ms``."""

@@ -11,8 +11,8 @@ from collections.abc import Callable
 
 from holdfast_partition_processor.model.action import InvocationTimed
 from holdfast_partition_processor.model.command import HandlerType
-from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.log_throttle import LogThrottle
+from holdfast_proto.names.identifiers import encode_invocation_id
+from holdfast_proto.system.log_throttle import LogThrottle
 
 logger = logging.getLogger(__name__)
 

@@ -16,11 +16,11 @@ from holdfast_cluster.core.troubles.outcomes import SLOT_MS
 from holdfast_cluster.core.troubles.restarts import not_restarted
 from holdfast_partition_processor.model.step_families import ANY_ENDING
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.django_tasks import PATH_ATTRIBUTE, WITHOUT_RESTARTS
-from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.invocation_filter import quoted
-from holdfast_proto.namespaces import local_name
-from holdfast_proto.remedy import AUTO, LATEST, as_command
+from holdfast_proto.features.django_tasks import PATH_ATTRIBUTE, WITHOUT_RESTARTS
+from holdfast_proto.names.identifiers import encode_invocation_id
+from holdfast_proto.names.namespaces import local_name
+from holdfast_proto.notation.invocation_filter import quoted
+from holdfast_proto.notation.remedy import AUTO, LATEST, as_command
 
 _FRAGILE = re.compile(r"[^\w .,:/()\[\]#+=-]|(?<= ) ")
 """The characters that a terminal, a chat message, a shell or LIKE could change or interpret."""

@@ -14,7 +14,7 @@ webhook escapes, and no ! or $, which a shell would read.
 
 from __future__ import annotations
 
-from holdfast_proto.django_tasks import ID_ATTRIBUTE, RUN_HANDLER
+from holdfast_proto.features.django_tasks import ID_ATTRIBUTE, RUN_HANDLER
 
 IS_COPY = "invoked_by = 'restart_as_new'"
 _IS_TASK = (

@@ -14,7 +14,7 @@ from concurrent.futures import Future
 from typing import TypeVar
 
 from holdfast_cluster.core.http.redirects import NoRedirects
-from holdfast_proto.retry_after import retry_after_ms
+from holdfast_proto.network.retry_after import retry_after_ms
 
 T = TypeVar("T")
 

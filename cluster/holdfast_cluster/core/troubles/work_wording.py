@@ -7,12 +7,12 @@ import shlex
 from holdfast_cluster.core.troubles.remedies import selection_of
 from holdfast_partition_processor.invoker.attempt.attempt_failure import FRAME_REFUSED
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.namespaces import display_name
-from holdfast_proto.quantity import format_duration
-from holdfast_proto.remedy import as_command, list_command
-from holdfast_proto.text import one_line
-from holdfast_proto.wall_clock import wall_clock_ms
-from holdfast_proto.workers import version_at
+from holdfast_proto.features.workers import version_at
+from holdfast_proto.names.namespaces import display_name
+from holdfast_proto.notation.quantity import format_duration
+from holdfast_proto.notation.remedy import as_command, list_command
+from holdfast_proto.notation.text import one_line
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 REASON_CHARACTERS_MAX = 200
 DIFFERENCE_CHARACTERS_MAX = 500

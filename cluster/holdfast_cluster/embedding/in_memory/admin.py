@@ -22,7 +22,7 @@ from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.ids import partition_of_id
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
+from holdfast_proto.names.identifiers import MalformedIdentifier, decode_invocation_id
 from holdfast_proto.version import VERSION
 
 QUERY_SECONDS_MAX = 60.0

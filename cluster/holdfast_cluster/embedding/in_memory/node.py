@@ -46,8 +46,8 @@ from holdfast_partition_processor.model.invocation import Status
 from holdfast_partition_processor.tables.memory_store import MemoryStore
 from holdfast_proto import admin_pb2 as admin
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.readings import READS_DECLARATIONS
-from holdfast_proto.refusals import REASON_METADATA
+from holdfast_proto.features.refusals import REASON_METADATA
+from holdfast_proto.values.readings import READS_DECLARATIONS
 
 NAME = "test"
 DIRECTORY = "/data"

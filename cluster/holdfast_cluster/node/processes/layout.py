@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from holdfast_cluster.core.config.config import Config
 from holdfast_cluster.core.config.rules import parse_members
 from holdfast_log.types import process_name
-from holdfast_proto.text import format_address
+from holdfast_proto.notation.text import format_address
 
 
 def processes_directory(config: Config) -> Path:

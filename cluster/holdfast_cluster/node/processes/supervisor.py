@@ -29,8 +29,8 @@ from holdfast_cluster.node.start_failure import cannot_listen, describe_start_fa
 from holdfast_log.runtime.connections import reserve_port
 from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.types import DirectoryInUse, LogError, WrongDirectory, process_name
-from holdfast_proto.back_off import BackOff
-from holdfast_proto.child_processes import describe_exit, signal_process, start_with_socket
+from holdfast_proto.system.back_off import BackOff
+from holdfast_proto.system.child_processes import describe_exit, signal_process, start_with_socket
 
 logger = logging.getLogger(__name__)
 

@@ -25,7 +25,7 @@ from holdfast_cluster.programs.bench.places import (
 )
 from holdfast_cluster.programs.bench.verdict import BACKLOG_SHARE_MIN, Place, Wait
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.framing import MessageType
+from holdfast_proto.journal.framing import MessageType
 
 SECONDS_MAX = 3.0
 """No further call of the sample is begun after this time, because the backlog shrinks meanwhile."""

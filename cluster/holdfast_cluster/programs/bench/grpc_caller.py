@@ -15,8 +15,8 @@ import grpc.aio
 
 from holdfast_cluster.programs.bench.caller import CONNECTION, RECONNECT_SECONDS, Caller, Failure, Finished
 from holdfast_proto import ingress_pb2
-from holdfast_proto.framing import varint
-from holdfast_proto.namespaces import method_path
+from holdfast_proto.journal.framing import varint
+from holdfast_proto.names.namespaces import method_path
 
 INVOKE_STREAM = "/holdfast.ingress.v1.Ingress/InvokeStream"
 STREAM_CALLS_MAX = 4_096

@@ -15,7 +15,7 @@ from holdfast_cluster.core.routing.admin_error import AdminError
 from holdfast_cluster.core.security.caller import ANYONE
 from holdfast_cluster.node.node import Node
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.scratch import DEFAULT_STORE, SCRATCH
+from holdfast_proto.names.scratch import DEFAULT_STORE, SCRATCH
 
 logger = logging.getLogger(__name__)
 

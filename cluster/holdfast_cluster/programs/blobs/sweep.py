@@ -24,8 +24,8 @@ from typing import NamedTuple
 
 from holdfast._blobs.stores import INCOMING, Store
 from holdfast_proto.admin_pb2 import FindScratchClaimsResponse as Look
-from holdfast_proto.namespaces import display_name
-from holdfast_proto.scratch import LOOKED_UP_MAX, cluster_prefix, parse_folder
+from holdfast_proto.names.namespaces import display_name
+from holdfast_proto.names.scratch import LOOKED_UP_MAX, cluster_prefix, parse_folder
 
 LOOKS_APART_MS = 24 * 3_600_000
 ABANDONED_UPLOAD_MS = 7 * 24 * 3_600_000

@@ -17,7 +17,7 @@ from holdfast_cluster.core.security.caller import ANYONE, Caller, ForbiddenNames
 from holdfast_cluster.core.security.denials import Denial, DenialLimiter
 from holdfast_cluster.core.security.permissions import Permission
 from holdfast_cluster.core.security.tokens import Refusal, Tokens
-from holdfast_proto.namespaces import NAMESPACE_HEADER, BadNamespace
+from holdfast_proto.names.namespaces import NAMESPACE_HEADER, BadNamespace
 
 if TYPE_CHECKING:
     from holdfast_cluster.core.security.sign_on.provider import Provider

@@ -36,7 +36,7 @@ from holdfast_cluster.programs.mcp.tasks import (
     while_unavailable,
 )
 from holdfast_proto import ingress_pb2 as ingress
-from holdfast_proto.questions import Question, question_in
+from holdfast_proto.features.questions import Question, question_in
 
 POLL_SECONDS_MIN, POLL_SECONDS_MAX = 0.05, 4.0
 """The interval between two reads of the state. It is shortest after a question appears, and then doubles."""

@@ -21,7 +21,7 @@ from holdfast_cluster.programs.mcp.clients import session_of
 from holdfast_cluster.programs.mcp.forms import Form
 from holdfast_cluster.programs.mcp.requests import Context, describe
 from holdfast_cluster.programs.mcp.tasks import Task, Tasks, UnknownTask
-from holdfast_proto.questions import Question
+from holdfast_proto.features.questions import Question
 
 logger = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ import mcp_types as mcp
 
 from holdfast_cluster.programs.mcp import schemas
 from holdfast_cluster.programs.mcp.schemas import InvalidInput, Schema
-from holdfast_proto.questions import Question
+from holdfast_proto.features.questions import Question
 
 ANSWER = "answer"
 _LABELS = ("title", "description")

@@ -16,7 +16,7 @@ from holdfast_cluster.programs.mcp import schemas
 from holdfast_cluster.programs.mcp.clients import Client
 from holdfast_cluster.programs.mcp.schemas import InvalidInput, Schema
 from holdfast_cluster.programs.mcp.tools import tool_error
-from holdfast_proto.questions import Question
+from holdfast_proto.features.questions import Question
 
 WAIT, ANSWER, CANCEL, READ = "holdfast_wait", "holdfast_answer", "holdfast_cancel", "holdfast_read"
 META = "holdfast/handle"

@@ -35,9 +35,9 @@ from holdfast_cluster.programs.mcp.gateway import Gateway
 from holdfast_cluster.programs.mcp.node_client import NodeClient
 from holdfast_cluster.programs.mcp.requests import RESPONSE_CLOSED, Context, describe
 from holdfast_log.runtime.tls import Tls
-from holdfast_proto.namespaces import DEFAULT, display_name
-from holdfast_proto.platforms import on_stop_signals
-from holdfast_proto.text import format_address
+from holdfast_proto.names.namespaces import DEFAULT, display_name
+from holdfast_proto.notation.text import format_address
+from holdfast_proto.system.platforms import on_stop_signals
 
 logger = logging.getLogger(__name__)
 

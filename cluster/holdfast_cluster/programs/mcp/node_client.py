@@ -13,7 +13,7 @@ from holdfast.codec import Codec, CodecFailed
 from holdfast.ingress_errors import IngressError, Unavailable
 from holdfast_proto import admin_pb2 as admin
 from holdfast_proto import ingress_pb2 as ingress
-from holdfast_proto.namespaces import FOUND_IN_HEADER, display_name
+from holdfast_proto.names.namespaces import FOUND_IN_HEADER, display_name
 
 T = TypeVar("T")
 

@@ -14,9 +14,9 @@ from collections.abc import Sequence
 from holdfast_cluster.programs.mcp.node_client import NodeClient
 from holdfast_proto import admin_pb2 as admin
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType
-from holdfast_proto.identifiers import decode_invocation_id, encode_awakeable_id
-from holdfast_proto.questions import ASKED_ATTRIBUTE, OPEN_ATTRIBUTE, Question, question_in
+from holdfast_proto.features.questions import ASKED_ATTRIBUTE, OPEN_ATTRIBUTE, Question, question_in
+from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.names.identifiers import decode_invocation_id, encode_awakeable_id
 
 JOURNAL_PAGE_ENTRIES = 32
 """The journal is read backwards in pages of this size. An open question is usually among its last few entries."""

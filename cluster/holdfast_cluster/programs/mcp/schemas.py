@@ -15,7 +15,7 @@ from referencing import Registry
 from referencing.exceptions import Unresolvable
 
 from holdfast._values.json import REFERENCE
-from holdfast_proto.schema_names import DEFINITIONS, POINTER
+from holdfast_proto.values.schema_names import DEFINITIONS, POINTER
 
 Schema = dict[str, Any]
 

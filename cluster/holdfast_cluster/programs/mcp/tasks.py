@@ -31,11 +31,11 @@ from holdfast_cluster.programs.mcp.schemas import InvalidInput
 from holdfast_cluster.programs.mcp.tools import Output, Tool, tool_error
 from holdfast_proto import admin_pb2 as admin
 from holdfast_proto import ingress_pb2 as ingress
-from holdfast_proto.endings import CANCELLED_MESSAGE, KILLED_MESSAGE
-from holdfast_proto.framing import MessageType
-from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
-from holdfast_proto.journal_commands import commands_where
-from holdfast_proto.questions import Question
+from holdfast_proto.features.endings import CANCELLED_MESSAGE, KILLED_MESSAGE
+from holdfast_proto.features.questions import Question
+from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.journal.journal_commands import commands_where
+from holdfast_proto.names.identifiers import MalformedIdentifier, decode_invocation_id
 
 T = TypeVar("T")
 

@@ -23,9 +23,9 @@ from holdfast_cluster.programs.mcp.schemas import InvalidInput, Schema
 from holdfast_proto import admin_pb2 as admin
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import ingress_pb2 as ingress
-from holdfast_proto.identifiers import PATH_HEADER
-from holdfast_proto.mcp_tools import HINTS, HINTS_METADATA, OFFERED_METADATA, PARAMETER_METADATA
-from holdfast_proto.related_rows import without_related_rows
+from holdfast_proto.features.mcp_tools import HINTS, HINTS_METADATA, OFFERED_METADATA, PARAMETER_METADATA
+from holdfast_proto.names.identifiers import PATH_HEADER
+from holdfast_proto.values.related_rows import without_related_rows
 
 SEPARATOR = "-"
 """Joins service and handler to a tool's name. No handler's name contains it, and unlike a dot or a slash, the APIs of

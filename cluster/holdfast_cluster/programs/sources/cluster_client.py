@@ -23,9 +23,9 @@ from holdfast_cluster.programs.sources.feed import Blocker
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import endpoint_pb2
 from holdfast_proto.admin_pb2_grpc import AdminStub
-from holdfast_proto.connect_failures import with_cause
-from holdfast_proto.namespaces import NAMESPACE_HEADER, NAMESPACE_VARIABLE
-from holdfast_proto.text import Unreadable
+from holdfast_proto.names.namespaces import NAMESPACE_HEADER, NAMESPACE_VARIABLE
+from holdfast_proto.network.connect_failures import with_cause
+from holdfast_proto.notation.text import Unreadable
 
 logger = logging.getLogger(__name__)
 

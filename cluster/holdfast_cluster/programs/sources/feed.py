@@ -27,10 +27,10 @@ from typing import Protocol
 from holdfast._client.records import RESTORED, Window
 from holdfast.ingress_errors import IngressError, Unavailable
 from holdfast_proto import ingress_pb2 as pb
-from holdfast_proto.back_off import BackOff
-from holdfast_proto.framing import FRAME_BYTES_MAX, SIZE_ADVICE
-from holdfast_proto.legacy_refusals import refused_offset
-from holdfast_proto.text import one_line
+from holdfast_proto.features.legacy_refusals import refused_offset
+from holdfast_proto.journal.framing import FRAME_BYTES_MAX, SIZE_ADVICE
+from holdfast_proto.notation.text import one_line
+from holdfast_proto.system.back_off import BackOff
 
 logger = logging.getLogger(__name__)
 

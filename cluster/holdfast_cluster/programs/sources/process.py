@@ -20,7 +20,7 @@ from holdfast_cluster.core.metrics.metrics import serve
 from holdfast_cluster.programs.event_loop import run_on_fastest_loop
 from holdfast_cluster.programs.sources.progress import Progress, Reporter
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.platforms import on_stop_signals
+from holdfast_proto.system.platforms import on_stop_signals
 
 if TYPE_CHECKING:
     from holdfast_cluster.programs.sources.kafka.reader import Cluster

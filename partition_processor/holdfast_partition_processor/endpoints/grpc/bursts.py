@@ -11,8 +11,8 @@ import asyncio
 from collections import deque
 from typing import Protocol
 
-from holdfast_proto.session import StreamUser
-from holdfast_proto.workers import HEAVY_CALL_SECONDS
+from holdfast_proto.features.workers import HEAVY_CALL_SECONDS
+from holdfast_proto.sessions.session import StreamUser
 
 BURST_MICROSECONDS = 5_000
 """The most work in one burst, and so the delay that it may add to a call."""

@@ -9,7 +9,7 @@ from typing import Protocol
 
 from holdfast_partition_processor.endpoints.address import SLOW_KEEPALIVE_MS, ProcessAddress
 from holdfast_partition_processor.endpoints.grpc.session import EndpointSession, SessionFailed, SessionOptions
-from holdfast_proto.back_off import BackOff
+from holdfast_proto.system.back_off import BackOff
 
 logger = logging.getLogger(__name__)
 

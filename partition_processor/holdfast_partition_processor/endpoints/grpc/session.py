@@ -19,10 +19,10 @@ from holdfast_partition_processor.endpoints.address import (
     connect,
     describe_os_error,
 )
-from holdfast_proto.grpc_wire import CallFailed, Code, GrpcCall, attach_session, start_call
 from holdfast_proto.http2.protocol import limit_unacknowledged_time
-from holdfast_proto.session import STREAM_ID_MAX, Limits, Session, SessionViolation
-from holdfast_proto.text import one_line
+from holdfast_proto.notation.text import one_line
+from holdfast_proto.sessions.grpc_wire import CallFailed, Code, GrpcCall, attach_session, start_call
+from holdfast_proto.sessions.session import STREAM_ID_MAX, Limits, Session, SessionViolation
 from holdfast_proto.tls import client_context
 
 logger = logging.getLogger(__name__)

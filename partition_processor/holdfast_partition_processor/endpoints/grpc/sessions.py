@@ -36,8 +36,8 @@ from holdfast_partition_processor.endpoints.grpc.process import EndpointProcess
 from holdfast_partition_processor.endpoints.grpc.session import SessionOptions
 from holdfast_partition_processor.endpoints.grpc.workers import OutcomeSource, WorkerPool
 from holdfast_partition_processor.endpoints.health import EndpointHealth
-from holdfast_proto.session import Session, StreamUser
-from holdfast_proto.workers import address_of_version, version_at
+from holdfast_proto.features.workers import address_of_version, version_at
+from holdfast_proto.sessions.session import Session, StreamUser
 
 logger = logging.getLogger(__name__)
 

@@ -25,12 +25,12 @@ from msgspec.structs import replace
 from holdfast_partition_processor.endpoints.grpc.bursts import BURST_MICROSECONDS, Call, CallTimes
 from holdfast_partition_processor.endpoints.health import EndpointHealth
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import UNANNOUNCED_RULES, MessageType, encode_frame
-from holdfast_proto.namespaces import namespace_of, qualify
-from holdfast_proto.session import Limits, Session, SessionViolation
-from holdfast_proto.text import one_line
-from holdfast_proto.wall_clock import wall_clock_ms
-from holdfast_proto.workers import HEARTBEAT_SECONDS, RECONNECT_SECONDS_MAX
+from holdfast_proto.features.workers import HEARTBEAT_SECONDS, RECONNECT_SECONDS_MAX
+from holdfast_proto.journal.framing import UNANNOUNCED_RULES, MessageType, encode_frame
+from holdfast_proto.names.namespaces import namespace_of, qualify
+from holdfast_proto.notation.text import one_line
+from holdfast_proto.sessions.session import Limits, Session, SessionViolation
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 logger = logging.getLogger(__name__)
 

@@ -33,7 +33,7 @@ from holdfast_partition_processor.endpoints.http.uri import FunctionArn, Uri, pa
 from holdfast_proto.http2 import ErrorCode, Head, Receiver, StreamLost
 from holdfast_proto.http2.headers import Fields
 from holdfast_proto.installation import install_hint
-from holdfast_proto.retry_after import retry_after_ms
+from holdfast_proto.network.retry_after import retry_after_ms
 
 logger = logging.getLogger(__name__)
 

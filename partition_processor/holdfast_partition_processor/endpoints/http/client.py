@@ -28,11 +28,11 @@ import msgspec
 from holdfast_partition_processor.endpoints.http import hypercorn
 from holdfast_partition_processor.endpoints.http.http1 import Http1Link
 from holdfast_partition_processor.endpoints.http.uri import Uri
-from holdfast_proto.back_off import BackOff
-from holdfast_proto.dialling import create_connection
 from holdfast_proto.http2 import ErrorCode, Head, Http2Protocol, Receiver, Settings, StreamLost, request_block
 from holdfast_proto.http2.headers import Fields
-from holdfast_proto.resolver import resolve, wait_for_names
+from holdfast_proto.network.dialling import create_connection
+from holdfast_proto.network.resolver import resolve, wait_for_names
+from holdfast_proto.system.back_off import BackOff
 
 logger = logging.getLogger(__name__)
 

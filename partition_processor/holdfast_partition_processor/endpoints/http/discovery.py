@@ -31,7 +31,7 @@ from holdfast_partition_processor.endpoints.http.manifest import ACCEPT, Manifes
 from holdfast_partition_processor.endpoints.http.uri import is_arn
 from holdfast_partition_processor.model.command import HttpEndpoint, Service
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto import http_binding
+from holdfast_proto.features import http_binding
 from holdfast_proto.http2 import ErrorCode
 
 HEADERS_MAX = 64

@@ -24,7 +24,7 @@ from holdfast_partition_processor.endpoints.http.stream import (
 )
 from holdfast_partition_processor.endpoints.http.uri import Uri, is_arn, parse_arn, parse_uri
 from holdfast_partition_processor.model.command import Deployment, HttpEndpoint
-from holdfast_proto import http_binding
+from holdfast_proto.features import http_binding
 from holdfast_proto.http2 import Settings
 from holdfast_proto.tls import client_context
 

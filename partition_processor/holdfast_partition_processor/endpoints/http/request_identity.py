@@ -13,8 +13,8 @@ from base64 import urlsafe_b64encode
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from holdfast_proto.followed_files import FollowedFiles
-from holdfast_proto.http_binding import BASE58_ALPHABET, PUBLIC_KEY_PREFIX, TOKEN_HEADER
+from holdfast_proto.features.http_binding import BASE58_ALPHABET, PUBLIC_KEY_PREFIX, TOKEN_HEADER
+from holdfast_proto.system.followed_files import FollowedFiles
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey

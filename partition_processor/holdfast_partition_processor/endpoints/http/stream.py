@@ -33,11 +33,11 @@ from holdfast_partition_processor.endpoints.http.client import (
     Rejected,
 )
 from holdfast_partition_processor.endpoints.http.thread_poll import AppProcess, PolledTarget, UnansweredRequest
-from holdfast_proto.framing import FRAME_BYTES_MAX, HEADER, HEADER_BYTES, MessageType
+from holdfast_proto.features.http_binding import PROCESS_HEADER, PROCESS_ID_BYTES_MAX
 from holdfast_proto.http2 import Head, Receiver, StreamLost
-from holdfast_proto.http_binding import PROCESS_HEADER, PROCESS_ID_BYTES_MAX
-from holdfast_proto.retry_after import retry_after_ms
-from holdfast_proto.session import PROTOCOL_VIOLATION
+from holdfast_proto.journal.framing import FRAME_BYTES_MAX, HEADER, HEADER_BYTES, MessageType
+from holdfast_proto.network.retry_after import retry_after_ms
+from holdfast_proto.sessions.session import PROTOCOL_VIOLATION
 
 TOO_LARGE = 413
 TOO_MANY_REQUESTS = 429

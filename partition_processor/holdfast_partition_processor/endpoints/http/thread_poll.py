@@ -18,10 +18,10 @@ from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
 from holdfast_partition_processor.endpoints.http.client import Exchange, Link, LinkUser, OwnLink
-from holdfast_proto.back_off import BackOff
-from holdfast_proto.framing import DETACHED_STEP_MS
+from holdfast_proto.features.http_binding import OTHER_PROCESS, PROCESS_HEADER, THREADS_ENDED, THREADS_RUN
 from holdfast_proto.http2 import Head, Receiver, StreamLost
-from holdfast_proto.http_binding import OTHER_PROCESS, PROCESS_HEADER, THREADS_ENDED, THREADS_RUN
+from holdfast_proto.journal.framing import DETACHED_STEP_MS
+from holdfast_proto.system.back_off import BackOff
 
 SILENT_SECONDS_MAX = DETACHED_STEP_MS / 1000
 """A process that has not answered for this long counts as lost."""

@@ -11,12 +11,12 @@ import msgspec
 from holdfast_partition_processor.model.command import InvokedBy
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.defaulted_fields import DEFAULTED_START, without_defaulted
-from holdfast_proto.framing import MessageType, encode_frame, is_command, split_frames
-from holdfast_proto.gathering import pack, unpack_items
-from holdfast_proto.http_callers import is_from_http
-from holdfast_proto.related_rows import RELATED_START, without_related_rows
-from holdfast_proto.session import Session
+from holdfast_proto.features.gathering import pack, unpack_items
+from holdfast_proto.features.http_callers import is_from_http
+from holdfast_proto.journal.framing import MessageType, encode_frame, is_command, split_frames
+from holdfast_proto.sessions.session import Session
+from holdfast_proto.values.defaulted_fields import DEFAULTED_START, without_defaulted
+from holdfast_proto.values.related_rows import RELATED_START, without_related_rows
 
 _REMOVERS = {DEFAULTED_START: without_defaulted, RELATED_START: without_related_rows}
 

@@ -35,7 +35,7 @@ from holdfast_partition_processor.model.command import Effects, StoredFrame
 from holdfast_partition_processor.model.invocation import OWN_PROTOCOL, Invocation, Place, place_of
 from holdfast_partition_processor.model.trace import Spans
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.session import Session, SessionStream
+from holdfast_proto.sessions.session import Session, SessionStream
 
 
 class Inheritance(IntEnum):

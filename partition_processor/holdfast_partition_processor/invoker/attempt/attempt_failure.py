@@ -26,8 +26,8 @@ from holdfast_partition_processor.model.command import (
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import SIZE_ADVICE
-from holdfast_proto.stack_traces import shorten_trace
+from holdfast_proto.journal.framing import SIZE_ADVICE
+from holdfast_proto.journal.stack_traces import shorten_trace
 
 ABORT_TIMED_OUT = 504
 MESSAGE_CHARACTERS_MAX = 4_000

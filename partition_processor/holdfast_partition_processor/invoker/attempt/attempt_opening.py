@@ -39,10 +39,10 @@ from holdfast_partition_processor.model.tables import StepRecord, clamp_time, st
 from holdfast_partition_processor.model.trace import Spans
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import FEATURES, PROTOCOL_VERSION, MessageType, decode_frames, pack_header
-from holdfast_proto.identifiers import encode_invocation_id, seed_of
-from holdfast_proto.namespaces import local_name, namespace_of
-from holdfast_proto.workers import NEWER_FIELD, version_at
+from holdfast_proto.features.workers import NEWER_FIELD, version_at
+from holdfast_proto.journal.framing import FEATURES, PROTOCOL_VERSION, MessageType, decode_frames, pack_header
+from holdfast_proto.names.identifiers import encode_invocation_id, seed_of
+from holdfast_proto.names.namespaces import local_name, namespace_of
 
 PROGRESS_BYTES_MAX = 8 * 1024 * 1024
 """Most progress that is sent with an attempt. Beyond that, the oldest steps start from their beginning."""

@@ -26,10 +26,10 @@ from holdfast_partition_processor.model.command import Deployment
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.trace import TraceContext, untraced
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import HEADER_BYTES, MessageType, encode_frame
-from holdfast_proto.http_binding import AT_ONCE, RESPOND_HEADER
-from holdfast_proto.namespaces import local_name
-from holdfast_proto.session import Session, SessionStream
+from holdfast_proto.features.http_binding import AT_ONCE, RESPOND_HEADER
+from holdfast_proto.journal.framing import HEADER_BYTES, MessageType, encode_frame
+from holdfast_proto.names.namespaces import local_name
+from holdfast_proto.sessions.session import Session, SessionStream
 
 RUNNING_ANSWERS_MAX = 10_000
 """Most answers to Running in one request. Further steps ask again in a later one."""

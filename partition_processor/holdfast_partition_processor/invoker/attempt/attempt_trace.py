@@ -33,9 +33,9 @@ from holdfast_partition_processor.model.trace import (
     span_id_of,
 )
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.framing import is_command
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.journal.framing import is_command
+from holdfast_proto.names.identifiers import encode_invocation_id
 
 EVENTS_MAX = 128
 """Most events of one span, which is OpenTelemetry's default limit."""

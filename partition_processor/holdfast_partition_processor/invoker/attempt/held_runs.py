@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from holdfast_partition_processor.invoker.attempt.attempt import Attempt
 from holdfast_partition_processor.invoker.attempt.frame_reader import Received
-from holdfast_proto.journal_commands import Delay, commands_where
+from holdfast_proto.journal.journal_commands import Delay, commands_where
 
 HELD_FRAMES_MAX = 16
 HELD_BYTES_MAX = 16 * 1024

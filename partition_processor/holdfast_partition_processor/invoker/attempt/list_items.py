@@ -24,7 +24,7 @@ from holdfast_partition_processor.invoker.attempt.state_reads import StateReads
 from holdfast_partition_processor.model.command import Target
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER_BYTES, MessageType, decode_frames, encode_frame
+from holdfast_proto.journal.framing import HEADER_BYTES, MessageType, decode_frames, encode_frame
 
 PAGE_ITEMS_MAX = 256
 PAGE_BYTES_MAX = 60 * 1024

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from holdfast_proto.framing import JOURNAL_BYTES_DEFAULT, PROTOCOL_VERSION_MAX
+from holdfast_proto.journal.framing import JOURNAL_BYTES_DEFAULT, PROTOCOL_VERSION_MAX
 
 
 class InvokerOptions(msgspec.Struct, frozen=True):

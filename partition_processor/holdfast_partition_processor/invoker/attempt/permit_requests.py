@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from holdfast_partition_processor.model.command import StoredFrame
-from holdfast_proto.framing import HEADER_BYTES
+from holdfast_proto.journal.framing import HEADER_BYTES
 
 
 class PermitRequests:

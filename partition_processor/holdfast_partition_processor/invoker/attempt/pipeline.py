@@ -32,8 +32,8 @@ from holdfast_partition_processor.invoker.attempt.attempt_stream import InSessio
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import HandlerType
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_proto.framing import MessageType, encode_frame
-from holdfast_proto.session import MIB, FrameTooLarge, SessionStream
+from holdfast_proto.journal.framing import MessageType, encode_frame
+from holdfast_proto.sessions.session import MIB, FrameTooLarge, SessionStream
 
 DEPTH_MAX = 64
 """Most calls sent behind one holder. The holder's answer may wait while the app runs them."""

@@ -16,7 +16,7 @@ from holdfast_partition_processor.catalog.catalog import CatalogError
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import (
+from holdfast_proto.journal.framing import (
     HEADER_BYTES,
     PROTOCOL_VERSION,
     PROTOCOL_VERSION_MIN,

@@ -32,7 +32,7 @@ from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.tables import Expiring
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType, decode_frames, encode_frame
+from holdfast_proto.journal.framing import MessageType, decode_frames, encode_frame
 
 EAGER_ROWS_MAX = 10_000
 """Most values that are sent at once, however small, because reading them blocks the event loop."""

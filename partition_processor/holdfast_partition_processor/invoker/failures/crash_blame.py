@@ -9,7 +9,7 @@ from holdfast_partition_processor.invoker.attempt.frame_reader import FrameReade
 from holdfast_partition_processor.model.command import Crash, Involvement
 from holdfast_partition_processor.model.invocation import Suspicion
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import HANDLER_CODE
+from holdfast_proto.journal.framing import HANDLER_CODE
 
 UNREPORTED_MAX = 2
 """Most crashes in a row that a suspect is spared because they preceded its app's first report. Its input alone may

@@ -25,7 +25,7 @@ from holdfast_partition_processor.machine.invocation import suspects
 from holdfast_partition_processor.model.command import AttemptFailed, Pause, Retry
 from holdfast_partition_processor.model.counts import REJECTION_CODES, AttemptCounts, FailureClass
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_proto.session import Session
+from holdfast_proto.sessions.session import Session
 
 
 class FailurePolicy:

@@ -32,9 +32,9 @@ from holdfast_partition_processor.model.command import ParsedFrame, Retry
 from holdfast_partition_processor.model.counts import FailureClass
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER_BYTES, MessageType, encode_frame
-from holdfast_proto.session import PROTOCOL_VIOLATION
-from holdfast_proto.stack_traces import shorten_trace
+from holdfast_proto.journal.framing import HEADER_BYTES, MessageType, encode_frame
+from holdfast_proto.journal.stack_traces import shorten_trace
+from holdfast_proto.sessions.session import PROTOCOL_VIOLATION
 
 IN_PLACE_MS_MAX = 3_000
 """A back-off is long when its delay times the step's failures exceeds this. By default that is the third failure."""

@@ -19,7 +19,7 @@ from holdfast_partition_processor.invoker.attempt.host import Sessions
 from holdfast_partition_processor.invoker.versions.fallback import Fallback
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_proto.workers import version_at
+from holdfast_proto.features.workers import version_at
 
 
 class Endpoints(Protocol):

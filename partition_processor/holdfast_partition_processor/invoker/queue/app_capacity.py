@@ -30,9 +30,9 @@ from holdfast_partition_processor.invoker.versions.outcomes import Outcomes
 from holdfast_partition_processor.invoker.versions.version_health import VersionHealth
 from holdfast_partition_processor.model.flow import PRIORITY_DEFAULT, PRIORITY_LAST
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import HAND_BACK_SECONDS, MessageType, encode_frame
-from holdfast_proto.namespaces import local_name, namespace_of, qualify
-from holdfast_proto.session import Session
+from holdfast_proto.journal.framing import HAND_BACK_SECONDS, MessageType, encode_frame
+from holdfast_proto.names.namespaces import local_name, namespace_of, qualify
+from holdfast_proto.sessions.session import Session
 
 POLL_SECONDS = 0.1
 """The interval at which gates look for new processes, and for a new latest deployment."""

@@ -48,8 +48,8 @@ from holdfast_partition_processor.model.command import (
     WithdrawAttempt,
 )
 from holdfast_partition_processor.model.failures import CANCELLED
-from holdfast_proto.namespaces import namespace_of
-from holdfast_proto.session import Session
+from holdfast_proto.names.namespaces import namespace_of
+from holdfast_proto.sessions.session import Session
 
 WITHDRAWN_AT_ONCE = 1_024
 """Most attempts withdrawn in one loop iteration because they have expired or come under a new limit."""

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from holdfast_partition_processor.invoker.attempt.attempt import Attempt
 from holdfast_partition_processor.invoker.queue.move_budget import Done, MoveBudget
-from holdfast_proto.session import Session
+from holdfast_proto.sessions.session import Session
 
 ANSWER_DELAY_SECONDS_MAX = 0.5
 """An app keeps the capacity that it has offered for this long, and invites no more of that service meanwhile."""

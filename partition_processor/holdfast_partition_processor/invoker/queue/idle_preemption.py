@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 
 from holdfast_log.runtime.scheduler import Timer
 from holdfast_partition_processor.invoker.attempt.attempt import Attempt, Phase
-from holdfast_proto.namespaces import namespace_of
+from holdfast_proto.names.namespaces import namespace_of
 
 POLL_INTERVAL_SECONDS = 0.05
 """An attempt without activity between two polls counts as idle."""

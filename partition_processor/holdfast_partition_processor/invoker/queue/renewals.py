@@ -22,7 +22,7 @@ from holdfast_partition_processor.invoker.queue.slots import Slots
 from holdfast_partition_processor.model.action import RenewalDecided
 from holdfast_partition_processor.model.command import RenewGrants
 from holdfast_partition_processor.model.flow import GRANT_VALID_MS
-from holdfast_proto.session import Session
+from holdfast_proto.sessions.session import Session
 
 RENEWALS_MAX = 2
 """One when its turn comes, and one if it has then waited for a connection. A slow connection must not stop it."""

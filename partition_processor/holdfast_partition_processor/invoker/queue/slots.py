@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection
 
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_proto.namespaces import namespace_of
+from holdfast_proto.names.namespaces import namespace_of
 
 GUARANTEED_SLOTS_DIVISOR = 100
 """Each service may hold one in this many slots, and at least one, even while other services hold all of them."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from holdfast_partition_processor.invoker.attempt.attempt import Attempt
 from holdfast_partition_processor.invoker.attempt.host import Sessions
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.names.identifiers import encode_invocation_id
 
 
 def open_with_affinity(sessions: Sessions, address: str, attempt: Attempt) -> None:

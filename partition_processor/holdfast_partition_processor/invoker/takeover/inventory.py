@@ -17,9 +17,9 @@ from holdfast_partition_processor.invoker.attempt.leader_term import LeaderTerm
 from holdfast_partition_processor.invoker.takeover import step_search
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import DETACHED_STEP_MS, MalformedFrame, MessageType, encode_frame, split_frames
-from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
-from holdfast_proto.session import Session, SessionStream
+from holdfast_proto.journal.framing import DETACHED_STEP_MS, MalformedFrame, MessageType, encode_frame, split_frames
+from holdfast_proto.names.identifiers import MalformedIdentifier, decode_invocation_id
+from holdfast_proto.sessions.session import Session, SessionStream
 
 logger = logging.getLogger("holdfast_partition_processor.invoker.inventory")  # The name is released.
 

@@ -26,9 +26,9 @@ from holdfast_partition_processor.invoker.attempt.leader_term import LeaderTerm
 from holdfast_partition_processor.invoker.takeover.affinity import open_with_affinity
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import MessageType, encode_frame
-from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.session import Session, SessionStream
+from holdfast_proto.journal.framing import MessageType, encode_frame
+from holdfast_proto.names.identifiers import encode_invocation_id
+from holdfast_proto.sessions.session import Session, SessionStream
 
 ANSWER_SECONDS_MAX = 5.0
 """How long a process may take to answer. After that, no search waits for it until it has answered."""

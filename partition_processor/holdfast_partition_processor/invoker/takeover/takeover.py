@@ -29,8 +29,8 @@ from holdfast_partition_processor.invoker.takeover.step_search import POLL_SECON
 from holdfast_partition_processor.invoker.versions.fallback import Fallback
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_proto.session import Session
-from holdfast_proto.workers import version_at
+from holdfast_proto.features.workers import version_at
+from holdfast_proto.sessions.session import Session
 
 SORTED_AT_ONCE = 4_096
 """Most attempts of one app that are sorted in one loop iteration, because that delays everything else."""

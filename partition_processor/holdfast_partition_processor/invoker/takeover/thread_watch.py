@@ -21,9 +21,9 @@ from holdfast_partition_processor.model.command import Deployment
 from holdfast_partition_processor.model.flow import ALL_STEPS
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import DETACHED_STEP_MS, OFFERING_STREAMS_MAX, MessageType, encode_frame
-from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.session import Session, SessionStream
+from holdfast_proto.journal.framing import DETACHED_STEP_MS, OFFERING_STREAMS_MAX, MessageType, encode_frame
+from holdfast_proto.names.identifiers import encode_invocation_id
+from holdfast_proto.sessions.session import Session, SessionStream
 
 STOP_SECONDS_MAX = DETACHED_STEP_MS / 1000
 NO_STEP = (1 << 32) - 1

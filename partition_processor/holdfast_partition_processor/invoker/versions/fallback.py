@@ -21,7 +21,7 @@ from holdfast_partition_processor.invoker.attempt.attempt_opening import needs_r
 from holdfast_partition_processor.invoker.attempt.host import InvokerHost, Sessions
 from holdfast_partition_processor.invoker.versions.version_health import VersionHealth
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_proto.session import Session
+from holdfast_proto.sessions.session import Session
 
 OVERFLOW_MS = 15 * 60_000
 """How long after a release a lack of room counts. Without a limit, each peak would feed old workers that are kept for

@@ -16,7 +16,7 @@ from holdfast_partition_processor.model.invocation import Invocation, Status, Wa
 from holdfast_partition_processor.model.scope import split
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import (
+from holdfast_proto.journal.framing import (
     PROTOCOL_VERSION,
     MalformedFrame,
     MessageType,
@@ -24,9 +24,9 @@ from holdfast_proto.framing import (
     is_notification,
     split_frames,
 )
-from holdfast_proto.identifiers import encode_invocation_id, seed_of
-from holdfast_proto.namespaces import local_name
-from holdfast_proto.session import FrameTooLarge, Session, SessionStream
+from holdfast_proto.names.identifiers import encode_invocation_id, seed_of
+from holdfast_proto.names.namespaces import local_name
+from holdfast_proto.sessions.session import FrameTooLarge, Session, SessionStream
 
 POLL_SECONDS = 0.5
 ANSWER_SECONDS = 5.0

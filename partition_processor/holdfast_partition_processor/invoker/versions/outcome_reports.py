@@ -15,9 +15,9 @@ from holdfast_partition_processor.invoker.versions.outcomes import Outcomes, Str
 from holdfast_partition_processor.invoker.versions.version_health import VersionHealth
 from holdfast_partition_processor.model.command import Deployment, OperatorChoice
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.namespaces import local_name
-from holdfast_proto.session import Session
-from holdfast_proto.workers import FAILED_MIN, address_of_version
+from holdfast_proto.features.workers import FAILED_MIN, address_of_version
+from holdfast_proto.names.namespaces import local_name
+from holdfast_proto.sessions.session import Session
 
 
 class OutcomeReports:

@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
 
 from holdfast_partition_processor.catalog.catalog import Catalog, ResolvedHandler
-from holdfast_proto.session import Session
-from holdfast_proto.workers import FAILED_MIN, STREAK_MAX
+from holdfast_proto.features.workers import FAILED_MIN, STREAK_MAX
+from holdfast_proto.sessions.session import Session
 
 
 @dataclass(slots=True)

@@ -7,7 +7,7 @@ from collections.abc import Collection
 from holdfast_partition_processor.machine.gathering.members import was_superseded
 from holdfast_partition_processor.model.failures import CANCELLED, KILLED
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_proto.invocation_filter import DECISIONS, DETAILED_STATUSES, DetailedStatus
+from holdfast_proto.notation.invocation_filter import DECISIONS, DETAILED_STATUSES, DetailedStatus
 
 
 def detailed_status(row: Invocation) -> DetailedStatus | None:

@@ -30,10 +30,10 @@ from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.release import CLEANUP_FORMAT, READINGS_FORMAT
 from holdfast_partition_processor.model.scope import split
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.endings import FAILURE_HEADER, FailureReport
-from holdfast_proto.framing import HEADER_BYTES
-from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.readings import INPUT
+from holdfast_proto.features.endings import FAILURE_HEADER, FailureReport
+from holdfast_proto.journal.framing import HEADER_BYTES
+from holdfast_proto.names.identifiers import encode_invocation_id
+from holdfast_proto.values.readings import INPUT
 
 TEXT_CHARACTERS_MAX = 4_000
 METADATA_ENTRIES_MAX = 32

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from holdfast_partition_processor.model.command import Command, Effects, Ingest, Invoke, OutboxShipped
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.spill import RecallInvocation, SpillAttempt
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal.framing import MessageType as M
 
 COMMANDS_READ_MAX = 64
 """Bounds the search. With more commands ahead, many jobs share each commit anyway."""

@@ -18,8 +18,8 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Kill, ResponseSink
 from holdfast_partition_processor.model.release import LEFT_CALLS_FORMAT
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL, MessageType
-from holdfast_proto.identifiers import INVOCATION_ID_BYTES, decode_invocation_id
+from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL, MessageType
+from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES, decode_invocation_id
 
 _LEFT = b"left "
 _SINK = Struct(">QQ")  # The caller's incarnation, and the completion id.

@@ -19,7 +19,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.release import SHARED_WORK_FORMAT
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType
+from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, MessageType
 
 
 def inherited_cancel(context: ApplyContext, callee: bytes, caller: bytes) -> c.Cancel:

@@ -18,10 +18,10 @@ from holdfast_partition_processor.model.command import Failure, ResponseSink
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.release import STANDING_WORK_FORMAT
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.endings import ALL_STANDING_WORK, StandingWork, noted_in, reasons_for
-from holdfast_proto.framing import HEADER, HEADER_BYTES
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.journal_commands import Reach, commands_where
+from holdfast_proto.features.endings import ALL_STANDING_WORK, StandingWork, noted_in, reasons_for
+from holdfast_proto.journal.framing import HEADER, HEADER_BYTES
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.journal.journal_commands import Reach, commands_where
 
 WITH_EFFECT = commands_where(lambda traits: traits.reach is Reach.WORK)
 """The commands that act on the world."""

@@ -28,9 +28,9 @@ from holdfast_partition_processor.model.command import AttemptFailed, Failure, P
 from holdfast_partition_processor.model.invocation import Invocation, LastFailure, Status, Stop
 from holdfast_partition_processor.model.release import CLEANUP_FORMAT, KEPT_CANCELLATIONS_FORMAT
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.endings import DEADLINE_CODE, DEADLINE_KEY, UNDO_UNFINISHED, StandingWork
-from holdfast_proto.framing import SIGNAL_CANCEL
-from holdfast_proto.quantity import format_duration
+from holdfast_proto.features.endings import DEADLINE_CODE, DEADLINE_KEY, UNDO_UNFINISHED, StandingWork
+from holdfast_proto.journal.framing import SIGNAL_CANCEL
+from holdfast_proto.notation.quantity import format_duration
 
 FRUITLESS_ATTEMPTS_MAX = 10
 """Most attempts of a stopped invocation that fail in its app without storing a command, whatever its retry policy."""

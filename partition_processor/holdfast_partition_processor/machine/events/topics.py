@@ -49,12 +49,12 @@ from holdfast_partition_processor.model.event import (
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES, invocation_id_of, publication_id
 from holdfast_partition_processor.model.release import COMPARED_EVENTS_FORMAT, UNLIMITED_CANCEL_ON_FORMAT
 from holdfast_partition_processor.model.tables import TimerKind
-from holdfast_proto import events
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.bodies import digest_of, sorted_json
-from holdfast_proto.framing import CODEC_MARK, MessageType, value_prefix
-from holdfast_proto.identifiers import INVOCATION_ID_BYTES, encode_invocation_id
-from holdfast_proto.namespaces import local_name, namespace_of
+from holdfast_proto.features import events
+from holdfast_proto.journal.framing import CODEC_MARK, MessageType, value_prefix
+from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES, encode_invocation_id
+from holdfast_proto.names.namespaces import local_name, namespace_of
+from holdfast_proto.values.bodies import digest_of, sorted_json
 
 TIMERS = frozenset(
     {TimerKind.EVENT_TIMEOUT, TimerKind.EXPIRE_EVENTS, TimerKind.EXPIRE_EVENT_RECORD, TimerKind.SWEEP_WATCHES}

@@ -20,7 +20,7 @@ from holdfast_partition_processor.model.event import UnpublishedEvent
 from holdfast_partition_processor.model.failed_work import MessageKind, Unconsumed
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.names.identifiers import encode_invocation_id
 
 
 def record_unstarted(context: ApplyContext, run: Invocation, call: c.Invoke, event: str) -> None:

@@ -22,11 +22,11 @@ from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES, event_id, partition_of_id, receiver_id, topic_id
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.trace import TRACEPARENT, TRACESTATE
-from holdfast_proto import events
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.namespaces import namespace_of, qualify
+from holdfast_proto.features import events
+from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.names.namespaces import namespace_of, qualify
 
 
 def publish(

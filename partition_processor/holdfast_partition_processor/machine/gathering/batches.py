@@ -26,11 +26,11 @@ from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.release import SAGA_BATCHES_FORMAT, size_failure
 from holdfast_partition_processor.model.tables import Gathering
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.events import CODED_HEADER
-from holdfast_proto.framing import HEADER_BYTES
-from holdfast_proto.gathering import Item, ItemFailure, pack, unpack_items, unpack_results
-from holdfast_proto.identifiers import SCHEDULE_HEADER, seed_of
-from holdfast_proto.passed_headers import SAGA_HEADER
+from holdfast_proto.features.events import CODED_HEADER
+from holdfast_proto.features.gathering import Item, ItemFailure, pack, unpack_items, unpack_results
+from holdfast_proto.features.passed_headers import SAGA_HEADER
+from holdfast_proto.journal.framing import HEADER_BYTES
+from holdfast_proto.names.identifiers import SCHEDULE_HEADER, seed_of
 
 NO_VALID_ITEM = c.Failure(400, "the handler can't take the items of this batch; see the errors of their own calls")
 _NO_RESULTS = c.Failure(500, "the run of the batch did not return one result for each item")

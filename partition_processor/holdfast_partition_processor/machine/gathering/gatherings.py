@@ -24,7 +24,7 @@ from holdfast_partition_processor.model.gathering import GatherRule, Member, Ver
 from holdfast_partition_processor.model.ids import partition_of_id
 from holdfast_partition_processor.model.release import IDLE_GATHERINGS_FORMAT
 from holdfast_partition_processor.model.tables import Gathering, TimerKind
-from holdfast_proto.identifiers import INVOCATION_ID_BYTES
+from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES
 
 REMEMBERED_MS = 60_000
 """How long an idle gathering remembers its latest call, to recognize an earlier one that is still on its way."""

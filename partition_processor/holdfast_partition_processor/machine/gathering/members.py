@@ -11,8 +11,8 @@ from holdfast_partition_processor.model.command import Failure, JoinGathering, L
 from holdfast_partition_processor.model.gathering import Member, MemberPhase, Membership, Stamp
 from holdfast_partition_processor.model.ids import gathering_id
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_proto.gathering import SUPERSEDED_CODE, SUPERSEDED_KEY
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.features.gathering import SUPERSEDED_CODE, SUPERSEDED_KEY
+from holdfast_proto.names.identifiers import encode_invocation_id
 
 
 def join(context: ApplyContext, row: Invocation, input: bytes, stamp: Stamp | None) -> Invocation:

@@ -13,7 +13,7 @@ from holdfast_partition_processor.machine.retention import retention
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.release import NAMESPACES_FORMAT
-from holdfast_proto.namespaces import namespace_of
+from holdfast_proto.names.namespaces import namespace_of
 
 
 def sender_namespace(context: ApplyContext, sender: Invocation) -> str | None:

@@ -21,7 +21,7 @@ from holdfast_partition_processor.model.frame_body import InvalidFrame, check_le
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.release import ATTRIBUTE_LIMIT_FORMAT
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.text import attribute_text
+from holdfast_proto.notation.text import attribute_text
 
 ATTRIBUTES_MAX = 32
 """Maximum number of attributes of one invocation. They are in its row, which every step rewrites."""

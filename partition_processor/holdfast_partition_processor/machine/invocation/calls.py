@@ -41,9 +41,9 @@ from holdfast_partition_processor.model.release import (
     SCHEDULED_WORKFLOWS_FORMAT,
 )
 from holdfast_partition_processor.model.schedule import RUN_ENDED
-from holdfast_proto.framing import MessageType
-from holdfast_proto.identifiers import INVOCATION_ID_BYTES, encode_invocation_id
-from holdfast_proto.namespaces import local_name
+from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES, encode_invocation_id
+from holdfast_proto.names.namespaces import local_name
 
 NOT_FOUND = c.Failure(404, "invocation not found")
 SECOND_RUN = c.Failure(409, "the workflow method was already invoked")

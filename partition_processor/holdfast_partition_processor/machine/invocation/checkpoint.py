@@ -29,8 +29,8 @@ from holdfast_partition_processor.model.release import EVENTS_FORMAT, READINGS_F
 from holdfast_partition_processor.model.tables import Frame
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL, MessageType
-from holdfast_proto.readings import PROMISE
+from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL, MessageType
+from holdfast_proto.values.readings import PROMISE
 
 SIGNAL_ID_RETENTION_MS = 3_600_000
 """How long after its arrival a signal's id is carried across checkpoints, to recognize duplicates."""

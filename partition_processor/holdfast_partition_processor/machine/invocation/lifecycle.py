@@ -71,8 +71,8 @@ from holdfast_partition_processor.model.spill import RecallInvocation, SpillAtte
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_partition_processor.model.trace import context_of
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import DETACHED_STEP_MS, HEADER_BYTES, MessageType, pack_header
-from holdfast_proto.namespaces import local_name
+from holdfast_proto.journal.framing import DETACHED_STEP_MS, HEADER_BYTES, MessageType, pack_header
+from holdfast_proto.names.namespaces import local_name
 
 EXPIRED = Failure(408, "expired: the invocation did not start within its time limit")
 _BEFORE_LOCK = frozenset({Status.SCHEDULED, Status.INBOXED})

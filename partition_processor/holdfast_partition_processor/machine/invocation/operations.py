@@ -26,7 +26,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, SuspendAttempt
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_partition_processor.model.release import HELD_PAUSES_FORMAT, UNREACHED_APP_FORMAT
-from holdfast_proto.workers import NEWER_FIELD
+from holdfast_proto.features.workers import NEWER_FIELD
 
 
 def apply_kill(context: ApplyContext, command: c.Kill) -> None:

@@ -16,8 +16,8 @@ from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.stream import StreamPart, size_of
 from holdfast_partition_processor.model.tables import Event, TableReader
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType
-from holdfast_proto.identifiers import (
+from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, MessageType
+from holdfast_proto.names.identifiers import (
     INVOCATION_ID_BYTES,
     decode_invocation_id,
     encode_invocation_id,

@@ -34,7 +34,7 @@ from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES, callee_f
 from holdfast_partition_processor.model.invocation import Invocation, Reset
 from holdfast_partition_processor.model.release import STABLE_REFERENCES_FORMAT
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.identifiers import renewed_seed, seed_of
+from holdfast_proto.names.identifiers import renewed_seed, seed_of
 
 FIRST_RUN = 1
 LOCAL_CALLS_MAX = 8

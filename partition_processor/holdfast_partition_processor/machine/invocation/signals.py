@@ -33,7 +33,7 @@ from holdfast_partition_processor.model.release import (
     SIGNAL_RECORDS_FORMAT,
 )
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import SIGNAL_CANCEL, SIGNAL_FIRST_AWAKEABLE, MessageType
+from holdfast_proto.journal.framing import SIGNAL_CANCEL, SIGNAL_FIRST_AWAKEABLE, MessageType
 
 SAME_CANCELLATION_MS = 60_000
 """The time within which a deadline and another cancellation count as one."""

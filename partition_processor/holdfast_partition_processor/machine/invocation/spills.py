@@ -20,7 +20,7 @@ from holdfast_partition_processor.model.spill import (
     key_id,
     queue_id,
 )
-from holdfast_proto.identifiers import INVOCATION_ID_BYTES
+from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES
 
 
 def queue_of(row: Invocation, *, is_in_ramp: bool, awaits_app: bool) -> tuple[QueueName, bytes]:

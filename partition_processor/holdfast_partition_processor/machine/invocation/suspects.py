@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.invocation.step_failures import FAILED_STEPS_MAX
 from holdfast_partition_processor.model.command import Crash, Involvement
 from holdfast_partition_processor.model.invocation import FailedStep, Invocation, Suspicion
-from holdfast_proto.framing import HANDLER_CODE
+from holdfast_proto.journal.framing import HANDLER_CODE
 
 
 def after_crash(row: Invocation, crash: Crash, now_ms: int) -> Invocation:

@@ -32,7 +32,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.frame_body import InvalidFrame, decode
 from holdfast_partition_processor.model.invocation import Combination, Waiting
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER_BYTES, SIGNAL_CANCEL
+from holdfast_proto.journal.framing import HEADER_BYTES, SIGNAL_CANCEL
 
 DEPTH_MAX = 1_000
 NESTED_BYTES_MAX = 64 * 1024 * 1024

@@ -17,7 +17,7 @@ from holdfast_partition_processor.model.command import Failure, HandlerType, Tim
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.release import EXPIRY_FAILURE_FORMAT
 from holdfast_partition_processor.model.tables import TimerKind
-from holdfast_proto.framing import MessageType
+from holdfast_proto.journal.framing import MessageType
 
 _EXPIRED_BEFORE_FORMAT_3 = Failure(408, "expired: it was to begin within a time, and had to wait for longer")
 """The failure is stored, so replicas of an earlier release must find the same wording in their tables."""

@@ -31,7 +31,7 @@ from holdfast_partition_processor.model.invocation import QUEUED, STALLED, TRANS
 from holdfast_partition_processor.model.release import SIGNAL_RECORDS_FORMAT, UNCONSUMED_MESSAGES_FORMAT
 from holdfast_partition_processor.model.stream import StreamState
 from holdfast_partition_processor.model.tables import Event
-from holdfast_proto.framing import pack_header
+from holdfast_proto.journal.framing import pack_header
 
 EVENTS_MAX = 10
 """Size of an invocation's ring buffer of events, so that one that fails for days does not grow."""

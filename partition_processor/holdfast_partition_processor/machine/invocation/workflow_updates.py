@@ -29,10 +29,10 @@ from holdfast_partition_processor.model.ids import workflow_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.release import READINGS_FORMAT, size_failure
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import FRAME_BYTES_MAX, HEADER, HEADER_BYTES, MessageType
-from holdfast_proto.identifiers import INVOCATION_ID_BYTES
-from holdfast_proto.namespaces import local_name
-from holdfast_proto.workflow_messages import START_HEADER, UPDATE_SIGNAL, UPDATES_WAITING_MAX
+from holdfast_proto.features.workflow_messages import START_HEADER, UPDATE_SIGNAL, UPDATES_WAITING_MAX
+from holdfast_proto.journal.framing import FRAME_BYTES_MAX, HEADER, HEADER_BYTES, MessageType
+from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES
+from holdfast_proto.names.namespaces import local_name
 
 CANNOT_CANCEL = (
     "the run has received this update and may be applying it, so it can't be cancelled; it ends with the run's answer, "

@@ -73,11 +73,11 @@ from holdfast_partition_processor.model.scope import within
 from holdfast_partition_processor.model.tables import Promise, TimerKind
 from holdfast_partition_processor.model.trace import TRACEPARENT, TRACESTATE
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import SIGNAL_CANCEL, completion_of, value_prefix
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.namespaces import SEPARATOR, reference_to, resolve_reference
-from holdfast_proto.readings import shape_field
-from holdfast_proto.workflow_messages import split_start
+from holdfast_proto.features.workflow_messages import split_start
+from holdfast_proto.journal.framing import SIGNAL_CANCEL, completion_of, value_prefix
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.names.namespaces import SEPARATOR, reference_to, resolve_reference
+from holdfast_proto.values.readings import shape_field
 
 _CALLEE_COMPLETION, _CALL_COMPLETION = int(M.CALL_INVOCATION_ID_COMPLETION), int(M.CALL_COMPLETION)
 _WORKFLOW_RUN, _BY_SERVICE = HandlerType.WORKFLOW_RUN, InvokedBy.SERVICE  # Enum members are slow to read.

@@ -50,8 +50,8 @@ from holdfast_partition_processor.model.invocation import OWN_PROTOCOL, LastFail
 from holdfast_partition_processor.model.release import ENDINGS_FORMAT, FRAME_FORMATS
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER_BYTES, MessageType
-from holdfast_proto.journal_commands import CALLS
+from holdfast_proto.journal.framing import HEADER_BYTES, MessageType
+from holdfast_proto.journal.journal_commands import CALLS
 
 PROTOCOL_VIOLATION = 571
 _LOG = int(MessageType.LOG)

@@ -13,7 +13,7 @@ from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.release import LARGE_READS_FORMAT
 from holdfast_partition_processor.model.tables import Frame
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType
+from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, MessageType
 
 RETAINED_VALUE_BYTES_MAX = 16 * 1024
 """Values up to this size stay in the journal after completion."""

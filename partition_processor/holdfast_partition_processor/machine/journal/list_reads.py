@@ -20,7 +20,7 @@ from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.release import SIZES_FORMAT, size_failure
 from holdfast_partition_processor.model.state_list import ListHead
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType
+from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, MessageType
 
 READ_BYTES_MAX = 512 * 1024 * 1024
 """Most bytes of items that the reads in one journal may select, because each attempt receives them all again."""

@@ -13,7 +13,7 @@ from functools import lru_cache
 from holdfast_partition_processor.model.command import Failure
 from holdfast_partition_processor.model.tables import number_key
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import value_prefix, varint
+from holdfast_proto.journal.framing import value_prefix, varint
 
 UNKNOWN_FAILURE = 500
 COMPLETION_KEY_BYTES = 4

@@ -32,7 +32,7 @@ from holdfast_partition_processor.model.action import StepStartDecided
 from holdfast_partition_processor.model.frame_body import INCREMENTS_BYTES_MAX
 from holdfast_partition_processor.model.release import DETACHED_STEPS_FORMAT, INCREMENTS_FORMAT
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import STEP_INCREMENTS_MAX
+from holdfast_proto.journal.framing import STEP_INCREMENTS_MAX
 
 _NUMBER_BYTES = 4
 _NO_RECORD = t.StepRecord()

@@ -11,7 +11,7 @@ import msgspec
 from holdfast_partition_processor.machine.journal.notification import value_completion_prefix
 from holdfast_partition_processor.model.frame_body import InvalidFrame, check_length, decode
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import STEP_DETAILS_BYTES_MAX, MessageType, pack_header
+from holdfast_proto.journal.framing import STEP_DETAILS_BYTES_MAX, MessageType, pack_header
 
 _NAME = "ProposeRunCompletion"
 _RUN_COMPLETION = int(MessageType.RUN_COMPLETION)

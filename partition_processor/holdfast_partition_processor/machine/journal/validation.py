@@ -30,12 +30,12 @@ from holdfast_partition_processor.model.invocation import Waiting
 from holdfast_partition_processor.model.release import FRAME_FORMATS
 from holdfast_partition_processor.model.stream import ITEM_BYTES_MAX
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto import events
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import APPENDED_ITEMS_MAX, SIGNAL_FIRST_AWAKEABLE
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.identifiers import MalformedIdentifier, decode_awakeable_id, decode_invocation_id
-from holdfast_proto.journal_commands import (
+from holdfast_proto.features import events
+from holdfast_proto.features.workflow_messages import START_HEADER, split_start
+from holdfast_proto.journal.framing import APPENDED_ITEMS_MAX, SIGNAL_FIRST_AWAKEABLE
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.journal.journal_commands import (
     COMMAND_MESSAGES,
     HANDLER_COMMANDS,
     TRAITS,
@@ -43,8 +43,8 @@ from holdfast_proto.journal_commands import (
     command_name,
     completion_fields,
 )
-from holdfast_proto.namespaces import DEFAULT, resolve_reference
-from holdfast_proto.workflow_messages import START_HEADER, split_start
+from holdfast_proto.names.identifiers import MalformedIdentifier, decode_awakeable_id, decode_invocation_id
+from holdfast_proto.names.namespaces import DEFAULT, resolve_reference
 
 CallMessage: TypeAlias = pb.CallCommandMessage | pb.OneWayCallCommandMessage
 AttachMessage: TypeAlias = pb.AttachInvocationCommandMessage | pb.GetInvocationOutputCommandMessage

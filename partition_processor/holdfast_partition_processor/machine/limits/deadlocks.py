@@ -33,9 +33,9 @@ from holdfast_partition_processor.model.hold import Node, NodeKind, Victim
 from holdfast_partition_processor.model.ids import limit_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL, MessageType
-from holdfast_proto.identifiers import INVOCATION_ID_BYTES
-from holdfast_proto.namespaces import local_name
+from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL, MessageType
+from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES
+from holdfast_proto.names.namespaces import local_name
 
 NODES_MAX = 500
 """A search that meets more is dropped, since its message lists them all."""

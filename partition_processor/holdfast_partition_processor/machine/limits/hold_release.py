@@ -30,8 +30,8 @@ from holdfast_partition_processor.model.ids import limit_id, partition_of_id
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType
-from holdfast_proto.identifiers import INVOCATION_ID_BYTES
+from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, MessageType
+from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES
 
 UNRECORDED_STEP_MS = 1_000
 """For so long after a journal's last entry, a step may run whose command is not stored yet."""

@@ -12,7 +12,7 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.flow import LimitState
 from holdfast_partition_processor.model.hold import INDEXES_MAX, WAITERS_MAX, Holder, HoldRequest
-from holdfast_proto.namespaces import local_name
+from holdfast_proto.names.namespaces import local_name
 
 SEARCH_INTERVAL_MS = 20_000
 SEARCHES_MS = 300_000

@@ -41,10 +41,10 @@ from holdfast_partition_processor.model.ids import limit_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType
-from holdfast_proto.identifiers import INVOCATION_ID_BYTES
-from holdfast_proto.namespaces import local_name
-from holdfast_proto.quantity import format_duration
+from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES
+from holdfast_proto.names.namespaces import local_name
+from holdfast_proto.notation.quantity import format_duration
 
 DEADLOCK = 508
 TICKETS = b"hold tickets"

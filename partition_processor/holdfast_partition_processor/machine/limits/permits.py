@@ -46,7 +46,7 @@ from holdfast_partition_processor.model.release import (
     UNREACHED_APP_FORMAT,
 )
 from holdfast_partition_processor.model.tables import TimerKind
-from holdfast_proto.identifiers import INVOCATION_ID_BYTES
+from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES
 
 SERVED_PER_PASS_MAX = 32
 """Maximum number of waiters served in one pass, so that a long queue does not block the partition."""

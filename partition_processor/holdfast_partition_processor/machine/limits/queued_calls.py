@@ -23,7 +23,7 @@ from holdfast_partition_processor.model.action import YieldPermits
 from holdfast_partition_processor.model.ids import workflow_id
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType
+from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, MessageType
 
 
 def apply_find_queued_call(context: ApplyContext, command: c.FindQueuedCall) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from holdfast_partition_processor.machine.journal.notification import completion_key
 from holdfast_partition_processor.model import tables as t
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType
+from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, MessageType
 
 
 def first_unreleased(storage: t.TableReader, sub: bytes, keep_through: int) -> tuple[int, str] | None:

@@ -23,8 +23,8 @@ from holdfast_partition_processor.model.flow import ALL_STEPS
 from holdfast_partition_processor.model.ids import limit_id
 from holdfast_partition_processor.model.release import RETAINED_PERMITS_FORMAT
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import DETACHED_STEP_MS, HEADER, HEADER_BYTES, MessageType
-from holdfast_proto.identifiers import INVOCATION_ID_BYTES
+from holdfast_proto.journal.framing import DETACHED_STEP_MS, HEADER, HEADER_BYTES, MessageType
+from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES
 
 STEP_BYTES = 4
 UNWATCHED_STEPS = (1 << 8 * STEP_BYTES) - 1

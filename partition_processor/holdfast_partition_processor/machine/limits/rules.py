@@ -25,8 +25,8 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.flow import PERIOD_MS_MAX, Flow, LimitState, StepDeclaration, Use
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER_BYTES
-from holdfast_proto.namespaces import namespace_of
+from holdfast_proto.journal.framing import HEADER_BYTES
+from holdfast_proto.names.namespaces import namespace_of
 
 DECLARATION_RETENTION_MS = PERIOD_MS_MAX
 """A step's declaration may be deleted when no step has repeated it for this long."""

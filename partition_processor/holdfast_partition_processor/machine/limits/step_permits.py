@@ -47,7 +47,7 @@ from holdfast_partition_processor.model.release import (
     STEP_QUEUEING_FORMAT,
 )
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.namespaces import qualify
+from holdfast_proto.names.namespaces import qualify
 
 STEP_PERMITS_MAX = 1_000
 """Maximum number of step permits that one attempt holds or awaits; they are in its row. Our SDK stays below it."""

@@ -33,9 +33,9 @@ from holdfast_partition_processor.model.namespace import (
     Content,
 )
 from holdfast_partition_processor.model.tables import TimerKind
-from holdfast_proto.framing import DETACHED_STEP_MS
-from holdfast_proto.identifiers import INVOCATION_ID_BYTES
-from holdfast_proto.namespaces import SEPARATOR, namespace_of
+from holdfast_proto.journal.framing import DETACHED_STEP_MS
+from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES
+from holdfast_proto.names.namespaces import SEPARATOR, namespace_of
 
 ROWS_PER_PAGE = 200
 DELETED = c.Failure(410, "the namespace of this service was deleted")

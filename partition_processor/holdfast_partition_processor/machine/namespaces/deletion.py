@@ -32,7 +32,7 @@ from holdfast_partition_processor.model.namespace import (
     PutNamespace,
     ReopenNamespace,
 )
-from holdfast_proto.namespaces import DEFAULT, namespace_of
+from holdfast_proto.names.namespaces import DEFAULT, namespace_of
 
 
 def being_deleted(namespace: str) -> str:

@@ -23,7 +23,7 @@ from holdfast_partition_processor.model.action import InboxInterrupted
 from holdfast_partition_processor.model.command import Failure, Target
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.tables import Lock, Storage
-from holdfast_proto.namespaces import local_name
+from holdfast_proto.names.namespaces import local_name
 
 SPECULATION_FORMAT = 3
 """The first log format in which interruptions are counted."""

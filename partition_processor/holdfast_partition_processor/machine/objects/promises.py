@@ -32,7 +32,7 @@ from holdfast_partition_processor.model.ids import workflow_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.release import PROMISE_TERMS_FORMAT, UNCONSUMED_MESSAGES_FORMAT
 from holdfast_partition_processor.model.tables import Promise, PromiseTerm, TimerKind
-from holdfast_proto.identifiers import INVOCATION_ID_BYTES, encode_invocation_id
+from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES, encode_invocation_id
 
 ALREADY_COMPLETED = Failure(409, "the promise was already completed")
 MISSED = Failure(410, "too late: the run that waited for this promise has ended, and its key has no new run")

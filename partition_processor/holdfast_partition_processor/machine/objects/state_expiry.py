@@ -12,7 +12,7 @@ from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.release import EDITED_EXPIRY_FORMAT
 from holdfast_partition_processor.model.tables import Expiring, StateKey, TimerKind
-from holdfast_proto.identifiers import INVOCATION_ID_BYTES
+from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES
 
 
 def store_with_ttl(context: ApplyContext, group: bytes, name: bytes, value: bytes, milliseconds: int) -> None:

@@ -14,7 +14,7 @@ from operator import attrgetter
 
 from holdfast_partition_processor.machine.reset.recorded_run import Entry, RecordedRun
 from holdfast_partition_processor.model.release import FAILURE_CAUSES_FORMAT, STEP_REFERENCES_FORMAT
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal.framing import MessageType as M
 
 STANDING_STEPS_MAX = 1_000
 """The most steps whose references one reset keeps, since each attempt carries them. Others count as `not_undone`."""

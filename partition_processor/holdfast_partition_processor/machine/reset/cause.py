@@ -18,8 +18,8 @@ from holdfast_partition_processor.model.command import Failure
 from holdfast_partition_processor.model.failures import CANCELLED, KILLED, PERMIT_WITHDRAWN
 from holdfast_partition_processor.model.release import FAILURE_CAUSES_FORMAT
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.journal_commands import OnReset, commands_where
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.journal.journal_commands import OnReset, commands_where
 
 RETRIED = commands_where(lambda traits: traits.reset is OnReset.RETRIES)
 """The commands whose failure a reset can take back."""

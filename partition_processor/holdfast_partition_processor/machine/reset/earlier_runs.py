@@ -22,7 +22,7 @@ from holdfast_partition_processor.model.action import StallChanged
 from holdfast_partition_processor.model.command import Failure
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.release import KEPT_FAILURES_FORMAT
-from holdfast_proto.identifiers import encode_invocation_id, seed_of
+from holdfast_proto.names.identifiers import encode_invocation_id, seed_of
 
 ENTRIES_MAX = 20_000
 """The longest journal that is copied. One command does that, which blocks the partition."""

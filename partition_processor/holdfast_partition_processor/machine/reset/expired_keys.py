@@ -9,10 +9,10 @@ from holdfast_partition_processor.machine.reset.recorded_run import Entry, Recor
 from holdfast_partition_processor.machine.retention import key_expiry
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.failed_work import DEFAULT_RETENTION_MS
-from holdfast_proto import events
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.identifiers import decode_invocation_id
-from holdfast_proto.journal_commands import CALLS
+from holdfast_proto.features import events
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.journal.journal_commands import CALLS
+from holdfast_proto.names.identifiers import decode_invocation_id
 
 REPLAY_MS = 10_000
 """What the new run is allowed for reaching a call, in addition to the sleeps and steps before it."""

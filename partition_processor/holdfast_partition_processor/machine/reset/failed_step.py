@@ -22,7 +22,7 @@ from holdfast_partition_processor.model.failures import CANCELLED, KILLED
 from holdfast_partition_processor.model.invocation import Invocation, LastFailure, Status
 from holdfast_partition_processor.model.release import CALLEE_REMEDIES_FORMAT, FAILURE_CAUSES_FORMAT
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER, HEADER_BYTES, is_notification
+from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, is_notification
 
 ENTRIES_MAX, BYTES_MAX = 200, 256 * 1024
 """Limits on the journal, which is read on the event loop for each invocation that fails."""

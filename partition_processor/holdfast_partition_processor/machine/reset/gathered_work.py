@@ -9,7 +9,7 @@ from __future__ import annotations
 from holdfast_partition_processor.model.failures import KILLED
 from holdfast_partition_processor.model.gathering import MemberPhase
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.names.identifiers import encode_invocation_id
 
 
 def restart_refusal(row: Invocation) -> str:

@@ -12,7 +12,7 @@ from holdfast_partition_processor.machine.journal.notification import key_of
 from holdfast_partition_processor.machine.journal.validation import RULES
 from holdfast_partition_processor.model.tables import Frame
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER, HEADER_BYTES, SIGNAL_FIRST_AWAKEABLE, is_notification
+from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, SIGNAL_FIRST_AWAKEABLE, is_notification
 
 
 def append_entries(context: ApplyContext, new: InvocationUpdate, frames: Iterable[Frame]) -> dict[int, Message]:

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from holdfast_partition_processor.machine.reset.recorded_run import Entry, RecordedRun, listed
 from holdfast_partition_processor.model.tables import Frame
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.framing import encode_frame
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.journal.framing import encode_frame
+from holdfast_proto.names.identifiers import encode_invocation_id
 
 
 @dataclass

@@ -46,11 +46,11 @@ from holdfast_partition_processor.model.release import (
     MARKED_STEPS_FORMAT,
     STANDING_WORK_FORMAT,
 )
-from holdfast_proto.endings import StandingWork, reasons_for
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
-from holdfast_proto.journal_commands import CALLS
-from holdfast_proto.remedy import Notation
+from holdfast_proto.features.endings import StandingWork, reasons_for
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.journal.journal_commands import CALLS
+from holdfast_proto.names.identifiers import decode_invocation_id, encode_invocation_id
+from holdfast_proto.notation.remedy import Notation
 
 RESETS_MAX = 100
 """The most resets of one invocation, since its row and each of its attempts carry them all."""

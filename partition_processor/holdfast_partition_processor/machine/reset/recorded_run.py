@@ -17,10 +17,9 @@ from holdfast_partition_processor.model.ids import NO_CALLEE, workflow_id
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.scope import within
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL, is_notification
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.identifiers import encode_invocation_id, step_key
-from holdfast_proto.journal_commands import (
+from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL, is_notification
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.journal.journal_commands import (
     CALLS,
     HANDLER_COMMANDS,
     SAVE_STEP_NAME,
@@ -29,7 +28,8 @@ from holdfast_proto.journal_commands import (
     Reach,
     commands_where,
 )
-from holdfast_proto.namespaces import resolve_reference
+from holdfast_proto.names.identifiers import encode_invocation_id, step_key
+from holdfast_proto.names.namespaces import resolve_reference
 
 _UNDO_NOTHING = commands_where(lambda traits: traits.reach is Reach.OWN) & HANDLER_COMMANDS
 """The commands that can't undo work elsewhere. `state` and `kept_updates` judge writes and answers to updates."""

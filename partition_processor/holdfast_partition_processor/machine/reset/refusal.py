@@ -12,7 +12,7 @@ from holdfast_partition_processor.machine.reset.plan import Planner, ResetPlan, 
 from holdfast_partition_processor.machine.reset.recorded_run import Entry, listed
 from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.release import FAILURE_CAUSES_FORMAT
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.names.identifiers import encode_invocation_id
 
 _STEPS_SHOWN_MAX = 10
 _ADVICE_ON_UNDONE_WORK = (

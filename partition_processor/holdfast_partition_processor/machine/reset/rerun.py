@@ -17,8 +17,8 @@ from holdfast_partition_processor.model.failures import KILLED
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.release import STANDING_WORK_FORMAT
 from holdfast_partition_processor.model.tables import TableReader
-from holdfast_proto.endings import reasons_for
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.features.endings import reasons_for
+from holdfast_proto.names.identifiers import encode_invocation_id
 
 
 def refusal(context: ApplyContext, failed: Invocation) -> str:

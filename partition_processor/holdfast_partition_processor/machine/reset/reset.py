@@ -49,9 +49,9 @@ from holdfast_partition_processor.model.action import DetachedStepsKilled, Outco
 from holdfast_partition_processor.model.failures import KILLED
 from holdfast_partition_processor.model.invocation import Invocation, Reset, Status
 from holdfast_partition_processor.model.release import CALLEE_REMEDIES_FORMAT, GONE_CALLEES_FORMAT, KEPT_FAILURES_FORMAT
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id, seed_of
-from holdfast_proto.journal_commands import CALLS, OnReset, commands_where
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.journal.journal_commands import CALLS, OnReset, commands_where
+from holdfast_proto.names.identifiers import decode_invocation_id, encode_invocation_id, seed_of
 
 _INDEX_0 = t.number_key(0)
 

@@ -47,9 +47,9 @@ from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.release import STABLE_REFERENCES_FORMAT
 from holdfast_partition_processor.model.tables import Storage
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL, MessageType
-from holdfast_proto.identifiers import encode_invocation_id, seed_of
-from holdfast_proto.readings import INPUT
+from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL, MessageType
+from holdfast_proto.names.identifiers import encode_invocation_id, seed_of
+from holdfast_proto.values.readings import INPUT
 
 COPIED_ENTRIES_MAX = 10_000
 """Maximum number of entries that a restart copies. One command copies them all, which blocks the partition."""

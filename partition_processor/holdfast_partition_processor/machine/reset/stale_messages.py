@@ -10,8 +10,8 @@ from holdfast_partition_processor.machine.reset.recorded_run import NAME_CHARACT
 from holdfast_partition_processor.machine.retention import late_results
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import HandlerType
-from holdfast_proto.framing import SIGNAL_FIRST_AWAKEABLE
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal.framing import SIGNAL_FIRST_AWAKEABLE
+from holdfast_proto.journal.framing import MessageType as M
 
 _RISK = "may report work that was undone, such as a payment"
 

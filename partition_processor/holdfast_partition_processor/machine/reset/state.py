@@ -14,7 +14,7 @@ from holdfast_partition_processor.machine.reset.recorded_run import Entry, Recor
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import HandlerType
 from holdfast_partition_processor.model.invocation import Status
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal.framing import MessageType as M
 
 _NAMES_SHOWN_MAX = 5
 

@@ -21,8 +21,8 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.failed_work import MessageKind, Unconsumed
 from holdfast_partition_processor.model.invocation import Invocation, LastFailure, Status
-from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, MessageType
+from holdfast_proto.names.identifiers import encode_invocation_id
 
 CODE = 410
 _GONE = b"gone "

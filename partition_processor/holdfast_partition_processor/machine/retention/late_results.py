@@ -15,7 +15,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import InvocationResponse
 from holdfast_partition_processor.model.release import RESET_FORMAT
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType
+from holdfast_proto.journal.framing import MessageType
 
 
 def keep_result(context: ApplyContext, update: InvocationUpdate, response: InvocationResponse) -> None:

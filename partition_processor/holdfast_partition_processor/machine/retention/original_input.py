@@ -21,9 +21,9 @@ from holdfast_partition_processor.model.ids import UUID_BYTES
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.release import INPUT_DIGEST_FORMAT
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.bodies import digest_of, sorted_json
-from holdfast_proto.events import CODED_AT_RANDOM, CODED_HEADER, EVENT_HEADER
-from holdfast_proto.framing import CODEC_MARK, HEADER_BYTES
+from holdfast_proto.features.events import CODED_AT_RANDOM, CODED_HEADER, EVENT_HEADER
+from holdfast_proto.journal.framing import CODEC_MARK, HEADER_BYTES
+from holdfast_proto.values.bodies import digest_of, sorted_json
 
 
 def keep_digest(context: ApplyContext, update: InvocationUpdate) -> None:

@@ -25,7 +25,7 @@ from holdfast_partition_processor.model.history import HISTORY_START
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.pause import paused_since_ms
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.scratch import parse_folder
+from holdfast_proto.names.scratch import parse_folder
 
 INDEX_NAME = "=scratch"
 COUNTERS = 256

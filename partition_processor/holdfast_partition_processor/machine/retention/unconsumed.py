@@ -24,7 +24,7 @@ from holdfast_partition_processor.model.failed_work import MessageKind, Unconsum
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.release import UNCONSUMED_MESSAGES_FORMAT
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER_BYTES, MessageType, pack_header
+from holdfast_proto.journal.framing import HEADER_BYTES, MessageType, pack_header
 
 CODE = 410
 NOT_RUNNABLE = "it is a message that nothing consumed, which can't be run; send its value again where it belongs"

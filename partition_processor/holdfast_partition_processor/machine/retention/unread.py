@@ -28,7 +28,7 @@ from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.release import UNCONSUMED_MESSAGES_FORMAT
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import (
+from holdfast_proto.journal.framing import (
     CODEC_MARK,
     HEADER,
     HEADER_BYTES,
@@ -36,7 +36,7 @@ from holdfast_proto.framing import (
     MessageType,
     is_notification,
 )
-from holdfast_proto.identifiers import encode_awakeable_id, encode_invocation_id
+from holdfast_proto.names.identifiers import encode_awakeable_id, encode_invocation_id
 
 LISTED_MAX = 1_000
 """The most messages of each kind that get a row when one run ends. One more row counts the other signals."""

@@ -11,7 +11,7 @@ from holdfast._handler.journal.rules import PLAIN_INPUT_RULES, VALUE_RULES
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.unset_fields import has_added_members, without_added_members
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.http_callers import is_from_http
+from holdfast_proto.features.http_callers import is_from_http
 
 logger = SdkLogger()
 

@@ -24,7 +24,7 @@ from holdfast._values.mode import Mode, in_mode
 from holdfast.errors import TerminalError
 from holdfast.serde import Serde, serde_of
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import SIZE_ADVICE, MessageType, encode_frame
+from holdfast_proto.journal.framing import SIZE_ADVICE, MessageType, encode_frame
 
 FLUSH_INTERVAL_SECONDS = 0.01
 """Shortest time between two flushes, which caps a fast token stream at 100 frames a second."""

@@ -23,7 +23,7 @@ from holdfast._handler.runners.time_slices import TimeSlices
 from holdfast._handler.steps.model.step import Step
 from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast.codec import Codec
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 
 @dataclass(frozen=True, slots=True)

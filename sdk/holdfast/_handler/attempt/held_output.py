@@ -12,8 +12,8 @@ from holdfast._handler.attempt.core import Core
 from holdfast._handler.steps.model.step import Step
 from holdfast._handler.steps.model.wait_table import UNLIMITED, Demand, Event, Stage, wait_seconds
 from holdfast.handler import HandlerType
-from holdfast_proto.endings import DEADLINE_KEY, StandingWork
-from holdfast_proto.identifiers import SCHEDULE_HEADER
+from holdfast_proto.features.endings import DEADLINE_KEY, StandingWork
+from holdfast_proto.names.identifiers import SCHEDULE_HEADER
 
 
 def kind_of_end(core: Core) -> Event:

@@ -15,7 +15,7 @@ from holdfast._handler.journal.journal import Journal
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.fields import dropped_members, replaced_members, unread_members
 from holdfast.serde import Serde
-from holdfast_proto.readings import INPUT
+from holdfast_proto.values.readings import INPUT
 
 logger = SdkLogger()
 

@@ -20,11 +20,11 @@ from holdfast._values.mode import Mode, in_mode
 from holdfast._values.unset_fields import DOLLAR
 from holdfast.errors import InvalidValue, TerminalError
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.endings import FAILURE_HEADER, FailureReport
-from holdfast_proto.http_callers import is_from_http
-from holdfast_proto.identifiers import PATH_HEADER
-from holdfast_proto.readings import INPUT
-from holdfast_proto.schema_prefix import schema_prefix_hint
+from holdfast_proto.features.endings import FAILURE_HEADER, FailureReport
+from holdfast_proto.features.http_callers import is_from_http
+from holdfast_proto.names.identifiers import PATH_HEADER
+from holdfast_proto.values.readings import INPUT
+from holdfast_proto.values.schema_prefix import schema_prefix_hint
 
 _WAITS = "waits for a release that accepts it"
 

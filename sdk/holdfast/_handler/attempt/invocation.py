@@ -23,10 +23,10 @@ from holdfast.codec import Codec
 from holdfast.context import Context
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.asyncio_internals import running_loop
-from holdfast_proto.endings import StandingWork
-from holdfast_proto.passed_headers import SAGA_HEADER
-from holdfast_proto.readings import WRITTEN_FOR_HEADER
+from holdfast_proto.features.endings import StandingWork
+from holdfast_proto.features.passed_headers import SAGA_HEADER
+from holdfast_proto.system.asyncio_internals import running_loop
+from holdfast_proto.values.readings import WRITTEN_FOR_HEADER
 
 CODEC_WAIT_SECONDS_MAX = 60.0
 """How long a step's thread waits for an event loop that may have stopped."""

@@ -9,13 +9,13 @@ from holdfast._handler.diagnostics.telemetry import Telemetry
 from holdfast._handler.journal.journal import Journal, ProtocolError
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import (
+from holdfast_proto.features.passed_headers import SAGA_HEADER
+from holdfast_proto.journal.framing import (
     MessageType,
     is_command,
     is_notification,
 )
-from holdfast_proto.passed_headers import SAGA_HEADER
-from holdfast_proto.readings import READINGS_TAG
+from holdfast_proto.values.readings import READINGS_TAG
 
 KNOWN_ENTRIES_MAX = 10_000_000
 SEARCHED_BYTES_MAX = 4_096

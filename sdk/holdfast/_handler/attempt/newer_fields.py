@@ -14,7 +14,7 @@ from holdfast._values.type_names import class_named, full_name_of, is_full_name,
 from holdfast.errors import InvalidValue
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.schemas import HASHED, hashed_default
+from holdfast_proto.values.schemas import HASHED, hashed_default
 
 T = TypeVar("T")
 _EMPTY: tuple[Any, ...] = ([], {})

@@ -16,7 +16,7 @@ from holdfast._handler.attempt.output import write_result
 from holdfast._handler.attempt.payloads import AttemptPayloads
 from holdfast._handler.journal import commands
 from holdfast.codec import CodecFailed
-from holdfast_proto.framing import HEADER_BYTES, MessageType, encode_frame
+from holdfast_proto.journal.framing import HEADER_BYTES, MessageType, encode_frame
 
 OFFER_BYTES_MAX = 64 * 1024
 """A declined output is sent twice, and for a larger one the transfer matters more than a commit."""

@@ -17,10 +17,10 @@ from holdfast._values.unset_fields import DOLLAR
 from holdfast.errors import Cancelled, TerminalError
 from holdfast.serde import Serde, write_scalar
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.endings import CRASH_CODES
-from holdfast_proto.framing import MessageType
-from holdfast_proto.http_callers import is_from_http
-from holdfast_proto.related_rows import RELATED
+from holdfast_proto.features.endings import CRASH_CODES
+from holdfast_proto.features.http_callers import is_from_http
+from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.values.related_rows import RELATED
 
 _RELATED = RELATED.encode()
 _OUTPUT = MessageType.OUTPUT

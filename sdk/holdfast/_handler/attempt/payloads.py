@@ -18,12 +18,12 @@ from holdfast._calls.wire import EXCEPTION_KEY, utf8_safe
 from holdfast.codec import CODED_HEADER, Codec, CodecFailed, decode, encode
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType, encode_frame, is_notification
-from holdfast_proto.gathering import Item, pack, unpack_items, unpack_results
-from holdfast_proto.identifiers import SCHEDULE_HEADER
-from holdfast_proto.journal_commands import COMMAND_MESSAGES, TRAITS, WITH_HEADERS
-from holdfast_proto.readings import READINGS_TAG
-from holdfast_proto.workflow_messages import START_HEADER, start_body, start_text
+from holdfast_proto.features.gathering import Item, pack, unpack_items, unpack_results
+from holdfast_proto.features.workflow_messages import START_HEADER, start_body, start_text
+from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, MessageType, encode_frame, is_notification
+from holdfast_proto.journal.journal_commands import COMMAND_MESSAGES, TRAITS, WITH_HEADERS
+from holdfast_proto.names.identifiers import SCHEDULE_HEADER
+from holdfast_proto.values.readings import READINGS_TAG
 
 _VALUE = "value"
 _PAYLOADS: dict[int, str] = {

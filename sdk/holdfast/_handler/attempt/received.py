@@ -19,7 +19,7 @@ from holdfast._values.pydantic_serde import AdapterSerde, PydanticSerde
 from holdfast.errors import TerminalError
 from holdfast.serde import JsonSerde, Serde
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.readings import INPUT
+from holdfast_proto.values.readings import INPUT
 
 TYPED_SERDES = frozenset[Any]((JsonSerde, PydanticSerde, AdapterSerde))
 """The serdes that read JSON as their ``type_hint``. A user's serde may have any format."""

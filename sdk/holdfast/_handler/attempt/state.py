@@ -22,7 +22,7 @@ from holdfast._handler.journal.waiter import Waiter
 from holdfast._handler.runners.clock import NodeClock
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType
+from holdfast_proto.journal.framing import MessageType
 
 # Looking up a member of an enum takes as long as a function call.
 _SET_STATE, _GET_EAGER_STATE = MessageType.SET_STATE, MessageType.GET_EAGER_STATE

@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections import deque
 
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import MessageType, encode_frame
+from holdfast_proto.journal.framing import MessageType, encode_frame
 
 ROUND_TRIPS_WITHOUT_PAGE = 2
 """Most handlers read a few values, and would not use a page."""

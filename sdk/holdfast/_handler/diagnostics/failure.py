@@ -37,11 +37,11 @@ from holdfast.errors import (
     text_of,
 )
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.asyncio_internals import is_anyio_timeout
-from holdfast_proto.framing import MessageType
-from holdfast_proto.quantity import BadQuantity
-from holdfast_proto.stack_traces import shorten_trace
-from holdfast_proto.workers import NEWER_FIELD
+from holdfast_proto.features.workers import NEWER_FIELD
+from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.journal.stack_traces import shorten_trace
+from holdfast_proto.notation.quantity import BadQuantity
+from holdfast_proto.system.asyncio_internals import is_anyio_timeout
 
 logger = SdkLogger()
 

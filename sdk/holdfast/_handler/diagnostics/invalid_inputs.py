@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._sdk_logger import SdkLogger
-from holdfast_proto.log_throttle import LogThrottle
+from holdfast_proto.system.log_throttle import LogThrottle
 
 logger = SdkLogger()
 

@@ -18,7 +18,7 @@ from typing import Any
 
 import holdfast_proto
 from holdfast._values.syntax import parse
-from holdfast_proto.asyncio_internals import running_loop
+from holdfast_proto.system.asyncio_internals import running_loop
 
 UNKNOWN_LOCATION = "unknown location"
 _PACKAGES = (str(Path(__file__).parents[2]), str(Path(holdfast_proto.__file__).parent))

@@ -8,7 +8,7 @@ from traceback import walk_tb
 from typing import cast
 
 from holdfast._handler.attempt.invocation import Invocation
-from holdfast_proto.stack_traces import OUTPUT_BYTES_MAX, quote_outputs
+from holdfast_proto.journal.stack_traces import OUTPUT_BYTES_MAX, quote_outputs
 
 _Failure = subprocess.CalledProcessError | subprocess.TimeoutExpired
 

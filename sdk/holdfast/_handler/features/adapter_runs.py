@@ -11,7 +11,7 @@ from holdfast._handler.attempt.core import Core
 from holdfast._handler.diagnostics.failure import final_cause
 from holdfast.context import Context
 from holdfast.resources import Provider
-from holdfast_proto.asyncio_internals import running_loop
+from holdfast_proto.system.asyncio_internals import running_loop
 
 
 class AdapterRun:

@@ -34,9 +34,9 @@ from holdfast._handler.steps.model.issuer import IssueCommand, NewStep
 from holdfast.errors import InvalidValue, TerminalError, UsageError
 from holdfast.handler import HandlerDefinition
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import CODEC_MARK
-from holdfast_proto.gathering import Item, ItemFailure, ItemResult, pack, unpack_items
-from holdfast_proto.readings import INPUT
+from holdfast_proto.features.gathering import Item, ItemFailure, ItemResult, pack, unpack_items
+from holdfast_proto.journal.framing import CODEC_MARK
+from holdfast_proto.values.readings import INPUT
 
 _KEY_NEEDED = (
     "a batch's call or event has no idempotency key, in %s: after a restore its handler may get other references. Pass "

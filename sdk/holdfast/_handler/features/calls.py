@@ -39,12 +39,12 @@ from holdfast.handler import NAME_CHARACTERS_MAX, Handler, HandlerDefinition, Ha
 from holdfast.retry_policy import When, point_ms, wait_ms
 from holdfast.serde import Serde, as_serde, serde_of
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.endings import RERUN_HEADER
-from holdfast_proto.framing import MessageType
-from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
-from holdfast_proto.journal_commands import CALLS, COMMAND_MESSAGES
-from holdfast_proto.passed_headers import SAGA_HEADER
-from holdfast_proto.workflow_messages import START_HEADER
+from holdfast_proto.features.endings import RERUN_HEADER
+from holdfast_proto.features.passed_headers import SAGA_HEADER
+from holdfast_proto.features.workflow_messages import START_HEADER
+from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.journal.journal_commands import CALLS, COMMAND_MESSAGES
+from holdfast_proto.names.identifiers import MalformedIdentifier, decode_invocation_id
 
 _CALL = MessageType.CALL
 _UPDATE = HandlerType.UPDATE

@@ -34,10 +34,10 @@ from holdfast._handler.runners.thread_runner import BlockingSignalFuture, Thread
 from holdfast.errors import EventTimeout, InvalidValue, TerminalError, UsageError
 from holdfast.event import KeyedEvent, Published
 from holdfast.retry_policy import When, finite_or_none, point_ms, wait_ms
-from holdfast_proto import events
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType
-from holdfast_proto.quantity import format_duration
+from holdfast_proto.features import events
+from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.notation.quantity import format_duration
 
 
 class Events:

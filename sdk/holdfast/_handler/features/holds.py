@@ -27,8 +27,8 @@ from holdfast.errors import PermitTimeout, TerminalError, UsageError
 from holdfast.hold import Hold
 from holdfast.limit import Limit, limit_metadata
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType
-from holdfast_proto.journal_commands import WAIT_STEP_PREFIX
+from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.journal.journal_commands import WAIT_STEP_PREFIX
 
 NAME_BYTES_MAX = 256
 """Nodes truncate longer names, which would make two keys share their permits."""

@@ -21,8 +21,8 @@ from holdfast.context import (
 from holdfast.errors import TerminalError
 from holdfast.serde import Serde
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType
-from holdfast_proto.readings import PROMISE
+from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.values.readings import PROMISE
 
 
 class DurablePromise(Promise[Any], Operations):

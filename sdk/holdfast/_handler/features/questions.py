@@ -29,9 +29,9 @@ from holdfast._values.json import JSON
 from holdfast.errors import TerminalError, Unanswered, UsageError
 from holdfast.serde import Serde, has_exact_names, schema_of, type_name
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType
-from holdfast_proto.identifiers import encode_awakeable_id
-from holdfast_proto.questions import ASKED_ATTRIBUTE, OPEN_ATTRIBUTE, Question, QuestionItem
+from holdfast_proto.features.questions import ASKED_ATTRIBUTE, OPEN_ATTRIBUTE, Question, QuestionItem
+from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.names.identifiers import encode_awakeable_id
 
 OPEN_QUESTIONS_MAX = 90
 """So many indexes of ten digits fit into an attribute."""

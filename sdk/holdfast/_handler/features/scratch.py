@@ -5,7 +5,7 @@ from __future__ import annotations
 from holdfast._handler.attempt.core import Core
 from holdfast._handler.journal.rules import SCRATCH_RULES
 from holdfast.errors import RetryableError
-from holdfast_proto.scratch import folder_name
+from holdfast_proto.names.scratch import folder_name
 from holdfast_proto.version import FINISH_UPGRADE
 
 

@@ -20,7 +20,7 @@ from holdfast._handler.runners.runner import Runner
 from holdfast.context import Future, StateList
 from holdfast.serde import Serde
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import APPENDED_ITEMS_MAX, MessageType
+from holdfast_proto.journal.framing import APPENDED_ITEMS_MAX, MessageType
 
 INDEX_MAX = 2**63 - 1
 """The largest index or count that a command can hold. No list is that long, so larger ones are clamped."""

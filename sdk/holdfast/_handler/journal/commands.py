@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-from holdfast_proto.framing import MessageType, pack_header, value_prefix, varint
+from holdfast_proto.journal.framing import MessageType, pack_header, value_prefix, varint
 
 NAMES_MAX = 4_096
 """Most encoded names of state, or of steps, that are cached."""

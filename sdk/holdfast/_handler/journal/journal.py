@@ -54,7 +54,7 @@ from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import AttemptStopped, Cancelled, JournalMismatch, NotDurable, Suspended, TerminalError
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import (
+from holdfast_proto.journal.framing import (
     FRAME_BYTES_MAX,
     HEADER,
     IDLE_TIMERS_MAX,
@@ -66,9 +66,9 @@ from holdfast_proto.framing import (
     is_command,
     pack_header,
 )
-from holdfast_proto.journal_commands import PATCHED, Delay, commands_where
+from holdfast_proto.journal.journal_commands import PATCHED, Delay, commands_where
 from holdfast_proto.protocol_pb2 import IssuedAt
-from holdfast_proto.readings import READINGS_TAG
+from holdfast_proto.values.readings import READINGS_TAG
 
 logger = SdkLogger()
 

@@ -14,11 +14,11 @@ from holdfast._values.fields import adds_only_defaults
 from holdfast._values.unset_fields import without_unset
 from holdfast.errors import TERMINAL_CODE, TerminalError
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.endings import DEADLINE_HEADER
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.journal_commands import COMMAND_MESSAGES, HANDLER_COMMANDS, PATCHED, TRAITS
-from holdfast_proto.passed_headers import PASSED_HEADER, SAGA_HEADER
-from holdfast_proto.workflow_messages import START_HEADER, start_body
+from holdfast_proto.features.endings import DEADLINE_HEADER
+from holdfast_proto.features.passed_headers import PASSED_HEADER, SAGA_HEADER
+from holdfast_proto.features.workflow_messages import START_HEADER, start_body
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.journal.journal_commands import COMMAND_MESSAGES, HANDLER_COMMANDS, PATCHED, TRAITS
 
 _NAMES = {code: TRAITS[code].issued_as for code in HANDLER_COMMANDS}
 _IGNORED_FIELDS = {code: traits.ignored_fields for code, traits in TRAITS.items() if traits.ignored_fields}

@@ -20,7 +20,7 @@ from holdfast._values.generated import Part, read_with
 from holdfast.codec import CodecFailed
 from holdfast.serde import Serde
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import CODEC_MARK
+from holdfast_proto.journal.framing import CODEC_MARK
 
 logger = SdkLogger()
 READINGS_MARKER = "(generated values)"

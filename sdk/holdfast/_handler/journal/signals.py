@@ -22,8 +22,8 @@ import msgspec
 from holdfast._handler.journal.waiter import AnswerWaiter, SignalWaiter, Waiter
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType, encode_frame
-from holdfast_proto.workflow_messages import UPDATE_SIGNAL
+from holdfast_proto.features.workflow_messages import UPDATE_SIGNAL
+from holdfast_proto.journal.framing import MessageType, encode_frame
 
 SignalIds = tuple[tuple[int, ...], tuple[str, ...]]
 """The indexes of awakeables, and the names of signals."""

@@ -6,7 +6,7 @@ from functools import lru_cache
 
 from holdfast._handler.journal.rules import SIZE_ADVICE_RULES, SIZE_RULES
 from holdfast._sdk_logger import SdkLogger
-from holdfast_proto.framing import SIZE_ADVICE, SIZE_GUIDE
+from holdfast_proto.journal.framing import SIZE_ADVICE, SIZE_GUIDE
 
 WARNING_DIVISOR = 4
 """The app is warned when a journal has a quarter of its limit."""

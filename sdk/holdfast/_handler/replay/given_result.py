@@ -15,7 +15,7 @@ from holdfast._handler.journal.waiter import Waiter
 from holdfast._handler.replay.replay import Line
 from holdfast._handler.runners.runner import DurableFuture
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType
+from holdfast_proto.journal.framing import MessageType
 
 _BYTES = "the step returns bytes, so the handler gets the JSON text as it is written, with its quotes"
 

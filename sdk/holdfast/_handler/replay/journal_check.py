@@ -33,7 +33,7 @@ from holdfast.errors import InvalidValue, JournalMismatch
 from holdfast.handler import HandlerDefinition
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import FRAME_BYTES_MAX, SIGNAL_CANCEL, MessageType
+from holdfast_proto.journal.framing import FRAME_BYTES_MAX, SIGNAL_CANCEL, MessageType
 
 DIFFERENCE_CHARACTERS_MAX = 1_000
 _SDK_MARKERS = (TASK_MARKER, OVERTAKEN_MARKER, READINGS_MARKER, "(undo ", "(threads of ", "(validator of ")

@@ -30,8 +30,8 @@ from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast.handler import HandlerDefinition
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2
-from holdfast_proto.framing import FEATURES, FRAME_BYTES_MAX, HEADER, HEADER_BYTES, MessageType, is_command
-from holdfast_proto.journal_commands import COMMAND_MESSAGES, PATCHED
+from holdfast_proto.journal.framing import FEATURES, FRAME_BYTES_MAX, HEADER, HEADER_BYTES, MessageType, is_command
+from holdfast_proto.journal.journal_commands import COMMAND_MESSAGES, PATCHED
 
 RESULT_CHARACTERS_MAX = 80
 EMITTED = 2**63

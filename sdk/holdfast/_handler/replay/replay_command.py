@@ -23,8 +23,8 @@ from holdfast.codec import Codec
 from holdfast.interceptor import Interceptor
 from holdfast.replaying import HandlerGone, NotReplayable, Replayed, replay
 from holdfast_proto import admin_pb2
-from holdfast_proto.platforms import has_code_page, portable_json
-from holdfast_proto.text import escaped, marked_lines, printable_json
+from holdfast_proto.notation.text import escaped, marked_lines, printable_json
+from holdfast_proto.system.platforms import has_code_page, portable_json
 
 RECORDING = "HOLDFAST_REPLAY"
 """The environment variable that names the recording file or, with CHECK, a directory of them."""

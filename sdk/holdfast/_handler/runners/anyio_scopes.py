@@ -12,7 +12,7 @@ from contextvars import Context
 from typing import Any
 
 from holdfast._handler.runners.tasks import CancelRequest, DurableTask, cancel_task
-from holdfast_proto.asyncio_internals import is_anyio_delivery
+from holdfast_proto.system.asyncio_internals import is_anyio_delivery
 
 
 class AnyioScopes:

@@ -40,7 +40,7 @@ from holdfast._running import DESTINATION
 from holdfast._values.mode import MODE
 from holdfast.errors import AttemptStopped, Cancelled, NotDurable
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.asyncio_internals import awaited_future, has_callbacks, has_readers, set_running_loop
+from holdfast_proto.system.asyncio_internals import awaited_future, has_callbacks, has_readers, set_running_loop
 
 T = TypeVar("T")
 

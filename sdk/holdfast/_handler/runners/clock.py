@@ -19,8 +19,8 @@ import msgspec
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.waiter import Waiter
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 NOW = "now"
 _SLEEP = MessageType.SLEEP

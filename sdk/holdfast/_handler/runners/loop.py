@@ -35,7 +35,7 @@ from holdfast._handler.runners.tasks import NAMED_TASK, DurableTask, NamedTask, 
 from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import NotDurable, Suspended
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.asyncio_internals import (
+from holdfast_proto.system.asyncio_internals import (
     CustomLoop,
     abandon_task,
     as_current_task,

@@ -24,7 +24,7 @@ from holdfast._handler.runners.runner import DurableFuture
 from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import AttemptStopped
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import SIGNAL_CANCEL, MessageType
+from holdfast_proto.journal.framing import SIGNAL_CANCEL, MessageType
 
 logger = SdkLogger()
 

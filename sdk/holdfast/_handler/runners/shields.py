@@ -19,7 +19,7 @@ from holdfast._handler.runners.loop import InvocationLoop
 from holdfast._handler.runners.open_calls import OpenCall
 from holdfast._handler.runners.runner import DurableFuture, SignalFuture
 from holdfast._handler.runners.tasks import DurableTask
-from holdfast_proto.asyncio_internals import awaited_future, gathered_futures
+from holdfast_proto.system.asyncio_internals import awaited_future, gathered_futures
 
 LiveTasks = Mapping[int, DurableTask[Any]]
 """Tasks that are not done, by their serial, oldest first."""

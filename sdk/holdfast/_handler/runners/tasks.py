@@ -26,7 +26,7 @@ import msgspec
 from holdfast._handler.journal.draws import CountingRandom
 from holdfast._values.changes import cached_by_class
 from holdfast.errors import Cancelled
-from holdfast_proto.asyncio_internals import awaited_future, is_anyio_reason, wrap_task_group_exit, wrap_timeouts
+from holdfast_proto.system.asyncio_internals import awaited_future, is_anyio_reason, wrap_task_group_exit, wrap_timeouts
 
 T = TypeVar("T")
 

@@ -41,7 +41,7 @@ from holdfast._handler.runners.runner import (
 )
 from holdfast.errors import AttemptStopped, Cancelled, NotDurable, Suspended
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.asyncio_internals import running_loop
+from holdfast_proto.system.asyncio_internals import running_loop
 
 T = TypeVar("T")
 

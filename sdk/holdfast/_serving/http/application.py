@@ -53,7 +53,7 @@ from holdfast.errors import DefinitionError
 from holdfast.interceptor import Interceptor
 from holdfast.logging import set_up as set_up_logging
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto import http_binding as binding
+from holdfast_proto.features import http_binding as binding
 
 logger = SdkLogger()
 

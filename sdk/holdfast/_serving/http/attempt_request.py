@@ -40,8 +40,15 @@ from holdfast.codec import CodecFailed
 from holdfast.errors import RetryableError
 from holdfast.handler import HandlerDefinition
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import FRAME_BYTES_MAX, HEADER, HEADER_BYTES, PROTOCOL_VERSION, MessageType, encode_frame
-from holdfast_proto.http_binding import INVOCATION_TYPE
+from holdfast_proto.features.http_binding import INVOCATION_TYPE
+from holdfast_proto.journal.framing import (
+    FRAME_BYTES_MAX,
+    HEADER,
+    HEADER_BYTES,
+    PROTOCOL_VERSION,
+    MessageType,
+    encode_frame,
+)
 
 DEADLINE_MARGIN_SHARE = 0.1
 DEADLINE_MARGIN_SECONDS_MAX = 1.0

@@ -10,7 +10,7 @@ from holdfast._handler.attempt.node_features import (
 )
 from holdfast._handler.steps.model.step import QUEUED
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import (
+from holdfast_proto.journal.framing import (
     MessageType,
     encode_frame,
 )

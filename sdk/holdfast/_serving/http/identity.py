@@ -15,7 +15,7 @@ import msgspec
 
 from holdfast._serving.http.messages import Refused
 from holdfast.errors import DefinitionError
-from holdfast_proto.http_binding import BASE58_ALPHABET, PUBLIC_KEY_PREFIX
+from holdfast_proto.features.http_binding import BASE58_ALPHABET, PUBLIC_KEY_PREFIX
 from holdfast_proto.installation import missing_extra
 
 if TYPE_CHECKING:

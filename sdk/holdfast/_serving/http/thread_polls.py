@@ -13,7 +13,7 @@ from contextlib import suppress
 from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._serving.protocol import watch_threads
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.http_binding import PROCESS_HEADER
+from holdfast_proto.features.http_binding import PROCESS_HEADER
 
 WAIT_SECONDS_MAX = 5.0
 """How long a request waits for the threads. Proxies cut silent requests, and a stopping server waits for open ones."""

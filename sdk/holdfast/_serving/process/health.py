@@ -20,7 +20,7 @@ from typing import TextIO
 
 from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import DefinitionError
-from holdfast_proto import text
+from holdfast_proto.notation import text
 
 logger = SdkLogger()
 

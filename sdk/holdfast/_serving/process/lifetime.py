@@ -26,8 +26,8 @@ from holdfast._serving.process.memory import resident_bytes
 from holdfast._serving.process.options import ProcessOptions
 from holdfast._serving.process.supervisor import REFUSED, SupervisorLink
 from holdfast.errors import DefinitionError, WorkerRefused
-from holdfast_proto.platforms import on_stop_signals
-from holdfast_proto.quantity import format_rounded_size
+from holdfast_proto.notation.quantity import format_rounded_size
+from holdfast_proto.system.platforms import on_stop_signals
 
 logger = SdkLogger()
 

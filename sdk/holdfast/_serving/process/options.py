@@ -9,8 +9,8 @@ from typing import Generic, TypeVar
 from holdfast._serving.process import health
 from holdfast.errors import DefinitionError
 from holdfast.retry_policy import Duration, to_ms
-from holdfast_proto import text
-from holdfast_proto.quantity import BadQuantity, parse_size, plain_digits
+from holdfast_proto.notation import text
+from holdfast_proto.notation.quantity import BadQuantity, parse_size, plain_digits
 
 T = TypeVar("T")
 

@@ -32,7 +32,7 @@ from holdfast._first_import import START_DIRECTORY
 from holdfast._sdk_logger import SdkLogger
 from holdfast._serving.process.health import REPORT_SECONDS, SILENT_SECONDS_MAX, Health, HealthFile
 from holdfast.errors import DefinitionError
-from holdfast_proto.child_processes import describe_exit, signal_group, signal_process, start_with_socket
+from holdfast_proto.system.child_processes import describe_exit, signal_group, signal_process, start_with_socket
 
 logger = SdkLogger()
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from time import monotonic
 
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.workers import HEAVY_CALL_SECONDS
+from holdfast_proto.features.workers import HEAVY_CALL_SECONDS
 
 REPORT_SECONDS = 0.02
 """The shortest interval between two reports. They travel with the results, and need no message of their own."""

@@ -25,8 +25,8 @@ from holdfast._handler.capacity.pool import Pool
 from holdfast._serving.sessions.priority_order import Claim, Grant, PriorityOrder
 from holdfast.handler import HandlerDefinition
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import HAND_BACK_SECONDS, LOW_PRIORITY_INTERVAL, MessageType, encode_frame
-from holdfast_proto.session import Session
+from holdfast_proto.journal.framing import HAND_BACK_SECONDS, LOW_PRIORITY_INTERVAL, MessageType, encode_frame
+from holdfast_proto.sessions.session import Session
 
 WINDOW_INITIAL, WINDOW_MAX = 2, 256
 ANSWER_SECONDS_MAX = 0.5

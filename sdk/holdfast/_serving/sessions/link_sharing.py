@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 
-from holdfast_proto.session import Session
+from holdfast_proto.sessions.session import Session
 
 REVIEW_SECONDS = 0.2
 

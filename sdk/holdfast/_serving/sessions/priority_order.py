@@ -12,8 +12,8 @@ from itertools import groupby
 from typing import NamedTuple
 
 from holdfast._handler.capacity.pool import Pool
-from holdfast_proto.framing import LOW_PRIORITY_INTERVAL
-from holdfast_proto.session import Session
+from holdfast_proto.journal.framing import LOW_PRIORITY_INTERVAL
+from holdfast_proto.sessions.session import Session
 
 _PASSES_PER_TURN = LOW_PRIORITY_INTERVAL - 1
 

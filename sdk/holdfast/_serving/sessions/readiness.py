@@ -12,7 +12,7 @@ from math import inf
 from typing import NamedTuple
 
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.workers import FAILED_MIN
+from holdfast_proto.features.workers import FAILED_MIN
 
 SUCCESS_SECONDS = 10.0
 """A handler that has succeeded within this time is not failing. Under load, a few failures in a row are common."""

@@ -17,8 +17,8 @@ from holdfast._serving.protocol import NO_DISCOVER_REQUEST, answer_discovery
 from holdfast._serving.sessions.session import Handlers
 from holdfast._serving.sessions.session_host import SessionHost
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.grpc_wire import Code, GrpcCall, attach_session, serve
 from holdfast_proto.http2 import Http2Protocol
+from holdfast_proto.sessions.grpc_wire import Code, GrpcCall, attach_session, serve
 
 KEEPALIVE_SECONDS = 20.0
 KEEPALIVE_TIMEOUT_SECONDS = 10.0

@@ -23,9 +23,9 @@ from holdfast._serving.sessions.link_sharing import LinkSharing
 from holdfast._serving.sessions.readiness import ReceivedReport, find_failure
 from holdfast._serving.sessions.session import Handlers, Session
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.grpc_wire import Code, GrpcCall
 from holdfast_proto.http2 import Http2Protocol
-from holdfast_proto.session import SessionViolation
+from holdfast_proto.sessions.grpc_wire import Code, GrpcCall
+from holdfast_proto.sessions.session import SessionViolation
 
 logger = SdkLogger()
 

@@ -43,11 +43,11 @@ from holdfast._serving.worker.membership import Membership
 from holdfast._serving.worker.version import Release
 from holdfast.errors import WorkerRefused
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto import workers
-from holdfast_proto.back_off import BackOff
-from holdfast_proto.grpc_wire import CallFailed, Code, GrpcCall, attach_session, start_call
+from holdfast_proto.features import workers
 from holdfast_proto.http2 import Http2Protocol
-from holdfast_proto.text import one_line
+from holdfast_proto.notation.text import one_line
+from holdfast_proto.sessions.grpc_wire import CallFailed, Code, GrpcCall, attach_session, start_call
+from holdfast_proto.system.back_off import BackOff
 
 logger = SdkLogger()
 

@@ -12,14 +12,15 @@ from typing import NamedTuple
 from holdfast._client.credentials import SYSTEM, Credentials, metadata_of, named_namespace, with_defaults
 from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import DefinitionError
-from holdfast_proto import http2, text
-from holdfast_proto.back_off import BackOff
-from holdfast_proto.connect_failures import Cause, cause_of
-from holdfast_proto.followed_files import FollowedFiles
-from holdfast_proto.grpc_wire import SETTINGS, CallFailed, Code
+from holdfast_proto import http2
 from holdfast_proto.http2 import Http2Protocol
-from holdfast_proto.namespaces import method_path
-from holdfast_proto.resolver import resolve
+from holdfast_proto.names.namespaces import method_path
+from holdfast_proto.network.connect_failures import Cause, cause_of
+from holdfast_proto.network.resolver import resolve
+from holdfast_proto.notation import text
+from holdfast_proto.sessions.grpc_wire import SETTINGS, CallFailed, Code
+from holdfast_proto.system.back_off import BackOff
+from holdfast_proto.system.followed_files import FollowedFiles
 from holdfast_proto.tls import Authorities, follow_authorities
 
 logger = SdkLogger()

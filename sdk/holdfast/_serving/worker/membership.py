@@ -21,12 +21,12 @@ from holdfast.codec import Codec, CodecFailed, decode
 from holdfast.errors import WorkerRefused
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import worker_pb2 as pb
-from holdfast_proto.back_off import BackOff
-from holdfast_proto.bodies import sorted_json
-from holdfast_proto.grpc_wire import CallFailed, Code, unary_call
+from holdfast_proto.features.workers import FULL_SHARE, comparable_input
 from holdfast_proto.http2 import Http2Protocol
-from holdfast_proto.text import one_line
-from holdfast_proto.workers import FULL_SHARE, comparable_input
+from holdfast_proto.notation.text import one_line
+from holdfast_proto.sessions.grpc_wire import CallFailed, Code, unary_call
+from holdfast_proto.system.back_off import BackOff
+from holdfast_proto.values.bodies import sorted_json
 
 logger = SdkLogger()
 

@@ -21,8 +21,8 @@ from holdfast._serving.worker.version import is_in_app
 from holdfast._values.classes.declared import classes_in
 from holdfast._values.type_names import full_name_of, keys_of, title_of, without_arguments
 from holdfast.serde import schema_text, serde_for
-from holdfast_proto.schemas import Fields, hashed_default, records_of
-from holdfast_proto.workers import TYPES_CHARACTERS_MAX
+from holdfast_proto.features.workers import TYPES_CHARACTERS_MAX
+from holdfast_proto.values.schemas import Fields, hashed_default, records_of
 
 logger = logging.getLogger("holdfast._worker.named_types")  # The name is released.
 

@@ -24,7 +24,7 @@ from holdfast._registration import ServiceBase
 from holdfast._values.syntax import parse
 from holdfast.errors import DefinitionError
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.workers import comparable_input, comparable_schema
+from holdfast_proto.features.workers import comparable_input, comparable_schema
 
 VERSION_DIGITS = 16
 LIBRARY_FOLDERS = frozenset({"site-packages", "dist-packages"})

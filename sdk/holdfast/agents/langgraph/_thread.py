@@ -37,7 +37,7 @@ from holdfast.agents.langgraph._leftovers import LEFTOVERS, Leftovers
 from holdfast.agents.langgraph._save import Save, WaitingSave, pending_writes, stored_channels
 from holdfast.agents.langgraph._store import Put, PutWrites, Store, Write
 from holdfast.agents.langgraph._waiting import WaitingState
-from holdfast_proto.journal_commands import SAVE_STEP_NAME
+from holdfast_proto.journal.journal_commands import SAVE_STEP_NAME
 
 CANCELLED_RETRY = RetryPolicy(initial_interval="1s", max_attempts=6)
 """Lets a cancelled run outlast a restart of its database, and still end. It counts attempts rather than time, so that

@@ -14,7 +14,7 @@ from holdfast import UsageError, last_progress, record_progress
 from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._failures import ENDING_RULES
 from holdfast.agents.openai_agents._run import DETAIL_RULES, AgentRun
-from holdfast_proto.journal_commands import SAVE_STEP_NAME
+from holdfast_proto.journal.journal_commands import SAVE_STEP_NAME
 
 Wrapper = RunContextWrapper[Any] | None
 

@@ -20,8 +20,8 @@ from holdfast.django.tasks._api import BaseTaskBackend, Status, exceptions, norm
 from holdfast.django.tasks.options import parse_options
 from holdfast.django.tasks.origin import Origin, accepts, project_id, store_id
 from holdfast.service import Service
-from holdfast_proto.django_tasks import ID_ATTRIBUTE, PATH_ATTRIBUTE, RUN_HANDLER
-from holdfast_proto.passed_headers import PRIORITY_HEADER
+from holdfast_proto.features.django_tasks import ID_ATTRIBUTE, PATH_ATTRIBUTE, RUN_HANDLER
+from holdfast_proto.features.passed_headers import PRIORITY_HEADER
 
 TASK_ATTRIBUTE_CHARACTERS_MAX = 200
 

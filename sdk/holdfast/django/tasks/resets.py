@@ -18,11 +18,11 @@ from holdfast.context import Context
 from holdfast.django.tasks.outcome import Outcome
 from holdfast.django.tasks.progress import Progress, ResetProgress
 from holdfast.errors import TerminalError
-from holdfast_proto.framing import MessageType
-from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.journal_commands import WAIT_STEP_PREFIX
-from holdfast_proto.keys import idempotent_id
-from holdfast_proto.namespaces import qualify
+from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.journal.journal_commands import WAIT_STEP_PREFIX
+from holdfast_proto.names.identifiers import encode_invocation_id
+from holdfast_proto.names.keys import idempotent_id
+from holdfast_proto.names.namespaces import qualify
 from holdfast_proto.protocol_pb2 import RunCommandMessage
 
 REOPENED = '"reopened"'

@@ -46,8 +46,8 @@ from holdfast.errors import Cancelled, RetryableError, TerminalError
 from holdfast.limit import Limit
 from holdfast.retry_policy import RetryPolicy, point_ms
 from holdfast.service import Service
-from holdfast_proto.django_tasks import RUN_HANDLER
-from holdfast_proto.workers import JOURNAL_SHAPE_METADATA
+from holdfast_proto.features.django_tasks import RUN_HANDLER
+from holdfast_proto.features.workers import JOURNAL_SHAPE_METADATA
 
 logger = logging.getLogger("holdfast.django.tasks")
 

@@ -16,7 +16,7 @@ from holdfast.context import Context
 from holdfast.django.models import TaskRecord
 from holdfast.django.tasks._api import Status
 from holdfast.django.tasks.outcome import Outcome
-from holdfast_proto.journal_commands import WAIT_STEP_PREFIX
+from holdfast_proto.journal.journal_commands import WAIT_STEP_PREFIX
 
 logger = logging.getLogger("holdfast.django.tasks")
 

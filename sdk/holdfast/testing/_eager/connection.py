@@ -14,10 +14,10 @@ from holdfast.resources import Provider
 from holdfast.testing._eager.job import SENDERS, Job, read_call
 from holdfast_proto import admin_pb2 as admin
 from holdfast_proto import ingress_pb2 as pb
-from holdfast_proto.bodies import digest_of
-from holdfast_proto.endings import CANCELLED_MESSAGE
-from holdfast_proto.namespaces import DEFAULT
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.features.endings import CANCELLED_MESSAGE
+from holdfast_proto.names.namespaces import DEFAULT
+from holdfast_proto.system.wall_clock import wall_clock_ms
+from holdfast_proto.values.bodies import digest_of
 
 logger = SdkLogger()
 

@@ -29,9 +29,9 @@ from holdfast.handler import HandlerDefinition
 from holdfast.resources import Provider
 from holdfast.testing._eager.threads import block_on, call_blocking
 from holdfast_proto import admin_pb2 as admin
-from holdfast_proto.asyncio_internals import running_loop
-from holdfast_proto.identifiers import INVOCATION_ID_BYTES, encode_invocation_id
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES, encode_invocation_id
+from holdfast_proto.system.asyncio_internals import running_loop
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 SENDERS: ContextVar[tuple[HandlerDefinition, ...]] = ContextVar("holdfast_eager_senders", default=())
 """The tasks inside whose eager jobs the calling code runs."""

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from importlib import import_module
 from typing import Any, TypeVar
 
-from holdfast_proto.asyncio_internals import interrupt_task, leave_loop, running_loop, set_running_loop
+from holdfast_proto.system.asyncio_internals import interrupt_task, leave_loop, running_loop, set_running_loop
 
 T = TypeVar("T")
 

@@ -8,9 +8,9 @@ from holdfast_partition_processor.catalog.catalog import SPREAD_MS, Catalog
 from holdfast_partition_processor.model.command import Effects, HandlerOptions, HandlerType, Retry
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import FEATURES, encode_frame
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.journal.framing import FEATURES, encode_frame
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.names.identifiers import encode_invocation_id
 from tests.partition_processor.invoker.conftest import INPUT, NOW_MS, Bench, deployment
 from tests.partition_processor.invoker.fake_endpoint import Connection, Seen, end, error, frame, output, run
 

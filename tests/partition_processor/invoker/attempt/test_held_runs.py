@@ -5,8 +5,8 @@ import pytest
 from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
 from holdfast_partition_processor.model.command import AttemptFailed, HandlerType
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import REQUESTED_ACK
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal.framing import REQUESTED_ACK
+from holdfast_proto.journal.framing import MessageType as M
 from tests.partition_processor.invoker.conftest import INPUT
 from tests.partition_processor.invoker.fake_endpoint import error, frame, propose, run
 

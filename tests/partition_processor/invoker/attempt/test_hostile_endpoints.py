@@ -25,11 +25,11 @@ from holdfast_partition_processor.model.command import (
 )
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto import session
-from holdfast_proto.framing import FRAME_BYTES_MAX
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.session import MIB
-from holdfast_proto.session_fragments import MESSAGE_BYTES_MAX
+from holdfast_proto.journal.framing import FRAME_BYTES_MAX
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.sessions import session
+from holdfast_proto.sessions.session import MIB
+from holdfast_proto.sessions.session_fragments import MESSAGE_BYTES_MAX
 from tests.partition_processor.invoker.conftest import INPUT, NOW_MS, SETTINGS, Bench, deployment
 from tests.partition_processor.invoker.fake_endpoint import (
     Connection,
@@ -280,7 +280,7 @@ async def test_waiting_for_the_log_is_not_inactivity_of_the_endpoint(bench: Benc
 async def test_a_slow_transfer_is_not_inactivity_of_the_endpoint(bench: Bench, monkeypatch) -> None:
     async def waits(connection: Connection, seen: Seen) -> None: ...
 
-    monkeypatch.setattr("holdfast_proto.session.Session.is_backed_up", True)
+    monkeypatch.setattr("holdfast_proto.sessions.session.Session.is_backed_up", True)
     bench.set_options(HandlerOptions(inactivity_timeout_ms=60, abort_timeout_ms=60))
     bench.endpoint.scripts["quiet"] = waits
     row = bench.row("quiet")
@@ -290,7 +290,7 @@ async def test_a_slow_transfer_is_not_inactivity_of_the_endpoint(bench: Bench, m
     assert bench.invoker.attempt(row.id).session.own.fragments
     assert M.HALF_CLOSE not in bench.endpoint.opened[0].codes()
     now_and_then = itertools.cycle((True, False))
-    monkeypatch.setattr("holdfast_proto.session.Session.is_backed_up", property(lambda _: next(now_and_then)))
+    monkeypatch.setattr("holdfast_proto.sessions.session.Session.is_backed_up", property(lambda _: next(now_and_then)))
     assert (await bench.failure(row.id)).failure.code == 504
 
 

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.model.action import StepAdmitted
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal.framing import MessageType as M
 from tests.partition_processor.invoker.conftest import INPUT
 from tests.partition_processor.invoker.fake_endpoint import frame, run
 

@@ -10,7 +10,7 @@ import pytest
 
 from holdfast_partition_processor.invoker.attempt.attempt_failure import FIXED_DELAY
 from holdfast_partition_processor.model.command import HttpEndpoint, Pause, Retry
-from holdfast_proto.retry_after import RETRY_AFTER_SECONDS_MAX, retry_after_ms
+from holdfast_proto.network.retry_after import RETRY_AFTER_SECONDS_MAX, retry_after_ms
 from tests.partition_processor.endpoints.http1_server import Http1Server, response
 from tests.partition_processor.endpoints.http_bench import bench as bench
 from tests.partition_processor.endpoints.http_bench import refuses

@@ -17,7 +17,7 @@ from holdfast_partition_processor.model.command import Effects, HttpEndpoint, Pa
 from holdfast_partition_processor.model.flow import Flow
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal.framing import MessageType as M
 from tests.partition_processor.endpoints import http_bench as http
 from tests.partition_processor.invoker.conftest import INPUT, SETTINGS, deployment
 from tests.partition_processor.invoker.fake_endpoint import frame, propose, run

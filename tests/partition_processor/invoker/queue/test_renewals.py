@@ -15,7 +15,7 @@ from holdfast_partition_processor.model.ids import limit_id
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_partition_processor.model.release import RESERVED_STARTS_FORMAT, required_format
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal.framing import MessageType as M
 from tests.partition_processor.invoker.fake_endpoint import frame, propose, run
 from tests.partition_processor.invoker.queue.test_stored_queues import Site
 from tests.partition_processor.leader import fixture

@@ -34,8 +34,8 @@ from holdfast_partition_processor.simulation.queue_checks import queue_faults
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import admin_pb2
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.namespaces import qualify
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.names.namespaces import qualify
 from tests.partition_processor.invoker.conftest import deployment
 from tests.partition_processor.invoker.fake_endpoint import frame
 from tests.partition_processor.invoker.played_app import ADDRESS, Process

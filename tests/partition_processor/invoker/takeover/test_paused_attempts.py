@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
 from holdfast_partition_processor.model.action import StartAttempt, SuspendAttempt
 from holdfast_partition_processor.model.command import HttpEndpoint, WithdrawAttempt
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.framing import encode_frame, split_frames
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.journal.framing import encode_frame, split_frames
 from tests.partition_processor.endpoints import http_bench as http
 from tests.partition_processor.invoker import played_app
 

@@ -9,9 +9,9 @@ import pytest
 
 from holdfast_partition_processor.invoker.attempt.leader_term import LeaderTerm
 from holdfast_partition_processor.invoker.takeover import step_search
-from holdfast_proto.framing import MessageType, encode_frame
-from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.session import Limits, Session
+from holdfast_proto.journal.framing import MessageType, encode_frame
+from holdfast_proto.names.identifiers import encode_invocation_id
+from holdfast_proto.sessions.session import Limits, Session
 from tests.steady_loop import stall
 from tests.waiting import until
 
@@ -127,7 +127,7 @@ async def test_without_steps_the_attempt_goes_to_a_healthy_process_that_has_aske
 
 
 def test_a_node_keeps_a_bounded_affinity(monkeypatch):
-    monkeypatch.setattr("holdfast_proto.session.AFFINITIES_MAX", 2)
+    monkeypatch.setattr("holdfast_proto.sessions.session.AFFINITIES_MAX", 2)
     process = Process()
     for invocation_id in ("x" * 200, "a", "b", "c"):
         process.announce_affinity(invocation_id, is_wanted=True)

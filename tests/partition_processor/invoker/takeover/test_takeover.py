@@ -14,9 +14,9 @@ from holdfast_partition_processor.model.action import StartAttempt, SuspendAttem
 from holdfast_partition_processor.model.command import WithdrawAttempt
 from holdfast_partition_processor.model.flow import Flow
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.framing import encode_frame, split_frames
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.journal.framing import encode_frame, split_frames
+from holdfast_proto.names.identifiers import encode_invocation_id
 from tests.partition_processor.invoker import played_app
 from tests.partition_processor.invoker.fake_endpoint import frame
 from tests.partition_processor.invoker.takeover.test_overdue_attempts import EXPIRED, endings
@@ -124,7 +124,7 @@ async def test_nothing_is_cleared_while_a_process_is_awaited(site, monkeypatch, 
         holder.exchange()
     elif "transfer" in awaited:
         monkeypatch.setattr(step_search, "ANSWER_SECONDS_MAX", step_search.POLL_SECONDS)
-        monkeypatch.setattr("holdfast_proto.session.Session.is_backed_up", True)
+        monkeypatch.setattr("holdfast_proto.sessions.session.Session.is_backed_up", True)
     elif "stopping" in awaited:
         monkeypatch.setattr(step_search, "SEARCH_SECONDS_MAX", 0)
         site.is_stopping = True

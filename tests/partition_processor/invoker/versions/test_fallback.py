@@ -16,8 +16,8 @@ from holdfast_partition_processor.model.action import StartAttempt
 from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.invocation import Extras, Reset
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.workers import JOURNAL_SHAPE_METADATA, PINNED_METADATA
+from holdfast_proto.features.workers import JOURNAL_SHAPE_METADATA, PINNED_METADATA
+from holdfast_proto.journal.framing import MessageType as M
 from tests.partition_processor.invoker.conftest import INPUT, NOW_MS, deployment, handler
 from tests.partition_processor.invoker.fake_endpoint import end, error, frame, output
 from tests.partition_processor.invoker.played_app import Process, Site

@@ -5,7 +5,7 @@ from itertools import product
 from types import SimpleNamespace
 
 from holdfast_partition_processor.invoker.versions.outcomes import Outcomes
-from holdfast_proto.session import Limits, Session
+from holdfast_proto.sessions.session import Limits, Session
 
 HANDLERS = [
     SimpleNamespace(

@@ -21,9 +21,9 @@ from holdfast_partition_processor.invoker.versions.outcome_reports import Outcom
 from holdfast_partition_processor.invoker.versions.version_health import CRASH_WINDOW_SECONDS, PAUSE_SECONDS_MAX
 from holdfast_partition_processor.model import command as c
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.session import Limits, Session
-from holdfast_proto.workers import HEARTBEAT_SECONDS
+from holdfast_proto.features.workers import HEARTBEAT_SECONDS
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.sessions.session import Limits, Session
 from tests.partition_processor.invoker.conftest import INPUT, NOW_MS, Bench
 from tests.partition_processor.invoker.fake_endpoint import end, error, frame, output, run
 from tests.partition_processor.invoker.played_app import HAND_BACK

@@ -48,7 +48,7 @@ from holdfast_log.simulation.process import VirtualExecutor
 from holdfast_log.wal.identity import NodeIdentity
 from holdfast_partition_processor.model.command import AttemptFailed
 from holdfast_partition_processor.tables.memory_store import MemoryStore
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.names.identifiers import encode_invocation_id
 from tests.programs.pairs.scenario import START_MS
 from tests.programs.pairs.virtual_loop import VirtualLoop
 

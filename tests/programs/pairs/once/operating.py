@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from holdfast_cluster.core.routing.admin_error import InvalidRequest, NotFound, Refused
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.remedy import as_command
+from holdfast_proto.notation.remedy import as_command
 from tests.programs.pairs.once import scenario as s
 from tests.programs.pairs.once.handlers import World
 from tests.programs.pairs.once.ledger import Choice, Event, is_within

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from holdfast import IngressError
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.workers import FULL_SHARE
+from holdfast_proto.features.workers import FULL_SHARE
 from tests.programs.pairs.once import scenario as s
 from tests.programs.pairs.once.bad_commands import TARGETS, callees
 from tests.programs.pairs.once.handlers import App, World, as_input, service_of, target_of

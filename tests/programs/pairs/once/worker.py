@@ -20,9 +20,9 @@ from holdfast._serving.worker.connector import Connector
 from holdfast._serving.worker.version import Release
 from holdfast.discovery import check_services, handlers_of, manifest
 from holdfast_proto import worker_pb2 as pb
-from holdfast_proto.framing import FRAME_BYTES_MAX
-from holdfast_proto.grpc_wire import Code, attach_session
-from holdfast_proto.workers import HEARTBEAT_SECONDS
+from holdfast_proto.features.workers import HEARTBEAT_SECONDS
+from holdfast_proto.journal.framing import FRAME_BYTES_MAX
+from holdfast_proto.sessions.grpc_wire import Code, attach_session
 from tests.programs.pairs.once.node import WholeNode
 from tests.programs.pairs.virtual_loop import LockstepThreads, VirtualLoop
 

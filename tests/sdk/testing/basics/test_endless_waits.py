@@ -10,7 +10,7 @@ import pytest
 from holdfast import CallTimeout, Context, Event, Limit, TerminalError
 from holdfast.testing import Engine, _driver
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal.framing import MessageType as M
 from tests.sdk.driver import START_MS, MakeDriver, check_every_prefix
 from tests.sdk.inline_handlers import service
 

@@ -8,7 +8,7 @@ import pytest
 
 from holdfast import Context
 from holdfast.testing import Engine, HandlerFailed
-from holdfast_proto.framing import MessageType
+from holdfast_proto.journal.framing import MessageType
 from holdfast_proto.protocol_pb2 import IssuedAt
 from tests.sdk.testing.recordings import app, recording
 

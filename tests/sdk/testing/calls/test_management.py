@@ -32,8 +32,8 @@ from holdfast.testing import Engine
 from holdfast.testing._driver import EngineConnection
 from holdfast_cluster.cli.common.selection import _OPTIONS
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.invocation_filter import PARAMETERS
+from holdfast_proto.names.identifiers import encode_invocation_id
+from holdfast_proto.notation.invocation_filter import PARAMETERS
 
 START = datetime(2030, 1, 1, tzinfo=UTC)
 UNKNOWN = encode_invocation_id(bytes(24))

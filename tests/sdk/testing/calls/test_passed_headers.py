@@ -9,7 +9,7 @@ import pytest
 from holdfast import Context, DefinitionError, Event, Service, TerminalError
 from holdfast.testing import Engine
 from holdfast_cluster.core.ingress.payloads import InputHeaders
-from holdfast_proto.passed_headers import PASSED_HEADER
+from holdfast_proto.features.passed_headers import PASSED_HEADER
 
 back = Service("back")
 seen: dict[str, dict[str, str]] = {}

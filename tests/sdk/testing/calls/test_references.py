@@ -24,8 +24,8 @@ from holdfast import (
 )
 from holdfast.replaying import check_journals
 from holdfast.testing import Engine
-from holdfast_proto.framing import SIGNAL_FIRST_AWAKEABLE
-from holdfast_proto.identifiers import decode_invocation_id, encode_awakeable_id
+from holdfast_proto.journal.framing import SIGNAL_FIRST_AWAKEABLE
+from holdfast_proto.names.identifiers import decode_invocation_id, encode_awakeable_id
 from tests.sdk.testing.step_tools import detail_of
 
 payments, wallets = Service("payments"), VirtualObject("wallets")

@@ -27,7 +27,7 @@ from holdfast import (
 from holdfast.logging import InvocationFilter
 from holdfast.testing import Engine, HandlerFailed, _driver
 from holdfast_cluster.admin.invocations.view import log_lines
-from holdfast_proto.identifiers import decode_invocation_id
+from holdfast_proto.names.identifiers import decode_invocation_id
 from tests.app import value
 from tests.sdk.testing import app
 from tests.sdk.testing.app import SERVICES, effects

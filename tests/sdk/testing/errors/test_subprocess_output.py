@@ -10,8 +10,8 @@ from holdfast._handler.diagnostics.failure import stored_traceback
 from holdfast._handler.diagnostics.subprocess_output import error_output
 from holdfast.testing import Engine
 from holdfast_cluster.cli.common.waiting import user_code_location
-from holdfast_proto.framing import STEP_DETAILS_BYTES_MAX
-from holdfast_proto.stack_traces import TRACE_CHARACTERS_MAX, shorten_trace
+from holdfast_proto.journal.framing import STEP_DETAILS_BYTES_MAX
+from holdfast_proto.journal.stack_traces import TRACE_CHARACTERS_MAX, shorten_trace
 from tests.sdk.testing.step_tools import detail_of
 
 COMPLAINT = "unknown sample rate"

@@ -32,8 +32,8 @@ from holdfast import (
 )
 from holdfast.testing import Engine
 from holdfast_partition_processor.model import tables as t
-from holdfast_proto import events
 from holdfast_proto.admin_pb2 import ResetInvocationRequest
+from holdfast_proto.features import events
 
 
 @dataclass

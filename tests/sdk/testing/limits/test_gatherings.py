@@ -30,8 +30,8 @@ from holdfast.testing import Engine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_proto import admin_pb2
-from holdfast_proto.gathering import Item, pack
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.features.gathering import Item, pack
+from holdfast_proto.names.identifiers import encode_invocation_id
 from tests.cluster.explaining import explain_in
 from tests.sdk.testing.step_tools import detail_of, row_of, submit
 from tests.waiting import until

@@ -24,8 +24,8 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.flow import Limit as Numbers
 from holdfast_partition_processor.model.flow import LimitRule
 from holdfast_partition_processor.model.release import FRAME_FORMATS
-from holdfast_proto.framing import MessageType
-from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
+from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.names.identifiers import decode_invocation_id, encode_invocation_id
 from tests.cluster.explaining import explain_in
 from tests.sdk.testing.scrambled_codec import Scrambled
 from tests.sdk.testing.step_tools import detail_of, row_of

@@ -17,7 +17,7 @@ from holdfast_partition_processor.catalog.registration import IncompatibleDeploy
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import flow
 from holdfast_partition_processor.model import tables as t
-from holdfast_proto.identifiers import decode_invocation_id
+from holdfast_proto.names.identifiers import decode_invocation_id
 from tests.sdk.testing.limit_tools import set_rule, usage
 from tests.sdk.testing.limits.test_limits import Work
 from tests.waiting import until

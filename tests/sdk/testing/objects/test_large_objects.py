@@ -31,7 +31,7 @@ from holdfast_partition_processor.invoker.attempt.state_selection import Selecti
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.leadership import LeaderHost
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import MessageType as M
+from holdfast_proto.journal.framing import MessageType as M
 from tests.sdk.testing.scrambled_codec import Scrambled
 
 COUNT = 600

@@ -19,7 +19,7 @@ from holdfast_partition_processor.model import flow
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_partition_processor.model.trace import TraceContext, context_headers
-from holdfast_proto.identifiers import decode_invocation_id
+from holdfast_proto.names.identifiers import decode_invocation_id
 from tests.sdk.testing.scrambled_codec import Scrambled
 
 

@@ -23,7 +23,7 @@ from holdfast import (
 from holdfast.testing import Engine
 from holdfast_partition_processor.machine.invocation.queries import callees
 from holdfast_partition_processor.model.command import Purge
-from holdfast_proto.identifiers import decode_invocation_id, encode_invocation_id
+from holdfast_proto.names.identifiers import decode_invocation_id, encode_invocation_id
 from tests.sdk.testing.step_tools import detail_of, pass_time, submit
 from tests.waiting import until
 

@@ -31,7 +31,7 @@ from holdfast.testing import Engine
 from holdfast_partition_processor.machine.reset import plan
 from holdfast_partition_processor.model.tables import sortable_id
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.identifiers import decode_invocation_id
+from holdfast_proto.names.identifiers import decode_invocation_id
 
 
 @dataclass

@@ -14,7 +14,7 @@ from holdfast_partition_processor.machine.invocation import signals
 from holdfast_partition_processor.machine.reset import plan
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.tables import sortable_id
-from holdfast_proto.identifiers import decode_invocation_id
+from holdfast_proto.names.identifiers import decode_invocation_id
 from tests.sdk.testing.resets.test_reset import rows
 
 shop, withdrawn = Service("shop", retry=RetryPolicy(max_attempts=1)), Event("withdrawn")

@@ -12,7 +12,7 @@ import pytest
 from holdfast import Cancelled, Context, RetryPolicy, Service, TerminalError, saga
 from holdfast._handler.features.sagas.stop import GRACE_MS
 from holdfast.testing import Engine
-from holdfast_proto.endings import STEP_MAY_ACT
+from holdfast_proto.features.endings import STEP_MAY_ACT
 from tests.sdk.testing.step_tools import pass_time
 from tests.waiting import eventually
 

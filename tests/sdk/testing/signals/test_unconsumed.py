@@ -24,7 +24,7 @@ from holdfast_cluster.cli.invocations.timeline import show_detail
 from holdfast_partition_processor.machine.retention import unread
 from holdfast_partition_processor.model.command import Purge
 from holdfast_proto import ingress_pb2 as pb
-from holdfast_proto.identifiers import decode_invocation_id
+from holdfast_proto.names.identifiers import decode_invocation_id
 from tests.sdk.testing.step_tools import detail_of, unconsumed
 
 orders, shop, private = Workflow("orders"), Service("shop"), Workflow("private", journal_retention=0)

@@ -13,7 +13,7 @@ import pytest
 from holdfast import Blob, Context, Service
 from holdfast.adapters import StepThreads
 from holdfast.testing import Engine, _app
-from holdfast_proto.asyncio_internals import has_custom_executor
+from holdfast_proto.system.asyncio_internals import has_custom_executor
 from tests.waiting import until
 
 SINGLE = StepThreads("single", 1)

@@ -16,8 +16,8 @@ from holdfast.testing import Engine
 from holdfast_partition_processor.machine.journal import readings
 from holdfast_partition_processor.model.command import RestartInvocation
 from holdfast_proto import admin_pb2
-from holdfast_proto.framing import MessageType
-from holdfast_proto.readings import READINGS_TAG
+from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.values.readings import READINGS_TAG
 from tests.sdk.testing.scrambled_codec import Scrambled
 from tests.sdk.testing.step_tools import detail_of, step_records, submit
 

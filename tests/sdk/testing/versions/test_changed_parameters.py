@@ -12,7 +12,7 @@ from holdfast.testing import Engine, HandlerFailed
 from holdfast_partition_processor.catalog.catalog import ResolvedHandler
 from holdfast_proto.admin_pb2 import PutScheduleRequest
 from holdfast_proto.endpoint_pb2 import Schedule
-from holdfast_proto.readings import shape_in_schema
+from holdfast_proto.values.readings import shape_in_schema
 
 
 @dataclass

@@ -11,7 +11,7 @@ from holdfast import TerminalError, Workflow, WorkflowContext
 from holdfast.testing import Engine, SyncEngine
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.model import command as c
-from holdfast_proto.readings import READS_DECLARATIONS
+from holdfast_proto.values.readings import READS_DECLARATIONS
 from tests.sdk.testing.scrambled_codec import Scrambled
 
 

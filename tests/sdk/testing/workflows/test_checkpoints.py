@@ -120,7 +120,7 @@ async def test_awakeable_ids_are_not_reused_after_a_checkpoint():
 
 
 async def _ids(engine: Engine, invocation_id: str) -> tuple[str, str]:
-    from holdfast_proto.identifiers import decode_invocation_id, encode_awakeable_id
+    from holdfast_proto.names.identifiers import decode_invocation_id, encode_awakeable_id
 
     await engine.settle()
     raw = decode_invocation_id(invocation_id)

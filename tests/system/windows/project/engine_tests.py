@@ -11,7 +11,7 @@ from shop import buy, export, mirror, shop, shout
 
 from holdfast import Blob, Context, Service, transactions
 from holdfast.testing import eager
-from holdfast_proto.token_file import TokenFile
+from holdfast_proto.network.token_file import TokenFile
 
 pytest_plugins = ["holdfast.testing.pytest_plugin"]
 

@@ -19,7 +19,7 @@ from typing import Any, NoReturn, TypeVar
 from holdfast_cluster.admin.sql.columns import QueryError, Value
 from holdfast_cluster.admin.sql.dialect import literals
 from holdfast_cluster.admin.sql.dialect.literals import DAY_MS, milliseconds_of, shown, time_at, time_text
-from holdfast_proto.text import attribute_text, parse_attribute
+from holdfast_proto.notation.text import attribute_text, parse_attribute
 
 F = TypeVar("F", bound=Callable[..., Any])
 

@@ -13,8 +13,8 @@ from holdfast_cluster.admin.sql.columns import OWNER, Value
 from holdfast_partition_processor.model.audit import AuditRecord
 from holdfast_partition_processor.model.job import Job
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.namespaces import qualify
-from holdfast_proto.remedy import filter_parameters
+from holdfast_proto.names.namespaces import qualify
+from holdfast_proto.notation.remedy import filter_parameters
 
 
 def _filter(_: bytes, job: Job) -> str:

@@ -27,7 +27,7 @@ from holdfast_partition_processor.model.flow import SCOPE, LimitState
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.schedule import Schedule
 from holdfast_proto import admin_pb2
-from holdfast_proto.namespaces import local_name
+from holdfast_proto.names.namespaces import local_name
 
 
 def _sub(start: Position | None) -> bytes:

@@ -24,8 +24,8 @@ from holdfast_cluster.admin.sql.scan.table import Batches, Lookup, PartitionView
 from holdfast_cluster.admin.sql.scan.values import id_text, time_text
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_proto.framing import CODEC_MARK, HEADER_BYTES
-from holdfast_proto.gathering import unpack_items
+from holdfast_proto.features.gathering import unpack_items
+from holdfast_proto.journal.framing import CODEC_MARK, HEADER_BYTES
 from holdfast_proto.protocol_pb2 import InputCommandMessage
 
 BATCH_ROWS = 16

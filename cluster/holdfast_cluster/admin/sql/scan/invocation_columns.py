@@ -27,7 +27,7 @@ from holdfast_partition_processor.model.gathering import MemberPhase
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.scope import split as split_scope
 from holdfast_partition_processor.model.trace import context_of
-from holdfast_proto.identifiers import encode_invocation_id
+from holdfast_proto.names.identifiers import encode_invocation_id
 
 
 def live_status(part: PartitionView, row: Invocation) -> str:

@@ -18,10 +18,10 @@ from holdfast_partition_processor.machine.invocation.queries import callee_of
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import HEADER, HEADER_BYTES, MessageType, is_command
-from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.journal_commands import Access, commands_where
-from holdfast_proto.namespaces import DEFAULT, namespace_of
+from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, MessageType, is_command
+from holdfast_proto.journal.journal_commands import Access, commands_where
+from holdfast_proto.names.identifiers import encode_invocation_id
+from holdfast_proto.names.namespaces import DEFAULT, namespace_of
 
 
 def _frame(read: Callable[[int, bytes], Value]) -> Read:

@@ -28,10 +28,10 @@ from holdfast_partition_processor.machine.journal.validation import attached_id
 from holdfast_partition_processor.model.command import Failure, HandlerType, ServiceType
 from holdfast_partition_processor.model.invocation import Waiting
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.framing import is_command
-from holdfast_proto.journal_commands import COMMAND_MESSAGES, RESTATE_COMMANDS
-from holdfast_proto.namespaces import DEFAULT, resolve_reference
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.journal.framing import is_command
+from holdfast_proto.journal.journal_commands import COMMAND_MESSAGES, RESTATE_COMMANDS
+from holdfast_proto.names.namespaces import DEFAULT, resolve_reference
 
 _RESULTS = {"value": "Success", "failure": "Failure", "void": "Void", "completion_value": "Success",
             "completion_failure": "Failure", "invocation_id": "InvocationId", "state_keys": "StateKeys"}  # fmt: skip

@@ -21,7 +21,7 @@ from holdfast_cluster.admin.sql.columns import COLUMNS, INVOCATIONS, ROW_COUNT, 
 from holdfast_cluster.admin.sql.scan.rows import ROWS
 from holdfast_cluster.admin.sql.scan.table import Batches, Counted, Lookup, PartitionView, Position
 from holdfast_partition_processor.model.scope import within
-from holdfast_proto.identifiers import MalformedIdentifier, decode_invocation_id
+from holdfast_proto.names.identifiers import MalformedIdentifier, decode_invocation_id
 
 PAGE_ROWS_MAX = 50_000
 PAGE_BYTES_MAX = 4 * 1024 * 1024

@@ -50,9 +50,9 @@ from holdfast_partition_processor.machine.objects import lists
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.flow import SCOPE, LimitState
 from holdfast_partition_processor.model.scope import split as split_scope
-from holdfast_proto.identifiers import encode_invocation_id
-from holdfast_proto.namespaces import local_name
-from holdfast_proto.wall_clock import wall_clock_ms
+from holdfast_proto.names.identifiers import encode_invocation_id
+from holdfast_proto.names.namespaces import local_name
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 
 def _next_since(part: PartitionView, row: tuple[bytes, LimitState]) -> str | None:

@@ -13,7 +13,7 @@ from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.invoker.attempt.attempt import Attempt
 from holdfast_partition_processor.tables.count_cache import KindCounts
 from holdfast_partition_processor.tables.view import View
-from holdfast_proto.framing import PROTOCOL_VERSION_MAX
+from holdfast_proto.journal.framing import PROTOCOL_VERSION_MAX
 
 Position = tuple[bytes, bytes]
 """The group and sub of a stored row, which mark the position at which a page starts."""

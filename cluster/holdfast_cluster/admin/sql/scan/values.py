@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from functools import lru_cache
 
 from holdfast_partition_processor.model.ids import partition_key_of
-from holdfast_proto.identifiers import invocation_id_bytes
+from holdfast_proto.names.identifiers import invocation_id_bytes
 
 
 def time_text(milliseconds: int) -> str | None:

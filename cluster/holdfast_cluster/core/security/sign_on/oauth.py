@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from holdfast_cluster.core.config.rules import is_loopback
 from holdfast_cluster.core.http.redirects import NoRedirects
-from holdfast_proto.text import Unreadable, one_line, read_secret
+from holdfast_proto.notation.text import Unreadable, one_line, read_secret
 from holdfast_proto.tls import follow_authorities
 from holdfast_proto.version import VERSION
 

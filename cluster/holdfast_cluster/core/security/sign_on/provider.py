@@ -32,8 +32,8 @@ from holdfast_cluster.core.security.tokens import (
     TokensError,
     check_writers,
 )
-from holdfast_proto.followed_files import FollowedFiles
-from holdfast_proto.text import Unreadable, read_secret
+from holdfast_proto.notation.text import Unreadable, read_secret
+from holdfast_proto.system.followed_files import FollowedFiles
 
 logger = logging.getLogger(__name__)
 

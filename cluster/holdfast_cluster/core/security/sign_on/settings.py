@@ -13,7 +13,7 @@ from holdfast_cluster.core.config.loading import parse_toml
 from holdfast_cluster.core.security.permissions import ROLES
 from holdfast_cluster.core.security.sign_on.oauth import OFFLINE_SCOPE, Client, SignOnFailed, check_url
 from holdfast_cluster.core.security.tokens import BadEntry, Entry, TokensError, check_namespaces, check_services
-from holdfast_proto.text import Unreadable, read
+from holdfast_proto.notation.text import Unreadable, read
 
 SETTING = "security.sign_on"
 

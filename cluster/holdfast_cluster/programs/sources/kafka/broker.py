@@ -33,7 +33,7 @@ from holdfast_cluster.core.config.kafka_subscription import RESET, TOKEN_CALLBAC
 from holdfast_cluster.programs.sources.kafka.sign_in import token_callback
 from holdfast_cluster.programs.sources.kafka.start_offset import SEQUENCE_PREFIX, Committed, LogIdentity, PartitionLog
 from holdfast_proto import admin_pb2 as pb
-from holdfast_proto.text import Unreadable
+from holdfast_proto.notation.text import Unreadable
 
 logger = logging.getLogger(__name__)
 

@@ -12,9 +12,9 @@ from holdfast.ingress_errors import IngressError
 from holdfast_cluster.core.config.kafka_subscription import Handler
 from holdfast_cluster.programs.sources.feed import TOO_LARGE
 from holdfast_proto import ingress_pb2 as pb
-from holdfast_proto.legacy_refusals import has_reason
-from holdfast_proto.refusals import Reason
-from holdfast_proto.text import one_line
+from holdfast_proto.features.legacy_refusals import has_reason
+from holdfast_proto.features.refusals import Reason
+from holdfast_proto.notation.text import one_line
 
 REFUSED_HEADER = "holdfast.refused"
 OMITTED_HEADER = "holdfast.omitted"

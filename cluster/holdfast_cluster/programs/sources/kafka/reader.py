@@ -41,8 +41,8 @@ from holdfast_cluster.programs.sources.progress import Progress
 from holdfast_cluster.programs.sources.worker_thread import WorkerThread
 from holdfast_proto import admin_pb2
 from holdfast_proto import ingress_pb2 as pb
-from holdfast_proto.schema_prefix import schema_prefix_hint
-from holdfast_proto.text import Unreadable, one_line
+from holdfast_proto.notation.text import Unreadable, one_line
+from holdfast_proto.values.schema_prefix import schema_prefix_hint
 
 logger = logging.getLogger(__name__)
 

@@ -23,7 +23,7 @@ from holdfast_cluster.programs.sources.kafka.dead_letter import OMITTED_HEADER, 
 from holdfast_cluster.programs.sources.kafka.start_offset import Start
 from holdfast_proto import admin_pb2
 from holdfast_proto import ingress_pb2 as pb
-from holdfast_proto.schema_prefix import schema_prefix_hint, without_schema_prefix
+from holdfast_proto.values.schema_prefix import schema_prefix_hint, without_schema_prefix
 
 OPTIONAL_HEADERS = frozenset(
     ("kafka.key", "kafka.key.base64", "kafka.timestamp", "kafka.tombstone", REFUSED_HEADER, OMITTED_HEADER)

@@ -8,7 +8,7 @@ from pkgutil import resolve_name
 from typing import Any
 
 from holdfast_cluster.core.config.kafka_subscription import TOKEN_CALLBACK
-from holdfast_proto.text import Unreadable, one_line
+from holdfast_proto.notation.text import Unreadable, one_line
 
 EXPIRY_SECONDS_MAX = 1e11
 """A later expiry, beyond the year 5000, is in milliseconds. Its token would never be renewed."""

@@ -16,7 +16,7 @@ from holdfast_cluster.programs.sources.outbox.reader import OutboxReader
 from holdfast_cluster.programs.sources.outbox.table import Table, table_of
 from holdfast_cluster.programs.sources.progress import Reporter
 from holdfast_proto.installation import missing_extra
-from holdfast_proto.text import Unreadable
+from holdfast_proto.notation.text import Unreadable
 
 logger = logging.getLogger(__name__)
 

@@ -27,7 +27,7 @@ from holdfast import outbox
 from holdfast_cluster.programs.sources.outbox.database import DatabaseFailed, TableUnusable, id_list
 from holdfast_cluster.programs.sources.outbox.numbering import UNKNOWN_HOLDER
 from holdfast_cluster.programs.sources.outbox.row import InvalidRow
-from holdfast_proto.text import Unreadable
+from holdfast_proto.notation.text import Unreadable
 
 POOLED_POLL_INTERVAL_SECONDS = 0.1
 """Time between two queries for new rows behind a pooler, where LISTEN does not work."""

@@ -45,9 +45,9 @@ from holdfast_cluster.programs.sources.outbox.table import (
 from holdfast_cluster.programs.sources.progress import Progress
 from holdfast_cluster.programs.sources.worker_thread import WorkerThread
 from holdfast_proto import ingress_pb2 as pb
-from holdfast_proto.legacy_refusals import has_reason
-from holdfast_proto.refusals import Reason
-from holdfast_proto.text import one_line
+from holdfast_proto.features.legacy_refusals import has_reason
+from holdfast_proto.features.refusals import Reason
+from holdfast_proto.notation.text import one_line
 
 logger = logging.getLogger(__name__)
 

@@ -12,7 +12,7 @@ import msgspec
 
 from holdfast.outbox import OPTIONS_MEMBER
 from holdfast_proto import ingress_pb2 as pb
-from holdfast_proto.readings import WRITTEN_FOR_HEADER
+from holdfast_proto.values.readings import WRITTEN_FOR_HEADER
 
 NAME_CHARACTERS_MAX = 1_024
 """Longest service or handler name. Names of unregistered ones are kept in memory and are part of queries."""

@@ -19,7 +19,7 @@ from holdfast import outbox
 from holdfast_cluster.programs.sources.outbox.database import DatabaseFailed, id_list
 from holdfast_cluster.programs.sources.outbox.numbering import UNKNOWN_HOLDER
 from holdfast_cluster.programs.sources.outbox.row import InvalidRow
-from holdfast_proto.platforms import lock_file
+from holdfast_proto.system.platforms import lock_file
 
 POLL_INTERVAL_SECONDS = 0.02
 """Time between two checks whether the file has changed. A check takes some microseconds."""

@@ -31,8 +31,8 @@ from holdfast_cluster.programs.sources.outbox.numbering import Lease
 from holdfast_cluster.programs.sources.outbox.row import InvalidRow, record_of
 from holdfast_cluster.programs.sources.outbox.sqlite import SqliteDatabase
 from holdfast_proto import ingress_pb2 as pb
-from holdfast_proto.framing import FRAME_BYTES_MAX, SIZE_ADVICE
-from holdfast_proto.text import Unreadable, file_path, one_line, strip_input
+from holdfast_proto.journal.framing import FRAME_BYTES_MAX, SIZE_ADVICE
+from holdfast_proto.notation.text import Unreadable, file_path, one_line, strip_input
 
 LEASE_SECONDS = 10.0
 """A standby takes over when it has seen the same lease for this long, by its own clock."""

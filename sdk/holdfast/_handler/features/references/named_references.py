@@ -12,7 +12,7 @@ from uuid import UUID
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.features.batches import Batch
 from holdfast.errors import UsageError
-from holdfast_proto.identifiers import renewed_seed
+from holdfast_proto.names.identifiers import renewed_seed
 
 
 class NamedReferences:

@@ -25,7 +25,7 @@ from holdfast._handler.sameness.texts import checksums_of, texts_field
 from holdfast._handler.steps.model.issuer import IssueCommand, NewStep
 from holdfast.errors import UsageError
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import MessageType
+from holdfast_proto.journal.framing import MessageType
 
 STARTED_STEPS: ContextVar[list[int] | None] = ContextVar("holdfast_begun_steps", default=None)
 """The list in which the enclosing `saga` collects the completion ids of the steps that its block starts."""

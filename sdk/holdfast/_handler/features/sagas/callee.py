@@ -17,7 +17,7 @@ from holdfast._handler.runners.runner import Outcome
 from holdfast._handler.steps.model.issuer import IssueCommand, NewStep
 from holdfast.context import Future
 from holdfast.errors import AttemptStopped
-from holdfast_proto.endings import STEP_MAY_ACT, UNDO_FAILED, StandingWork
+from holdfast_proto.features.endings import STEP_MAY_ACT, UNDO_FAILED, StandingWork
 
 
 class SagaCallee:

@@ -22,8 +22,8 @@ from holdfast._handler.runners.runner import DurableFuture
 from holdfast._handler.steps.model.at_most_once import failure_decoder, is_unknown
 from holdfast.context import Future
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.asyncio_internals import awaited_future, is_anyio_reason
-from holdfast_proto.endings import StandingWork
+from holdfast_proto.features.endings import StandingWork
+from holdfast_proto.system.asyncio_internals import awaited_future, is_anyio_reason
 
 _COMMIT_FIELDS = pb.IssuedAt(is_commit=True)
 

@@ -40,7 +40,7 @@ from holdfast._handler.journal.rules import CANCELLED_SAGA_RULES
 from holdfast._handler.journal.waiter import Waiter
 from holdfast.errors import Cancelled
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.endings import COMMITTED
+from holdfast_proto.features.endings import COMMITTED
 
 COMMITTED_KEY = "committed"
 """The metadata of a cancellation that names the latest commit before it."""

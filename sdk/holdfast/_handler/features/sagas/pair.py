@@ -22,7 +22,7 @@ from holdfast._values.annotations import plain_function, signature_of
 from holdfast.context import Future, StepOptions
 from holdfast.errors import UsageError
 from holdfast.handler import Handler
-from holdfast_proto.journal_commands import WAIT_STEP_PREFIX
+from holdfast_proto.journal.journal_commands import WAIT_STEP_PREFIX
 from holdfast_proto.protocol_pb2 import Failure
 
 SEALER = "__holdfast_sealer__"

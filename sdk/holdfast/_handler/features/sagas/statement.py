@@ -34,9 +34,9 @@ from holdfast._sdk_logger import SdkLogger
 from holdfast.context import Context, Future, StepOptions
 from holdfast.errors import Cancelled, TerminalError, UsageError
 from holdfast.handler import Handler
-from holdfast_proto.asyncio_internals import anyio_shield
-from holdfast_proto.endings import STEP_MAY_ACT, UNDO_FAILED, StandingWork
+from holdfast_proto.features.endings import STEP_MAY_ACT, UNDO_FAILED, StandingWork
 from holdfast_proto.protocol_pb2 import IssuedAt, Undo
+from holdfast_proto.system.asyncio_internals import anyio_shield
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -20,7 +20,7 @@ from holdfast._handler.runners.open_calls import OpenCall
 from holdfast._handler.runners.runner import DurableFuture
 from holdfast._handler.steps.process.abandoned_threads import THREAD_WAIT_SECONDS_MAX, AbandonedThreads
 from holdfast.context import Future
-from holdfast_proto.journal_commands import WAIT_STEP_PREFIX
+from holdfast_proto.journal.journal_commands import WAIT_STEP_PREFIX
 from holdfast_proto.protocol_pb2 import Failure, Notification
 
 GRACE_MS = 5 * 60_000

@@ -53,9 +53,9 @@ from holdfast.context import Context
 from holdfast.errors import Cancelled, InvalidValue, NotDurable, RetryableError, TerminalError, UsageError, text_of
 from holdfast.handler import HandlerDefinition
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType
-from holdfast_proto.http_callers import is_from_http
-from holdfast_proto.identifiers import PATH_HEADER, encode_invocation_id
+from holdfast_proto.features.http_callers import is_from_http
+from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.names.identifiers import PATH_HEADER, encode_invocation_id
 
 logger = SdkLogger()
 

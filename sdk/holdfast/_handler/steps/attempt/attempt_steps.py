@@ -47,7 +47,7 @@ from holdfast._handler.steps.reports.waits import StepWaits
 from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import RetryableError, TerminalError, UsageError
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import (
+from holdfast_proto.journal.framing import (
     HEADER_BYTES,
     REQUESTED_ACK,
     MessageType,

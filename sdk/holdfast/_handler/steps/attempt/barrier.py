@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from holdfast_proto.framing import MessageType, encode_frame
+from holdfast_proto.journal.framing import MessageType, encode_frame
 
 _FRAME = encode_frame(MessageType.BARRIER, b"")
 

@@ -7,7 +7,7 @@ from collections import deque
 from holdfast._handler.steps.attempt.owner import StepOwner
 from holdfast._handler.steps.model.step import CANCELLED, Step
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import MessageType, encode_frame
+from holdfast_proto.journal.framing import MessageType, encode_frame
 
 PERMIT_REQUESTS_MAX = 100
 """Most steps of one attempt that hold or have requested a permit under a cluster-wide limit."""

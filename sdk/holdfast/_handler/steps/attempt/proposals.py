@@ -16,7 +16,7 @@ from holdfast._values.open_types import WARNINGS_MAX, result_of
 from holdfast.codec import CodecFailed
 from holdfast.errors import InvalidValue, TerminalError
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import (
+from holdfast_proto.journal.framing import (
     HEADER,
     HEADER_BYTES,
     STEP_DETAILS_BYTES_MAX,

@@ -14,7 +14,7 @@ from holdfast._handler.steps.model.step import Step
 from holdfast.errors import OutcomeUnknown, TerminalError
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType, encode_frame
+from holdfast_proto.journal.framing import MessageType, encode_frame
 
 _MARK = OutcomeUnknown().metadata
 """The metadata by which the failure is recognised in a journal."""

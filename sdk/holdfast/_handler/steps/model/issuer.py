@@ -36,8 +36,8 @@ from holdfast.errors import TerminalError, UsageError
 from holdfast.retry_policy import RetryPolicy
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType
-from holdfast_proto.journal_commands import WAIT_STEP_PREFIX
+from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.journal.journal_commands import WAIT_STEP_PREFIX
 
 _AT_MOST_ONCE = pb.IssuedAt(at_most_once=True).SerializeToString()
 _RUN = MessageType.RUN

@@ -44,7 +44,7 @@ import msgspec
 
 from holdfast._handler.steps.results.result_format import ResultFormat
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.identifiers import step_key
+from holdfast_proto.names.identifiers import step_key
 from holdfast_proto.protocol_pb2 import IssuedAt
 
 _PATH_BYTES = 8

@@ -10,7 +10,7 @@ from holdfast._calls.wire import format_error
 from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import RetryableError, UsageError, time_until_ms
 from holdfast.retry_policy import When
-from holdfast_proto.retry_after import RETRY_AFTER_SECONDS_MAX, retry_after_ms
+from holdfast_proto.network.retry_after import RETRY_AFTER_SECONDS_MAX, retry_after_ms
 
 logger = SdkLogger()
 

@@ -45,7 +45,7 @@ from holdfast.handler import Handler, Keyed
 from holdfast.limit import Limit
 from holdfast.retry_policy import RetryPolicy, When
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import FRAME_BYTES_MAX
+from holdfast_proto.journal.framing import FRAME_BYTES_MAX
 
 _TELLING = Lock()
 """Keeps a step's thread from being told to stop while the step is adopted."""

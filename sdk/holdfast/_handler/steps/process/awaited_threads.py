@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 from holdfast._handler.attempt.invocation import CURRENT
 from holdfast._handler.capacity.threads import Job, WorkerThreads
 from holdfast._handler.steps.process.exit_wait import EXIT_WAIT
-from holdfast_proto.asyncio_internals import has_custom_executor, running_loop
+from holdfast_proto.system.asyncio_internals import has_custom_executor, running_loop
 
 if TYPE_CHECKING:  # A client imports this module for its blobs, and needs no steps.
     from holdfast._handler.steps.process.abandoned_threads import AbandonedThreads

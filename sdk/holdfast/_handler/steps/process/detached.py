@@ -27,7 +27,7 @@ from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.steps.model.step import ADOPTABLE, CANCELLED, RUNNING, Cancellable, Step
 from holdfast._handler.steps.process.stalls import Stalls
 from holdfast._sdk_logger import SdkLogger
-from holdfast_proto.framing import DETACHED_STEP_MS, REFUSED_STEPS
+from holdfast_proto.journal.framing import DETACHED_STEP_MS, REFUSED_STEPS
 
 logger = SdkLogger()
 

@@ -22,7 +22,7 @@ from holdfast._handler.steps.process.hard_limit import HardLimit
 from holdfast._handler.steps.process.isolation import Isolation
 from holdfast._handler.steps.process.local_limits import LocalLimits
 from holdfast._handler.steps.process.stalls import Stalls
-from holdfast_proto.framing import FRAME_BYTES_MAX
+from holdfast_proto.journal.framing import FRAME_BYTES_MAX
 
 PROPOSAL_OVERHEAD_BYTES = 64
 """Bytes reserved in a proposal for everything but the value."""

@@ -29,7 +29,7 @@ from zlib import crc32
 from holdfast._handler.steps.model.step import AWAITING_START, Cancellable, Step
 from holdfast.errors import TerminalError
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import HANDLER_CODE, MessageType, encode_frame
+from holdfast_proto.journal.framing import HANDLER_CODE, MessageType, encode_frame
 
 PATIENCE_MS = 4_000
 """After its first crash, a suspect waits for others for this to twice this time, depending on its id."""

@@ -17,7 +17,7 @@ from holdfast._handler.steps.reports.reporting import notes_of, running_step
 from holdfast._values.type_form import TypeForm
 from holdfast.errors import RetryableError, TerminalError
 from holdfast.serde import Serde, as_serde, serde_of
-from holdfast_proto.framing import SIZE_ADVICE, STEP_INCREMENTS_MAX
+from holdfast_proto.journal.framing import SIZE_ADVICE, STEP_INCREMENTS_MAX
 
 T = TypeVar("T")
 D = TypeVar("D")

@@ -16,7 +16,7 @@ from threading import Lock
 
 from holdfast._handler.steps.model.notes import StepNotes
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import FRAME_BYTES_MAX, MessageType, encode_frame
+from holdfast_proto.journal.framing import FRAME_BYTES_MAX, MessageType, encode_frame
 
 UNCONFIRMED_INTERVAL_SECONDS = 0.1
 """Shortest time between two reports of a step in request-response mode, where the node can't confirm them."""

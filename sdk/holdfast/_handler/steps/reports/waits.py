@@ -9,7 +9,7 @@ from collections.abc import Container, Iterable, Mapping
 from operator import attrgetter
 
 from holdfast._handler.steps.model.step import RUNNING, Step
-from holdfast_proto.framing import STEP_WAITS_MAX
+from holdfast_proto.journal.framing import STEP_WAITS_MAX
 from holdfast_proto.protocol_pb2 import StepWait
 
 NAME_CHARACTERS_MAX = 200

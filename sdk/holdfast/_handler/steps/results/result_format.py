@@ -29,7 +29,7 @@ from holdfast._values.unset_fields import serialize_with_unset
 from holdfast.errors import DefinitionError, InvalidValue
 from holdfast.serde import BytesSerde, Serde, as_serde, serde_for, type_name, write_scalar
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import SIZE_ADVICE
+from holdfast_proto.journal.framing import SIZE_ADVICE
 
 logger = SdkLogger()
 _MARK_START = CLASSES_MARK[0]

@@ -22,8 +22,8 @@ from holdfast.django.discovery import MODULE, find_services, project_version
 from holdfast.endpoint import HANDLER_THREADS_MAX, SHUTDOWN_SECONDS, STEP_THREADS_MAX, serve
 from holdfast.errors import DefinitionError, FolderInUse
 from holdfast.retry_policy import to_ms
-from holdfast_proto.platforms import refusal_of_node
-from holdfast_proto.text import strip_input
+from holdfast_proto.notation.text import strip_input
+from holdfast_proto.system.platforms import refusal_of_node
 
 DEFAULT_NODE = "127.0.0.1:8081"
 LISTED_CHARACTERS_MAX = 40

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from holdfast_proto.quantity import DURATION_MS_MAX
+from holdfast_proto.notation.quantity import DURATION_MS_MAX
 
 GATHER = "holdfast.gather"
 """The metadata key of a handler whose value is `GatherOptions`, as JSON."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from holdfast_proto.text import escaped, one_line
+from holdfast_proto.notation.text import escaped, one_line
 
 END_CHARACTERS_MAX = 2_000
 """Kept from each end: about twenty frames, so that the handler's line survives below those of a library."""

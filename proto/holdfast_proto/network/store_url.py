@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 from urllib.parse import unquote
 
-from holdfast_proto.text import Unreadable, strip_input
+from holdfast_proto.notation.text import Unreadable, strip_input
 
 FORMS = "s3://bucket/prefix, gs://bucket/prefix, az://container/prefix or file:///absolute/path"
 

@@ -17,7 +17,7 @@ from obstore.exceptions import BaseError, NotFoundError
 from obstore.store import ObjectStore as Client
 from obstore.store import from_url
 
-from holdfast_proto.text import one_line
+from holdfast_proto.notation.text import one_line
 
 REQUEST_TIMEOUT = timedelta(seconds=60)
 CONNECT_TIMEOUT = timedelta(seconds=30)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.identifiers import PATH_HEADER
+from holdfast_proto.names.identifiers import PATH_HEADER
 
 
 def is_from_http(headers: Iterable[pb.Header]) -> bool:

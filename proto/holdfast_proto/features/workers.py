@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterable
 from typing import Any, cast
 
-from holdfast_proto.text import strip_input
+from holdfast_proto.notation.text import strip_input
 
 VERSION_CHARACTERS_MAX = 128
 FULL_SHARE = 100

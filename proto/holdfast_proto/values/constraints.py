@@ -15,9 +15,9 @@ from uuid import UUID
 
 import msgspec
 
-from holdfast_proto.defaulted_fields import DEFAULTED_START
 from holdfast_proto.endpoint_pb2 import Payload
-from holdfast_proto.schemas import misfit_of
+from holdfast_proto.values.defaulted_fields import DEFAULTED_START
+from holdfast_proto.values.schemas import misfit_of
 
 CHECKS_MAX = 10_000
 """Limits the time that one value takes from the event loop. Beyond it, the handler decides."""

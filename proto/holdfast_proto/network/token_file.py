@@ -6,7 +6,7 @@ import contextlib
 import os
 import stat
 
-from holdfast_proto import text
+from holdfast_proto.notation import text
 
 
 class TokenFile:

@@ -18,7 +18,7 @@ from functools import lru_cache
 from ipaddress import ip_address
 from typing import Any
 
-from holdfast_proto.native_threads import has_green_threads, start_thread
+from holdfast_proto.system.native_threads import has_green_threads, start_thread
 
 RESOLVE_SECONDS_MAX = 90.0
 """Enough for two dead name servers and six search domains. The system normally gives up much sooner."""

@@ -12,8 +12,8 @@ import re
 from hashlib import blake2b
 from typing import NamedTuple
 
-from holdfast_proto.identifiers import decode_invocation_id
-from holdfast_proto.namespaces import display_name, parse_namespace
+from holdfast_proto.names.identifiers import decode_invocation_id
+from holdfast_proto.names.namespaces import display_name, parse_namespace
 
 STORE_VARIABLE = "HOLDFAST_BLOBS"
 DEFAULT_STORE = "blobs"

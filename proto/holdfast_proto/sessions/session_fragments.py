@@ -21,7 +21,7 @@ import math
 from collections import deque
 
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import FRAME_BYTES_MAX
+from holdfast_proto.journal.framing import FRAME_BYTES_MAX
 
 MESSAGE_BYTES_MAX = 2 * FRAME_BYTES_MAX
 """Maximum size of a message in either direction; a larger one ends the call. It is twice the frame limit, so that a

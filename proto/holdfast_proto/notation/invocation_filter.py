@@ -22,8 +22,8 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, get_args
 
-from holdfast_proto.keys import split as split_scope
-from holdfast_proto.quantity import BadQuantity, parse_duration
+from holdfast_proto.names.keys import split as split_scope
+from holdfast_proto.notation.quantity import BadQuantity, parse_duration
 
 Unfinished = Literal["scheduled", "pending", "ready", "running", "backing_off", "suspended", "paused"]
 UNFINISHED: tuple[str, ...] = get_args(Unfinished)

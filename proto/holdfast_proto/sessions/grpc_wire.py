@@ -32,9 +32,9 @@ from holdfast_proto.http2 import (
     response_block,
 )
 from holdfast_proto.http2.headers import Fields
-from holdfast_proto.read_window import HOLD_SECONDS_MAX, ReadWindow
-from holdfast_proto.session import Session
-from holdfast_proto.session_fragments import BURST_BYTES, MESSAGE_BYTES_MAX
+from holdfast_proto.sessions.read_window import HOLD_SECONDS_MAX, ReadWindow
+from holdfast_proto.sessions.session import Session
+from holdfast_proto.sessions.session_fragments import BURST_BYTES, MESSAGE_BYTES_MAX
 
 SETTINGS = Settings(
     stream_window_bytes=2**30,  # A session is bounded by its own credit, and a message by its size limit.

@@ -8,7 +8,7 @@ from itertools import chain, compress
 from operator import eq
 
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import (
+from holdfast_proto.journal.framing import (
     read_varint,
     varint,
 )

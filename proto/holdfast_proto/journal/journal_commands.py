@@ -13,8 +13,8 @@ from enum import Enum, auto
 from google.protobuf.message import Message
 
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType as M
-from holdfast_proto.framing import is_command
+from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.journal.framing import is_command
 
 SAVE_STEP_NAME = "(save unfinished thread)"
 """The step in which an agent that has ended early saves its history. It undoes nothing, so a reset simply drops it."""

@@ -32,7 +32,7 @@ import msgspec
 from google.protobuf.message import DecodeError
 
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.framing import (
+from holdfast_proto.journal.framing import (
     FRAME_BYTES_MAX,
     HEADER_BYTES,
     MalformedFrame,
@@ -41,10 +41,10 @@ from holdfast_proto.framing import (
     encode_frame,
     split_frames,
 )
-from holdfast_proto.session_flush import join_flush, split_flush
-from holdfast_proto.session_fragments import UNPACED_BYTES_MAX, BadFragment, Fragmenter, Reassembler
+from holdfast_proto.sessions.session_flush import join_flush, split_flush
+from holdfast_proto.sessions.session_fragments import UNPACED_BYTES_MAX, BadFragment, Fragmenter, Reassembler
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("holdfast_proto.session")  # The name is released.
 
 SESSION_VERSION = 1
 MIB = 1024 * 1024

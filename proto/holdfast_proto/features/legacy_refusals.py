@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 
-from holdfast_proto.refusals import Reason
+from holdfast_proto.features.refusals import Reason
 
 _PHRASES = {
     Reason.PRIVATE: "is private: only other handlers may",

@@ -14,7 +14,7 @@ import ssl
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from holdfast_proto.text import one_line
+from holdfast_proto.notation.text import one_line
 
 NAMED_ADDRESSES_MAX = 5
 """The addresses that a message names for one cause."""

@@ -20,8 +20,13 @@ from types import ModuleType
 import msgspec
 
 from holdfast_proto.installation import missing_extra
-from holdfast_proto.quantity import BadQuantity, format_duration, parse_duration
-from holdfast_proto.time_zones import UnknownTimeZone, canonical_time_zone, load_time_zone, misleading_time_zone
+from holdfast_proto.notation.quantity import BadQuantity, format_duration, parse_duration
+from holdfast_proto.notation.time_zones import (
+    UnknownTimeZone,
+    canonical_time_zone,
+    load_time_zone,
+    misleading_time_zone,
+)
 
 EVERY_MS_MIN = 1_000
 """The shortest interval. Anything more frequent should be a loop, not a schedule."""

@@ -1,0 +1,1 @@
+"""The frames and commands that make up an invocation's journal."""

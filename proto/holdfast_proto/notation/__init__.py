@@ -1,0 +1,1 @@
+"""Reads and writes what people type and read: durations, sizes, cron lines, filters and commands."""

@@ -23,7 +23,7 @@ from holdfast_partition_processor.machine.cut import Replay, ahead_of_cut, block
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.history import removed_key
+from holdfast_partition_processor.model.cluster.history import removed_key
 from holdfast_partition_processor.model.log_encoding import decode_batch
 from holdfast_partition_processor.simulation import plan as p
 from holdfast_partition_processor.simulation import program as g

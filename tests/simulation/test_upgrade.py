@@ -3,9 +3,9 @@
 import pytest
 
 from holdfast_log.simulation.chance import seeded_rng
+from holdfast_partition_processor.model.cluster.upgrade import Laggards, UpgradePhase
 from holdfast_partition_processor.model.command import FORMAT_VERSION as NEW
 from holdfast_partition_processor.model.command import PEER_FORMAT_MIN as OLD
-from holdfast_partition_processor.model.upgrade import Laggards, UpgradePhase
 from holdfast_partition_processor.simulation import plan as p
 from holdfast_partition_processor.simulation import program as g
 from holdfast_partition_processor.simulation.cluster import SimulatedCluster

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.simulation.mutant import Tests, mutant
 
 KEEPER = "holdfast_partition_processor.leader.upgrade_keeper"
-RULES = "holdfast_partition_processor.model.upgrade"
+RULES = "holdfast_partition_processor.model.cluster.upgrade"
 UPGRADES = Tests("tests/simulation/test_upgrade.py")
 
 UPGRADE_MUTANTS = (

@@ -11,7 +11,7 @@ import pytest
 
 from benchmarks.harness.processes import Process
 from holdfast import outbox
-from holdfast_partition_processor.model.release import WAITING_CHANGES
+from holdfast_partition_processor.model.cluster.release import WAITING_CHANGES
 from holdfast_proto.version import PREVIOUS_VERSION
 from tests.cluster.real_node import start_node
 from tests.system.releases import PREVIOUS, environment_of

@@ -26,7 +26,7 @@ from holdfast_cluster.core.routing.admin_error import AdminError
 from holdfast_cluster.core.security.caller import Caller
 from holdfast_cluster.core.security.denials import UNIDENTIFIED, Denial
 from holdfast_cluster.core.security.tokens import TOKEN
-from holdfast_partition_processor.model.audit import CLUSTER, WHOLE_CLUSTER, AuditOutcome, whole_namespace
+from holdfast_partition_processor.model.operations.audit import CLUSTER, WHOLE_CLUSTER, AuditOutcome, whole_namespace
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.features.refusals import Reason
 from holdfast_proto.names.namespaces import DEFAULT, BadNamespace, parse_namespace, qualify

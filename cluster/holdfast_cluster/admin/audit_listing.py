@@ -21,7 +21,7 @@ from holdfast_cluster.core.security.audit_access import is_labelled, may_read_re
 from holdfast_cluster.core.security.permissions import Permission
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.audit import LAST_RECORD, AuditRecord
+from holdfast_partition_processor.model.operations.audit import LAST_RECORD, AuditRecord
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.names.namespaces import local_name, local_text, namespace_of
 from holdfast_proto.notation.invocation_filter import InvalidFilter, InvocationFilter, check_not_empty

@@ -31,7 +31,7 @@ from holdfast_partition_processor.machine.audit import is_due
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
-from holdfast_partition_processor.model.audit import (
+from holdfast_partition_processor.model.operations.audit import (
     CLUSTER,
     RECORD_ID_BYTES,
     SETTINGS,

@@ -18,8 +18,8 @@ from holdfast_cluster.core.routing.admin_error import (
 from holdfast_log.types import LogError, LogFull, NotLeader, Overloaded, PayloadTooLarge
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome, Reply
+from holdfast_partition_processor.model.cluster.release import UpgradeIncomplete
 from holdfast_partition_processor.model.command import Command
-from holdfast_partition_processor.model.release import UpgradeIncomplete
 
 REPLY_SECONDS_MAX = 10.0
 """Longest wait for a reply. After that, an error is more useful to the operator than further waiting."""

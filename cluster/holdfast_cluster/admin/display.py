@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 
 from holdfast_partition_processor.model.command import Failure
-from holdfast_partition_processor.model.scope import split
+from holdfast_partition_processor.model.features.scope import split
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features.gathering import ItemFailure, unpack_items, unpack_results
 

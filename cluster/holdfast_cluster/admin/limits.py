@@ -18,7 +18,7 @@ from holdfast_partition_processor.catalog.flow_syntax import BadFlow, DeclaredLi
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.command import SetLimitRule
-from holdfast_partition_processor.model.flow import Limit, LimitRule
+from holdfast_partition_processor.model.limits.flow import Limit, LimitRule
 from holdfast_proto import admin_pb2 as pb
 
 DESCRIPTION_CHARACTERS_MAX = 1_000

@@ -28,9 +28,9 @@ from holdfast_partition_processor.machine.objects.state_version import state_ver
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.command import EditState, ServiceType
+from holdfast_partition_processor.model.features.scope import split
 from holdfast_partition_processor.model.frame_body import STATE_KEY_BYTES_MAX
 from holdfast_partition_processor.model.ids import partition_key_of, partition_of
-from holdfast_partition_processor.model.scope import split
 from holdfast_proto import admin_pb2
 from holdfast_proto.journal.framing import SIZE_ADVICE
 

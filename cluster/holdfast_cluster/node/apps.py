@@ -14,7 +14,7 @@ from holdfast_partition_processor.endpoints.http.endpoints import HttpEndpoints,
 from holdfast_partition_processor.endpoints.watch import EndpointWatch
 from holdfast_partition_processor.invoker.queue.app_capacity import AppCapacity
 from holdfast_partition_processor.invoker.versions.outcome_reports import OutcomeReports
-from holdfast_partition_processor.model.counts import AttemptCounts
+from holdfast_partition_processor.model.telemetry.counts import AttemptCounts
 from holdfast_proto.sessions.session import Limits
 
 

@@ -48,8 +48,8 @@ from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.runtime.tls import Tls
 from holdfast_log.types import LogError, server_of
 from holdfast_log.wal.identity import NodeIdentity
+from holdfast_partition_processor.model.cluster.upgrade import start_mark
 from holdfast_partition_processor.model.command import FORMAT_VERSION, PEER_FORMAT_MIN
-from holdfast_partition_processor.model.upgrade import start_mark
 
 SPACE_CHECK_SECONDS = 1.0
 """How soon a node notices that another program has filled or freed its volume."""

@@ -33,7 +33,7 @@ from holdfast_log.runtime.latency import LatencyCounts
 from holdfast_log.types import public_log_group
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.counts import AttemptCounts
+from holdfast_partition_processor.model.telemetry.counts import AttemptCounts
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.system.wall_clock import wall_clock_ms
 from holdfast_proto.version import VERSION

@@ -11,7 +11,7 @@ from holdfast_partition_processor.catalog.flow_declarations import stored_declar
 from holdfast_partition_processor.catalog.flow_rules import FlowRules
 from holdfast_partition_processor.catalog.flow_syntax import BadFlow
 from holdfast_partition_processor.model.command import Handler, HandlerType, Service
-from holdfast_partition_processor.model.flow import FailureHandler, Flow
+from holdfast_partition_processor.model.limits.flow import FailureHandler, Flow
 from holdfast_proto.names.namespaces import local_name, namespace_of, qualify
 
 

@@ -35,7 +35,7 @@ from holdfast_partition_processor.catalog.flow_templates import (
     template_text,
 )
 from holdfast_partition_processor.model.command import Service
-from holdfast_partition_processor.model.flow import (
+from holdfast_partition_processor.model.limits.flow import (
     NO_LIMIT,
     Limit,
     LimitRule,

@@ -6,7 +6,7 @@ import re
 
 import msgspec
 
-from holdfast_partition_processor.model.flow import (
+from holdfast_partition_processor.model.limits.flow import (
     AT_ONCE_MAX,
     PERIOD_MS_MAX,
     PRIORITY_DEFAULT,

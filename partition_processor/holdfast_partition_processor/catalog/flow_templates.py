@@ -14,7 +14,7 @@ import msgspec
 from holdfast_partition_processor.catalog.flow_syntax import (
     BadFlow,
 )
-from holdfast_partition_processor.model.flow import (
+from holdfast_partition_processor.model.limits.flow import (
     NAME_CHARACTERS_MAX,
     PLACEHOLDER,
 )

@@ -21,7 +21,7 @@ from holdfast_partition_processor.catalog.flow_syntax import BadFlow, format_lim
 from holdfast_partition_processor.catalog.flow_templates import Template
 from holdfast_partition_processor.catalog.rule_book import matches
 from holdfast_partition_processor.model.command import Deployment, ResolvedCall, Service
-from holdfast_partition_processor.model.flow import SCOPE, Flow
+from holdfast_partition_processor.model.limits.flow import SCOPE, Flow
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features.passed_headers import PRIORITY_HEADER
 from holdfast_proto.features.workers import covers

@@ -42,7 +42,7 @@ from holdfast_partition_processor.catalog.schedule_options import (
     replace_declared_schedules,
 )
 from holdfast_partition_processor.model.command import Deployment, HttpEndpoint, ScheduleSpec, Service
-from holdfast_partition_processor.model.schedule import recurrence_of
+from holdfast_partition_processor.model.features.schedule import recurrence_of
 from holdfast_proto.journal.framing import PROTOCOL_VERSION, PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN
 from holdfast_proto.notation.recurrence import misleading
 

@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from functools import cached_property
 
-from holdfast_partition_processor.model.flow import (
+from holdfast_partition_processor.model.limits.flow import (
     NAME_CHARACTERS_MAX,
     NO_LIMIT,
     PLACEHOLDER,

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog.catalog import KEY_BYTES_MAX
 from holdfast_partition_processor.model.command import HandlerType, Missed, Overlap, ScheduleSpec, Service, Target
-from holdfast_partition_processor.model.schedule import DUE, SCHEDULE_NAME_BYTES_MAX, recurrence_of
+from holdfast_partition_processor.model.features.schedule import DUE, SCHEDULE_NAME_BYTES_MAX, recurrence_of
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import SIZE_ADVICE

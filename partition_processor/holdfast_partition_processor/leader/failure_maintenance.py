@@ -17,7 +17,7 @@ from holdfast_log.types import LogError, NotLeader
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.retention import kept_failures
-from holdfast_partition_processor.model.failed_work import DropFailures, FailureRules, SetFailureRules
+from holdfast_partition_processor.model.operations.failed_work import DropFailures, FailureRules, SetFailureRules
 
 RETRY_SECONDS = 0.5
 """How often rules are proposed again while the log refuses them, as it does until a rolling upgrade has ended."""

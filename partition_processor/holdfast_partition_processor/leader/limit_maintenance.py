@@ -32,7 +32,7 @@ from holdfast_partition_processor.machine.limits.rules import read_rules, with_c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import LimitServed
 from holdfast_partition_processor.model.command import ChangeLimit, LeaveLimit, TakeLimit, UpdateLimitRules
-from holdfast_partition_processor.model.flow import (
+from holdfast_partition_processor.model.limits.flow import (
     LOW_PRIORITY_INTERVAL,
     NO_LIMIT,
     PRIORITY_FIRST,

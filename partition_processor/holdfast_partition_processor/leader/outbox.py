@@ -16,8 +16,8 @@ from msgspec.structs import replace
 from holdfast_log.types import NotLeader
 from holdfast_partition_processor.leader.ordered_sender import Courier, OrderedSender
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.history import OUTBOX_COUNTER
 from holdfast_partition_processor.model.command import Ingest, Invoke, Message, OutboxShipped
-from holdfast_partition_processor.model.history import OUTBOX_COUNTER
 from holdfast_partition_processor.model.tables import Storage
 
 IN_FLIGHT_MAX = 256

@@ -8,8 +8,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from holdfast_partition_processor.model.counts import FAILURES_KEPT, REJECTION_CODES, Durations
 from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.telemetry.counts import FAILURES_KEPT, REJECTION_CODES, Durations
 
 
 class PastFailure(NamedTuple):

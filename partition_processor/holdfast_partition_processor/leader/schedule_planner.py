@@ -30,7 +30,7 @@ from holdfast_partition_processor.model.command import (
     ScheduleFired,
     ScheduleSpec,
 )
-from holdfast_partition_processor.model.schedule import LATE_MS, WAITING_MAX, Schedule, delay_of, recurrence_of
+from holdfast_partition_processor.model.features.schedule import LATE_MS, WAITING_MAX, Schedule, delay_of, recurrence_of
 from holdfast_partition_processor.model.tables import Storage
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.notation.recurrence import BadRecurrence, Recurrence

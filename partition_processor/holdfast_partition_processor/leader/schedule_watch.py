@@ -14,9 +14,9 @@ from typing import NamedTuple
 
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import ScheduleChanged
-from holdfast_partition_processor.model.counts import PartitionCounts
-from holdfast_partition_processor.model.schedule import Schedule, format_due_time, recurrence_of
+from holdfast_partition_processor.model.features.schedule import Schedule, format_due_time, recurrence_of
 from holdfast_partition_processor.model.tables import Storage
+from holdfast_partition_processor.model.telemetry.counts import PartitionCounts
 from holdfast_proto.names.identifiers import encode_invocation_id
 from holdfast_proto.notation.recurrence import BadRecurrence
 

@@ -22,8 +22,8 @@ from holdfast_partition_processor.machine.ending.detailed_status import detailed
 from holdfast_partition_processor.machine.reset.failed_step import failed_step
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import STALLED, Invocation, Status
-from holdfast_partition_processor.model.step_families import within_limit
 from holdfast_partition_processor.model.tables import Storage
+from holdfast_partition_processor.model.telemetry.step_families import within_limit
 
 PERSISTENT_FAILURES_MIN = 5
 """Consecutive failures from which an invocation is failing persistently. With the default policy that takes about 15 s,

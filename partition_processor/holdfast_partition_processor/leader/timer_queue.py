@@ -22,8 +22,8 @@ from itertools import count
 from typing import NamedTuple
 
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.event import TOPIC_ID_BYTES
-from holdfast_partition_processor.model.flow import Limit
+from holdfast_partition_processor.model.features.event import TOPIC_ID_BYTES
+from holdfast_partition_processor.model.limits.flow import Limit
 from holdfast_partition_processor.model.tables import Storage, TimerKind
 from holdfast_partition_processor.tables.errors import StoreCorrupted
 from holdfast_proto.names.namespaces import DEFAULT, namespace_of

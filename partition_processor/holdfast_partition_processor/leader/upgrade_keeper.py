@@ -1,4 +1,4 @@
-"""Chooses the format that a node's leaders write, and finishes an upgrade; `model.upgrade` has the rules.
+"""Chooses the format that a node's leaders write, and finishes an upgrade; `model.cluster.upgrade` has the rules.
 
 Only the leader of partition 0 decides. Other nodes learn of the finish from the catalog or from any of their replicas,
 and then record it in the partitions that they lead. So a finish that has committed completes after any crash.
@@ -18,8 +18,7 @@ from holdfast_log.types import LogError, NotLeader
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.command import FIRST_FORMAT, FORMAT_VERSION, PEER_FORMAT_MIN, PutDocument
-from holdfast_partition_processor.model.upgrade import (
+from holdfast_partition_processor.model.cluster.upgrade import (
     PERIOD_DOCUMENT,
     Laggards,
     RollbackPeriod,
@@ -28,6 +27,7 @@ from holdfast_partition_processor.model.upgrade import (
     inherit_period,
     stored_period,
 )
+from holdfast_partition_processor.model.command import FIRST_FORMAT, FORMAT_VERSION, PEER_FORMAT_MIN, PutDocument
 
 logger = logging.getLogger(__name__)
 

@@ -19,7 +19,8 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
-from holdfast_partition_processor.model.audit import (
+from holdfast_partition_processor.model.cluster.release import AUDIT_SHARES_FORMAT
+from holdfast_partition_processor.model.operations.audit import (
     CLUSTER,
     CLUSTER_RECORDS_MAX,
     CLUSTER_RETENTION_MS_MIN,
@@ -32,7 +33,6 @@ from holdfast_partition_processor.model.audit import (
     RecordAudit,
     whole_namespace,
 )
-from holdfast_partition_processor.model.release import AUDIT_SHARES_FORMAT
 from holdfast_proto.names.namespaces import namespace_of
 
 DELETED_RECORDS_MAX = 100

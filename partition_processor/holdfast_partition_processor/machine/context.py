@@ -13,6 +13,8 @@ from holdfast_partition_processor.catalog.rule_book import RuleBook
 from holdfast_partition_processor.machine.journal.notification import completion
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Action, Outcome, Reply, SetTimer, Ship
+from holdfast_partition_processor.model.cluster.history import OUTBOX_COUNTER
+from holdfast_partition_processor.model.cluster.release import EVENTS_FORMAT
 from holdfast_partition_processor.model.command import (
     FORMAT_VERSION,
     Effects,
@@ -24,11 +26,9 @@ from holdfast_partition_processor.model.command import (
     Message,
     ResponseSink,
 )
-from holdfast_partition_processor.model.gathering import Stamp
-from holdfast_partition_processor.model.history import OUTBOX_COUNTER
+from holdfast_partition_processor.model.features.schedule import RUN_ENDED
 from holdfast_partition_processor.model.ids import partition_of_id
-from holdfast_partition_processor.model.release import EVENTS_FORMAT
-from holdfast_partition_processor.model.schedule import RUN_ENDED
+from holdfast_partition_processor.model.limits.gathering import Stamp
 from holdfast_partition_processor.model.tables import Storage
 from holdfast_proto.protocol_pb2 import Notification
 

@@ -27,7 +27,7 @@ from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.history import OUTBOX_COUNTER, removed_key, shipped_key
+from holdfast_partition_processor.model.cluster.history import OUTBOX_COUNTER, removed_key, shipped_key
 
 _PINNING = (c.Effects, c.AttemptFailed, c.ResumeInvocation, c.MoveInvocation, c.RestartInvocation, c.ResetInvocation)
 

@@ -24,8 +24,8 @@ from __future__ import annotations
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.history import BACKUP_FORMAT, HISTORY_START, shipped_key
-from holdfast_partition_processor.model.release import PRODUCER_GAPS_FORMAT
+from holdfast_partition_processor.model.cluster.history import BACKUP_FORMAT, HISTORY_START, shipped_key
+from holdfast_partition_processor.model.cluster.release import PRODUCER_GAPS_FORMAT
 
 PARTITIONS_MAX = 1 << 16
 PRODUCER_BYTES = 16

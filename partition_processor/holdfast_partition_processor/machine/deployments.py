@@ -18,14 +18,14 @@ from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import DeploymentsChanged, Outcome
-from holdfast_partition_processor.model.cluster_id import CLUSTER_ID, derive_cluster_id
-from holdfast_partition_processor.model.flow import LimitRule
-from holdfast_partition_processor.model.history import BACKUP_FORMAT, removed_key
+from holdfast_partition_processor.model.cluster.cluster_id import CLUSTER_ID, derive_cluster_id
+from holdfast_partition_processor.model.cluster.history import BACKUP_FORMAT, removed_key
+from holdfast_partition_processor.model.cluster.release import CLUSTER_ID_FORMAT
+from holdfast_partition_processor.model.cluster.upgrade import recorded_format
 from holdfast_partition_processor.model.ids import schedule_id
-from holdfast_partition_processor.model.namespace import NO_RECORD, Namespace, PutNamespace
-from holdfast_partition_processor.model.release import CLUSTER_ID_FORMAT
+from holdfast_partition_processor.model.limits.flow import LimitRule
+from holdfast_partition_processor.model.operations.namespace import NO_RECORD, Namespace, PutNamespace
 from holdfast_partition_processor.model.tables import Storage
-from holdfast_partition_processor.model.upgrade import recorded_format
 
 CATALOG_PARTITION = 0
 
@@ -38,7 +38,7 @@ class CatalogRows(NamedTuple):
     limits: dict[str, LimitRule]
     namespaces: dict[str, Namespace]
     cluster_id: int = 0
-    """0 if none is stored yet; see `model.cluster_id`."""
+    """0 if none is stored yet; see `model.cluster.cluster_id`."""
     format: int = c.FIRST_FORMAT
     """The format of partition 0, which tells the other partitions that an upgrade is finished."""
 

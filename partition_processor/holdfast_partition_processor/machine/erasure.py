@@ -9,9 +9,9 @@ from holdfast_partition_processor.machine.events import topics
 from holdfast_partition_processor.machine.objects import lists, promises, state_expiry
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
-from holdfast_partition_processor.model.erasure import ERASURE_MARK, EraseKey, MarkErasure
-from holdfast_partition_processor.model.event import RECEIVER_BYTES, TOPIC_ID_BYTES
+from holdfast_partition_processor.model.features.event import RECEIVER_BYTES, TOPIC_ID_BYTES
 from holdfast_partition_processor.model.ids import workflow_id
+from holdfast_partition_processor.model.operations.erasure import ERASURE_MARK, EraseKey, MarkErasure
 
 _KEY_BYTES_MAX = 64
 

@@ -1,4 +1,4 @@
-"""Applies the commands of jobs; `model.job` describes their rows."""
+"""Applies the commands of jobs; `model.operations.job` describes their rows."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ from holdfast_partition_processor.machine.reset.restart import apply_restart
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, Reply
-from holdfast_partition_processor.model.job import (
+from holdfast_partition_processor.model.cluster.release import HELD_PAUSES_FORMAT
+from holdfast_partition_processor.model.operations.job import (
     FAILURES_MAX,
     JOB_ID_BYTES_MAX,
     AddJobItems,
@@ -34,7 +35,6 @@ from holdfast_partition_processor.model.job import (
     PartStage,
     PutJob,
 )
-from holdfast_partition_processor.model.release import HELD_PAUSES_FORMAT
 from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES
 
 DELETED_ITEMS_MAX = 250

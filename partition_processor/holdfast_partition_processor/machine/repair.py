@@ -33,11 +33,16 @@ from holdfast_partition_processor.machine.limits.hold_repair import DisplacedHol
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.history import BACKUP_FORMAT, OUTBOX_COUNTER, shipped_key, start_new_history
+from holdfast_partition_processor.model.cluster.history import (
+    BACKUP_FORMAT,
+    OUTBOX_COUNTER,
+    shipped_key,
+    start_new_history,
+)
+from holdfast_partition_processor.model.cluster.pause import mark_paused
+from holdfast_partition_processor.model.cluster.upgrade import offline_format
 from holdfast_partition_processor.model.ids import partition_of_id, schedule_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.pause import mark_paused
-from holdfast_partition_processor.model.upgrade import offline_format
 
 
 class LostMessages(msgspec.Struct, frozen=True):

@@ -4,7 +4,7 @@
 
     deliver every message between the parents ─▶ for each parent: copy its rows ─▶ rewrite the few others
 
-With no message in flight, the children inherit no outbox and no numbers from each other. `model.division` says where
+With no message in flight, the children inherit no outbox and no numbers from each other. `model.cluster.division` says where
 each row goes, and `tables.file_division` copies them. The other two steps are here. They are generators, so that the
 caller can write the changes back while they run.
 """
@@ -20,11 +20,11 @@ from holdfast_partition_processor.machine.jobs import with_outcome
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.division import Family
-from holdfast_partition_processor.model.job import JobPart, JobProgress
-from holdfast_partition_processor.model.spill import QueueKey
-from holdfast_partition_processor.model.state_list import SEGMENT_ITEMS, item_key, list_id
-from holdfast_partition_processor.model.upgrade import offline_format
+from holdfast_partition_processor.model.cluster.division import Family
+from holdfast_partition_processor.model.cluster.upgrade import offline_format
+from holdfast_partition_processor.model.features.state_list import SEGMENT_ITEMS, item_key, list_id
+from holdfast_partition_processor.model.limits.spill import QueueKey
+from holdfast_partition_processor.model.operations.job import JobPart, JobProgress
 
 Children = Mapping[int, t.Storage]
 """The tables of one parent's children, by their numbers."""

@@ -1,4 +1,4 @@
-"""Starts the runs of schedules, and applies their overlap policy. `model.schedule` has a diagram.
+"""Starts the runs of schedules, and applies their overlap policy. `model.features.schedule` has a diagram.
 
 A run is an ordinary invocation. Its id is derived from the schedule's name and the due time, so the same run can't
 start twice while it is retained. Beyond that, `covered_times` keeps a backfill from repeating it.
@@ -25,16 +25,15 @@ from holdfast_partition_processor.machine.journal.notification import failure_of
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, ScheduleChanged
-from holdfast_partition_processor.model.failures import CANCELLED
-from holdfast_partition_processor.model.ids import invocation_id_of
-from holdfast_partition_processor.model.periods import includes, with_fewer_gaps, with_period, without_period
-from holdfast_partition_processor.model.release import (
+from holdfast_partition_processor.model.cluster.release import (
     COVERED_TIMES_FORMAT,
     DUE_TIMES_FORMAT,
     REPLACED_RUNS_FORMAT,
     SCHEDULE_TIMES_FORMAT,
 )
-from holdfast_partition_processor.model.schedule import (
+from holdfast_partition_processor.model.failures import CANCELLED
+from holdfast_partition_processor.model.features.periods import includes, with_fewer_gaps, with_period, without_period
+from holdfast_partition_processor.model.features.schedule import (
     DUE,
     GAPS_MAX,
     LATE_MS,
@@ -45,6 +44,7 @@ from holdfast_partition_processor.model.schedule import (
     delay_of,
     format_due_time,
 )
+from holdfast_partition_processor.model.ids import invocation_id_of
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.names.identifiers import DUE_HEADER, INVOCATION_ID_BYTES, SCHEDULE_HEADER, encode_invocation_id

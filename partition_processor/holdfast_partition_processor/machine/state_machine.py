@@ -7,7 +7,7 @@ It is total: any decodable batch produces rows and actions, never an exception. 
 effects, a timer without a row, a duplicate message) are ignored, and invalid input from an endpoint or a client is
 refused before any of it is stored. An exception from `apply` is a bug in Holdfast.
 
-The text of a failure that `apply` stores is part of the tables, so changing it needs a new format; see `model.release`.
+The text of a failure that `apply` stores is part of the tables, so changing it needs a new format; see `model.cluster.release`.
 """
 
 from __future__ import annotations
@@ -100,12 +100,17 @@ from holdfast_partition_processor.machine.schedules import (
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Action
-from holdfast_partition_processor.model.audit import RecordAudit
-from holdfast_partition_processor.model.erasure import EraseKey, MarkErasure
-from holdfast_partition_processor.model.failed_work import DropFailures, SetFailureRules
-from holdfast_partition_processor.model.job import AddJobItems, AdvanceJobPart, DeleteJob, PutJob
-from holdfast_partition_processor.model.namespace import CloseNamespace, DeleteContent, PutNamespace, ReopenNamespace
-from holdfast_partition_processor.model.spill import RecallInvocation, SpillAttempt
+from holdfast_partition_processor.model.limits.spill import RecallInvocation, SpillAttempt
+from holdfast_partition_processor.model.operations.audit import RecordAudit
+from holdfast_partition_processor.model.operations.erasure import EraseKey, MarkErasure
+from holdfast_partition_processor.model.operations.failed_work import DropFailures, SetFailureRules
+from holdfast_partition_processor.model.operations.job import AddJobItems, AdvanceJobPart, DeleteJob, PutJob
+from holdfast_partition_processor.model.operations.namespace import (
+    CloseNamespace,
+    DeleteContent,
+    PutNamespace,
+    ReopenNamespace,
+)
 from holdfast_partition_processor.model.tables import Storage
 
 

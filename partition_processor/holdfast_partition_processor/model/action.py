@@ -12,9 +12,9 @@ from typing import TypeAlias
 import msgspec
 
 from holdfast_partition_processor.model.command import Failure, Message, Target
+from holdfast_partition_processor.model.features.schedule import Schedule
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.schedule import Schedule
-from holdfast_partition_processor.model.spill import QueueName
+from holdfast_partition_processor.model.limits.spill import QueueName
 
 
 class StartAttempt(msgspec.Struct, frozen=True, gc=False):

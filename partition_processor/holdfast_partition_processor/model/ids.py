@@ -19,8 +19,8 @@ from functools import lru_cache
 from struct import Struct
 
 from holdfast_partition_processor.model.command import HandlerType, Target
-from holdfast_partition_processor.model.event import RECEIVER_BYTES, TOPIC_ID_BYTES
-from holdfast_partition_processor.model.flow import Flow
+from holdfast_partition_processor.model.features.event import RECEIVER_BYTES, TOPIC_ID_BYTES
+from holdfast_partition_processor.model.limits.flow import Flow
 from holdfast_proto.names.keys import hash_of
 from holdfast_proto.names.keys import idempotent_id as idempotent_id
 from holdfast_proto.names.keys import partition_key_of as partition_key_of

@@ -34,7 +34,7 @@ RUNNING             b""                      invocation id                   emp
 QUEUES              b""                      queue id                        StoredQueue
 QUEUE_KEYS          queue id                 id of a fairness key            QueueKey
 QUEUE_TURNS         queue id                 number u64                      id of a fairness key
-QUEUED_CALLS        queue id, id of the key  ready u64, number u64, and      empty; see `model.spill`
+QUEUED_CALLS        queue id, id of the key  ready u64, number u64, and      empty; see `model.limits.spill`
                                              sortable invocation id
 LOCKS               b""                      object                          Lock
 INBOX               object                   sequence u64                    invocation id
@@ -92,7 +92,6 @@ from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
 
-from holdfast_partition_processor.model.audit import AuditRecord
 from holdfast_partition_processor.model.command import (
     AwaitEvent,
     Deployment,
@@ -103,9 +102,12 @@ from holdfast_partition_processor.model.command import (
     Message,
     ResponseSink,
 )
-from holdfast_partition_processor.model.event import Cursor, KeptEvent, Publication, Topic
-from holdfast_partition_processor.model.failed_work import DEFAULT_RETENTION_MS, FailureRules, KeptRow
-from holdfast_partition_processor.model.flow import (
+from holdfast_partition_processor.model.features.event import Cursor, KeptEvent, Publication, Topic
+from holdfast_partition_processor.model.features.schedule import Schedule
+from holdfast_partition_processor.model.features.state_list import ListHead, ListItem
+from holdfast_partition_processor.model.features.stream import EmittedItems
+from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.limits.flow import (
     FairShare,
     LimitRule,
     LimitRules,
@@ -113,15 +115,13 @@ from holdfast_partition_processor.model.flow import (
     StepDeclaration,
     Waiter,
 )
-from holdfast_partition_processor.model.gathering import BatchItem, Member
-from holdfast_partition_processor.model.hold import Holder, LeftHold
-from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.job import Job, JobItem, JobPart
-from holdfast_partition_processor.model.namespace import Namespace
-from holdfast_partition_processor.model.schedule import Schedule
-from holdfast_partition_processor.model.spill import QueueKey, StoredQueue
-from holdfast_partition_processor.model.state_list import ListHead, ListItem
-from holdfast_partition_processor.model.stream import EmittedItems
+from holdfast_partition_processor.model.limits.gathering import BatchItem, Member
+from holdfast_partition_processor.model.limits.hold import Holder, LeftHold
+from holdfast_partition_processor.model.limits.spill import QueueKey, StoredQueue
+from holdfast_partition_processor.model.operations.audit import AuditRecord
+from holdfast_partition_processor.model.operations.failed_work import DEFAULT_RETENTION_MS, FailureRules, KeptRow
+from holdfast_partition_processor.model.operations.job import Job, JobItem, JobPart
+from holdfast_partition_processor.model.operations.namespace import Namespace
 from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES
 
 V = TypeVar("V")
@@ -236,7 +236,7 @@ class Gathering(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Division(Enum):
-    """Which children of a partition get a row when the number of partitions is multiplied; see `model.division`."""
+    """Which children of a partition get a row when the number of partitions is multiplied; see `model.cluster.division`."""
 
     SUB_ID = auto()
     """The owner of the id with which the sub starts: that of an invocation, a limit or a schedule."""
@@ -255,7 +255,7 @@ class Division(Enum):
     CATALOG = auto()
     """The rows are in partition 0, and stay there."""
     CUSTOM = auto()
-    """A function in `model.division` decides for each row."""
+    """A function in `model.cluster.division` decides for each row."""
     REWRITTEN = auto()
     """No row is copied. A function in `machine.repartition` writes each child's rows."""
     EMPTIED = auto()
@@ -529,7 +529,7 @@ class TimerKind(IntEnum):
     GATHERING = 20  # The id is a gathering's. `extra` is 1 if it ends the wait for a run's threads.
     DEADLINE = 13  # Stops an invocation that has not ended.
     HOLD = 30  # Ends the wait of the hold with the completion id `extra`; with 0, the wait for unwatched steps.
-    EVENT_TIMEOUT = 24  # The id is a cursor's, and `extra` the wait's completion id; see `model.event`.
+    EVENT_TIMEOUT = 24  # The id is a cursor's, and `extra` the wait's completion id; see `model.features.event`.
     SWEEP_WATCHES = 27  # The id starts with a topic's; see `Sweep`.
     EXPIRE_EVENTS = 25  # The id starts with a topic's.
     EXPIRE_EVENT_RECORD = 26  # The id is a cursor's or a publication's.

@@ -25,8 +25,8 @@ from holdfast_partition_processor.model.command import (
     PauseInvocation,
     ResumeInvocation,
 )
-from holdfast_partition_processor.model.flow import Flow, Limit, Use
 from holdfast_partition_processor.model.ids import colocate_with_limit, invocation_id_of, partition_of_id
+from holdfast_partition_processor.model.limits.flow import Flow, Limit, Use
 from holdfast_partition_processor.simulation.handler_run import EDITED_KEY
 from holdfast_partition_processor.simulation.plan import ClientCall, Edit, Operate
 from holdfast_partition_processor.simulation.program import encode_program, target_of

@@ -1,4 +1,4 @@
-"""Checks that a partition's stored queues agree with the rows of its invocations; see `model.spill`."""
+"""Checks that a partition's stored queues agree with the rows of its invocations; see `model.limits.spill`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Status
-from holdfast_partition_processor.model.spill import GROUP_BYTES, QUEUE_ID_BYTES
+from holdfast_partition_processor.model.limits.spill import GROUP_BYTES, QUEUE_ID_BYTES
 
 V = TypeVar("V")
 

@@ -11,8 +11,8 @@ from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import InvocationCompleted, Reply
 from holdfast_partition_processor.model.command import InvokedBy, Missed, Overlap, PutSchedule, ScheduleSpec
+from holdfast_partition_processor.model.features.schedule import LATE_MS, Schedule, format_due_time, recurrence_of
 from holdfast_partition_processor.model.ids import partition_of_id, schedule_id
-from holdfast_partition_processor.model.schedule import LATE_MS, Schedule, format_due_time, recurrence_of
 from holdfast_partition_processor.simulation.client import RESPONSE_TIMEOUT_SECONDS, RETRY_SECONDS, Cluster
 from holdfast_partition_processor.simulation.plan import Tick
 from holdfast_partition_processor.simulation.program import encode_program, target_of

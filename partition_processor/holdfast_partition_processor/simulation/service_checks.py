@@ -49,10 +49,10 @@ from holdfast_partition_processor.model.action import (
     StepAdmitted,
 )
 from holdfast_partition_processor.model.command import Batch, Command, EditState, Effects, HandlerType, Ingest
+from holdfast_partition_processor.model.features.schedule import Schedule
 from holdfast_partition_processor.model.ids import partition_of_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.log_encoding import decode_batch
-from holdfast_partition_processor.model.schedule import Schedule
 from holdfast_partition_processor.simulation.client import EDIT_REQUEST, SIMULATED
 from holdfast_partition_processor.simulation.handler_run import STATE_KEY
 from holdfast_partition_processor.simulation.program import COUNTER, GREETER, QUIET, decode_output

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 
-from holdfast_partition_processor.model.division import Family
+from holdfast_partition_processor.model.cluster.division import Family
 from holdfast_partition_processor.model.tables import Division, TableReader
 from holdfast_partition_processor.tables.errors import StoreCorrupted
 from holdfast_partition_processor.tables.row_format import ChecksumMismatch, check_value, names_of

@@ -28,12 +28,12 @@ from holdfast_partition_processor.model.command import (
     PublishEvent,
     RefuseCall,
 )
-from holdfast_partition_processor.model.event import Cursor, KeptEvent, Publication
-from holdfast_partition_processor.model.flow import LimitState
+from holdfast_partition_processor.model.features.event import Cursor, KeptEvent, Publication
+from holdfast_partition_processor.model.features.state_list import ListItem
+from holdfast_partition_processor.model.features.stream import EmittedItems, size_of
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.spill import QueueKey, StoredQueue
-from holdfast_partition_processor.model.state_list import ListItem
-from holdfast_partition_processor.model.stream import EmittedItems, size_of
+from holdfast_partition_processor.model.limits.flow import LimitState
+from holdfast_partition_processor.model.limits.spill import QueueKey, StoredQueue
 from holdfast_partition_processor.model.tables import (
     COMPLETED_COMMANDS,
     INVOCATIONS,

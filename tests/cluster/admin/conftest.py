@@ -38,6 +38,7 @@ from holdfast_partition_processor.machine.deployments import read_catalog_rows
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import DeploymentsChanged, Reply
+from holdfast_partition_processor.model.cluster.pause import paused_since_ms
 from holdfast_partition_processor.model.command import (
     FORMAT_VERSION,
     Batch,
@@ -55,10 +56,9 @@ from holdfast_partition_processor.model.command import (
     StoredFrame,
     Target,
 )
-from holdfast_partition_processor.model.counts import AttemptCounts
 from holdfast_partition_processor.model.ids import invocation_id_of, partition_of_id
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.pause import paused_since_ms
+from holdfast_partition_processor.model.telemetry.counts import AttemptCounts
 from holdfast_partition_processor.tables.memory_store import MemoryStorage, _MemoryView
 from holdfast_proto import admin_pb2
 from holdfast_proto import protocol_pb2 as pb

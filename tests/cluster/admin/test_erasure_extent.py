@@ -7,8 +7,8 @@ import pytest
 from holdfast import Context, Endpoint, Event, Limit, ObjectContext, Service, TerminalError, VirtualObject
 from holdfast_cluster.admin.erasure import deletion, rpcs, staying, steps, survey
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.release import OWNERS_FORMAT
 from holdfast_partition_processor.model.command import FORMAT_VERSION
-from holdfast_partition_processor.model.release import OWNERS_FORMAT
 from holdfast_partition_processor.tables.store_file import FILE_TABLES
 from holdfast_proto.names.identifiers import encode_invocation_id
 from tests.cluster.admin.live_node import live_node

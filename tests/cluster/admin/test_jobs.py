@@ -9,7 +9,7 @@ import pytest
 from holdfast_cluster.admin.jobs import parts, runner, store
 from holdfast_cluster.core.routing.admin_error import Unavailable
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.job import JobState
+from holdfast_partition_processor.model.operations.job import JobState
 from holdfast_proto.names.identifiers import encode_invocation_id
 from tests.cluster.admin.live_node import live_node
 from tests.waiting import until

@@ -10,8 +10,8 @@ from holdfast_cluster.admin.schedules.management import ScheduleAdmin
 from holdfast_cluster.core.config.loading import load
 from holdfast_cluster.node.node import Node
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.history import OUTBOX_COUNTER
 from holdfast_partition_processor.model.command import Ingest, Kill
-from holdfast_partition_processor.model.history import OUTBOX_COUNTER
 from holdfast_partition_processor.model.ids import partition_of_id
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import endpoint_pb2 as ep

@@ -30,7 +30,7 @@ from holdfast_cluster.core.security.tokens import make_token
 from holdfast_partition_processor.leader import waiting_calls
 from holdfast_partition_processor.machine.namespaces import contents
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.namespace import Content
+from holdfast_partition_processor.model.operations.namespace import Content
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.names.namespaces import NAMESPACE_HEADER
 from tests.cluster.admin.live_node import ENTRIES, TOKENS, live_node

@@ -11,7 +11,7 @@ from holdfast_cluster.core.config.loading import load
 from holdfast_cluster.core.routing.router import Router
 from holdfast_cluster.node.node import Node
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.model.release import NAMESPACES_FORMAT
+from holdfast_partition_processor.model.cluster.release import NAMESPACES_FORMAT
 from holdfast_proto.names.namespaces import NAMESPACE_HEADER
 from tests.cluster.admin.live_node import LiveNode
 from tests.waiting import until

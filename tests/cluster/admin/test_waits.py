@@ -25,7 +25,7 @@ from holdfast_partition_processor.leader.stalled import StalledInvocations
 from holdfast_partition_processor.machine.invocation.queries import callees
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.flow import Flow, Limit, Use
+from holdfast_partition_processor.model.limits.flow import Flow, Limit, Use
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import protocol_pb2
 from holdfast_proto.journal.framing import MessageType

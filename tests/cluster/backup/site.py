@@ -17,8 +17,8 @@ from holdfast_cluster.core.config.loading import load
 from holdfast_cluster.node.foundation import clock_ms
 from holdfast_cluster.node.node import Node
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.pause import paused_since_ms
 from holdfast_partition_processor.model.command import PutDocument
-from holdfast_partition_processor.model.pause import paused_since_ms
 from tests.waiting import SECONDS_MAX, until
 
 

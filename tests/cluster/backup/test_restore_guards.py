@@ -17,9 +17,9 @@ from holdfast_log.wal.identity import RESTORED, NodeIdentity
 from holdfast_log.wal.reader import WalReader
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.flow import LimitRules
-from holdfast_partition_processor.model.history import ARCHIVE_DOCUMENT
-from holdfast_partition_processor.model.pause import paused_since_ms
+from holdfast_partition_processor.model.cluster.history import ARCHIVE_DOCUMENT
+from holdfast_partition_processor.model.cluster.pause import paused_since_ms
+from holdfast_partition_processor.model.limits.flow import LimitRules
 from holdfast_proto import admin_pb2 as pb
 from tests.cluster.backup.built_archive import TERM, BuiltArchive, open_tables, time_of, watch_tables
 from tests.partition_processor.leader.fakes import invoke

@@ -11,7 +11,7 @@ from holdfast_cluster.core.backup import object_store, snapshot_sources
 from holdfast_cluster.core.backup.object_store import BackupError, StoreUnavailable
 from holdfast_cluster.core.backup.snapshot_sources import PartitionSnapshots, PublicLogSnapshots
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.history import BACKUP_FORMAT
+from holdfast_partition_processor.model.cluster.history import BACKUP_FORMAT
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from tests.cluster.backup.built_archive import BuiltArchive, InlineThreads
 

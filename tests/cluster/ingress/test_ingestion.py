@@ -17,8 +17,8 @@ from holdfast_cluster.core.routing import router
 from holdfast_log.types import NotLeader
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.model.command import Command, Ingest, Invoke
-from holdfast_partition_processor.model.flow import Limit, LimitRule
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES
+from holdfast_partition_processor.model.limits.flow import Limit, LimitRule
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto import protocol_pb2 as protocol
 from holdfast_proto.ingress_pb2_grpc import IngressStub, add_IngressServicer_to_server

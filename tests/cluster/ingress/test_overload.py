@@ -19,7 +19,7 @@ from holdfast_cluster.core.config.loading import load
 from holdfast_cluster.core.metrics import catalog as metrics
 from holdfast_cluster.core.routing.admission import BUDGET_MAX
 from holdfast_cluster.node.node import Node
-from holdfast_partition_processor.model.counts import FailureClass
+from holdfast_partition_processor.model.telemetry.counts import FailureClass
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto.ingress_pb2_grpc import IngressStub
 from tests.cluster.ingress.raw_http import Answer, ask

@@ -12,8 +12,8 @@ from holdfast_cluster.core.routing.messages import Deployed
 from holdfast_partition_processor.leader.upgrade_keeper import UpgradeState
 from holdfast_partition_processor.machine.deployments import read_catalog_rows
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.upgrade import Laggards, UpgradePhase, offline_format
 from holdfast_partition_processor.model.command import FORMAT_VERSION, PEER_FORMAT_MIN
-from holdfast_partition_processor.model.upgrade import Laggards, UpgradePhase, offline_format
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto.version import PREVIOUS_VERSION
 from tests.cluster.node.local_nodes import LocalNodes

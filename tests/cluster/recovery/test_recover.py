@@ -26,8 +26,8 @@ from holdfast_log.wal.identity import UNFINISHED_RESTORE, NodeIdentity, lock_dir
 from holdfast_log.wal.reader import WalReader
 from holdfast_log.wal.wal import Wal
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.pause import paused_since_ms
 from holdfast_partition_processor.model.log_encoding import encode_batch
-from holdfast_partition_processor.model.pause import paused_since_ms
 from holdfast_partition_processor.tables.store import LmdbStore
 from tests.cluster.backup.built_archive import watch_tables
 from tests.partition_processor.leader.fakes import invoke

@@ -23,13 +23,13 @@ from holdfast_log.wal.identity import UNFINISHED_RESTORE, NodeIdentity
 from holdfast_log.wal.wal import Wal
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
+from holdfast_partition_processor.model.cluster.division import Family
+from holdfast_partition_processor.model.cluster.history import OUTBOX_COUNTER
 from holdfast_partition_processor.model.command import FORMAT_VERSION, Attach, ResponseSink
-from holdfast_partition_processor.model.division import Family
-from holdfast_partition_processor.model.history import OUTBOX_COUNTER
-from holdfast_partition_processor.model.hold import Hold, Holder, LeftHold
+from holdfast_partition_processor.model.features.state_list import ListHead, ListItem, item_key, list_id
 from holdfast_partition_processor.model.ids import partition_key_of, partition_of
-from holdfast_partition_processor.model.job import JobItem, JobPart, JobProgress, PartStage
-from holdfast_partition_processor.model.state_list import ListHead, ListItem, item_key, list_id
+from holdfast_partition_processor.model.limits.hold import Hold, Holder, LeftHold
+from holdfast_partition_processor.model.operations.job import JobItem, JobPart, JobProgress, PartStage
 from holdfast_partition_processor.tables import file_division
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_partition_processor.tables.store import LmdbStore, StoreOptions

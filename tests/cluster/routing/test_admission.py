@@ -12,7 +12,7 @@ from holdfast_cluster.core.routing import admission as module
 from holdfast_cluster.core.routing.admission import BUDGET_MAX, BUDGET_MIN, Admission, AdmissionOptions
 from holdfast_log.types import Overloaded
 from holdfast_partition_processor.model.command import HandlerType, Invoke, Target
-from holdfast_partition_processor.model.flow import Flow
+from holdfast_partition_processor.model.limits.flow import Flow
 from holdfast_proto.names.namespaces import qualify
 from tests.waiting import until
 

@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 import grpc
 import pytest
 
-from holdfast_partition_processor.model.scope import within
+from holdfast_partition_processor.model.features.scope import within
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.notation.quantity import parse_duration
 from tests.cluster.selection.site import FILTERS, parameters_of, populate, running_site, selected_by

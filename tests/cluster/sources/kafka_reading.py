@@ -12,7 +12,7 @@ from holdfast_cluster.programs.sources.kafka import group as kafka_group
 from holdfast_cluster.programs.sources.kafka import reader as kafka
 from holdfast_cluster.programs.sources.kafka.reader import TopicReader
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.history import start_new_history
+from holdfast_partition_processor.model.cluster.history import start_new_history
 from holdfast_proto.admin_pb2 import KafkaBookmarks
 from tests.cluster.admin.conftest import MemoryNode
 from tests.cluster.sources.kafka_mock import TOPIC

@@ -9,7 +9,7 @@ import pytest
 from holdfast_cluster.core.tracing import exporter as module
 from holdfast_cluster.core.tracing.exporter import Exporter
 from holdfast_cluster.core.tracing.otel import TracingOptions
-from holdfast_partition_processor.model.trace import INTERNAL, Span, SpanEvent, TraceContext
+from holdfast_partition_processor.model.telemetry.trace import INTERNAL, Span, SpanEvent, TraceContext
 from tests.waiting import eventually
 
 

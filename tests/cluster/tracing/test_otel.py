@@ -10,7 +10,7 @@ from holdfast_cluster.core.ingress.spans import IngressTracing
 from holdfast_cluster.core.tracing.otel import TracingOptions, from_environment
 from holdfast_cluster.core.tracing.sampler import Sampler
 from holdfast_partition_processor.model.command import HandlerType, Target
-from holdfast_partition_processor.model.trace import Span, TraceContext, context_headers, context_of
+from holdfast_partition_processor.model.telemetry.trace import Span, TraceContext, context_headers, context_of
 from holdfast_proto.journal.framing import MessageType, encode_frame
 
 HERE = {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://collector:4318/"}

@@ -31,7 +31,7 @@ from holdfast_partition_processor.model.command import (
     Target,
     VersionUse,
 )
-from holdfast_partition_processor.model.counts import AttemptCounts
+from holdfast_partition_processor.model.telemetry.counts import AttemptCounts
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.sessions.session import Limits
 from holdfast_proto.system.wall_clock import wall_clock_ms

@@ -12,8 +12,8 @@ from holdfast_cluster.core.troubles.kinds import describe
 from holdfast_cluster.core.troubles.listing import listed
 from holdfast_cluster.node.metrics_readings import of_troubles
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.model.counts import FailureCause
-from holdfast_partition_processor.model.step_families import within_limit
+from holdfast_partition_processor.model.telemetry.counts import FailureCause
+from holdfast_partition_processor.model.telemetry.step_families import within_limit
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.notation.remedy import as_command
 

@@ -16,7 +16,7 @@ from holdfast_cluster.core.troubles.kinds import has_settled
 from holdfast_cluster.core.troubles.outcomes import HandlerOutcomes, Outcomes, Slot
 from holdfast_cluster.core.troubles.webhook import NotDelivered
 from holdfast_partition_processor.model.command import HandlerType, Target
-from holdfast_partition_processor.model.counts import AttemptCounts
+from holdfast_partition_processor.model.telemetry.counts import AttemptCounts
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.system.wall_clock import wall_clock_ms
 from tests.cluster.troubles.test_activity import CATALOG, NOW_MS, PLACE, Nodes, judged

@@ -19,7 +19,7 @@ from holdfast_cluster.core.troubles.handler_health import HandlerHealth
 from holdfast_cluster.core.troubles.hanging import Standstill
 from holdfast_cluster.core.troubles.kinds import describe
 from holdfast_cluster.node.node import Node
-from holdfast_partition_processor.model.counts import Durations
+from holdfast_partition_processor.model.telemetry.counts import Durations
 from holdfast_proto import admin_pb2 as pb
 from tests.cluster.real_node import run_cli
 from tests.cluster.troubles import watched_rig

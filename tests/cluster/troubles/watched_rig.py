@@ -28,7 +28,7 @@ from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.leadership import LeaderDuties
 from holdfast_partition_processor.leader.retry_on_reconnect import RetryOnReconnect
 from holdfast_partition_processor.leader.stalled import StalledInvocations
-from holdfast_partition_processor.model.counts import AttemptCounts
+from holdfast_partition_processor.model.telemetry.counts import AttemptCounts
 from holdfast_proto import admin_pb2 as pb
 from tests.programs.pairs.rig import Rig, _Node, reproducible
 from tests.programs.pairs.scenario import START_MS

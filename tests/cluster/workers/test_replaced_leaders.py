@@ -12,8 +12,8 @@ from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.grpc import workers
 from holdfast_partition_processor.invoker.attempt.leader_term import LeaderTerm
 from holdfast_partition_processor.model.action import StartAttempt
-from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.limits.flow import Flow
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features.workers import address_of_version

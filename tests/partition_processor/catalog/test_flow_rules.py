@@ -18,8 +18,8 @@ from holdfast_partition_processor.catalog.flow_templates import DECODE_ERRORS, C
 from holdfast_partition_processor.catalog.limit_checks import expiry_notes
 from holdfast_partition_processor.machine.limits.rate import SLOTS, due_ms, started
 from holdfast_partition_processor.model import command as c
-from holdfast_partition_processor.model.flow import Flow, Limit, LimitRule, LimitState
-from holdfast_partition_processor.model.scope import within
+from holdfast_partition_processor.model.features.scope import within
+from holdfast_partition_processor.model.limits.flow import Flow, Limit, LimitRule, LimitState
 from holdfast_partition_processor.model.tables import TIME_MS_MAX
 from holdfast_proto import protocol_pb2 as pb
 

@@ -15,7 +15,14 @@ from holdfast_partition_processor.catalog.flow_templates import CallFlowOptions
 from holdfast_partition_processor.catalog.limit_checks import check_limits, conflict_notes
 from holdfast_partition_processor.catalog.rule_book import RuleBook, matches
 from holdfast_partition_processor.model import command as c
-from holdfast_partition_processor.model.flow import UNLIMITED_AT_ONCE, UNLIMITED_RATE, Flow, Limit, LimitRules, Use
+from holdfast_partition_processor.model.limits.flow import (
+    UNLIMITED_AT_ONCE,
+    UNLIMITED_RATE,
+    Flow,
+    Limit,
+    LimitRules,
+    Use,
+)
 
 PER_MINUTE = 60_000
 

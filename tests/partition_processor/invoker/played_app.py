@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.invoker.queue.app_capacity import AppCapacity
-from holdfast_partition_processor.model.flow import Flow
+from holdfast_partition_processor.model.limits.flow import Flow
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import MessageType as M

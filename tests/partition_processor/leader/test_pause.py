@@ -6,9 +6,9 @@ import asyncio
 
 from msgspec.structs import replace
 
+from holdfast_partition_processor.model.cluster.pause import mark_paused
 from holdfast_partition_processor.model.command import Command, Kill, SetPartitionPaused
 from holdfast_partition_processor.model.invocation import Status
-from holdfast_partition_processor.model.pause import mark_paused
 from holdfast_partition_processor.tables.memory_store import MemoryStore
 from tests.partition_processor.leader.fakes import invocation_id, invoke, loop_iterations
 from tests.partition_processor.leader.fixture import Fixture, leading

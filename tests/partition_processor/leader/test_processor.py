@@ -26,7 +26,7 @@ from holdfast_partition_processor.model.command import (
     TakeLimit,
     TimerFired,
 )
-from holdfast_partition_processor.model.flow import Use
+from holdfast_partition_processor.model.limits.flow import Use
 from holdfast_partition_processor.model.log_encoding import encode_batch, encode_command, join_batch
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import MessageType

@@ -6,7 +6,8 @@ import pytest
 
 from holdfast._handler.journal.rules import CURRENT_RULES
 from holdfast_partition_processor.model import command as c
-from holdfast_partition_processor.model import release
+from holdfast_partition_processor.model.cluster import release
+from holdfast_partition_processor.model.cluster.release import UpgradeIncomplete
 from holdfast_partition_processor.model.command import (
     FORMAT_VERSION,
     PEER_FORMAT_MIN,
@@ -15,7 +16,6 @@ from holdfast_partition_processor.model.command import (
     Kill,
 )
 from holdfast_partition_processor.model.log_encoding import decode_batch, encode_batch
-from holdfast_partition_processor.model.release import UpgradeIncomplete
 from holdfast_partition_processor.tables.store import LmdbStore
 from holdfast_partition_processor.tables.store_file import inspect_copy
 from tests.partition_processor.leader.fakes import invocation_id

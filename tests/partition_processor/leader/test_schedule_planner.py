@@ -16,8 +16,8 @@ from holdfast_partition_processor.leader.schedule_planner import (
 )
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import HandlerType, Missed, ResolvedCall, ScheduleSpec, Target
+from holdfast_partition_processor.model.features.schedule import LATE_MS, Schedule, delay_of
 from holdfast_partition_processor.model.ids import schedule_id
-from holdfast_partition_processor.model.schedule import LATE_MS, Schedule, delay_of
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto.notation.recurrence import Recurrence
 

@@ -7,8 +7,8 @@ from msgspec.structs import replace
 from holdfast_partition_processor.leader.schedule_watch import REPORTED_MS, Condition, ScheduleWatch, count_runs
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.action import ScheduleChanged
-from holdfast_partition_processor.model.counts import PartitionCounts
-from holdfast_partition_processor.model.schedule import format_due_time
+from holdfast_partition_processor.model.features.schedule import format_due_time
+from holdfast_partition_processor.model.telemetry.counts import PartitionCounts
 from holdfast_proto.names.identifiers import encode_invocation_id
 from tests.partition_processor.machine.test_schedule_backlogs import ID, PERIOD, START, Partition
 

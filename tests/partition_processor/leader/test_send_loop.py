@@ -28,9 +28,9 @@ from holdfast_partition_processor.model.command import (
     StoredFrame,
     Target,
 )
-from holdfast_partition_processor.model.flow import FailureHandler, Flow, Limit, StepPermit, Use
 from holdfast_partition_processor.model.invocation import Extras
-from holdfast_partition_processor.model.spill import RecallInvocation, SpillAttempt
+from holdfast_partition_processor.model.limits.flow import FailureHandler, Flow, Limit, StepPermit, Use
+from holdfast_partition_processor.model.limits.spill import RecallInvocation, SpillAttempt
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import MessageType as M
 from tests.partition_processor.leader.fakes import FakeWaiter, invocation_id, invoke, loop_iterations

@@ -26,7 +26,7 @@ from holdfast_partition_processor.model.command import (
     ServiceType,
     TimerFired,
 )
-from holdfast_partition_processor.model.flow import Flow
+from holdfast_partition_processor.model.limits.flow import Flow
 from holdfast_partition_processor.model.log_encoding import encode_batch
 from holdfast_partition_processor.model.tables import sortable_id
 from tests.partition_processor.leader.fakes import FakeInvoker, invocation_id, invoke, loop_iterations, output

@@ -23,10 +23,10 @@ from holdfast_partition_processor.model.command import (
     Target,
     TimerFired,
 )
-from holdfast_partition_processor.model.flow import Flow, Limit, LimitState
-from holdfast_partition_processor.model.gathering import Member, Stamp
+from holdfast_partition_processor.model.features.schedule import Schedule
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.schedule import Schedule
+from holdfast_partition_processor.model.limits.flow import Flow, Limit, LimitState
+from holdfast_partition_processor.model.limits.gathering import Member, Stamp
 from holdfast_partition_processor.model.tables import TIMERS, TimerKind, timer
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto.names.namespaces import qualify

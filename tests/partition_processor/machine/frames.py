@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 
 from holdfast._calls.wire import to_attributes
 from holdfast_partition_processor.model.command import HandlerType, ResolvedCall, ResolvedEvent, StoredFrame, Target
-from holdfast_partition_processor.model.flow import Flow, Limit, Use
+from holdfast_partition_processor.model.limits.flow import Flow, Limit, Use
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, is_notification

@@ -34,12 +34,7 @@ from holdfast_partition_processor.model.action import (
     ScheduleChanged,
     StallChanged,
 )
-from holdfast_partition_processor.model.audit import AuditOutcome, AuditRecord
-from holdfast_partition_processor.model.event import Audience
-from holdfast_partition_processor.model.failed_work import DropFailures, FailureBounds, FailureRules, SetFailureRules
-from holdfast_partition_processor.model.flow import ALL_STEPS, PRIORITY_DEFAULT, Flow, Limit, LimitRule, LimitRules, Use
-from holdfast_partition_processor.model.gathering import GatherRule, Member, Stamp, Verdict
-from holdfast_partition_processor.model.hold import FIRST_TICKET, Node, NodeKind
+from holdfast_partition_processor.model.features.event import Audience
 from holdfast_partition_processor.model.ids import (
     event_id,
     gathering_id,
@@ -50,9 +45,27 @@ from holdfast_partition_processor.model.ids import (
     topic_id,
 )
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.job import Job, JobState, PartStage
+from holdfast_partition_processor.model.limits.flow import (
+    ALL_STEPS,
+    PRIORITY_DEFAULT,
+    Flow,
+    Limit,
+    LimitRule,
+    LimitRules,
+    Use,
+)
+from holdfast_partition_processor.model.limits.gathering import GatherRule, Member, Stamp, Verdict
+from holdfast_partition_processor.model.limits.hold import FIRST_TICKET, Node, NodeKind
 from holdfast_partition_processor.model.log_encoding import decode_batch, encode_batch
-from holdfast_partition_processor.model.namespace import Content, Namespace, Quotas
+from holdfast_partition_processor.model.operations.audit import AuditOutcome, AuditRecord
+from holdfast_partition_processor.model.operations.failed_work import (
+    DropFailures,
+    FailureBounds,
+    FailureRules,
+    SetFailureRules,
+)
+from holdfast_partition_processor.model.operations.job import Job, JobState, PartStage
+from holdfast_partition_processor.model.operations.namespace import Content, Namespace, Quotas
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import protocol_pb2 as pb

@@ -20,8 +20,8 @@ from holdfast_partition_processor.model.command import (
     ResponseSink,
     Target,
 )
+from holdfast_partition_processor.model.features.schedule import Schedule
 from holdfast_partition_processor.model.invocation import Extras, Invocation, LastFailure, Waiting
-from holdfast_partition_processor.model.schedule import Schedule
 from holdfast_partition_processor.model.tables import Storage
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb

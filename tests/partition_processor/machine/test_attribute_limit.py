@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from holdfast_partition_processor.model import command as c
+from holdfast_partition_processor.model.cluster.release import ATTRIBUTE_LIMIT_FORMAT
 from holdfast_partition_processor.model.invocation import Status
-from holdfast_partition_processor.model.release import ATTRIBUTE_LIMIT_FORMAT
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import MessageType
 from holdfast_proto.names.namespaces import DEFAULT

@@ -5,7 +5,7 @@ import pytest
 from holdfast_partition_processor.machine.reset.failed_step import NAME_CHARACTERS_MAX, failed_step
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.release import CALLEE_REMEDIES_FORMAT
+from holdfast_partition_processor.model.cluster.release import CALLEE_REMEDIES_FORMAT
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import MessageType as M
 from tests.partition_processor.machine.test_endings import ID, INPUT, TARGET, Partition

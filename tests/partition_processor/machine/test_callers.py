@@ -8,10 +8,10 @@ from holdfast_partition_processor.machine.invocation.queries import callee_of
 from holdfast_partition_processor.model import action as a
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.flow import Flow
+from holdfast_partition_processor.model.cluster.release import required_format
 from holdfast_partition_processor.model.ids import partition_of_id, workflow_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.release import required_format
+from holdfast_partition_processor.model.limits.flow import Flow
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features import endings
 from holdfast_proto.journal.framing import SIGNAL_CANCEL

@@ -4,7 +4,7 @@ from holdfast_cluster.core.routing.messages import Deployed
 from holdfast_partition_processor.machine.deployments import read_catalog_rows
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
-from holdfast_partition_processor.model.cluster_id import derive_cluster_id
+from holdfast_partition_processor.model.cluster.cluster_id import derive_cluster_id
 from holdfast_partition_processor.model.log_encoding import decode_batch, encode_batch
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.cut import Replay, ahead_of_cut, blocked_forever, replay_to_cut
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.history import removed_key, shipped_key
+from holdfast_partition_processor.model.cluster.history import removed_key, shipped_key
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from tests.partition_processor.leader.fakes import invoke
 

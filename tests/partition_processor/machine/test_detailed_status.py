@@ -4,8 +4,8 @@ import pytest
 
 from holdfast_partition_processor.machine.ending.detailed_status import detailed_status, unselected_decision
 from holdfast_partition_processor.model import command as c
-from holdfast_partition_processor.model.job import AddJobItems, AdvanceJobPart, PartStage
-from holdfast_partition_processor.model.release import HELD_PAUSES_FORMAT
+from holdfast_partition_processor.model.cluster.release import HELD_PAUSES_FORMAT
+from holdfast_partition_processor.model.operations.job import AddJobItems, AdvanceJobPart, PartStage
 from tests.partition_processor.machine.test_endings import DEADLINE, ID, RUN, Partition
 
 

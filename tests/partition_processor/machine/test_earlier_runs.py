@@ -8,10 +8,10 @@ from holdfast_partition_processor.machine.invocation.queries import result_value
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.flow import Flow
-from holdfast_partition_processor.model.gathering import GatherRule, Verdict
 from holdfast_partition_processor.model.ids import workflow_id
 from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.limits.flow import Flow
+from holdfast_partition_processor.model.limits.gathering import GatherRule, Verdict
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import SIGNAL_FIRST_AWAKEABLE

@@ -8,9 +8,9 @@ from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import action as a
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.flow import FailureHandler, Flow
 from holdfast_partition_processor.model.ids import partition_of_id, workflow_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.limits.flow import FailureHandler, Flow
 from holdfast_partition_processor.model.log_encoding import decode_batch, encode_batch
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import protocol_pb2 as pb

@@ -7,7 +7,7 @@ import pytest
 from holdfast_partition_processor.machine.journal import step_records
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.release import INCREMENTS_FORMAT
+from holdfast_partition_processor.model.cluster.release import INCREMENTS_FORMAT
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.journal.framing import MessageType
 from holdfast_proto.names.namespaces import DEFAULT

@@ -7,9 +7,9 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.ending.interruptions import COMMANDS_READ_MAX, may_be_interrupted
 from holdfast_partition_processor.model import command as c
-from holdfast_partition_processor.model.gathering import Membership
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.spill import SpillAttempt
+from holdfast_partition_processor.model.limits.gathering import Membership
+from holdfast_partition_processor.model.limits.spill import SpillAttempt
 from holdfast_proto.journal.framing import MessageType as M
 from tests.partition_processor.machine.frames import target_of
 

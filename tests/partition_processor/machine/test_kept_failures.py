@@ -12,10 +12,10 @@ from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, Reply
-from holdfast_partition_processor.model.failed_work import SetFailureRules
 from holdfast_partition_processor.model.ids import workflow_id
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.namespace import CloseNamespace, Content, DeleteContent
+from holdfast_partition_processor.model.operations.failed_work import SetFailureRules
+from holdfast_partition_processor.model.operations.namespace import CloseNamespace, Content, DeleteContent
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.names.namespaces import qualify

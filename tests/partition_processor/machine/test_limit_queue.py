@@ -10,10 +10,10 @@ from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import action as a
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.flow import ALL_STEPS, PRIORITY_RESUMED, Flow, Limit, Use
+from holdfast_partition_processor.model.cluster.release import RESERVED_STARTS_FORMAT, required_format
 from holdfast_partition_processor.model.ids import limit_id, partition_of_id
 from holdfast_partition_processor.model.invocation import Status
-from holdfast_partition_processor.model.release import RESERVED_STARTS_FORMAT, required_format
+from holdfast_partition_processor.model.limits.flow import ALL_STEPS, PRIORITY_RESUMED, Flow, Limit, Use
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import MessageType

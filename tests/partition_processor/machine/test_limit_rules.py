@@ -9,9 +9,9 @@ import pytest
 from holdfast_partition_processor.machine.limits.rules import DECLARATION_RETENTION_MS
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.flow import ALL_STEPS, Flow, Limit, LimitRules, Use
 from holdfast_partition_processor.model.ids import limit_id, partition_of_id
 from holdfast_partition_processor.model.invocation import Status
+from holdfast_partition_processor.model.limits.flow import ALL_STEPS, Flow, Limit, LimitRules, Use
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import MessageType
 from tests.partition_processor.machine.test_limit_queue import ENDED, TARGET, World

@@ -11,9 +11,9 @@ from holdfast_partition_processor.machine.invocation.queries import callees
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.flow import NO_LIMIT, Limit, LimitRules
+from holdfast_partition_processor.model.cluster.release import NAMESPACES_FORMAT
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.release import NAMESPACES_FORMAT
+from holdfast_partition_processor.model.limits.flow import NO_LIMIT, Limit, LimitRules
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import MessageType

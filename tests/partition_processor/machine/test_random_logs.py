@@ -19,9 +19,9 @@ from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import action as a
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.flow import FailureHandler, Flow, Limit, Use
 from holdfast_partition_processor.model.ids import colocate_with_limit, invocation_id_of, limit_id, partition_of_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.limits.flow import FailureHandler, Flow, Limit, Use
 from holdfast_partition_processor.model.log_encoding import decode_batch, encode_batch
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_partition_processor.simulation.queue_checks import queue_faults

@@ -3,7 +3,7 @@
 import pytest
 
 from holdfast_partition_processor.machine.limits import rate
-from holdfast_partition_processor.model.flow import Limit, LimitState
+from holdfast_partition_processor.model.limits.flow import Limit, LimitState
 
 LIMIT = Limit(rate=100, period_ms=60_000)
 OLDER_MS, NEWER_MS = 60_000, 90_000

@@ -10,7 +10,7 @@ from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import StartAttempt
-from holdfast_partition_processor.model.history import start_new_history
+from holdfast_partition_processor.model.cluster.history import start_new_history
 from holdfast_partition_processor.model.ids import derived_fresh_id, record_fresh_id
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.tables.memory_store import MemoryStorage

@@ -18,13 +18,13 @@ from holdfast_partition_processor.machine.repair import (
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.event import Audience
-from holdfast_partition_processor.model.flow import Flow
-from holdfast_partition_processor.model.gathering import GatherRule
-from holdfast_partition_processor.model.history import ARCHIVE_DOCUMENT
+from holdfast_partition_processor.model.cluster.history import ARCHIVE_DOCUMENT
+from holdfast_partition_processor.model.cluster.pause import paused_since_ms
+from holdfast_partition_processor.model.features.event import Audience
 from holdfast_partition_processor.model.ids import gathering_id, partition_of_id, schedule_id, topic_id
 from holdfast_partition_processor.model.invocation import Status
-from holdfast_partition_processor.model.pause import paused_since_ms
+from holdfast_partition_processor.model.limits.flow import Flow
+from holdfast_partition_processor.model.limits.gathering import GatherRule
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import MessageType

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.events import topics
 from holdfast_partition_processor.model import command as c
-from holdfast_partition_processor.model.event import Audience
+from holdfast_partition_processor.model.features.event import Audience
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto.journal.framing import MessageType
 

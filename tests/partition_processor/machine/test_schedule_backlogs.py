@@ -13,10 +13,10 @@ from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import ScheduleChanged
+from holdfast_partition_processor.model.features.periods import includes
+from holdfast_partition_processor.model.features.schedule import GAPS_MAX, RUN_ENDED, covered_times
 from holdfast_partition_processor.model.ids import schedule_id
 from holdfast_partition_processor.model.log_encoding import decode_batch, encode_batch
-from holdfast_partition_processor.model.periods import includes
-from holdfast_partition_processor.model.schedule import GAPS_MAX, RUN_ENDED, covered_times
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 
 PERIOD = 10_000

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.retention import scratch
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.release import required_format
+from holdfast_partition_processor.model.cluster.release import required_format
 from holdfast_proto.journal.framing import MessageType
 from holdfast_proto.names.identifiers import encode_invocation_id
 from holdfast_proto.names.namespaces import qualify

@@ -10,9 +10,9 @@ from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import action as a
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.flow import TIGHT_AT_ONCE, Flow, Limit, Use
+from holdfast_partition_processor.model.cluster.release import SPREAD_CALLS_FORMAT
 from holdfast_partition_processor.model.ids import colocate_with_limit, limit_id, partition_of_id
-from holdfast_partition_processor.model.release import SPREAD_CALLS_FORMAT
+from holdfast_partition_processor.model.limits.flow import TIGHT_AT_ONCE, Flow, Limit, Use
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import MessageType

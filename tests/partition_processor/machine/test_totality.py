@@ -10,16 +10,16 @@ from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, Reply
-from holdfast_partition_processor.model.audit import AuditOutcome, AuditRecord
-from holdfast_partition_processor.model.event import Audience
-from holdfast_partition_processor.model.failed_work import DEFAULT_RETENTION_MS, FailureBounds, FailureRules
-from holdfast_partition_processor.model.flow import Flow, Limit, LimitRule, LimitRules, Use
-from holdfast_partition_processor.model.gathering import GatherRule, Member, Stamp, Verdict
-from holdfast_partition_processor.model.hold import FIRST_TICKET, HoldRequest, Node, NodeKind, Victim
+from holdfast_partition_processor.model.features.event import Audience
 from holdfast_partition_processor.model.ids import limit_id, topic_id
-from holdfast_partition_processor.model.job import Job, JobState, PartStage
+from holdfast_partition_processor.model.limits.flow import Flow, Limit, LimitRule, LimitRules, Use
+from holdfast_partition_processor.model.limits.gathering import GatherRule, Member, Stamp, Verdict
+from holdfast_partition_processor.model.limits.hold import FIRST_TICKET, HoldRequest, Node, NodeKind, Victim
 from holdfast_partition_processor.model.log_encoding import decode_batch, encode_batch
-from holdfast_partition_processor.model.namespace import Content, Namespace, Quotas
+from holdfast_partition_processor.model.operations.audit import AuditOutcome, AuditRecord
+from holdfast_partition_processor.model.operations.failed_work import DEFAULT_RETENTION_MS, FailureBounds, FailureRules
+from holdfast_partition_processor.model.operations.job import Job, JobState, PartStage
+from holdfast_partition_processor.model.operations.namespace import Content, Namespace, Quotas
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_partition_processor.tables.memory_store import MemoryStorage, digest
 from holdfast_proto import protocol_pb2 as pb

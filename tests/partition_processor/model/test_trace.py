@@ -8,7 +8,7 @@ from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import InvocationStopped
-from holdfast_partition_processor.model.trace import (
+from holdfast_partition_processor.model.telemetry.trace import (
     TraceContext,
     context_headers,
     context_of,

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from holdfast.testing import Engine
 from holdfast_partition_processor.model import command as c
-from holdfast_partition_processor.model import flow
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.ids import limit_id
+from holdfast_partition_processor.model.limits import flow
 
 
 def set_rule(engine: Engine, pattern: str, limit: flow.Limit | None) -> None:

@@ -11,8 +11,8 @@ from holdfast_log.node.founding import NewWal
 from holdfast_log.simulation.history import require
 from holdfast_log.wal.identity import NodeIdentity, lock_directory
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.pause import PAUSED
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.pause import PAUSED
 from holdfast_partition_processor.simulation import plan as p
 from holdfast_partition_processor.simulation.components import CLUSTER, DIRECTORY, LOG_GROUP
 from holdfast_partition_processor.simulation.environment import EPOCH_MS

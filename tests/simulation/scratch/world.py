@@ -23,11 +23,11 @@ from holdfast_partition_processor.machine.retention import scratch
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.division import Family
-from holdfast_partition_processor.model.flow import FailureHandler, Flow
-from holdfast_partition_processor.model.history import start_new_history
+from holdfast_partition_processor.model.cluster.division import Family
+from holdfast_partition_processor.model.cluster.history import start_new_history
 from holdfast_partition_processor.model.ids import partition_of_id
 from holdfast_partition_processor.model.invocation import Status
+from holdfast_partition_processor.model.limits.flow import FailureHandler, Flow
 from holdfast_partition_processor.tables.memory_store import MemoryStorage, decode_tables, encode_tables
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb

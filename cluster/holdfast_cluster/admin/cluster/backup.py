@@ -33,8 +33,8 @@ from holdfast_log.types import group_name, public_log_group
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.history import ARCHIVE_DOCUMENT, FRESH_START_DOCUMENT, HISTORY_START
 from holdfast_partition_processor.model.command import PutDocument
-from holdfast_partition_processor.model.history import ARCHIVE_DOCUMENT, FRESH_START_DOCUMENT, HISTORY_START
 from holdfast_proto import admin_pb2 as pb
 
 ARCHIVE_NAME = NodeMethod("ArchiveName", NOTHING, TEXT)

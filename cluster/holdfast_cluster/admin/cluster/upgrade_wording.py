@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from holdfast_cluster.admin.display import format_time
 from holdfast_partition_processor.leader.upgrade_keeper import UpgradeState
+from holdfast_partition_processor.model.cluster.release import WAITING_CHANGES
+from holdfast_partition_processor.model.cluster.upgrade import Laggards, UpgradePhase
 from holdfast_partition_processor.model.command import FORMAT_VERSION, PEER_FORMAT_MIN
-from holdfast_partition_processor.model.release import WAITING_CHANGES
-from holdfast_partition_processor.model.upgrade import Laggards, UpgradePhase
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.notation.quantity import format_duration
 from holdfast_proto.version import FINISH_UPGRADE, PREVIOUS_VERSION

@@ -64,6 +64,7 @@ from holdfast_partition_processor.endpoints.http.uri import is_http, normal_http
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, Reply
+from holdfast_partition_processor.model.cluster.release import UpgradeIncomplete
 from holdfast_partition_processor.model.command import (
     Command,
     ConfigureService,
@@ -79,7 +80,6 @@ from holdfast_partition_processor.model.command import (
     VersionUse,
 )
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.release import UpgradeIncomplete
 from holdfast_proto.endpoint_pb2 import Options
 from holdfast_proto.features.workers import (
     ABSENT_WORKERS_ADVICE,

@@ -4,7 +4,7 @@ An erasure changes nothing of another key: a purged invocation takes a workflow'
 it were repeated. So these stay, with all that they have called:
 
 * the invocations of other keys, and calls to other namespaces;
-* a call of a service that is shared; see `model.erasure` in the partition processor;
+* a call of a service that is shared; see `model.operations.erasure` in the partition processor;
 * the run of a batch, unless all its items are the key's;
 * the subscriber of an event with the same key, unless a client has published that event to one of the key's topics.
 """
@@ -19,8 +19,8 @@ from holdfast_cluster.admin.erasure.found import Found, owner_of
 from holdfast_cluster.admin.erasure.survey import Subject
 from holdfast_cluster.core.routing.admin_error import Refused
 from holdfast_partition_processor.machine.events.waits import object_receiver
+from holdfast_partition_processor.model.features.scope import split as split_scope
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES
-from holdfast_partition_processor.model.scope import split as split_scope
 from holdfast_proto.names.identifiers import encode_invocation_id
 from holdfast_proto.names.namespaces import local_name, namespace_of
 

@@ -11,12 +11,12 @@ from holdfast_partition_processor.machine.events.waits import receiver_of
 from holdfast_partition_processor.machine.invocation import owners
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.event import SUBSCRIBER_KEY_PREFIX
-from holdfast_partition_processor.model.failed_work import MessageKind
-from holdfast_partition_processor.model.gathering import MemberPhase
+from holdfast_partition_processor.model.features.event import SUBSCRIBER_KEY_PREFIX
+from holdfast_partition_processor.model.features.scope import split as split_scope
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES, partition_key_of, workflow_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.scope import split as split_scope
+from holdfast_partition_processor.model.limits.gathering import MemberPhase
+from holdfast_partition_processor.model.operations.failed_work import MessageKind
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features.events import EVENT_HEADER, EVENT_KEY_HEADER
 from holdfast_proto.features.gathering import unpack_items
@@ -58,7 +58,7 @@ class Found(msgspec.Struct, frozen=True, array_like=True):
     trigger: str = ""  # The event with the same key that has started it, if any.
     events: tuple[str, ...] = ()  # The events with the same key that it has published or awaited.
     recipients: tuple[bytes, ...] = ()  # Of its signals, and of its answers to awakeables.
-    receiver: bytes = b""  # Set if it has awaited events; see `model.event`.
+    receiver: bytes = b""  # Set if it has awaited events; see `model.features.event`.
     has_journal: bool = True
     scratch: str = ""  # The folder that it claims.
 

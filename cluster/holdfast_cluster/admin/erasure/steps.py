@@ -23,10 +23,10 @@ from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
-from holdfast_partition_processor.model.erasure import EraseKey, MarkErasure
-from holdfast_partition_processor.model.history import OUTBOX_COUNTER
+from holdfast_partition_processor.model.cluster.history import OUTBOX_COUNTER
+from holdfast_partition_processor.model.cluster.release import OWNERS_FORMAT
 from holdfast_partition_processor.model.ids import NO_CALLEE
-from holdfast_partition_processor.model.release import OWNERS_FORMAT
+from holdfast_partition_processor.model.operations.erasure import EraseKey, MarkErasure
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.names.namespaces import namespace_of
 

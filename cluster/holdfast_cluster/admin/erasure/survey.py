@@ -22,14 +22,14 @@ from holdfast_cluster.admin.erasure.found import owner_of
 from holdfast_partition_processor.machine.jobs import DONE_OUTCOMES
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
-from holdfast_partition_processor.model.audit import AuditRecord
-from holdfast_partition_processor.model.event import TOPIC_ID_BYTES, EventRecord, KeptEvent, Topic
-from holdfast_partition_processor.model.flow import LimitRule, LimitRules, LimitState
-from holdfast_partition_processor.model.hold import LeftHold
+from holdfast_partition_processor.model.features.event import TOPIC_ID_BYTES, EventRecord, KeptEvent, Topic
+from holdfast_partition_processor.model.features.schedule import Schedule
+from holdfast_partition_processor.model.features.scope import split as split_scope
 from holdfast_partition_processor.model.ids import topic_id
-from holdfast_partition_processor.model.job import Job, JobItem, JobPart
-from holdfast_partition_processor.model.schedule import Schedule
-from holdfast_partition_processor.model.scope import split as split_scope
+from holdfast_partition_processor.model.limits.flow import LimitRule, LimitRules, LimitState
+from holdfast_partition_processor.model.limits.hold import LeftHold
+from holdfast_partition_processor.model.operations.audit import AuditRecord
+from holdfast_partition_processor.model.operations.job import Job, JobItem, JobPart
 from holdfast_proto import admin_pb2, protocol_pb2
 from holdfast_proto.names.namespaces import local_name, namespace_of, qualify
 

@@ -45,8 +45,8 @@ from holdfast_cluster.core.config.config import Config
 from holdfast_cluster.core.routing.admin_error import AdminError, ResourceExhausted
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.history import ARCHIVE_DOCUMENT, HISTORY_START
 from holdfast_partition_processor.model.command import PutDocument
-from holdfast_partition_processor.model.history import ARCHIVE_DOCUMENT, HISTORY_START
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.names.namespaces import namespace_of
 from holdfast_proto.system.back_off import BackOff

@@ -14,7 +14,7 @@ from holdfast_cluster.admin.node_methods import NodeMethod, as_protobuf
 from holdfast_cluster.core.routing.admin_error import InvalidRequest, Unavailable
 from holdfast_log.types import LogError
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.history import HISTORY_START
+from holdfast_partition_processor.model.cluster.history import HISTORY_START
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.names.identifiers import encode_invocation_id
 from holdfast_proto.system.wall_clock import wall_clock_ms

@@ -31,9 +31,9 @@ from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.ending.detailed_status import detailed_status
 from holdfast_partition_processor.machine.invocation.spills import read_queues
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.features.scope import split as split_scope
 from holdfast_partition_processor.model.ids import partition_key_of, partition_of, partition_of_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.scope import split as split_scope
 from holdfast_partition_processor.model.tables import Storage
 from holdfast_proto import admin_pb2
 from holdfast_proto.names.identifiers import MalformedIdentifier, decode_invocation_id

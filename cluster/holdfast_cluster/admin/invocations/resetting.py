@@ -33,10 +33,10 @@ from holdfast_partition_processor.machine.reset.recorded_run import RecordedRun,
 from holdfast_partition_processor.machine.reset.refusal import check_plan
 from holdfast_partition_processor.machine.reset.reset import repeated_reset
 from holdfast_partition_processor.model.action import Outcome, Reply
+from holdfast_partition_processor.model.cluster.release import GONE_CALLEES_FORMAT
 from holdfast_partition_processor.model.command import CalleeRules, HandlerType, ResetInvocation
 from holdfast_partition_processor.model.failures import KILLED
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.release import GONE_CALLEES_FORMAT
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.features.django_tasks import is_task
 from holdfast_proto.features.workers import JOURNAL_SHAPE_METADATA

@@ -19,7 +19,7 @@ from holdfast_partition_processor.leader.move_checks import MoveChecks, Verdict
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.job import Job
+from holdfast_partition_processor.model.operations.job import Job
 from holdfast_proto import admin_pb2 as pb
 
 WAIT_SECONDS_MAX = 0.5

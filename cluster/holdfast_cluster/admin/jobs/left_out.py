@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from holdfast_cluster.core.troubles.causes import by_family
 from holdfast_cluster.core.troubles.remedies import comparison_with
 from holdfast_cluster.core.troubles.restarts import NOT_RESTARTED, not_restarted
-from holdfast_partition_processor.model.step_families import ANY_ENDING
+from holdfast_partition_processor.model.telemetry.step_families import ANY_ENDING
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.features.django_tasks import WITHOUT_RESTARTS
 from holdfast_proto.notation.invocation_filter import InvocationFilter, OneOf

@@ -43,9 +43,10 @@ from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.ending.detailed_status import unselected_decision
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
+from holdfast_partition_processor.model.cluster.release import HELD_PAUSES_FORMAT
 from holdfast_partition_processor.model.command import JobAction, MoveInvocation, RunJobItem
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.job import (
+from holdfast_partition_processor.model.operations.job import (
     AddJobItems,
     AdvanceJobPart,
     DeleteJob,
@@ -54,7 +55,6 @@ from holdfast_partition_processor.model.job import (
     JobPart,
     JobProgress,
 )
-from holdfast_partition_processor.model.release import HELD_PAUSES_FORMAT
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.names.namespaces import qualify
 from holdfast_proto.notation.invocation_filter import InvocationFilter

@@ -52,7 +52,7 @@ from holdfast_cluster.core.security.caller import ANONYMOUS, Caller
 from holdfast_cluster.core.security.permissions import Permission
 from holdfast_cluster.core.troubles.restarts import AUDITED_RESTART, IS_COPY, NOT_RESTARTED
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
-from holdfast_partition_processor.model.job import NO_CUTOFF_MS, Job
+from holdfast_partition_processor.model.operations.job import NO_CUTOFF_MS, Job
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.features.django_tasks import RUN_HANDLER
 from holdfast_proto.features.refusals import Reason

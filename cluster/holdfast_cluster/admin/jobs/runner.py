@@ -41,7 +41,7 @@ from holdfast_cluster.core.routing.admin_error import AdminError
 from holdfast_partition_processor.leader.frozen import FREEZE_SECONDS
 from holdfast_partition_processor.leader.pace import Pace
 from holdfast_partition_processor.model.ids import partition_of_id
-from holdfast_partition_processor.model.job import (
+from holdfast_partition_processor.model.operations.job import (
     FAILURES_MAX,
     AddJobItems,
     AdvanceJobPart,

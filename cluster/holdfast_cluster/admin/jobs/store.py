@@ -24,7 +24,7 @@ from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.machine.namespaces.deletion import being_deleted
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
-from holdfast_partition_processor.model.job import JOB_ID_BYTES_MAX, Job, JobState, PutJob
+from holdfast_partition_processor.model.operations.job import JOB_ID_BYTES_MAX, Job, JobState, PutJob
 
 ACTIVE_MAX = 32
 """Unfinished jobs of one token in one namespace. They take turns, so more would only slow each other down."""

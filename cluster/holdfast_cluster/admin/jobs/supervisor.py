@@ -15,7 +15,7 @@ from holdfast_cluster.admin.namespaces.deletion import NamespaceDeletion
 from holdfast_cluster.admin.node_core import NodeCore
 from holdfast_cluster.core.routing.admin_error import AdminError, NotPartitionLeader
 from holdfast_partition_processor.leader.pace import Pace
-from holdfast_partition_processor.model.job import DeleteJob, Job
+from holdfast_partition_processor.model.operations.job import DeleteJob, Job
 
 logger = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ from holdfast_cluster.admin.namespaces.steps import Count, NamespaceSteps
 from holdfast_cluster.admin.node_core import NodeCore
 from holdfast_cluster.core.routing.admin_error import NotFound, Unavailable
 from holdfast_cluster.core.security.caller import Caller
-from holdfast_partition_processor.model.namespace import Content
+from holdfast_partition_processor.model.operations.namespace import Content
 from holdfast_proto import admin_pb2 as pb
 
 SEARCH_SECONDS_MAX = 2.0

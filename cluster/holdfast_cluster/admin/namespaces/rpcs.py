@@ -29,8 +29,8 @@ from holdfast_partition_processor.leader.pace import Pace
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
-from holdfast_partition_processor.model.job import Job, JobState
-from holdfast_partition_processor.model.namespace import (
+from holdfast_partition_processor.model.operations.job import Job, JobState
+from holdfast_partition_processor.model.operations.namespace import (
     NO_RECORD,
     Content,
     Namespace,

@@ -18,10 +18,10 @@ from holdfast_partition_processor.leader.pace import Pace
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.namespaces import contents
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.history import OUTBOX_COUNTER
+from holdfast_partition_processor.model.cluster.history import OUTBOX_COUNTER
 from holdfast_partition_processor.model.invocation import Status
-from holdfast_partition_processor.model.job import JobPart, PartStage
-from holdfast_partition_processor.model.namespace import (
+from holdfast_partition_processor.model.operations.job import JobPart, PartStage
+from holdfast_partition_processor.model.operations.namespace import (
     CloseNamespace,
     Content,
     DeleteContent,

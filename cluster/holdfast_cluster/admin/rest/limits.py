@@ -20,7 +20,7 @@ from holdfast_cluster.admin.rest.insight import MissingPartition, Rows, query_re
 from holdfast_cluster.admin.rest.routes import Query, Reply, RestRequest, Routes
 from holdfast_cluster.admin.servicer import AdminServicer as Admin
 from holdfast_cluster.core.routing.admin_error import InvalidRequest, NotFound, WrongShape
-from holdfast_partition_processor.model.flow import SCOPE, UNLIMITED_AT_ONCE
+from holdfast_partition_processor.model.limits.flow import SCOPE, UNLIMITED_AT_ONCE
 from holdfast_proto import admin_pb2 as pb
 
 ROUTES = Routes()

@@ -19,8 +19,8 @@ from holdfast_cluster.admin.servicer import AdminServicer as Admin
 from holdfast_cluster.admin.sql.scan.values import time_text
 from holdfast_cluster.core.routing.admin_error import NotFound, WrongShape
 from holdfast_partition_processor.catalog.handler_options import read_options
-from holdfast_partition_processor.model.scope import check as check_scope
-from holdfast_partition_processor.model.scope import within
+from holdfast_partition_processor.model.features.scope import check as check_scope
+from holdfast_partition_processor.model.features.scope import within
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.notation.quantity import BadQuantity, format_duration, parse_duration

@@ -29,6 +29,7 @@ from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.schedule_planner import call_of
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, Reply
+from holdfast_partition_processor.model.cluster.history import OUTBOX_COUNTER
 from holdfast_partition_processor.model.command import (
     Command,
     DropSchedule,
@@ -38,10 +39,9 @@ from holdfast_partition_processor.model.command import (
     RunSchedule,
     ScheduleSpec,
 )
-from holdfast_partition_processor.model.history import OUTBOX_COUNTER
+from holdfast_partition_processor.model.features.periods import includes
+from holdfast_partition_processor.model.features.schedule import WAITING_MAX, Schedule, covered_times, recurrence_of
 from holdfast_partition_processor.model.ids import partition_of_id, schedule_id
-from holdfast_partition_processor.model.periods import includes
-from holdfast_partition_processor.model.schedule import WAITING_MAX, Schedule, covered_times, recurrence_of
 from holdfast_partition_processor.model.tables import TableReader
 from holdfast_partition_processor.tables.view import read_in_thread
 from holdfast_proto import admin_pb2 as pb

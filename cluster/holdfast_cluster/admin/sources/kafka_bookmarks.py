@@ -15,8 +15,8 @@ from holdfast_cluster.core.routing.admin_error import InvalidRequest
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.history import HISTORY_START
 from holdfast_partition_processor.model.command import PutDocument
-from holdfast_partition_processor.model.history import HISTORY_START
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.names.namespaces import local_name, namespace_of, qualify
 

@@ -14,7 +14,7 @@ from holdfast_cluster.admin.sql.scan.values import signed, time_text
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.flow_syntax import format_rate
 from holdfast_partition_processor.endpoints.http.uri import as_uri
-from holdfast_partition_processor.model.flow import SCOPE
+from holdfast_partition_processor.model.limits.flow import SCOPE
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.names.namespaces import local_name, qualify
 

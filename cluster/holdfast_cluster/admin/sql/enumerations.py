@@ -9,11 +9,11 @@ from __future__ import annotations
 from holdfast_cluster.admin.jobs.actions import ACTIONS
 from holdfast_cluster.admin.sql.columns import INVOCATIONS
 from holdfast_cluster.admin.sql.input_search import HiddenBy
-from holdfast_partition_processor.model.audit import AuditOutcome
 from holdfast_partition_processor.model.command import HandlerType, InvokedBy
-from holdfast_partition_processor.model.event import Effect
+from holdfast_partition_processor.model.features.event import Effect
 from holdfast_partition_processor.model.invocation import Status
-from holdfast_partition_processor.model.job import JobState
+from holdfast_partition_processor.model.operations.audit import AuditOutcome
+from holdfast_partition_processor.model.operations.job import JobState
 from holdfast_proto.notation.invocation_filter import DETAILED_STATUSES
 
 SERVICE_TYPES = {

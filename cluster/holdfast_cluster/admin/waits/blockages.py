@@ -23,9 +23,9 @@ from holdfast_cluster.admin.waits.graph import HeldLimit, WaitGraph, is_full, re
 from holdfast_cluster.admin.waits.inquiry import inquiry_at
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.flow import LimitState
 from holdfast_partition_processor.model.ids import limit_id, partition_of_id
 from holdfast_partition_processor.model.invocation import Status
+from holdfast_partition_processor.model.limits.flow import LimitState
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.names.identifiers import decode_invocation_id, encode_invocation_id
 from holdfast_proto.protocol_pb2 import StepWait

@@ -23,9 +23,9 @@ from holdfast_partition_processor.machine.invocation.queries import callee_of
 from holdfast_partition_processor.machine.journal.validation import attached_id
 from holdfast_partition_processor.machine.limits.hold_release import has_threads
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.gathering import MemberPhase
 from holdfast_partition_processor.model.ids import workflow_id
 from holdfast_partition_processor.model.invocation import FailedStep, Invocation, Status, Suspicion, Waiting
+from holdfast_partition_processor.model.limits.gathering import MemberPhase
 from holdfast_partition_processor.model.tables import TableReader
 from holdfast_proto import protocol_pb2
 from holdfast_proto.admin_pb2 import Cause

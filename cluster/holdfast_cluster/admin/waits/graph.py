@@ -23,8 +23,8 @@ from holdfast_cluster.admin.waits.questions import (
     RunningHolders,
     StateOfLimit,
 )
-from holdfast_partition_processor.model.flow import LimitState
 from holdfast_partition_processor.model.ids import limit_id
+from holdfast_partition_processor.model.limits.flow import LimitState
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.admin_pb2 import Cause
 from holdfast_proto.names.identifiers import encode_invocation_id

@@ -16,7 +16,7 @@ from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import client_options, dry_run_option, is_dry_run, yes_option
 from holdfast_cluster.cli.common.output import print_json, print_table, printable
 from holdfast_cluster.cli.data.state import scope_option
-from holdfast_partition_processor.model.scope import within
+from holdfast_partition_processor.model.features.scope import within
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2 as pb

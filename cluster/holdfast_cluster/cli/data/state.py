@@ -15,7 +15,7 @@ from holdfast_cluster.cli.common.options import MAY_BE_EMPTY, client_options, dr
 from holdfast_cluster.cli.common.output import format_value, one_line, print_json, print_table, print_value, printable
 from holdfast_cluster.cli.common.target import body_bytes
 from holdfast_cluster.cli.data.list_items import read_list
-from holdfast_partition_processor.model.scope import BadScope, check, split, within
+from holdfast_partition_processor.model.features.scope import BadScope, check, split, within
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2

@@ -77,7 +77,7 @@ def create(
       holdfast schedules create refresh cache/prices/refresh --every "5 min" --overlap queue
     """
     from holdfast_cluster.admin.schedules.documents import BadSchedule, NewSchedule, schedule_of
-    from holdfast_partition_processor.model.schedule import DUE
+    from holdfast_partition_processor.model.features.schedule import DUE
     from holdfast_proto import admin_pb2
 
     for option in ("every", "jitter", "missed_age"):

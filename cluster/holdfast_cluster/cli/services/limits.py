@@ -10,7 +10,7 @@ from holdfast_cluster.cli.common.connection import Connection, connect
 from holdfast_cluster.cli.common.failure import NOT_FOUND, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import MAY_BE_EMPTY, client_options, dry_run_option, is_dry_run
 from holdfast_cluster.cli.common.output import print_json, print_table
-from holdfast_partition_processor.model.flow import UNLIMITED, UNLIMITED_AT_ONCE
+from holdfast_partition_processor.model.limits.flow import UNLIMITED, UNLIMITED_AT_ONCE
 
 USAGE_QUERY = "SELECT * FROM limits ORDER BY waiting DESC, running DESC, name LIMIT {}"
 RULES_QUERY = "SELECT * FROM limit_rules ORDER BY pattern"

@@ -19,8 +19,8 @@ from holdfast_cluster.core.config.config import PARTITIONS_MAX
 from holdfast_log.runtime.disk import FileDisk
 from holdfast_partition_processor.machine.repartition import deliver_messages, rewrite_rows
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.division import Family, MisplacedRow
 from holdfast_partition_processor.model.command import FIRST_FORMAT
-from holdfast_partition_processor.model.division import Family, MisplacedRow
 from holdfast_partition_processor.tables.errors import WrongStore
 from holdfast_partition_processor.tables.file_division import copy_rows
 from holdfast_partition_processor.tables.store import LmdbStore, StoreOptions

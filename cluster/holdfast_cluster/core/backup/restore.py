@@ -45,8 +45,8 @@ from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.machine.invocation.spills import read_queues
 from holdfast_partition_processor.machine.limits.rules import read_rules
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.history import start_new_history
-from holdfast_partition_processor.model.pause import mark_paused
+from holdfast_partition_processor.model.cluster.history import start_new_history
+from holdfast_partition_processor.model.cluster.pause import mark_paused
 from holdfast_partition_processor.tables.errors import StoreError
 from holdfast_partition_processor.tables.store import LmdbStore
 from holdfast_proto import admin_pb2 as pb

@@ -19,8 +19,8 @@ from holdfast_cluster.core.backup.threads import StoreThreads
 from holdfast_log.node.replica import Replica
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.erasure import ERASURE_MARK
-from holdfast_partition_processor.model.history import BACKUP_FORMAT
+from holdfast_partition_processor.model.cluster.history import BACKUP_FORMAT
+from holdfast_partition_processor.model.operations.erasure import ERASURE_MARK
 
 PART_RETRY_SECONDS = (0.5, 2.0, 8.0)
 """Waits between the attempts to upload one part, so that a brief failure does not restart a large snapshot."""

@@ -35,7 +35,7 @@ from holdfast_cluster.core.routing.messages import Want
 from holdfast_cluster.core.security.caller import ANYONE, Caller
 from holdfast_cluster.core.security.guards import OPERATOR_METADATA, grpc_caller, is_grpc_token_unchanged
 from holdfast_partition_processor.model.command import Failure, Invoke
-from holdfast_partition_processor.model.trace import TRACEPARENT, TRACESTATE
+from holdfast_partition_processor.model.telemetry.trace import TRACEPARENT, TRACESTATE
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto import ingress_pb2_grpc
 from holdfast_proto import protocol_pb2 as protocol

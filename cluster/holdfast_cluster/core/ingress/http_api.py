@@ -57,8 +57,8 @@ from holdfast_cluster.core.security.guards import http_caller
 from holdfast_cluster.core.security.permissions import Permission
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.flow_rules import LIMIT_KEY_HEADER, SCOPE_HEADER
-from holdfast_partition_processor.model import scope
 from holdfast_partition_processor.model.command import Failure, Invoke
+from holdfast_partition_processor.model.features import scope
 from holdfast_partition_processor.model.ids import workflow_id
 from holdfast_proto.features.events import Receipt
 from holdfast_proto.features.workflow_messages import START_HEADER

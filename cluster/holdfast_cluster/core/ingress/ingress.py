@@ -88,9 +88,7 @@ from holdfast_partition_processor.model.command import (
     ServiceType,
     Target,
 )
-from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.frame_body import SIGNAL_NAME_BYTES_MAX
-from holdfast_partition_processor.model.gathering import Stamp
 from holdfast_partition_processor.model.ids import (
     PARTITION_KEY_BYTES,
     colocate_with_limit,
@@ -99,6 +97,8 @@ from holdfast_partition_processor.model.ids import (
     topic_id,
     workflow_id,
 )
+from holdfast_partition_processor.model.limits.flow import Flow
+from holdfast_partition_processor.model.limits.gathering import Stamp
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features.refusals import Reason
 from holdfast_proto.features.workflow_messages import START_HEADER

@@ -19,7 +19,7 @@ from holdfast_partition_processor.catalog.flow_rules import headers_of
 from holdfast_partition_processor.catalog.limit_owners import forbidden_use
 from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.command import PublishEvent, Subscriber
-from holdfast_partition_processor.model.event import Audience
+from holdfast_partition_processor.model.features.event import Audience
 from holdfast_partition_processor.model.ids import event_id, topic_id
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features import events

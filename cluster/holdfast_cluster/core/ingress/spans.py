@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from holdfast_cluster.core.tracing.sampler import Sampler
 from holdfast_partition_processor.invoker.attempt.attempt_trace import span_attributes, span_name
 from holdfast_partition_processor.model.command import Target
-from holdfast_partition_processor.model.trace import (
+from holdfast_partition_processor.model.telemetry.trace import (
     SAMPLED,
     SERVER,
     Span,

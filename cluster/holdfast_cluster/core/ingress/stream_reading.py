@@ -24,7 +24,7 @@ from holdfast_cluster.core.ingress.requests import IngressRequest
 from holdfast_cluster.core.routing.ingress_error import IngressError, TimedOut
 from holdfast_cluster.core.routing.messages import Answer, Result, StreamRead
 from holdfast_cluster.core.security.caller import Caller
-from holdfast_partition_processor.model.stream import StreamPart
+from holdfast_partition_processor.model.features.stream import StreamPart
 from holdfast_proto.names.identifiers import encode_invocation_id
 
 SILENCE_SECONDS_MAX = 15.0

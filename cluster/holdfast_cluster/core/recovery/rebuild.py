@@ -40,9 +40,9 @@ from holdfast_partition_processor.machine.cut import Replay, ahead_of_cut
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.machine.repair import Repairs, repair, without_outbox_deletions
 from holdfast_partition_processor.machine.state_machine import StateMachine
-from holdfast_partition_processor.model.history import start_new_history
+from holdfast_partition_processor.model.cluster.history import start_new_history
+from holdfast_partition_processor.model.cluster.pause import mark_paused
 from holdfast_partition_processor.model.log_encoding import decode_batch
-from holdfast_partition_processor.model.pause import mark_paused
 from holdfast_partition_processor.tables.errors import StoreCorrupted, WrongStore
 from holdfast_partition_processor.tables.store import LmdbStore
 

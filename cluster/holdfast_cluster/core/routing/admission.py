@@ -34,7 +34,7 @@ from holdfast_log.types import Overloaded
 from holdfast_partition_processor.invoker.queue.fair_queue import Backlog, FairQueue
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.command import HandlerType, Invoke
-from holdfast_partition_processor.model.flow import PRIORITY_DEFAULT
+from holdfast_partition_processor.model.limits.flow import PRIORITY_DEFAULT
 from holdfast_proto.names.namespaces import namespace_of
 from holdfast_proto.system.wall_clock import wall_clock_ms
 

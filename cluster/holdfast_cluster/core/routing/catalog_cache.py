@@ -21,7 +21,7 @@ from holdfast_cluster.core.routing.subscribers import Subscribers
 from holdfast_log.types import LogError
 from holdfast_partition_processor.catalog.catalog import Catalog, Settings
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION, CatalogRows
-from holdfast_partition_processor.model.cluster_id import derive_cluster_id
+from holdfast_partition_processor.model.cluster.cluster_id import derive_cluster_id
 
 POLL_SECONDS = 1.0
 CONFIRM_SECONDS_MAX = 1.0
@@ -38,7 +38,7 @@ class CatalogCache:
     def __init__(self, router: Router, defaults: Settings, is_disk_healthy: Callable[[], bool] = lambda: True) -> None:
         self.catalog = Catalog.of((), defaults)
         self.cluster_id = 0
-        """0 until the catalog has had a deployment; see `model.cluster_id`."""
+        """0 until the catalog has had a deployment; see `model.cluster.cluster_id`."""
         self.format = 0
         """See `CatalogRows.format`. It is 0 until that is known."""
         self.index = -1

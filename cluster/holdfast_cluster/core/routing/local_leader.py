@@ -69,9 +69,9 @@ from holdfast_partition_processor.model.command import (
     PublishEvent,
     Target,
 )
+from holdfast_partition_processor.model.features.stream import size_of
 from holdfast_partition_processor.model.ids import publication_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.stream import size_of
 from holdfast_partition_processor.model.tables import EVENT_PUBLICATIONS
 from holdfast_proto.features.events import Receipt
 from holdfast_proto.names.identifiers import decode_invocation_id

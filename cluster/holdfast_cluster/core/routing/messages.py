@@ -25,9 +25,9 @@ import msgspec
 from holdfast_partition_processor.machine.deployments import CatalogRows
 from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.command import Command, Deployment, Failure, HandlerOptions, Ingest, Invoke
-from holdfast_partition_processor.model.flow import LimitRule
-from holdfast_partition_processor.model.namespace import Namespace
-from holdfast_partition_processor.model.stream import StreamPart
+from holdfast_partition_processor.model.features.stream import StreamPart
+from holdfast_partition_processor.model.limits.flow import LimitRule
+from holdfast_partition_processor.model.operations.namespace import Namespace
 
 
 class StartCall(msgspec.Struct, frozen=True, array_like=True, tag=1):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from holdfast_cluster.core.security.caller import Caller
-from holdfast_partition_processor.model.audit import WHOLE_CLUSTER, whole_namespace
+from holdfast_partition_processor.model.operations.audit import WHOLE_CLUSTER, whole_namespace
 from holdfast_proto.names.namespaces import namespace_of
 
 

@@ -29,7 +29,7 @@ from msgspec.structs import replace
 
 from holdfast_cluster.core.http.redirects import NoRedirects
 from holdfast_cluster.core.tracing.otel import TracingOptions
-from holdfast_partition_processor.model.trace import Attributes, Span
+from holdfast_partition_processor.model.telemetry.trace import Attributes, Span
 from holdfast_proto import otlp_pb2 as pb
 from holdfast_proto.network.retry_after import retry_after_ms
 from holdfast_proto.notation.text import one_line

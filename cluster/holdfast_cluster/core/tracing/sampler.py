@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from random import Random
 
-from holdfast_partition_processor.model.trace import SAMPLED, TraceContext
+from holdfast_partition_processor.model.telemetry.trace import SAMPLED, TraceContext
 
 NEVER = 1 << 62
 

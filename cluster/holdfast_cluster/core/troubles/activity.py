@@ -33,8 +33,8 @@ from holdfast_partition_processor.invoker.versions.version_health import FAILING
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.stalled import StalledInvocations
 from holdfast_partition_processor.model.command import Deployment
-from holdfast_partition_processor.model.counts import ONE_CRASH_MS, AttemptCounts, FailureCause
-from holdfast_partition_processor.model.step_families import family_of
+from holdfast_partition_processor.model.telemetry.counts import ONE_CRASH_MS, AttemptCounts, FailureCause
+from holdfast_partition_processor.model.telemetry.step_families import family_of
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.features.workers import FAILED_MIN, version_at
 from holdfast_proto.names.identifiers import encode_invocation_id

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection
 
-from holdfast_partition_processor.model.counts import FailureCause
-from holdfast_partition_processor.model.step_families import family_of
+from holdfast_partition_processor.model.telemetry.counts import FailureCause
+from holdfast_partition_processor.model.telemetry.step_families import family_of
 
 CAUSES_MAX = 5
 """A handler's failures with more different codes, or with one code in more families of steps, count as one cause."""

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from holdfast_cluster.core.troubles.outcomes import MESSAGE_CHARACTERS_MAX, WINDOW_MS_MAX
 from holdfast_partition_processor.leader.past_attempts import PastAttempts
-from holdfast_partition_processor.model.counts import FAILURES_KEPT, Durations, FailureCause
+from holdfast_partition_processor.model.telemetry.counts import FAILURES_KEPT, Durations, FailureCause
 
 FAILING_SPAN_MS_MIN = 3_000
 """Failures within a shorter time are one event, such as the loss of a worker with all its attempts."""

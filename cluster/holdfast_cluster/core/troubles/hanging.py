@@ -19,7 +19,7 @@ from collections.abc import Iterable
 import msgspec
 
 from holdfast_cluster.core.troubles.handler_health import HandlerHealth
-from holdfast_partition_processor.model.counts import Durations
+from holdfast_partition_processor.model.telemetry.counts import Durations
 
 HANGING_MIN = 3
 """Fewer attempts may just have large inputs."""

@@ -17,9 +17,9 @@ import msgspec
 from holdfast_cluster.core.troubles.causes import CAUSES_MAX, most_common
 from holdfast_cluster.core.troubles.future_times import is_from_future
 from holdfast_partition_processor.model.action import InvocationTimed
-from holdfast_partition_processor.model.counts import REJECTION_CODES, FailureCause
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.step_families import family_of, within_limit
+from holdfast_partition_processor.model.telemetry.counts import REJECTION_CODES, FailureCause
+from holdfast_partition_processor.model.telemetry.step_families import family_of, within_limit
 from holdfast_proto import admin_pb2 as pb
 
 Handler = tuple[str, str]

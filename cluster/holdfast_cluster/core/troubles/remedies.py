@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 
 from holdfast_cluster.core.troubles.outcomes import SLOT_MS
 from holdfast_cluster.core.troubles.restarts import not_restarted
-from holdfast_partition_processor.model.step_families import ANY_ENDING
+from holdfast_partition_processor.model.telemetry.step_families import ANY_ENDING
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.features.django_tasks import PATH_ATTRIBUTE, WITHOUT_RESTARTS
 from holdfast_proto.names.identifiers import encode_invocation_id

@@ -41,8 +41,8 @@ from holdfast_partition_processor.leader.timer_queue import due_ms_of
 from holdfast_partition_processor.machine.deployments import CatalogRows
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import RegisterDeployment
-from holdfast_partition_processor.model.counts import PartitionCounts
 from holdfast_partition_processor.model.invocation import Status
+from holdfast_partition_processor.model.telemetry.counts import PartitionCounts
 from holdfast_partition_processor.tables.memory_store import MemoryStore
 from holdfast_proto import admin_pb2 as admin
 from holdfast_proto import endpoint_pb2 as ep

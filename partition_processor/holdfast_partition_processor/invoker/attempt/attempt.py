@@ -33,7 +33,7 @@ from holdfast_partition_processor.invoker.attempt.frame_reader import FrameReade
 from holdfast_partition_processor.invoker.attempt.state_selection import Selection
 from holdfast_partition_processor.model.command import Effects, StoredFrame
 from holdfast_partition_processor.model.invocation import OWN_PROTOCOL, Invocation, Place, place_of
-from holdfast_partition_processor.model.trace import Spans
+from holdfast_partition_processor.model.telemetry.trace import Spans
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.sessions.session import Session, SessionStream
 

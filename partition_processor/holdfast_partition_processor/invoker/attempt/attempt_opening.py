@@ -31,12 +31,12 @@ from holdfast_partition_processor.invoker.attempt.state_selection import (
 )
 from holdfast_partition_processor.machine.invocation.references import reset_points
 from holdfast_partition_processor.machine.journal.step_records import is_increment, step_of
+from holdfast_partition_processor.model.cluster.release import SDK_RULES_BY_FORMAT
 from holdfast_partition_processor.model.command import PEER_FORMAT_MIN, Deployment, InvokedBy
+from holdfast_partition_processor.model.features.scope import split
 from holdfast_partition_processor.model.invocation import OWN_PROTOCOL, Invocation
-from holdfast_partition_processor.model.release import SDK_RULES_BY_FORMAT
-from holdfast_partition_processor.model.scope import split
 from holdfast_partition_processor.model.tables import StepRecord, clamp_time, state_value
-from holdfast_partition_processor.model.trace import Spans
+from holdfast_partition_processor.model.telemetry.trace import Spans
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features.workers import NEWER_FIELD, version_at

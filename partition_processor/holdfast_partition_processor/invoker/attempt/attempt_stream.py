@@ -24,7 +24,7 @@ from holdfast_partition_processor.invoker.attempt.protocol_versions import WITHO
 from holdfast_partition_processor.model.action import StepStartDecided
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.trace import TraceContext, untraced
+from holdfast_partition_processor.model.telemetry.trace import TraceContext, untraced
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.features.http_binding import AT_ONCE, RESPOND_HEADER
 from holdfast_proto.journal.framing import HEADER_BYTES, MessageType, encode_frame

@@ -20,7 +20,7 @@ from holdfast_partition_processor.catalog.catalog import ResolvedHandler
 from holdfast_partition_processor.model.action import InvocationStopped
 from holdfast_partition_processor.model.command import AttemptFailed, Effects, Failure, GiveUp, StoredFrame, Target
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.trace import (
+from holdfast_partition_processor.model.telemetry.trace import (
     CONSUMER,
     INTERNAL,
     Attributes,

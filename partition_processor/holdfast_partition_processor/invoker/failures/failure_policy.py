@@ -23,8 +23,8 @@ from holdfast_partition_processor.invoker.versions.outcomes import Outcomes
 from holdfast_partition_processor.invoker.versions.version_health import VersionHealth
 from holdfast_partition_processor.machine.invocation import suspects
 from holdfast_partition_processor.model.command import AttemptFailed, Pause, Retry
-from holdfast_partition_processor.model.counts import REJECTION_CODES, AttemptCounts, FailureClass
 from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.telemetry.counts import REJECTION_CODES, AttemptCounts, FailureClass
 from holdfast_proto.sessions.session import Session
 
 

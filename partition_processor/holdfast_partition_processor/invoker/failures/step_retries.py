@@ -29,7 +29,7 @@ from holdfast_partition_processor.invoker.attempt.attempt_failure import JITTER,
 from holdfast_partition_processor.invoker.attempt.frame_reader import Received
 from holdfast_partition_processor.invoker.failures.failure_policy import FailurePolicy
 from holdfast_partition_processor.model.command import ParsedFrame, Retry
-from holdfast_partition_processor.model.counts import FailureClass
+from holdfast_partition_processor.model.telemetry.counts import FailureClass
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import HEADER_BYTES, MessageType, encode_frame

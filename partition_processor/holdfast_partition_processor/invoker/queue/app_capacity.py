@@ -28,7 +28,7 @@ from holdfast_partition_processor.invoker.queue.lanes import Lane, LaneOrder
 from holdfast_partition_processor.invoker.queue.move_budget import MoveBudget
 from holdfast_partition_processor.invoker.versions.outcomes import Outcomes
 from holdfast_partition_processor.invoker.versions.version_health import VersionHealth
-from holdfast_partition_processor.model.flow import PRIORITY_DEFAULT, PRIORITY_LAST
+from holdfast_partition_processor.model.limits.flow import PRIORITY_DEFAULT, PRIORITY_LAST
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.journal.framing import HAND_BACK_SECONDS, MessageType, encode_frame
 from holdfast_proto.names.namespaces import local_name, namespace_of, qualify

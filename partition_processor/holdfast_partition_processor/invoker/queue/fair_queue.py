@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from heapq import heappop, heappush
 from typing import Generic, TypeVar
 
-from holdfast_partition_processor.model.flow import LOW_PRIORITY_INTERVAL
+from holdfast_partition_processor.model.limits.flow import LOW_PRIORITY_INTERVAL
 
 T = TypeVar("T")
 _Entry = tuple[int, int, int, T]

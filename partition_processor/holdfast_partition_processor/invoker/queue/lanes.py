@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from holdfast_partition_processor.invoker.attempt.attempt import QUEUED, Attempt
 from holdfast_partition_processor.invoker.queue.fair_queue import FairQueue
-from holdfast_partition_processor.model.flow import LOW_PRIORITY_INTERVAL, PRIORITY_LAST
+from holdfast_partition_processor.model.limits.flow import LOW_PRIORITY_INTERVAL, PRIORITY_LAST
 
 
 class LaneKey(NamedTuple):

@@ -21,7 +21,7 @@ from holdfast_partition_processor.invoker.queue.grant_holders import GrantHolder
 from holdfast_partition_processor.invoker.queue.slots import Slots
 from holdfast_partition_processor.model.action import RenewalDecided
 from holdfast_partition_processor.model.command import RenewGrants
-from holdfast_partition_processor.model.flow import GRANT_VALID_MS
+from holdfast_partition_processor.model.limits.flow import GRANT_VALID_MS
 from holdfast_proto.sessions.session import Session
 
 RENEWALS_MAX = 2

@@ -1,4 +1,4 @@
-"""Keeps only the *head* of each long queue in memory, and the rest in the tables; see `model.spill`.
+"""Keeps only the *head* of each long queue in memory, and the rest in the tables; see `model.limits.spill`.
 
 ::
 
@@ -39,9 +39,9 @@ from holdfast_partition_processor.invoker.queue.move_budget import Done, MoveBud
 from holdfast_partition_processor.machine.invocation import spills
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import CallSpilled
-from holdfast_partition_processor.model.flow import LOW_PRIORITY_INTERVAL
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.spill import (
+from holdfast_partition_processor.model.limits.flow import LOW_PRIORITY_INTERVAL
+from holdfast_partition_processor.model.limits.spill import (
     QueueName,
     RecallInvocation,
     SpillAttempt,

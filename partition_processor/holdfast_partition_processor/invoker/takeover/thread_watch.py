@@ -18,8 +18,8 @@ from holdfast_partition_processor.invoker.attempt.host import Sessions
 from holdfast_partition_processor.invoker.attempt.leader_term import LeaderTerm
 from holdfast_partition_processor.invoker.takeover.step_search import WITHDRAWN
 from holdfast_partition_processor.model.command import Deployment
-from holdfast_partition_processor.model.flow import ALL_STEPS
 from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.limits.flow import ALL_STEPS
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.journal.framing import DETACHED_STEP_MS, OFFERING_STREAMS_MAX, MessageType, encode_frame
 from holdfast_proto.names.identifiers import encode_invocation_id

@@ -12,8 +12,8 @@ from holdfast_partition_processor.invoker.attempt.list_items import ListItems
 from holdfast_partition_processor.invoker.attempt.state_reads import StateReads
 from holdfast_partition_processor.machine.invocation.references import reset_points
 from holdfast_partition_processor.model.command import InvocationResponse
+from holdfast_partition_processor.model.features.scope import split
 from holdfast_partition_processor.model.invocation import Invocation, Status, Waiting
-from holdfast_partition_processor.model.scope import split
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import (

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from math import inf
 
 from holdfast_partition_processor.catalog.catalog import Catalog, ResolvedHandler
-from holdfast_partition_processor.model.counts import ONE_CRASH_MS
+from holdfast_partition_processor.model.telemetry.counts import ONE_CRASH_MS
 from holdfast_proto.features.workers import FAILED_MIN
 
 logger = logging.getLogger("holdfast_partition_processor.invoker.version_health")  # The name is released.

@@ -14,10 +14,10 @@ from holdfast_partition_processor.catalog.flow_rules import requested_time_limit
 from holdfast_partition_processor.catalog.flow_syntax import BadFlow
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.journal.marks import Mark
+from holdfast_partition_processor.model.cluster.release import CLEANUP_FORMAT
 from holdfast_partition_processor.model.command import ResolvedCall
-from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.release import CLEANUP_FORMAT
+from holdfast_partition_processor.model.limits.flow import Flow
 from holdfast_proto import protocol_pb2 as pb
 
 UNDO = Mark(pb.IssuedAt(undo=pb.Undo()))

@@ -18,8 +18,9 @@ from holdfast_partition_processor.machine.invocation import owners
 from holdfast_partition_processor.machine.journal import readings
 from holdfast_partition_processor.machine.retention import scratch
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.release import CLEANUP_FORMAT, READINGS_FORMAT
 from holdfast_partition_processor.model.command import Failure, HandlerType, Invoke, InvokedBy, Target
-from holdfast_partition_processor.model.flow import FailureHandler, Flow
+from holdfast_partition_processor.model.features.scope import split
 from holdfast_partition_processor.model.ids import (
     callee_fresh_id,
     colocate_with_limit,
@@ -27,8 +28,7 @@ from holdfast_partition_processor.model.ids import (
     invocation_id_of,
 )
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.release import CLEANUP_FORMAT, READINGS_FORMAT
-from holdfast_partition_processor.model.scope import split
+from holdfast_partition_processor.model.limits.flow import FailureHandler, Flow
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features.endings import FAILURE_HEADER, FailureReport
 from holdfast_proto.journal.framing import HEADER_BYTES

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 from holdfast_partition_processor.model.command import Command, Effects, Ingest, Invoke, OutboxShipped
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.spill import RecallInvocation, SpillAttempt
+from holdfast_partition_processor.model.limits.spill import RecallInvocation, SpillAttempt
 from holdfast_proto.journal.framing import MessageType as M
 
 COMMANDS_READ_MAX = 64

@@ -15,8 +15,8 @@ from holdfast_partition_processor.machine.ending import sharing
 from holdfast_partition_processor.machine.invocation.queries import pending_calls
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.release import LEFT_CALLS_FORMAT
 from holdfast_partition_processor.model.command import Kill, ResponseSink
-from holdfast_partition_processor.model.release import LEFT_CALLS_FORMAT
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL, MessageType
 from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES, decode_invocation_id

@@ -16,8 +16,8 @@ from holdfast_partition_processor.machine.invocation.update import InvocationUpd
 from holdfast_partition_processor.machine.journal.validation import attached_id
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.release import SHARED_WORK_FORMAT
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.release import SHARED_WORK_FORMAT
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, MessageType
 

@@ -14,9 +14,9 @@ from google.protobuf.message import DecodeError
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.release import STANDING_WORK_FORMAT
 from holdfast_partition_processor.model.command import Failure, ResponseSink
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.release import STANDING_WORK_FORMAT
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features.endings import ALL_STANDING_WORK, StandingWork, noted_in, reasons_for
 from holdfast_proto.journal.framing import HEADER, HEADER_BYTES

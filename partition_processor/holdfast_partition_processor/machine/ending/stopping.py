@@ -24,9 +24,9 @@ from holdfast_partition_processor.machine.gathering import members
 from holdfast_partition_processor.machine.invocation import lifecycle, signals
 from holdfast_partition_processor.machine.invocation.queries import pending_calls
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
+from holdfast_partition_processor.model.cluster.release import CLEANUP_FORMAT, KEPT_CANCELLATIONS_FORMAT
 from holdfast_partition_processor.model.command import AttemptFailed, Failure, Pause, Retry
 from holdfast_partition_processor.model.invocation import Invocation, LastFailure, Status, Stop
-from holdfast_partition_processor.model.release import CLEANUP_FORMAT, KEPT_CANCELLATIONS_FORMAT
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features.endings import DEADLINE_CODE, DEADLINE_KEY, UNDO_UNFINISHED, StandingWork
 from holdfast_proto.journal.framing import SIGNAL_CANCEL

@@ -1,4 +1,4 @@
-"""Keeps each event's record of the runs that it has started, woken or cancelled; see `model.event.EventRecord`."""
+"""Keeps each event's record of the runs that it has started, woken or cancelled; see `model.features.event.EventRecord`."""
 
 from __future__ import annotations
 
@@ -9,8 +9,14 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.event import RECORDED_RUNS_MAX, Effect, EventRecord, ReachedRun, position_key
-from holdfast_partition_processor.model.release import EVENT_RECORDS_FORMAT
+from holdfast_partition_processor.model.cluster.release import EVENT_RECORDS_FORMAT
+from holdfast_partition_processor.model.features.event import (
+    RECORDED_RUNS_MAX,
+    Effect,
+    EventRecord,
+    ReachedRun,
+    position_key,
+)
 
 
 def first_record(context: ApplyContext, command: c.PublishEvent) -> EventRecord | None:

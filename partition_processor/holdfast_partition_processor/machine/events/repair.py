@@ -13,9 +13,9 @@ from holdfast_partition_processor.machine.events import waits
 from holdfast_partition_processor.machine.invocation.update import load
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.upgrade import offline_format
 from holdfast_partition_processor.model.ids import partition_of_id
 from holdfast_partition_processor.model.invocation import Status
-from holdfast_partition_processor.model.upgrade import offline_format
 
 
 def repairs(

@@ -10,7 +10,7 @@
          cursor
 
 The timeout of a wait is a timer of the topic, so one log decides whether the event or the timeout came first.
-`model.event` defines the terms, and `waits` is the invocation's side.
+`model.features.event` defines the terms, and `waits` is the invocation's side.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ from holdfast_partition_processor.machine.journal.notification import completion
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
-from holdfast_partition_processor.model.event import (
+from holdfast_partition_processor.model.cluster.release import COMPARED_EVENTS_FORMAT, UNLIMITED_CANCEL_ON_FORMAT
+from holdfast_partition_processor.model.features.event import (
     POSITION_TIME_SHIFT,
     RECEIVER_BYTES,
     SUBSCRIBER_CALLED,
@@ -47,7 +48,6 @@ from holdfast_partition_processor.model.event import (
     position_key,
 )
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES, invocation_id_of, publication_id
-from holdfast_partition_processor.model.release import COMPARED_EVENTS_FORMAT, UNLIMITED_CANCEL_ON_FORMAT
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features import events

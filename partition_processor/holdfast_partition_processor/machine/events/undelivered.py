@@ -16,9 +16,9 @@ from holdfast_partition_processor.machine.invocation import owners
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.retention import original_input, retention, unconsumed
 from holdfast_partition_processor.model import command as c
-from holdfast_partition_processor.model.event import UnpublishedEvent
-from holdfast_partition_processor.model.failed_work import MessageKind, Unconsumed
+from holdfast_partition_processor.model.features.event import UnpublishedEvent
 from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.operations.failed_work import MessageKind, Unconsumed
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.names.identifiers import encode_invocation_id
 

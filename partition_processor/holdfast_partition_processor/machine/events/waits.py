@@ -17,11 +17,11 @@ from holdfast_partition_processor.machine.invocation.update import InvocationUpd
 from holdfast_partition_processor.machine.journal.notification import completion
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.event import Audience, Origin
+from holdfast_partition_processor.model.features.event import Audience, Origin
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES, event_id, partition_of_id, receiver_id, topic_id
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.trace import TRACEPARENT, TRACESTATE
+from holdfast_partition_processor.model.telemetry.trace import TRACEPARENT, TRACESTATE
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features import events
 from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL

@@ -1,1 +1,1 @@
-"""Debounce, batches and ``cancel_running``; `model.gathering` describes the mechanism."""
+"""Debounce, batches and ``cancel_running``; `model.limits.gathering` describes the mechanism."""

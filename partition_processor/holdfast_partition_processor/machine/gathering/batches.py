@@ -20,10 +20,10 @@ from holdfast_partition_processor.machine.ending.failure_handler import METADATA
 from holdfast_partition_processor.machine.invocation.references import FIRST_RUN
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.gathering import BatchItem, Member, Stamp, Verdict
+from holdfast_partition_processor.model.cluster.release import SAGA_BATCHES_FORMAT, size_failure
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.release import SAGA_BATCHES_FORMAT, size_failure
+from holdfast_partition_processor.model.limits.gathering import BatchItem, Member, Stamp, Verdict
 from holdfast_partition_processor.model.tables import Gathering
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features.events import CODED_HEADER

@@ -12,6 +12,7 @@ from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.gathering import batches
 from holdfast_partition_processor.machine.limits import rules
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.release import IDLE_GATHERINGS_FORMAT
 from holdfast_partition_processor.model.command import (
     Failure,
     GatheringVerdict,
@@ -19,10 +20,9 @@ from holdfast_partition_processor.model.command import (
     LeaveGathering,
     UpdateLimitRules,
 )
-from holdfast_partition_processor.model.flow import Flow
-from holdfast_partition_processor.model.gathering import GatherRule, Member, Verdict
 from holdfast_partition_processor.model.ids import partition_of_id
-from holdfast_partition_processor.model.release import IDLE_GATHERINGS_FORMAT
+from holdfast_partition_processor.model.limits.flow import Flow
+from holdfast_partition_processor.model.limits.gathering import GatherRule, Member, Verdict
 from holdfast_partition_processor.model.tables import Gathering, TimerKind
 from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES
 

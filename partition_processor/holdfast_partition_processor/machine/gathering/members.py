@@ -8,9 +8,9 @@ from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.limits import retained_permits
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Failure, JoinGathering, LeaveGathering
-from holdfast_partition_processor.model.gathering import Member, MemberPhase, Membership, Stamp
 from holdfast_partition_processor.model.ids import gathering_id
 from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.limits.gathering import Member, MemberPhase, Membership, Stamp
 from holdfast_proto.features.gathering import SUPERSEDED_CODE, SUPERSEDED_KEY
 from holdfast_proto.names.identifiers import encode_invocation_id
 

@@ -6,9 +6,9 @@ from collections.abc import Iterator, Sequence
 
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.gathering import Member, Verdict
 from holdfast_partition_processor.model.ids import partition_of_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.limits.gathering import Member, Verdict
 
 FORGOTTEN = c.Failure(500, "a recovery of the cluster lost what became of this call; it may have been processed")
 """Gathering such a call again could process it twice."""

@@ -11,8 +11,8 @@ from holdfast_partition_processor.machine.gathering import members
 from holdfast_partition_processor.machine.invocation import lifecycle, signals
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.model.command import GatheringVerdict
-from holdfast_partition_processor.model.gathering import MemberPhase, Membership, Verdict
 from holdfast_partition_processor.model.invocation import Status
+from holdfast_partition_processor.model.limits.gathering import MemberPhase, Membership, Verdict
 
 
 def apply_verdict(context: ApplyContext, command: GatheringVerdict) -> None:

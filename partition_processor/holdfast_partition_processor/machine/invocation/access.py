@@ -11,8 +11,8 @@ from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.retention import retention
 from holdfast_partition_processor.model import command as c
+from holdfast_partition_processor.model.cluster.release import NAMESPACES_FORMAT
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.release import NAMESPACES_FORMAT
 from holdfast_proto.names.namespaces import namespace_of
 
 

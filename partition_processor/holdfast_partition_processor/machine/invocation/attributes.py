@@ -16,10 +16,10 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.release import ATTRIBUTE_LIMIT_FORMAT
 from holdfast_partition_processor.model.command import Attribute
 from holdfast_partition_processor.model.frame_body import InvalidFrame, check_length
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.release import ATTRIBUTE_LIMIT_FORMAT
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.notation.text import attribute_text
 

@@ -30,17 +30,17 @@ from holdfast_partition_processor.machine.retention import (
 )
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome
-from holdfast_partition_processor.model.event import SUBSCRIBER_CALLED
-from holdfast_partition_processor.model.failed_work import MessageKind, Unconsumed
-from holdfast_partition_processor.model.failures import CANCELLED, KILLED
-from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.release import (
+from holdfast_partition_processor.model.cluster.release import (
     CLEANUP_FORMAT,
     KEPT_FAILURES_FORMAT,
     RESET_FORMAT,
     SCHEDULED_WORKFLOWS_FORMAT,
 )
-from holdfast_partition_processor.model.schedule import RUN_ENDED
+from holdfast_partition_processor.model.failures import CANCELLED, KILLED
+from holdfast_partition_processor.model.features.event import SUBSCRIBER_CALLED
+from holdfast_partition_processor.model.features.schedule import RUN_ENDED
+from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.operations.failed_work import MessageKind, Unconsumed
 from holdfast_proto.journal.framing import MessageType
 from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES, encode_invocation_id
 from holdfast_proto.names.namespaces import local_name

@@ -24,8 +24,8 @@ from holdfast_partition_processor.machine.journal.notification import key_of
 from holdfast_partition_processor.machine.limits import hold_release
 from holdfast_partition_processor.machine.retention import original_input, unread
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.release import EVENTS_FORMAT, READINGS_FORMAT
 from holdfast_partition_processor.model.invocation import Status
-from holdfast_partition_processor.model.release import EVENTS_FORMAT, READINGS_FORMAT
 from holdfast_partition_processor.model.tables import Frame
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb

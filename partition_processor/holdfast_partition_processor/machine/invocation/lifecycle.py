@@ -40,23 +40,7 @@ from holdfast_partition_processor.model.action import (
     StartAttempt,
     SuspendAttempt,
 )
-from holdfast_partition_processor.model.command import (
-    Failure,
-    HandlerType,
-    Invoke,
-    InvokedBy,
-    Kill,
-    LeaveLimit,
-    LimitTaken,
-    WithdrawAttempt,
-)
-from holdfast_partition_processor.model.event import Origin
-from holdfast_partition_processor.model.failures import CANCELLED, KILLED
-from holdfast_partition_processor.model.flow import Flow, Reservation
-from holdfast_partition_processor.model.gathering import MemberPhase
-from holdfast_partition_processor.model.ids import limit_id
-from holdfast_partition_processor.model.invocation import Invocation, LastFailure, Status, Waiting
-from holdfast_partition_processor.model.release import (
+from holdfast_partition_processor.model.cluster.release import (
     NAMESPACES_FORMAT,
     OWNERS_FORMAT,
     RESERVED_STARTS_FORMAT,
@@ -67,9 +51,25 @@ from holdfast_partition_processor.model.release import (
     UNREACHED_APP_FORMAT,
     UNSEEN_CALLS_FORMAT,
 )
-from holdfast_partition_processor.model.spill import RecallInvocation, SpillAttempt
+from holdfast_partition_processor.model.command import (
+    Failure,
+    HandlerType,
+    Invoke,
+    InvokedBy,
+    Kill,
+    LeaveLimit,
+    LimitTaken,
+    WithdrawAttempt,
+)
+from holdfast_partition_processor.model.failures import CANCELLED, KILLED
+from holdfast_partition_processor.model.features.event import Origin
+from holdfast_partition_processor.model.ids import limit_id
+from holdfast_partition_processor.model.invocation import Invocation, LastFailure, Status, Waiting
+from holdfast_partition_processor.model.limits.flow import Flow, Reservation
+from holdfast_partition_processor.model.limits.gathering import MemberPhase
+from holdfast_partition_processor.model.limits.spill import RecallInvocation, SpillAttempt
 from holdfast_partition_processor.model.tables import TimerKind
-from holdfast_partition_processor.model.trace import context_of
+from holdfast_partition_processor.model.telemetry.trace import context_of
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import DETACHED_STEP_MS, HEADER_BYTES, MessageType, pack_header
 from holdfast_proto.names.namespaces import local_name

@@ -24,8 +24,8 @@ from holdfast_partition_processor.machine.retention import retention
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, SuspendAttempt
+from holdfast_partition_processor.model.cluster.release import HELD_PAUSES_FORMAT, UNREACHED_APP_FORMAT
 from holdfast_partition_processor.model.invocation import Status
-from holdfast_partition_processor.model.release import HELD_PAUSES_FORMAT, UNREACHED_APP_FORMAT
 from holdfast_proto.features.workers import NEWER_FIELD
 
 

@@ -1,14 +1,14 @@
-"""Records for which key a call was made, and whether others use it too; `model.erasure` defines the terms."""
+"""Records for which key a call was made, and whether others use it too; `model.operations.erasure` defines the terms."""
 
 from __future__ import annotations
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.release import OWNERS_FORMAT
 from holdfast_partition_processor.model.command import Invoke, InvokedBy
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.release import OWNERS_FORMAT
 
 _INGRESS = InvokedBy.INGRESS  # Enum members are slow to read.
 

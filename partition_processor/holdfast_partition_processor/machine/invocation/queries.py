@@ -12,8 +12,8 @@ from functools import lru_cache
 from holdfast_partition_processor.machine.journal.notification import completion_key
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import InvocationCompleted
+from holdfast_partition_processor.model.features.stream import StreamPart, size_of
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.stream import StreamPart, size_of
 from holdfast_partition_processor.model.tables import Event, TableReader
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, MessageType

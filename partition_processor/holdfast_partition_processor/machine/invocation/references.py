@@ -28,11 +28,11 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.history import HISTORY_START
+from holdfast_partition_processor.model.cluster.release import STABLE_REFERENCES_FORMAT
 from holdfast_partition_processor.model.command import FIRST_FORMAT, Target
-from holdfast_partition_processor.model.history import HISTORY_START
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES, callee_fresh_id, derived_fresh_id
 from holdfast_partition_processor.model.invocation import Invocation, Reset
-from holdfast_partition_processor.model.release import STABLE_REFERENCES_FORMAT
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.names.identifiers import renewed_seed, seed_of
 

@@ -25,13 +25,13 @@ from holdfast_partition_processor.machine.retention import late_results, unread
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, SuspendAttempt
-from holdfast_partition_processor.model.failures import CANCELLED
-from holdfast_partition_processor.model.invocation import Status
-from holdfast_partition_processor.model.release import (
+from holdfast_partition_processor.model.cluster.release import (
     KEPT_CANCELLATIONS_FORMAT,
     SHARED_WORK_FORMAT,
     SIGNAL_RECORDS_FORMAT,
 )
+from holdfast_partition_processor.model.failures import CANCELLED
+from holdfast_partition_processor.model.invocation import Status
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import SIGNAL_CANCEL, SIGNAL_FIRST_AWAKEABLE, MessageType
 

@@ -1,4 +1,4 @@
-"""Reads and writes the stored queues; `model.spill` describes them.
+"""Reads and writes the stored queues; `model.limits.spill` describes them.
 
 A spilled call's row has its `queue_entry`, and `InvocationUpdate.save` keeps the queue in step with that row.
 """
@@ -11,7 +11,7 @@ from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import CallSpilled, StartAttempt
 from holdfast_partition_processor.model.invocation import Invocation, Status, place_of
-from holdfast_partition_processor.model.spill import (
+from holdfast_partition_processor.model.limits.spill import (
     GROUP_BYTES,
     QUEUE_ID_BYTES,
     QueueKey,

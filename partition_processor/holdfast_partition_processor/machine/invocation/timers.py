@@ -13,9 +13,9 @@ from holdfast_partition_processor.machine.limits import deadlocks, holds, permit
 from holdfast_partition_processor.machine.objects import promises, state_expiry
 from holdfast_partition_processor.machine.retention import retention
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.release import EXPIRY_FAILURE_FORMAT
 from holdfast_partition_processor.model.command import Failure, HandlerType, TimerFired
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.release import EXPIRY_FAILURE_FORMAT
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_proto.journal.framing import MessageType
 

@@ -25,11 +25,11 @@ from holdfast_partition_processor.machine.journal.plain_commands import Output
 from holdfast_partition_processor.machine.limits import permits, reservations
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import ForwardNotifications, StallChanged
+from holdfast_partition_processor.model.cluster.release import SIGNAL_RECORDS_FORMAT, UNCONSUMED_MESSAGES_FORMAT
 from holdfast_partition_processor.model.command import Failure
-from holdfast_partition_processor.model.flow import StepPermit
+from holdfast_partition_processor.model.features.stream import StreamState
 from holdfast_partition_processor.model.invocation import QUEUED, STALLED, TRANSITIONS, Invocation, Status
-from holdfast_partition_processor.model.release import SIGNAL_RECORDS_FORMAT, UNCONSUMED_MESSAGES_FORMAT
-from holdfast_partition_processor.model.stream import StreamState
+from holdfast_partition_processor.model.limits.flow import StepPermit
 from holdfast_partition_processor.model.tables import Event
 from holdfast_proto.journal.framing import pack_header
 

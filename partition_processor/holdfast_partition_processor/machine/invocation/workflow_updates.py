@@ -25,9 +25,9 @@ from holdfast_partition_processor.machine.reset import earlier_runs
 from holdfast_partition_processor.machine.retention import retention
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.release import READINGS_FORMAT, size_failure
 from holdfast_partition_processor.model.ids import workflow_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.release import READINGS_FORMAT, size_failure
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features.workflow_messages import START_HEADER, UPDATE_SIGNAL, UPDATES_WAITING_MAX
 from holdfast_proto.journal.framing import FRAME_BYTES_MAX, HEADER, HEADER_BYTES, MessageType

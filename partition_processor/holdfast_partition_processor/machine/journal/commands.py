@@ -42,6 +42,12 @@ from holdfast_partition_processor.machine.objects import lists, promises
 from holdfast_partition_processor.machine.objects.state_expiry import store_with_ttl
 from holdfast_partition_processor.machine.retention import key_expiry, scratch
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.release import (
+    NAMESPACES_FORMAT,
+    READINGS_FORMAT,
+    SHARED_WORK_FORMAT,
+    SPREAD_CALLS_FORMAT,
+)
 from holdfast_partition_processor.model.command import (
     Attach,
     Cancel,
@@ -55,6 +61,7 @@ from holdfast_partition_processor.model.command import (
     ResponseSink,
     StoredFrame,
 )
+from holdfast_partition_processor.model.features.scope import within
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_partition_processor.model.ids import (
     NO_CALLEE,
@@ -63,15 +70,8 @@ from holdfast_partition_processor.model.ids import (
     invocation_id_of,
     workflow_id,
 )
-from holdfast_partition_processor.model.release import (
-    NAMESPACES_FORMAT,
-    READINGS_FORMAT,
-    SHARED_WORK_FORMAT,
-    SPREAD_CALLS_FORMAT,
-)
-from holdfast_partition_processor.model.scope import within
 from holdfast_partition_processor.model.tables import Promise, TimerKind
-from holdfast_partition_processor.model.trace import TRACEPARENT, TRACESTATE
+from holdfast_partition_processor.model.telemetry.trace import TRACEPARENT, TRACESTATE
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features.workflow_messages import split_start
 from holdfast_proto.journal.framing import SIGNAL_CANCEL, completion_of, value_prefix

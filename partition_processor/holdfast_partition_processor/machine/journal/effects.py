@@ -44,10 +44,10 @@ from holdfast_partition_processor.machine.retention import scratch, unread
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import AbortAttempt, EffectsStored
+from holdfast_partition_processor.model.cluster.release import ENDINGS_FORMAT, FRAME_FORMATS
 from holdfast_partition_processor.model.failures import CANCELLED
 from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_partition_processor.model.invocation import OWN_PROTOCOL, LastFailure, Status, Waiting
-from holdfast_partition_processor.model.release import ENDINGS_FORMAT, FRAME_FORMATS
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import HEADER_BYTES, MessageType

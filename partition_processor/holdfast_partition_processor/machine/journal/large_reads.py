@@ -9,8 +9,8 @@ from __future__ import annotations
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.release import LARGE_READS_FORMAT
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.release import LARGE_READS_FORMAT
 from holdfast_partition_processor.model.tables import Frame
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, MessageType

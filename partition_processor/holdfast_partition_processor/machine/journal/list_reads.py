@@ -16,9 +16,9 @@ from holdfast_partition_processor.machine.invocation.update import InvocationUpd
 from holdfast_partition_processor.machine.journal.notification import completion
 from holdfast_partition_processor.machine.objects import lists
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.release import SIZES_FORMAT, size_failure
+from holdfast_partition_processor.model.features.state_list import ListHead
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.release import SIZES_FORMAT, size_failure
-from holdfast_partition_processor.model.state_list import ListHead
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, MessageType
 

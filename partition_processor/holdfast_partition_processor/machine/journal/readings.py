@@ -9,7 +9,7 @@ from __future__ import annotations
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.journal.marks import Mark
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.release import READINGS_FORMAT
+from holdfast_partition_processor.model.cluster.release import READINGS_FORMAT
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import FRAME_BYTES_MAX, HEADER, HEADER_BYTES, MessageType, encode_frame, is_command
 

@@ -29,8 +29,8 @@ from holdfast_partition_processor.machine.invocation.update import InvocationUpd
 from holdfast_partition_processor.machine.journal.notification import completion_key
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import StepStartDecided
+from holdfast_partition_processor.model.cluster.release import DETACHED_STEPS_FORMAT, INCREMENTS_FORMAT
 from holdfast_partition_processor.model.frame_body import INCREMENTS_BYTES_MAX
-from holdfast_partition_processor.model.release import DETACHED_STEPS_FORMAT, INCREMENTS_FORMAT
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.journal.framing import STEP_INCREMENTS_MAX
 

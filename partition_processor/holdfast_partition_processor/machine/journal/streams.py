@@ -1,4 +1,4 @@
-"""Stores an invocation's stream: the items that a handler and its steps emit for readers. See `model.stream`.
+"""Stores an invocation's stream: the items that a handler and its steps emit for readers. See `model.features.stream`.
 
 A replayed handler emits the same items again, with their position, so those already stored are skipped. A step that
 runs again may emit different items, so its frame is flagged and its earlier items are retracted.
@@ -14,8 +14,7 @@ from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import StreamGrew
-from holdfast_partition_processor.model.frame_body import InvalidFrame
-from holdfast_partition_processor.model.stream import (
+from holdfast_partition_processor.model.features.stream import (
     DEFAULT_RETENTION_MS,
     DROPPED_STEPS,
     STEP_OFFSETS_MAX,
@@ -24,6 +23,7 @@ from holdfast_partition_processor.model.stream import (
     StreamState,
     size_of,
 )
+from holdfast_partition_processor.model.frame_body import InvalidFrame
 from holdfast_proto import endpoint_pb2 as ep
 
 RETENTION_MS_MAX = 10 * 365 * 24 * 3_600_000

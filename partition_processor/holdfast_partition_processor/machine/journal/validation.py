@@ -14,8 +14,10 @@ from holdfast_partition_processor.machine.journal import plain_commands, step_re
 from holdfast_partition_processor.machine.journal.plain_commands import PlainCommand
 from holdfast_partition_processor.machine.journal.step_results import StepResult
 from holdfast_partition_processor.machine.retention import scratch
-from holdfast_partition_processor.model import scope
+from holdfast_partition_processor.model.cluster.release import FRAME_FORMATS
 from holdfast_partition_processor.model.command import HandlerType, ParsedFrame
+from holdfast_partition_processor.model.features import scope
+from holdfast_partition_processor.model.features.stream import ITEM_BYTES_MAX
 from holdfast_partition_processor.model.frame_body import (
     PROMISE_NAME_BYTES_MAX,
     SIGNAL_NAME_BYTES_MAX,
@@ -27,8 +29,6 @@ from holdfast_partition_processor.model.frame_body import (
 )
 from holdfast_partition_processor.model.ids import idempotency_key_from, idempotent_id, workflow_id
 from holdfast_partition_processor.model.invocation import Waiting
-from holdfast_partition_processor.model.release import FRAME_FORMATS
-from holdfast_partition_processor.model.stream import ITEM_BYTES_MAX
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features import events

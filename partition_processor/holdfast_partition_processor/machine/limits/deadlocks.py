@@ -28,10 +28,10 @@ from holdfast_partition_processor.machine.limits.limit_queue import waiter_key
 from holdfast_partition_processor.machine.objects import locks
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.gathering import MemberPhase
-from holdfast_partition_processor.model.hold import Node, NodeKind, Victim
 from holdfast_partition_processor.model.ids import limit_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.limits.gathering import MemberPhase
+from holdfast_partition_processor.model.limits.hold import Node, NodeKind, Victim
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL, MessageType
 from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES

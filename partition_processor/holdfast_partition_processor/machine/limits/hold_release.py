@@ -23,11 +23,11 @@ from holdfast_partition_processor.machine.invocation.update import InvocationUpd
 from holdfast_partition_processor.machine.limits import permits, retained_permits
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.flow import ALL_STEPS
-from holdfast_partition_processor.model.gathering import MemberPhase, Membership
-from holdfast_partition_processor.model.hold import Hold, LeftHold
 from holdfast_partition_processor.model.ids import limit_id, partition_of_id
 from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.limits.flow import ALL_STEPS
+from holdfast_partition_processor.model.limits.gathering import MemberPhase, Membership
+from holdfast_partition_processor.model.limits.hold import Hold, LeftHold
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, MessageType

@@ -18,10 +18,10 @@ from holdfast_partition_processor.machine.invocation.update import load
 from holdfast_partition_processor.machine.limits import hold_release, holders, holds
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.flow import NO_LIMIT, LimitState
-from holdfast_partition_processor.model.hold import Hold, Holder
+from holdfast_partition_processor.model.cluster.upgrade import offline_format
 from holdfast_partition_processor.model.ids import limit_id, partition_of_id
-from holdfast_partition_processor.model.upgrade import offline_format
+from holdfast_partition_processor.model.limits.flow import NO_LIMIT, LimitState
+from holdfast_partition_processor.model.limits.hold import Hold, Holder
 
 HoldMessage: TypeAlias = c.TakeLimit | c.LeaveLimit | c.ReleaseHold | c.LendHold
 TICKETS_SKIPPED = 1 << 32

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.flow import LimitState
-from holdfast_partition_processor.model.hold import INDEXES_MAX, WAITERS_MAX, Holder, HoldRequest
+from holdfast_partition_processor.model.limits.flow import LimitState
+from holdfast_partition_processor.model.limits.hold import INDEXES_MAX, WAITERS_MAX, Holder, HoldRequest
 from holdfast_proto.names.namespaces import local_name
 
 SEARCH_INTERVAL_MS = 20_000

@@ -34,11 +34,11 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import LimitWaited
 from holdfast_partition_processor.model.failures import PERMIT_WITHDRAWN
-from holdfast_partition_processor.model.flow import NO_LIMIT, Flow, Use
 from holdfast_partition_processor.model.frame_body import InvalidFrame
-from holdfast_partition_processor.model.hold import FIRST_TICKET, HOLDS_MAX, INDEXES_MAX, Hold, HoldRequest
 from holdfast_partition_processor.model.ids import limit_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.limits.flow import NO_LIMIT, Flow, Use
+from holdfast_partition_processor.model.limits.hold import FIRST_TICKET, HOLDS_MAX, INDEXES_MAX, Hold, HoldRequest
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import MessageType

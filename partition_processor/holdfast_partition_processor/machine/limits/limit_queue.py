@@ -23,7 +23,8 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.flow import (
+from holdfast_partition_processor.model.cluster.release import RESERVED_STARTS_FORMAT
+from holdfast_partition_processor.model.limits.flow import (
     PRIORITY_FIRST,
     PRIORITY_LAST,
     PRIORITY_RESUMED,
@@ -31,7 +32,6 @@ from holdfast_partition_processor.model.flow import (
     LimitState,
     Waiter,
 )
-from holdfast_partition_processor.model.release import RESERVED_STARTS_FORMAT
 
 NO_ROUNDS = (0,) * (PRIORITY_LAST + 1)
 SORTED_AHEAD = 4

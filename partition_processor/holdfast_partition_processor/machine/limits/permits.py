@@ -26,7 +26,14 @@ from holdfast_partition_processor.machine.limits.rules import record_step_declar
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import LimitServed
-from holdfast_partition_processor.model.flow import (
+from holdfast_partition_processor.model.cluster.release import (
+    BOUNDED_SERVING_FORMAT,
+    RESERVED_STARTS_FORMAT,
+    UNREACHED_APP_FORMAT,
+)
+from holdfast_partition_processor.model.ids import limit_id, partition_of_id
+from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.limits.flow import (
     PAUSE_MS_MAX,
     PRIORITY_RESUMED,
     Flow,
@@ -37,14 +44,7 @@ from holdfast_partition_processor.model.flow import (
     Use,
     Waiter,
 )
-from holdfast_partition_processor.model.hold import Holder, HoldRequest
-from holdfast_partition_processor.model.ids import limit_id, partition_of_id
-from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.release import (
-    BOUNDED_SERVING_FORMAT,
-    RESERVED_STARTS_FORMAT,
-    UNREACHED_APP_FORMAT,
-)
+from holdfast_partition_processor.model.limits.hold import Holder, HoldRequest
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES
 

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from holdfast_partition_processor.model.flow import RATE_MAX, Limit, LimitState
+from holdfast_partition_processor.model.limits.flow import RATE_MAX, Limit, LimitState
 
 SLOTS = 25
 PACED_US_MAX = 2**63 - 1

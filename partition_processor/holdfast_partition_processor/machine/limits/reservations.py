@@ -24,8 +24,8 @@ from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import RenewalDecided
-from holdfast_partition_processor.model.flow import GRANT_VALID_MS, Grant, Reservation
 from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.limits.flow import GRANT_VALID_MS, Grant, Reservation
 
 
 def with_grant(context: ApplyContext, row: Invocation, grant: Grant) -> Invocation:

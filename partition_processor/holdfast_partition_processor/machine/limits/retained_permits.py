@@ -19,9 +19,9 @@ from holdfast_partition_processor.machine.limits import permits
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import PermitsRetained
-from holdfast_partition_processor.model.flow import ALL_STEPS
+from holdfast_partition_processor.model.cluster.release import RETAINED_PERMITS_FORMAT
 from holdfast_partition_processor.model.ids import limit_id
-from holdfast_partition_processor.model.release import RETAINED_PERMITS_FORMAT
+from holdfast_partition_processor.model.limits.flow import ALL_STEPS
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import DETACHED_STEP_MS, HEADER, HEADER_BYTES, MessageType
 from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES

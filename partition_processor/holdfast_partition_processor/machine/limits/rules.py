@@ -22,8 +22,8 @@ from holdfast_partition_processor.catalog.rule_book import RuleBook
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.flow import PERIOD_MS_MAX, Flow, LimitState, StepDeclaration, Use
 from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.limits.flow import PERIOD_MS_MAX, Flow, LimitState, StepDeclaration, Use
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import HEADER_BYTES
 from holdfast_proto.names.namespaces import namespace_of

@@ -27,7 +27,15 @@ from holdfast_partition_processor.machine.invocation.update import InvocationUpd
 from holdfast_partition_processor.machine.limits import permits, reservations, retained_permits
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.action import LimitWaited, StepAdmitted
-from holdfast_partition_processor.model.flow import (
+from holdfast_partition_processor.model.cluster.release import (
+    RESERVED_STARTS_FORMAT,
+    RETAINED_PERMITS_FORMAT,
+    STEP_QUEUEING_FORMAT,
+)
+from holdfast_partition_processor.model.frame_body import InvalidFrame
+from holdfast_partition_processor.model.ids import limit_id
+from holdfast_partition_processor.model.invocation import Status
+from holdfast_partition_processor.model.limits.flow import (
     GRANT_VALID_MS,
     NAME_CHARACTERS_MAX,
     PAUSE_MS_MAX,
@@ -37,14 +45,6 @@ from holdfast_partition_processor.model.flow import (
     Grant,
     StepPermit,
     Use,
-)
-from holdfast_partition_processor.model.frame_body import InvalidFrame
-from holdfast_partition_processor.model.ids import limit_id
-from holdfast_partition_processor.model.invocation import Status
-from holdfast_partition_processor.model.release import (
-    RESERVED_STARTS_FORMAT,
-    RETAINED_PERMITS_FORMAT,
-    STEP_QUEUEING_FORMAT,
 )
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.names.namespaces import qualify

@@ -25,11 +25,11 @@ from holdfast_partition_processor.machine.schedules import apply_drop_schedule
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import AbortAttempt, DeploymentsChanged
-from holdfast_partition_processor.model.event import TOPIC_ID_BYTES
-from holdfast_partition_processor.model.flow import LimitState
+from holdfast_partition_processor.model.features.event import TOPIC_ID_BYTES
 from holdfast_partition_processor.model.ids import producer_suffix
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.namespace import (
+from holdfast_partition_processor.model.limits.flow import LimitState
+from holdfast_partition_processor.model.operations.namespace import (
     Content,
 )
 from holdfast_partition_processor.model.tables import TimerKind

@@ -23,8 +23,8 @@ from holdfast_partition_processor.machine.namespaces import contents
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome
-from holdfast_partition_processor.model.job import JOB_ID_BYTES_MAX, JobPart, JobProgress, PartStage
-from holdfast_partition_processor.model.namespace import (
+from holdfast_partition_processor.model.operations.job import JOB_ID_BYTES_MAX, JobPart, JobProgress, PartStage
+from holdfast_partition_processor.model.operations.namespace import (
     NO_RECORD,
     CloseNamespace,
     DeleteContent,

@@ -1,4 +1,4 @@
-"""Appends to, trims and reads the lists of an object; `model.state_list` describes their rows.
+"""Appends to, trims and reads the lists of an object; `model.features.state_list` describes their rows.
 
 A replay must get the items that the first run got, although the journal has only their positions. So each read *pins*
 its first position in LIST_READERS until the invocation completes or takes a checkpoint. A trim takes effect at once for
@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.state_list import SEGMENT_ITEMS, ListHead, ListItem, item_key, list_id
+from holdfast_partition_processor.model.features.state_list import SEGMENT_ITEMS, ListHead, ListItem, item_key, list_id
 from holdfast_partition_processor.model.tables import Storage, TableReader
 
 POSITION_BYTES = 8

@@ -26,11 +26,11 @@ from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.machine.retention import unconsumed
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.release import PROMISE_TERMS_FORMAT, UNCONSUMED_MESSAGES_FORMAT
 from holdfast_partition_processor.model.command import Failure, HandlerType, InvokedBy, ResponseSink, Target
-from holdfast_partition_processor.model.failed_work import MessageKind, Unconsumed
 from holdfast_partition_processor.model.ids import workflow_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.release import PROMISE_TERMS_FORMAT, UNCONSUMED_MESSAGES_FORMAT
+from holdfast_partition_processor.model.operations.failed_work import MessageKind, Unconsumed
 from holdfast_partition_processor.model.tables import Promise, PromiseTerm, TimerKind
 from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES, encode_invocation_id
 

@@ -10,7 +10,7 @@ import hashlib
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.release import EDITED_EXPIRY_FORMAT
+from holdfast_partition_processor.model.cluster.release import EDITED_EXPIRY_FORMAT
 from holdfast_partition_processor.model.tables import Expiring, StateKey, TimerKind
 from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES
 

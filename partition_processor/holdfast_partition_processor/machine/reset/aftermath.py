@@ -13,7 +13,7 @@ from itertools import takewhile
 from operator import attrgetter
 
 from holdfast_partition_processor.machine.reset.recorded_run import Entry, RecordedRun
-from holdfast_partition_processor.model.release import FAILURE_CAUSES_FORMAT, STEP_REFERENCES_FORMAT
+from holdfast_partition_processor.model.cluster.release import FAILURE_CAUSES_FORMAT, STEP_REFERENCES_FORMAT
 from holdfast_proto.journal.framing import MessageType as M
 
 STANDING_STEPS_MAX = 1_000

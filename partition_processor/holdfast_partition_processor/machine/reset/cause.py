@@ -14,9 +14,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from holdfast_partition_processor.machine.reset.recorded_run import Entry, RecordedRun
+from holdfast_partition_processor.model.cluster.release import FAILURE_CAUSES_FORMAT
 from holdfast_partition_processor.model.command import Failure
 from holdfast_partition_processor.model.failures import CANCELLED, KILLED, PERMIT_WITHDRAWN
-from holdfast_partition_processor.model.release import FAILURE_CAUSES_FORMAT
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import MessageType as M
 from holdfast_proto.journal.journal_commands import OnReset, commands_where

@@ -19,9 +19,9 @@ from holdfast_partition_processor.machine.invocation.update import InvocationUpd
 from holdfast_partition_processor.machine.retention import kept_failures, retention, scratch
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import StallChanged
+from holdfast_partition_processor.model.cluster.release import KEPT_FAILURES_FORMAT
 from holdfast_partition_processor.model.command import Failure
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.release import KEPT_FAILURES_FORMAT
 from holdfast_proto.names.identifiers import encode_invocation_id, seed_of
 
 ENTRIES_MAX = 20_000

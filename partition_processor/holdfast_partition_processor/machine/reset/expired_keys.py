@@ -8,7 +8,7 @@ from hashlib import blake2b
 from holdfast_partition_processor.machine.reset.recorded_run import Entry, RecordedRun, listed
 from holdfast_partition_processor.machine.retention import key_expiry
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.failed_work import DEFAULT_RETENTION_MS
+from holdfast_partition_processor.model.operations.failed_work import DEFAULT_RETENTION_MS
 from holdfast_proto.features import events
 from holdfast_proto.journal.framing import MessageType as M
 from holdfast_proto.journal.journal_commands import CALLS

@@ -17,10 +17,10 @@ from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.reset.cause import find_cause
 from holdfast_partition_processor.machine.reset.recorded_run import RecordedRun
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.counts import FailureCause
+from holdfast_partition_processor.model.cluster.release import CALLEE_REMEDIES_FORMAT, FAILURE_CAUSES_FORMAT
 from holdfast_partition_processor.model.failures import CANCELLED, KILLED
 from holdfast_partition_processor.model.invocation import Invocation, LastFailure, Status
-from holdfast_partition_processor.model.release import CALLEE_REMEDIES_FORMAT, FAILURE_CAUSES_FORMAT
+from holdfast_partition_processor.model.telemetry.counts import FailureCause
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, is_notification
 

@@ -7,8 +7,8 @@ and a restart sends the calls again. A superseded call is never repeated, since 
 from __future__ import annotations
 
 from holdfast_partition_processor.model.failures import KILLED
-from holdfast_partition_processor.model.gathering import MemberPhase
 from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.limits.gathering import MemberPhase
 from holdfast_proto.names.identifiers import encode_invocation_id
 
 

@@ -37,15 +37,15 @@ from holdfast_partition_processor.machine.reset.state import StatePlan, plan_sta
 from holdfast_partition_processor.machine.retention import kept_state, late_results, unconsumed
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
-from holdfast_partition_processor.model.command import HandlerType
-from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.release import (
+from holdfast_partition_processor.model.cluster.release import (
     FAILURE_CAUSES_FORMAT,
     KEPT_CANCELLATIONS_FORMAT,
     KEPT_FAILURES_FORMAT,
     MARKED_STEPS_FORMAT,
     STANDING_WORK_FORMAT,
 )
+from holdfast_partition_processor.model.command import HandlerType
+from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_proto.features.endings import StandingWork, reasons_for
 from holdfast_proto.journal.framing import MessageType as M
 from holdfast_proto.journal.journal_commands import CALLS

@@ -13,9 +13,9 @@ from google.protobuf.message import DecodeError
 from holdfast_partition_processor.machine.ending.standing_work import WITH_EFFECT
 from holdfast_partition_processor.machine.journal.validation import RULES
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.features.scope import within
 from holdfast_partition_processor.model.ids import NO_CALLEE, workflow_id
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.scope import within
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL, is_notification
 from holdfast_proto.journal.framing import MessageType as M

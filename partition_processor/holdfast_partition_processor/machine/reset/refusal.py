@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from holdfast_partition_processor.machine.reset.plan import Planner, ResetPlan, ResetRefused
 from holdfast_partition_processor.machine.reset.recorded_run import Entry, listed
 from holdfast_partition_processor.model.action import Outcome
-from holdfast_partition_processor.model.release import FAILURE_CAUSES_FORMAT
+from holdfast_partition_processor.model.cluster.release import FAILURE_CAUSES_FORMAT
 from holdfast_proto.names.identifiers import encode_invocation_id
 
 _STEPS_SHOWN_MAX = 10

@@ -13,9 +13,9 @@ from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.ending import standing_work
 from holdfast_partition_processor.machine.reset.earlier_runs import ENTRIES_MAX
 from holdfast_partition_processor.machine.reset.recorded_run import RecordedRun
+from holdfast_partition_processor.model.cluster.release import STANDING_WORK_FORMAT
 from holdfast_partition_processor.model.failures import KILLED
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.release import STANDING_WORK_FORMAT
 from holdfast_partition_processor.model.tables import TableReader
 from holdfast_proto.features.endings import reasons_for
 from holdfast_proto.names.identifiers import encode_invocation_id

@@ -46,9 +46,13 @@ from holdfast_partition_processor.machine.retention import gone_callees, kept_st
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import DetachedStepsKilled, Outcome, StallChanged
+from holdfast_partition_processor.model.cluster.release import (
+    CALLEE_REMEDIES_FORMAT,
+    GONE_CALLEES_FORMAT,
+    KEPT_FAILURES_FORMAT,
+)
 from holdfast_partition_processor.model.failures import KILLED
 from holdfast_partition_processor.model.invocation import Invocation, Reset, Status
-from holdfast_partition_processor.model.release import CALLEE_REMEDIES_FORMAT, GONE_CALLEES_FORMAT, KEPT_FAILURES_FORMAT
 from holdfast_proto.journal.framing import MessageType as M
 from holdfast_proto.journal.journal_commands import CALLS, OnReset, commands_where
 from holdfast_proto.names.identifiers import decode_invocation_id, encode_invocation_id, seed_of

@@ -41,10 +41,10 @@ from holdfast_partition_processor.machine.retention import scratch, unconsumed
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, StallChanged
+from holdfast_partition_processor.model.cluster.release import STABLE_REFERENCES_FORMAT
 from holdfast_partition_processor.model.failures import KILLED
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.release import STABLE_REFERENCES_FORMAT
 from holdfast_partition_processor.model.tables import Storage
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, SIGNAL_CANCEL, MessageType

@@ -19,8 +19,8 @@ from holdfast_partition_processor.machine.journal.validation import RULES
 from holdfast_partition_processor.machine.retention import unconsumed
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.failed_work import MessageKind, Unconsumed
 from holdfast_partition_processor.model.invocation import Invocation, LastFailure, Status
+from holdfast_partition_processor.model.operations.failed_work import MessageKind, Unconsumed
 from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, MessageType
 from holdfast_proto.names.identifiers import encode_invocation_id
 

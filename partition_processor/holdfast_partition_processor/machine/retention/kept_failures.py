@@ -15,16 +15,16 @@ from operator import itemgetter
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.release import KEPT_FAILURES_FORMAT
 from holdfast_partition_processor.model.command import HandlerType
-from holdfast_partition_processor.model.failed_work import (
+from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.operations.failed_work import (
     DEFAULT_RETENTION_MS,
     FAILURE_RETENTION_MS,
     FailureBounds,
     FailureRules,
     SetFailureRules,
 )
-from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.release import KEPT_FAILURES_FORMAT
 
 BYTES_MAX = 256 * 1024 * 1024
 """The cap for one partition, before compression. It holds about 100,000 ordinary failures."""

@@ -15,9 +15,9 @@ from holdfast_partition_processor.machine.objects import promises
 from holdfast_partition_processor.machine.objects.state_expiry import store_with_ttl
 from holdfast_partition_processor.machine.retention import kept_failures
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.failed_work import KeptRow
+from holdfast_partition_processor.model.features.state_list import item_key, list_id
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.state_list import item_key, list_id
+from holdfast_partition_processor.model.operations.failed_work import KeptRow
 
 ROWS_MAX, BYTES_MAX = 20_000, 32 * 1024 * 1024
 """The most that is kept for one run. One command moves it, which blocks the partition."""

@@ -10,8 +10,8 @@ from __future__ import annotations
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.failed_work import DEFAULT_RETENTION_MS
-from holdfast_partition_processor.model.release import KEPT_FAILURES_FORMAT
+from holdfast_partition_processor.model.cluster.release import KEPT_FAILURES_FORMAT
+from holdfast_partition_processor.model.operations.failed_work import DEFAULT_RETENTION_MS
 
 _PREFIX = b"key "
 _RETENTION, _EXPIRY = _PREFIX + b"retention ", _PREFIX + b"expiry "

@@ -12,8 +12,8 @@ from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.machine.journal.notification import completion_key
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.release import RESET_FORMAT
 from holdfast_partition_processor.model.command import InvocationResponse
-from holdfast_partition_processor.model.release import RESET_FORMAT
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import MessageType
 

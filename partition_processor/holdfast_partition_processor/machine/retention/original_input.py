@@ -16,10 +16,10 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.release import INPUT_DIGEST_FORMAT
 from holdfast_partition_processor.model.command import Invoke, InvokedBy
 from holdfast_partition_processor.model.ids import UUID_BYTES
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.release import INPUT_DIGEST_FORMAT
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features.events import CODED_AT_RANDOM, CODED_HEADER, EVENT_HEADER
 from holdfast_proto.journal.framing import CODEC_MARK, HEADER_BYTES

@@ -40,10 +40,10 @@ from holdfast_partition_processor.machine.retention import (
     scratch,
 )
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.release import RESULT_IN_JOURNAL_FORMAT, STABLE_REFERENCES_FORMAT
 from holdfast_partition_processor.model.command import HandlerType
-from holdfast_partition_processor.model.failed_work import DropFailures
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.release import RESULT_IN_JOURNAL_FORMAT, STABLE_REFERENCES_FORMAT
+from holdfast_partition_processor.model.operations.failed_work import DropFailures
 from holdfast_partition_processor.model.tables import TimerKind
 
 DROPPED_AT_ONCE = 200

@@ -20,10 +20,10 @@ from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.history import HISTORY_START
+from holdfast_partition_processor.model.cluster.pause import paused_since_ms
 from holdfast_partition_processor.model.frame_body import InvalidFrame
-from holdfast_partition_processor.model.history import HISTORY_START
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.pause import paused_since_ms
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.names.scratch import parse_folder
 

@@ -20,9 +20,9 @@ from holdfast_partition_processor.machine.retention import kept_failures
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import StallChanged
-from holdfast_partition_processor.model.failed_work import MessageKind, Unconsumed
+from holdfast_partition_processor.model.cluster.release import UNCONSUMED_MESSAGES_FORMAT
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.release import UNCONSUMED_MESSAGES_FORMAT
+from holdfast_partition_processor.model.operations.failed_work import MessageKind, Unconsumed
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import HEADER_BYTES, MessageType, pack_header
 

@@ -22,10 +22,10 @@ from holdfast_partition_processor.machine.journal.notification import completion
 from holdfast_partition_processor.machine.objects import promises
 from holdfast_partition_processor.machine.retention import unconsumed
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.release import UNCONSUMED_MESSAGES_FORMAT
 from holdfast_partition_processor.model.command import HandlerType
-from holdfast_partition_processor.model.failed_work import MessageKind, Unconsumed
 from holdfast_partition_processor.model.invocation import Invocation
-from holdfast_partition_processor.model.release import UNCONSUMED_MESSAGES_FORMAT
+from holdfast_partition_processor.model.operations.failed_work import MessageKind, Unconsumed
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import (

@@ -9,7 +9,7 @@ from holdfast_partition_processor.invoker.attempt.attempt import Phase
 from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
 from holdfast_partition_processor.invoker.queue.fair_queue import Backlog
 from holdfast_partition_processor.model.command import HandlerType, InvokedBy
-from holdfast_partition_processor.model.flow import Flow
+from holdfast_partition_processor.model.limits.flow import Flow
 from tests.partition_processor.invoker.conftest import INPUT, Bench
 
 

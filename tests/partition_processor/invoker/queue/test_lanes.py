@@ -9,8 +9,8 @@ import pytest
 
 from holdfast_partition_processor.invoker.attempt.attempt import QUEUED
 from holdfast_partition_processor.invoker.queue.lanes import Lane, LaneKey, LaneOrder
-from holdfast_partition_processor.model.flow import LOW_PRIORITY_INTERVAL
 from holdfast_partition_processor.model.invocation import Place
+from holdfast_partition_processor.model.limits.flow import LOW_PRIORITY_INTERVAL
 
 HIGH, NORMAL, LOW = 1, 3, 5
 _sequence = count()

@@ -9,8 +9,8 @@ import pytest
 from holdfast_partition_processor.invoker.queue import app_capacity, move_budget, paced_lanes
 from holdfast_partition_processor.invoker.queue.attempt_queue import UNCHECKED_STARTS
 from holdfast_partition_processor.model import command as c
-from holdfast_partition_processor.model.flow import Limit, Use
 from holdfast_partition_processor.model.invocation import Status
+from holdfast_partition_processor.model.limits.flow import Limit, Use
 from tests.partition_processor.invoker.queue.test_stored_queues import RESULT, Site
 from tests.partition_processor.leader.fakes import loop_iterations
 from tests.waiting import SECONDS_MAX

@@ -10,10 +10,10 @@ from holdfast_partition_processor.invoker.queue import grant_holders, renewals
 from holdfast_partition_processor.machine.limits import rate
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.flow import Grant, Limit, Use
+from holdfast_partition_processor.model.cluster.release import RESERVED_STARTS_FORMAT, required_format
 from holdfast_partition_processor.model.ids import limit_id
 from holdfast_partition_processor.model.invocation import Status
-from holdfast_partition_processor.model.release import RESERVED_STARTS_FORMAT, required_format
+from holdfast_partition_processor.model.limits.flow import Grant, Limit, Use
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import MessageType as M
 from tests.partition_processor.invoker.fake_endpoint import frame, propose, run

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.invoker.queue.slots import Slots
-from holdfast_partition_processor.model.namespace import Namespace, Quotas
+from holdfast_partition_processor.model.operations.namespace import Namespace, Quotas
 from holdfast_proto.names.namespaces import qualify
 
 FLOOD = [qualify("staging", f"s{number}") for number in range(20)]

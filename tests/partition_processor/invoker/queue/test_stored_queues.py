@@ -23,13 +23,13 @@ from holdfast_partition_processor.machine.repartition import rewrite_rows
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.division import Family
+from holdfast_partition_processor.model.cluster.division import Family
+from holdfast_partition_processor.model.cluster.release import SPILL_FORMAT
 from holdfast_partition_processor.model.failures import CANCELLED
-from holdfast_partition_processor.model.flow import Flow, Limit, LimitRules, Use
 from holdfast_partition_processor.model.ids import limit_id
 from holdfast_partition_processor.model.invocation import Status
-from holdfast_partition_processor.model.namespace import CloseNamespace, Content, DeleteContent
-from holdfast_partition_processor.model.release import SPILL_FORMAT
+from holdfast_partition_processor.model.limits.flow import Flow, Limit, LimitRules, Use
+from holdfast_partition_processor.model.operations.namespace import CloseNamespace, Content, DeleteContent
 from holdfast_partition_processor.simulation.queue_checks import queue_faults
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import admin_pb2

@@ -9,7 +9,7 @@ from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
 from holdfast_partition_processor.invoker.takeover import step_search
 from holdfast_partition_processor.model.action import StartAttempt
 from holdfast_partition_processor.model.command import GiveUp, HttpEndpoint
-from holdfast_partition_processor.model.flow import Flow
+from holdfast_partition_processor.model.limits.flow import Flow
 from tests.partition_processor.endpoints import http_bench as http
 from tests.partition_processor.invoker import played_app
 from tests.partition_processor.invoker.takeover.test_paused_attempts import Process, opened

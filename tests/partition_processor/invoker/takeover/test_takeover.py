@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from holdfast_partition_processor.invoker.takeover import inventory, step_search
 from holdfast_partition_processor.model.action import StartAttempt, SuspendAttempt
 from holdfast_partition_processor.model.command import WithdrawAttempt
-from holdfast_partition_processor.model.flow import Flow
+from holdfast_partition_processor.model.limits.flow import Flow
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.journal.framing import MessageType as M
 from holdfast_proto.journal.framing import encode_frame, split_frames

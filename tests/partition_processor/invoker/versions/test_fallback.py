@@ -13,8 +13,8 @@ from holdfast_partition_processor.invoker.versions import version_health
 from holdfast_partition_processor.invoker.versions.fallback import OVERFLOW_MS
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.action import StartAttempt
-from holdfast_partition_processor.model.flow import Flow
 from holdfast_partition_processor.model.invocation import Extras, Reset
+from holdfast_partition_processor.model.limits.flow import Flow
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.features.workers import JOURNAL_SHAPE_METADATA, PINNED_METADATA
 from holdfast_proto.journal.framing import MessageType as M

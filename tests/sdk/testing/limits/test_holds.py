@@ -21,9 +21,9 @@ from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.limits import holders, holds
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.flow import Limit as Numbers
-from holdfast_partition_processor.model.flow import LimitRule
-from holdfast_partition_processor.model.release import FRAME_FORMATS
+from holdfast_partition_processor.model.cluster.release import FRAME_FORMATS
+from holdfast_partition_processor.model.limits.flow import Limit as Numbers
+from holdfast_partition_processor.model.limits.flow import LimitRule
 from holdfast_proto.journal.framing import MessageType
 from holdfast_proto.names.identifiers import decode_invocation_id, encode_invocation_id
 from tests.cluster.explaining import explain_in

@@ -15,8 +15,8 @@ from holdfast.testing import Engine
 from holdfast_cluster.embedding.in_memory import node as in_memory
 from holdfast_partition_processor.catalog.registration import IncompatibleDeployment
 from holdfast_partition_processor.model import command as c
-from holdfast_partition_processor.model import flow
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.limits import flow
 from holdfast_proto.names.identifiers import decode_invocation_id
 from tests.sdk.testing.limit_tools import set_rule, usage
 from tests.sdk.testing.limits.test_limits import Work

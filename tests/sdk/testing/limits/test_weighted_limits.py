@@ -10,9 +10,9 @@ import pytest
 from holdfast import Context, Limit, RetryPolicy, Service, settle_weight
 from holdfast.testing import Engine, HandlerFailed
 from holdfast_partition_processor.machine.limits import rate
-from holdfast_partition_processor.model import flow
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.ids import limit_id
+from holdfast_partition_processor.model.limits import flow
 from tests.sdk.testing.gated_steps import Gate, interrupt, serving, start
 from tests.sdk.testing.limit_tools import set_rule
 from tests.sdk.testing.step_tools import pass_time

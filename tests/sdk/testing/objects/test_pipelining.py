@@ -15,10 +15,10 @@ from holdfast.testing import Engine
 from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.model import command as c
-from holdfast_partition_processor.model import flow
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Status
-from holdfast_partition_processor.model.trace import TraceContext, context_headers
+from holdfast_partition_processor.model.limits import flow
+from holdfast_partition_processor.model.telemetry.trace import TraceContext, context_headers
 from holdfast_proto.names.identifiers import decode_invocation_id
 from tests.sdk.testing.scrambled_codec import Scrambled
 

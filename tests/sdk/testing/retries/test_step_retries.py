@@ -12,8 +12,8 @@ from holdfast import Context, Limit, RetryableError, RetryPolicy, Service, Termi
 from holdfast.testing import Engine
 from holdfast_partition_processor.machine.invocation.queries import events_of
 from holdfast_partition_processor.model import command as c
-from holdfast_partition_processor.model import flow
 from holdfast_partition_processor.model.invocation import Status
+from holdfast_partition_processor.model.limits import flow
 from tests.sdk.testing.limit_tools import set_rule
 from tests.sdk.testing.step_tools import pass_time, row_of, submit
 from tests.waiting import until

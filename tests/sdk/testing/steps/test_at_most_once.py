@@ -24,7 +24,7 @@ from holdfast._handler.steps.attempt.start_gate import StartGate
 from holdfast.replaying import replay
 from holdfast.testing import Engine, HandlerFailed
 from holdfast_partition_processor.model import command as c
-from holdfast_partition_processor.model import flow
+from holdfast_partition_processor.model.limits import flow
 from holdfast_proto.names.identifiers import decode_invocation_id, encode_invocation_id
 from tests.sdk.testing.gated_steps import Gate, interrupt, start
 from tests.sdk.testing.limit_tools import set_rule, usage

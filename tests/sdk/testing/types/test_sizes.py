@@ -10,7 +10,7 @@ from holdfast._handler.journal.rules import SIZE_ADVICE_RULES, SIZE_RULES
 from holdfast._handler.journal.size import LARGE_VALUE_BYTES, warn_of_large_journal, worded_for
 from holdfast.testing import Engine, HandlerFailed
 from holdfast_cluster.embedding.in_memory import node
-from holdfast_partition_processor.model.release import SIZE_ADVICE_FORMAT, SIZES_FORMAT, size_failure
+from holdfast_partition_processor.model.cluster.release import SIZE_ADVICE_FORMAT, SIZES_FORMAT, size_failure
 from holdfast_proto.journal.framing import FRAME_BYTES_MAX, SIZE_ADVICE, SIZE_GUIDE
 from tests.repository.sources import ROOT
 

@@ -10,8 +10,8 @@ from collections.abc import Callable
 
 from holdfast_cluster.admin.jobs.messages import request_of
 from holdfast_cluster.admin.sql.columns import OWNER, Value
-from holdfast_partition_processor.model.audit import AuditRecord
-from holdfast_partition_processor.model.job import Job
+from holdfast_partition_processor.model.operations.audit import AuditRecord
+from holdfast_partition_processor.model.operations.job import Job
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.names.namespaces import qualify
 from holdfast_proto.notation.remedy import filter_parameters

@@ -8,7 +8,13 @@ from typing import NamedTuple
 from holdfast_cluster.admin.sql.scan.table import Lookup, PartitionView, Position, SqlTable
 from holdfast_cluster.admin.sql.scan.values import id_text, json_text, time_text, utf8_text
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.event import POSITION_TIME_SHIFT, EventRecord, KeptEvent, ReachedRun, Topic
+from holdfast_partition_processor.model.features.event import (
+    POSITION_TIME_SHIFT,
+    EventRecord,
+    KeptEvent,
+    ReachedRun,
+    Topic,
+)
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES
 
 _POSITION_BYTES = 8

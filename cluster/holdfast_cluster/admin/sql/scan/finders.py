@@ -23,9 +23,9 @@ from holdfast_cluster.admin.sql.scan.table import (
 from holdfast_cluster.admin.sql.scan.values import time_text
 from holdfast_partition_processor.machine.retention import scratch
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.flow import SCOPE, LimitState
+from holdfast_partition_processor.model.features.schedule import Schedule
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.schedule import Schedule
+from holdfast_partition_processor.model.limits.flow import SCOPE, LimitState
 from holdfast_proto import admin_pb2
 from holdfast_proto.names.namespaces import local_name
 

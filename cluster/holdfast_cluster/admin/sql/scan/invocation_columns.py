@@ -23,10 +23,10 @@ from holdfast_partition_processor.machine.reset.failed_step import failed_step
 from holdfast_partition_processor.machine.retention import unconsumed
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import InvokedBy, Target
-from holdfast_partition_processor.model.gathering import MemberPhase
+from holdfast_partition_processor.model.features.scope import split as split_scope
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.scope import split as split_scope
-from holdfast_partition_processor.model.trace import context_of
+from holdfast_partition_processor.model.limits.gathering import MemberPhase
+from holdfast_partition_processor.model.telemetry.trace import context_of
 from holdfast_proto.names.identifiers import encode_invocation_id
 
 

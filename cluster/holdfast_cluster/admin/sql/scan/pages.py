@@ -20,7 +20,7 @@ import msgspec
 from holdfast_cluster.admin.sql.columns import COLUMNS, INVOCATIONS, ROW_COUNT, Row, Type, Value
 from holdfast_cluster.admin.sql.scan.rows import ROWS
 from holdfast_cluster.admin.sql.scan.table import Batches, Counted, Lookup, PartitionView, Position
-from holdfast_partition_processor.model.scope import within
+from holdfast_partition_processor.model.features.scope import within
 from holdfast_proto.names.identifiers import MalformedIdentifier, decode_invocation_id
 
 PAGE_ROWS_MAX = 50_000

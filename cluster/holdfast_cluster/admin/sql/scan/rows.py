@@ -48,8 +48,8 @@ from holdfast_partition_processor.catalog.flow_syntax import format_rate
 from holdfast_partition_processor.machine.limits import rate
 from holdfast_partition_processor.machine.objects import lists
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.flow import SCOPE, LimitState
-from holdfast_partition_processor.model.scope import split as split_scope
+from holdfast_partition_processor.model.features.scope import split as split_scope
+from holdfast_partition_processor.model.limits.flow import SCOPE, LimitState
 from holdfast_proto.names.identifiers import encode_invocation_id
 from holdfast_proto.names.namespaces import local_name
 from holdfast_proto.system.wall_clock import wall_clock_ms

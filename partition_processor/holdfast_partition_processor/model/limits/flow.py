@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import msgspec
 
-from holdfast_partition_processor.model.gathering import GatherRule
-from holdfast_partition_processor.model.hold import HoldRequest
+from holdfast_partition_processor.model.limits.gathering import GatherRule
+from holdfast_partition_processor.model.limits.hold import HoldRequest
 from holdfast_proto.journal import framing
 
 PRIORITY_FIRST, PRIORITY_DEFAULT, PRIORITY_LAST = 1, 3, 5
@@ -155,8 +155,8 @@ class Flow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     limit_key: str = ""  # The limit key within the scope.
     deadline_ms: int = 0  # The invocation is stopped if it has not ended within this time; 0 for never.
     on_failure: FailureHandler | None = None
-    held: tuple[str, ...] = ()  # The limits whose permits its callers hold for this call; see `model.hold`.
-    gather: GatherRule | None = None  # Set if the call joins a gathering; see `model.gathering`.
+    held: tuple[str, ...] = ()  # The limits whose permits its callers hold for this call; see `model.limits.hold`.
+    gather: GatherRule | None = None  # Set if the call joins a gathering; see `model.limits.gathering`.
     is_batch: bool = False  # Whether it is the run of a batch.
     is_cleanup: bool = False  # Whether it is exempt from declared time limits; see `machine.ending.cleanup`.
 

@@ -18,7 +18,7 @@ from enum import Enum, auto
 from typing import Any
 
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.history import OUTBOX_COUNTER, SHIPPED_PREFIX
+from holdfast_partition_processor.model.cluster.history import OUTBOX_COUNTER, SHIPPED_PREFIX
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES, partition_key_of, partition_of
 from holdfast_partition_processor.model.tables import Division, TimerKind
 from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES

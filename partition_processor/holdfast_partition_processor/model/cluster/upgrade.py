@@ -15,8 +15,8 @@ import msgspec
 from msgspec.structs import replace
 
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.history import HISTORY_START
 from holdfast_partition_processor.model.command import FIRST_FORMAT, FORMAT_VERSION, PEER_FORMAT_MIN
-from holdfast_partition_processor.model.history import HISTORY_START
 
 PERIOD_DOCUMENT = "upgrade/rollback-period"
 """The document of partition 0 that holds the `RollbackPeriod`, as JSON."""

@@ -18,13 +18,18 @@ from typing import get_args
 
 from holdfast_log.types import LogError
 from holdfast_partition_processor.model import command as c
-from holdfast_partition_processor.model.audit import RecordAudit
-from holdfast_partition_processor.model.erasure import EraseKey, MarkErasure
-from holdfast_partition_processor.model.failed_work import DropFailures, SetFailureRules
-from holdfast_partition_processor.model.flow import Grant
-from holdfast_partition_processor.model.job import AddJobItems, AdvanceJobPart, DeleteJob, PutJob
-from holdfast_partition_processor.model.namespace import CloseNamespace, DeleteContent, PutNamespace, ReopenNamespace
-from holdfast_partition_processor.model.spill import RecallInvocation, SpillAttempt
+from holdfast_partition_processor.model.limits.flow import Grant
+from holdfast_partition_processor.model.limits.spill import RecallInvocation, SpillAttempt
+from holdfast_partition_processor.model.operations.audit import RecordAudit
+from holdfast_partition_processor.model.operations.erasure import EraseKey, MarkErasure
+from holdfast_partition_processor.model.operations.failed_work import DropFailures, SetFailureRules
+from holdfast_partition_processor.model.operations.job import AddJobItems, AdvanceJobPart, DeleteJob, PutJob
+from holdfast_partition_processor.model.operations.namespace import (
+    CloseNamespace,
+    DeleteContent,
+    PutNamespace,
+    ReopenNamespace,
+)
 from holdfast_proto.journal.framing import SIZE_ADVICE, SIZE_GUIDE
 from holdfast_proto.journal.framing import MessageType as M
 from holdfast_proto.journal.journal_commands import HANDLER_COMMANDS, TRAITS
@@ -153,7 +158,7 @@ UNLIMITED_CANCEL_ON_FORMAT = 5
 EVENT_RECORDS_FORMAT = 5
 """From this format on, a kept event records its publisher and the runs that it has reached, and can be erased."""
 OWNERS_FORMAT = 5
-"""From this format on, a call records for which key it was made, and whether others use it; see `model.erasure`."""
+"""From this format on, a call records for which key it was made, and whether others use it; see `model.operations.erasure`."""
 IDLE_GATHERINGS_FORMAT = 5
 """From this format on, a gathering forgets the names in its latest call when that has ended."""
 ATTRIBUTE_LIMIT_FORMAT = 5
@@ -162,7 +167,7 @@ FAILURE_CAUSES_FORMAT = 6
 """From this format on, a reset reads the cause that a run's output names, and a refusal offers a safe command."""
 
 SPILL_FORMAT = 6
-"""Introduced stored queues, and `AttemptFailed.awaits_app`; see `model.spill`."""
+"""Introduced stored queues, and `AttemptFailed.awaits_app`; see `model.limits.spill`."""
 UNSEEN_CALLS_FORMAT = 6
 """From this format on, a call whose attempts have reached no app ends like one that has had no attempt."""
 BOUNDED_SERVING_FORMAT = 6

@@ -25,7 +25,7 @@ from datetime import UTC, datetime
 import msgspec
 
 from holdfast_partition_processor.model.command import ResolvedCall, ScheduleSpec
-from holdfast_partition_processor.model.periods import Periods, with_period, without_period
+from holdfast_partition_processor.model.features.periods import Periods, with_period, without_period
 from holdfast_proto.notation.recurrence import Recurrence
 
 RUN_ENDED = 0

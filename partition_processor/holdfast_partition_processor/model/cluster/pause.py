@@ -7,8 +7,8 @@ fires no timer, and both are derived from the tables again when the partition is
 from __future__ import annotations
 
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.release import COMMAND_FORMATS
 from holdfast_partition_processor.model.command import SetPartitionPaused
-from holdfast_partition_processor.model.release import COMMAND_FORMATS
 
 PAUSED = b"paused"
 """The key in META of the time at which the partition was paused. Without this row, it is not paused."""

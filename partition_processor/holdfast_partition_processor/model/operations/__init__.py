@@ -1,0 +1,1 @@
+"""The rows and commands of operators' work: audits, bulk actions, erasures, namespaces and failed work."""

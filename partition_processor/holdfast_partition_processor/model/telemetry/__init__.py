@@ -1,0 +1,1 @@
+"""The values that metrics and traces report."""

@@ -15,7 +15,7 @@ RESTORES = Tests("tests/cluster/backup/test_restore_guards.py")
 ACKNOWLEDGES_A_GAP = mutant(
     "acknowledges-a-gap",
     "an outbox reports the number before its first message in flight, which may be another target's",
-    "holdfast_partition_processor.leader.ordered_sender",
+    "holdfast_partition_processor.leader.messages.ordered_sender",
     "next(iter(self._in_flight.values()))[0] if",
     "next(iter(self._in_flight)) - 1 if",
     Tests("tests/partition_processor/leader/test_ordered_sender.py"),

@@ -17,8 +17,8 @@ import pytest
 from holdfast_log.node.founding import NewWal
 from holdfast_log.types import EntryKind
 from holdfast_log.wal.identity import NodeIdentity, lock_directory
-from holdfast_partition_processor.leader import outbox
-from holdfast_partition_processor.leader.ordered_sender import OrderedSender
+from holdfast_partition_processor.leader.messages import outbox
+from holdfast_partition_processor.leader.messages.ordered_sender import OrderedSender
 from holdfast_partition_processor.machine.cut import Replay, ahead_of_cut, blocked_forever, replay_to_cut
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c

@@ -9,7 +9,7 @@ from itertools import count
 
 import pytest
 
-from holdfast_partition_processor.leader import outbox
+from holdfast_partition_processor.leader.messages import outbox
 from holdfast_partition_processor.model.ids import invocation_id_of, partition_of_id
 from holdfast_partition_processor.simulation import plan as p
 from holdfast_partition_processor.simulation.cluster import SimulatedCluster

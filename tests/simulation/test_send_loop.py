@@ -11,8 +11,8 @@ import pytest
 from msgspec.structs import replace
 
 from holdfast_log.types import LogError
-from holdfast_partition_processor.leader import send_loop
 from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.leader.proposing import send_loop
 from holdfast_partition_processor.model.action import InvocationCompleted, Reply
 from holdfast_partition_processor.model.command import Invoke
 from holdfast_partition_processor.simulation import plan as p

@@ -22,9 +22,9 @@ from holdfast_partition_processor.endpoints.watch import EndpointWatch
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.invoker.versions.outcomes import Streaks
 from holdfast_partition_processor.invoker.versions.version_health import VersionHealth
-from holdfast_partition_processor.leader.mover import Mover
+from holdfast_partition_processor.leader.maintenance.mover import Mover
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.leader.stalled import StalledInvocations
+from holdfast_partition_processor.leader.tracking.stalled import StalledInvocations
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_proto.sessions.session import Session
 

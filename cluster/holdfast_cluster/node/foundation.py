@@ -26,7 +26,7 @@ from holdfast_cluster.node.filling_disk import FillingDisk
 from holdfast_cluster.node.start_failure import cannot_listen
 from holdfast_log.node.log_node import LogNode
 from holdfast_log.runtime.tls import Tls
-from holdfast_partition_processor.leader.clock import SteadyClock
+from holdfast_partition_processor.leader.timing.clock import SteadyClock
 from holdfast_proto.system.wall_clock import wall_clock_ms
 
 LAST_RESPONSES_SECONDS = 1.0

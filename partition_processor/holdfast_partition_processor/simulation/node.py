@@ -31,8 +31,8 @@ from holdfast_log.simulation.process import Process
 from holdfast_log.simulation.process_io import ProcessDisk, ProcessTransport
 from holdfast_log.types import Entry, WalCorrupted
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.leader.clock import SteadyClock
 from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.leader.timing.clock import SteadyClock
 from holdfast_partition_processor.model.command import FORMAT_VERSION, PEER_FORMAT_MIN
 from holdfast_partition_processor.model.tables import OUTBOX
 from holdfast_partition_processor.simulation.components import (

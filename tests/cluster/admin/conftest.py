@@ -32,7 +32,7 @@ from holdfast_log.types import LogError
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.registration import Manifest
 from holdfast_partition_processor.invoker.invoker import Invoker
-from holdfast_partition_processor.leader.stalled import StalledInvocations
+from holdfast_partition_processor.leader.tracking.stalled import StalledInvocations
 from holdfast_partition_processor.leader.waiters import Waiter, Waiters
 from holdfast_partition_processor.machine.deployments import read_catalog_rows
 from holdfast_partition_processor.machine.state_machine import StateMachine

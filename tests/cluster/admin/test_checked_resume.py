@@ -16,7 +16,7 @@ from holdfast_cluster.cli.invocations.code_checks import IDS_SHOWN_MAX, report_c
 from holdfast_cluster.core.routing.admin_error import Refused
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.invoker.versions.journal_check import CheckFailed
-from holdfast_partition_processor.leader import move_checks
+from holdfast_partition_processor.leader.maintenance import move_checks
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_proto import admin_pb2 as pb

@@ -18,7 +18,7 @@ from holdfast_cluster.admin.node_methods import MethodTable
 from holdfast_cluster.core.coordination.metadata import Addresses, ClusterView, NodeRow
 from holdfast_cluster.core.routing.admin_error import Unavailable
 from holdfast_cluster.core.troubles.kinds import describe
-from holdfast_partition_processor.leader.clock import PartitionClock, SteadyClock
+from holdfast_partition_processor.leader.timing.clock import PartitionClock, SteadyClock
 from holdfast_proto import admin_pb2 as pb
 from tests.programs.pairs.virtual_loop import on_virtual_time
 

@@ -377,7 +377,7 @@ def rows_with(live, *texts):
 @pytest.fixture(autouse=True)
 def reports_only_on_request(monkeypatch):
     """Whoever waits for an empty outbox must ask for the deletion of its rows."""
-    monkeypatch.setattr("holdfast_partition_processor.leader.outbox.REPORT_WAIT_SECONDS_MAX", 3_600)
+    monkeypatch.setattr("holdfast_partition_processor.leader.messages.outbox.REPORT_WAIT_SECONDS_MAX", 3_600)
 
 
 def is_idle(live):

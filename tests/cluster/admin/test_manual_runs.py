@@ -27,7 +27,7 @@ async def daily(ctx: Context) -> None: ...
 @pytest.mark.parametrize("undeleted", [0, 1_000])
 async def test_a_manual_run_exists_when_its_id_is_returned(tmp_path, monkeypatch, undeleted):
     """``undeleted`` messages to each partition have been delivered, and are still in the outboxes."""
-    monkeypatch.setattr("holdfast_partition_processor.leader.outbox.REPORT_WAIT_SECONDS_MAX", 3_600)
+    monkeypatch.setattr("holdfast_partition_processor.leader.messages.outbox.REPORT_WAIT_SECONDS_MAX", 3_600)
     monkeypatch.setattr("holdfast_cluster.admin.schedules.management.DELIVERY_SECONDS_MAX", 3_600)
     node = await Node.start(load(None, {}, {"node.data_dir": str(tmp_path), "listen.port_base": 0}))
     try:

@@ -27,7 +27,7 @@ from holdfast_cluster.admin.namespaces import steps
 from holdfast_cluster.admin.servicer import AdminServicer
 from holdfast_cluster.core.security.caller import Caller
 from holdfast_cluster.core.security.tokens import make_token
-from holdfast_partition_processor.leader import waiting_calls
+from holdfast_partition_processor.leader.tracking import waiting_calls
 from holdfast_partition_processor.machine.namespaces import contents
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.operations.namespace import Content
@@ -137,7 +137,7 @@ async def serving(directory, *namespaces, settings=None):
 @pytest.fixture(autouse=True)
 def reports_only_on_request(monkeypatch):
     """Whoever waits for an empty outbox must ask for the deletion of its rows."""
-    monkeypatch.setattr("holdfast_partition_processor.leader.outbox.REPORT_WAIT_SECONDS_MAX", 3_600)
+    monkeypatch.setattr("holdfast_partition_processor.leader.messages.outbox.REPORT_WAIT_SECONDS_MAX", 3_600)
 
 
 def is_idle(live):

@@ -24,7 +24,7 @@ from holdfast_cluster.admin.jobs import code_checks
 from holdfast_cluster.admin.troubles import watch
 from holdfast_cluster.core.troubles.kinds import advise_in, describe
 from holdfast_cluster.core.troubles.node_troubles import NodeTroubles
-from holdfast_partition_processor.leader import move_checks
+from holdfast_partition_processor.leader.maintenance import move_checks
 from holdfast_proto import admin_pb2 as pb
 from tests.cluster.admin.live_node import live_node
 from tests.cluster.real_node import start_node

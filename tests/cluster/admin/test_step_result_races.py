@@ -10,7 +10,7 @@ from holdfast_cluster.admin.invocations.step_result import VALUE_BYTES_MAX, set_
 from holdfast_cluster.core.routing.admin_error import InvalidRequest, Refused
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.invoker.versions.journal_check import CheckFailed
-from holdfast_partition_processor.leader import move_checks
+from holdfast_partition_processor.leader.maintenance import move_checks
 from holdfast_partition_processor.machine.journal.notification import completion
 from holdfast_partition_processor.machine.reset.recorded_run import RecordedRun
 from holdfast_partition_processor.model import command as c

@@ -21,7 +21,7 @@ from holdfast_cluster.core.routing.admin_error import InvalidRequest, NotFound
 from holdfast_cluster.core.routing.router import Router
 from holdfast_cluster.core.security.caller import ANYONE, Caller
 from holdfast_cluster.core.troubles.work_wording import summary
-from holdfast_partition_processor.leader.stalled import StalledInvocations
+from holdfast_partition_processor.leader.tracking.stalled import StalledInvocations
 from holdfast_partition_processor.machine.invocation.queries import callees
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t

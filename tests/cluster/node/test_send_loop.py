@@ -9,7 +9,7 @@ import pytest
 from holdfast import Client, Endpoint, Service
 from holdfast_cluster.core.config.loading import load
 from holdfast_cluster.node.node import Node
-from holdfast_partition_processor.leader import send_loop
+from holdfast_partition_processor.leader.proposing import send_loop
 from holdfast_partition_processor.model.command import Effects
 from holdfast_proto.journal.framing import MessageType
 from holdfast_proto.names.identifiers import decode_invocation_id

@@ -9,7 +9,7 @@ from holdfast_cluster.admin.cluster.upgrade import UNKNOWN_MEMBERS, other_member
 from holdfast_cluster.admin.cluster.upgrade_wording import describe, missing_members
 from holdfast_cluster.core.coordination.metadata import Addresses, ClusterView, NodeRow, NodeState
 from holdfast_cluster.core.routing.messages import Deployed
-from holdfast_partition_processor.leader.upgrade_keeper import UpgradeState
+from holdfast_partition_processor.leader.maintenance.upgrade_keeper import UpgradeState
 from holdfast_partition_processor.machine.deployments import read_catalog_rows
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.cluster.upgrade import Laggards, UpgradePhase, offline_format

@@ -19,7 +19,7 @@ from holdfast_cluster.admin.sql.scan.time_order import (
 )
 from holdfast_cluster.admin.sql.scan.values import id_text
 from holdfast_cluster.core.routing.admin_error import Unavailable
-from holdfast_partition_processor.leader.recent import END_OF_TIME_MS
+from holdfast_partition_processor.leader.tracking.recent import END_OF_TIME_MS
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Failure, HandlerType, InvokedBy, Target
 from holdfast_partition_processor.model.invocation import Invocation, Status

@@ -26,8 +26,8 @@ from holdfast_cluster.core.troubles.outcomes import Outcomes
 from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.leadership import LeaderDuties
-from holdfast_partition_processor.leader.retry_on_reconnect import RetryOnReconnect
-from holdfast_partition_processor.leader.stalled import StalledInvocations
+from holdfast_partition_processor.leader.tracking.retry_on_reconnect import RetryOnReconnect
+from holdfast_partition_processor.leader.tracking.stalled import StalledInvocations
 from holdfast_partition_processor.model.telemetry.counts import AttemptCounts
 from holdfast_proto import admin_pb2 as pb
 from tests.programs.pairs.rig import Rig, _Node, reproducible

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from holdfast_log.types import Entry
-from holdfast_partition_processor.leader.clock import ClockCheck
 from holdfast_partition_processor.leader.leadership import LeaderDuties, LeaderHost
 from holdfast_partition_processor.leader.processor import PartitionProcessor, ProcessorOptions
-from holdfast_partition_processor.leader.send_loop import SendLoop
+from holdfast_partition_processor.leader.proposing.send_loop import SendLoop
+from holdfast_partition_processor.leader.timing.clock import ClockCheck
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_partition_processor.tables.memory_store import MemoryStore
 from holdfast_partition_processor.tables.write_back import Store

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from holdfast_partition_processor.leader.clock import PartitionClock, SteadyClock
+from holdfast_partition_processor.leader.timing.clock import PartitionClock, SteadyClock
 from holdfast_partition_processor.model.command import HandlerType, Ingest, Invoke, Target
 from tests.partition_processor.leader.fixture import Fixture, leading
 

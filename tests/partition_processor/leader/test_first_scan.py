@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import uvloop
 
-from holdfast_partition_processor.leader import stalled
+from holdfast_partition_processor.leader.tracking import stalled
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Status
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import NamedTuple
 
-from holdfast_partition_processor.leader import frozen as module
-from holdfast_partition_processor.leader.frozen import FrozenInvocations
+from holdfast_partition_processor.leader.maintenance import frozen as module
+from holdfast_partition_processor.leader.maintenance.frozen import FrozenInvocations
 
 
 class Action(NamedTuple):

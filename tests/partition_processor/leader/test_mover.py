@@ -9,9 +9,9 @@ from msgspec.structs import replace
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.invoker.attempt.leader_term import LeaderTerm
 from holdfast_partition_processor.invoker.versions.journal_check import CheckFailed
-from holdfast_partition_processor.leader import mover
 from holdfast_partition_processor.leader.leadership import LeaderDuties
-from holdfast_partition_processor.leader.pace import Pace
+from holdfast_partition_processor.leader.maintenance import mover
+from holdfast_partition_processor.leader.maintenance.pace import Pace
 from holdfast_partition_processor.model import command as c
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb

@@ -9,8 +9,8 @@ from collections.abc import Callable
 import pytest
 
 from holdfast_log.types import Overloaded
-from holdfast_partition_processor.leader import ordered_sender
-from holdfast_partition_processor.leader.ordered_sender import OnDurable, OrderedSender
+from holdfast_partition_processor.leader.messages import ordered_sender
+from holdfast_partition_processor.leader.messages.ordered_sender import OnDurable, OrderedSender
 from holdfast_partition_processor.model.command import HandlerType, Ingest, Invoke, Target
 from tests.waiting import until
 

@@ -8,8 +8,8 @@ from functools import partial
 import pytest
 
 from holdfast_log.types import NotLeader
-from holdfast_partition_processor.leader import outbox
-from holdfast_partition_processor.leader.outbox import IN_FLIGHT_MAX, Outbox
+from holdfast_partition_processor.leader.messages import outbox
+from holdfast_partition_processor.leader.messages.outbox import IN_FLIGHT_MAX, Outbox
 from holdfast_partition_processor.model.cluster.history import OUTBOX_COUNTER
 from holdfast_partition_processor.model.command import HandlerType, Invoke, Kill, NotifySignal, OutboxShipped, Target
 from holdfast_partition_processor.model.tables import META, OUTBOX

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from holdfast_partition_processor.leader.pace import STEPS_AT_ONCE_MAX, Pace
+from holdfast_partition_processor.leader.maintenance.pace import STEPS_AT_ONCE_MAX, Pace
 
 
 async def test_a_share_does_not_wait_behind_all_steps_of_another() -> None:
@@ -22,8 +22,8 @@ async def test_a_share_does_not_wait_behind_all_steps_of_another() -> None:
 
 @pytest.mark.parametrize("calls", ["none", "here", "elsewhere"])
 async def test_steps_run_together_and_without_rest_unless_calls_wait(monkeypatch, calls) -> None:
-    monkeypatch.setattr("holdfast_partition_processor.leader.pace.STEP_WAIT_SECONDS", 600)
-    monkeypatch.setattr("holdfast_partition_processor.leader.pace.REPORT_VALID_SECONDS", 600)
+    monkeypatch.setattr("holdfast_partition_processor.leader.maintenance.pace.STEP_WAIT_SECONDS", 600)
+    monkeypatch.setattr("holdfast_partition_processor.leader.maintenance.pace.REPORT_VALID_SECONDS", 600)
     sleep, rests, running, most = asyncio.sleep, list[float](), set[int](), list[int]()
 
     async def rest(seconds: float) -> None:

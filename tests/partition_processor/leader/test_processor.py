@@ -10,7 +10,7 @@ import pytest
 from holdfast_log.types import Entry, EntryKind, LogFull, NotLeader, Overloaded, PayloadTooLarge
 from holdfast_partition_processor.leader.leadership import LeaderDuties
 from holdfast_partition_processor.leader.processor import ProcessorOptions
-from holdfast_partition_processor.leader.proposals import BATCH_COMMANDS_MAX, ProposalLimits
+from holdfast_partition_processor.leader.proposing.proposals import BATCH_COMMANDS_MAX, ProposalLimits
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome, Reply
 from holdfast_partition_processor.model.command import (
     PEER_FORMAT_MIN,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from holdfast_partition_processor.leader.recent import END_OF_TIME_MS, RETAINED_MAX, RecentInvocations
+from holdfast_partition_processor.leader.tracking.recent import END_OF_TIME_MS, RETAINED_MAX, RecentInvocations
 from holdfast_partition_processor.model.command import HandlerType, InvokedBy, Target
 from holdfast_partition_processor.model.invocation import Invocation, Status
 

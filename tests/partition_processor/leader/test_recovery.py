@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast_partition_processor.leader.outbox import Outbox
+from holdfast_partition_processor.leader.messages.outbox import Outbox
 from holdfast_partition_processor.model.tables import DEDUP, OUTBOX
 from tests.partition_processor.leader.world import PARTITIONS, World
 from tests.waiting import until
@@ -19,7 +19,7 @@ from tests.waiting import until
 
 @pytest.fixture(autouse=True)
 def prompt_reports(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("holdfast_partition_processor.leader.outbox.REPORT_WAIT_SECONDS_MAX", 0.05)
+    monkeypatch.setattr("holdfast_partition_processor.leader.messages.outbox.REPORT_WAIT_SECONDS_MAX", 0.05)
 
 
 async def test_a_new_leader_empties_the_outbox_without_new_work(tmp_path: Path, monkeypatch) -> None:

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog.catalog import Catalog, FlowRefused
-from holdfast_partition_processor.leader.schedule_planner import (
+from holdfast_partition_processor.leader.timing.schedule_planner import (
     REPLAN_MS,
     RUNS_AT_ONCE,
     SchedulePlanner,
@@ -96,7 +96,7 @@ def test_a_planning_error_is_recorded_and_planning_is_retried(monkeypatch: pytes
     storage, row = MemoryStorage(), hourly()
     storage.put(t.SCHEDULES, b"", row.id, row)
     planner = SchedulePlanner(storage, lambda: CREATED + HOUR, lambda: Catalog.of(()))
-    monkeypatch.setattr("holdfast_partition_processor.leader.schedule_planner.find_due", lambda *_: 1 // 0)
+    monkeypatch.setattr("holdfast_partition_processor.leader.timing.schedule_planner.find_due", lambda *_: 1 // 0)
     fired = planner.plan(CREATED, row.id)
     assert fired is not None
     assert (fired.due, fired.done_ms, fired.wake_ms) == ((), row.done_ms, CREATED + HOUR + REPLAN_MS)
@@ -126,7 +126,7 @@ def test_a_run_whose_limits_refuse_its_input_never_starts_without_limits(monkeyp
     def refuse(*_: object) -> None:
         raise FlowRefused("no value for {input.tenant}")
 
-    monkeypatch.setattr("holdfast_partition_processor.leader.schedule_planner.call_of", refuse)
+    monkeypatch.setattr("holdfast_partition_processor.leader.timing.schedule_planner.call_of", refuse)
     storage, new = MemoryStorage(), hourly()
     for row, due in ((new, ()), (replace(new, call=ResolvedCall(new.spec.target)), (CREATED + HOUR,))):
         storage.put(t.SCHEDULES, b"", row.id, row)

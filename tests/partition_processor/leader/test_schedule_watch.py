@@ -4,7 +4,12 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from holdfast_partition_processor.leader.schedule_watch import REPORTED_MS, Condition, ScheduleWatch, count_runs
+from holdfast_partition_processor.leader.tracking.schedule_watch import (
+    REPORTED_MS,
+    Condition,
+    ScheduleWatch,
+    count_runs,
+)
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.action import ScheduleChanged
 from holdfast_partition_processor.model.features.schedule import format_due_time

@@ -11,9 +11,15 @@ import pytest
 from msgspec.structs import replace
 
 from holdfast_log.types import LogFull, NotLeader
-from holdfast_partition_processor.leader.proposals import RETRY_SECONDS
-from holdfast_partition_processor.leader.send_loop import HOLD_SECONDS_MAX, PATIENCE, SENDS_MIN, TURN_SECONDS, SendLoop
-from holdfast_partition_processor.leader.unwritten_bytes import CHARGED_BYTES_MIN
+from holdfast_partition_processor.leader.proposing.proposals import RETRY_SECONDS
+from holdfast_partition_processor.leader.proposing.send_loop import (
+    HOLD_SECONDS_MAX,
+    PATIENCE,
+    SENDS_MIN,
+    TURN_SECONDS,
+    SendLoop,
+)
+from holdfast_partition_processor.leader.proposing.unwritten_bytes import CHARGED_BYTES_MIN
 from holdfast_partition_processor.machine.journal.validation import validate
 from holdfast_partition_processor.model.command import (
     AttemptFailed,

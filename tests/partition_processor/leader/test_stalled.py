@@ -10,8 +10,8 @@ from holdfast_cluster.admin.deployments.queues import local_queues
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.invoker.attempt.attempt_failure import FIXED_DELAY
 from holdfast_partition_processor.leader.leadership import LeaderDuties
-from holdfast_partition_processor.leader.retry_on_reconnect import RetryOnReconnect
-from holdfast_partition_processor.leader.stalled import PERSISTENT_FAILURES_MIN, StalledInvocations
+from holdfast_partition_processor.leader.tracking.retry_on_reconnect import RetryOnReconnect
+from holdfast_partition_processor.leader.tracking.stalled import PERSISTENT_FAILURES_MIN, StalledInvocations
 from holdfast_partition_processor.model.command import (
     AttemptFailed,
     Deployment,

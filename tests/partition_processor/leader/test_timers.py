@@ -9,9 +9,14 @@ from collections.abc import Callable
 import pytest
 
 from holdfast_log.types import NotLeader
-from holdfast_partition_processor.leader import timers
-from holdfast_partition_processor.leader.timer_queue import CLEANUP_RANGE_MS, READ_AHEAD_MS, TimerQueues, due_ms_of
-from holdfast_partition_processor.leader.timers import FIRED_AT_ONCE, IN_MEMORY, TimerService
+from holdfast_partition_processor.leader.timing import timers
+from holdfast_partition_processor.leader.timing.timer_queue import (
+    CLEANUP_RANGE_MS,
+    READ_AHEAD_MS,
+    TimerQueues,
+    due_ms_of,
+)
+from holdfast_partition_processor.leader.timing.timers import FIRED_AT_ONCE, IN_MEMORY, TimerService
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import (
     AwaitEvent,

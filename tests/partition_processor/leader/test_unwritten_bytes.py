@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from holdfast_log.types import LogFull, Overloaded
 from holdfast_partition_processor.leader.processor import ProcessorOptions
-from holdfast_partition_processor.leader.proposals import ProposalLimits
+from holdfast_partition_processor.leader.proposing.proposals import ProposalLimits
 from holdfast_partition_processor.model.command import Effects, Ingest, Invoke, Kill, StoredFrame
 from holdfast_partition_processor.tables.errors import StoreFull
 from holdfast_partition_processor.tables.store import LmdbStore, StoreOptions

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable
 import msgspec
 
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.leader.schedule_planner import SchedulePlanner
+from holdfast_partition_processor.leader.timing.schedule_planner import SchedulePlanner
 from holdfast_partition_processor.machine.reset import earlier_runs
 from holdfast_partition_processor.machine.reset.restart import lost_calls
 from holdfast_partition_processor.machine.state_machine import StateMachine

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.leader.schedule_planner import SchedulePlanner
+from holdfast_partition_processor.leader.timing.schedule_planner import SchedulePlanner
 from holdfast_partition_processor.machine.journal.notification import completion
 from holdfast_partition_processor.machine.state_machine import StateMachine
 from holdfast_partition_processor.model import command as c

@@ -43,8 +43,8 @@ from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.leadership import LeaderDuties
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.leader.retry_on_reconnect import RetryOnReconnect
-from holdfast_partition_processor.leader.stalled import StalledInvocations
+from holdfast_partition_processor.leader.tracking.retry_on_reconnect import RetryOnReconnect
+from holdfast_partition_processor.leader.tracking.stalled import StalledInvocations
 from holdfast_partition_processor.machine.deployments import CatalogRows
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Deployment, Kill, PauseInvocation, ResumeInvocation

@@ -32,7 +32,7 @@ from holdfast_cluster.core.backup.record import Record, newest_record
 from holdfast_cluster.core.backup.restore import NotRestorable, restore
 from holdfast_log.simulation.history import Violation, require
 from holdfast_log.types import Entry, EntryKind
-from holdfast_partition_processor.leader import outbox
+from holdfast_partition_processor.leader.messages import outbox
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t

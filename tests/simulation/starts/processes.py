@@ -38,8 +38,8 @@ from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.invoker.queue.app_capacity import AppCapacity
 from holdfast_partition_processor.leader.leadership import LeaderDuties, LeaderHost
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.leader.retry_on_reconnect import RetryOnReconnect
-from holdfast_partition_processor.leader.stalled import StalledInvocations
+from holdfast_partition_processor.leader.tracking.retry_on_reconnect import RetryOnReconnect
+from holdfast_partition_processor.leader.tracking.stalled import StalledInvocations
 from holdfast_partition_processor.simulation.components import CLUSTER, DIRECTORY, node_name
 from holdfast_partition_processor.simulation.courier import SimulatedCourier
 from holdfast_partition_processor.simulation.environment import EPOCH_MS

@@ -12,8 +12,8 @@ from holdfast_cluster.admin.node_methods import NOTHING, NodeMethod, as_msgpack
 from holdfast_cluster.admin.node_requests import NodeRequests
 from holdfast_cluster.core.coordination.metadata import NodeState
 from holdfast_cluster.core.routing.admin_error import AdminError
-from holdfast_partition_processor.leader.clock import SteadyClock
-from holdfast_partition_processor.leader.clock_agreement import ClockAgreement, ClockReport, PeerClock
+from holdfast_partition_processor.leader.timing.clock import SteadyClock
+from holdfast_partition_processor.leader.timing.clock_agreement import ClockAgreement, ClockReport, PeerClock
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.features.refusals import Reason
 from holdfast_proto.notation.quantity import format_duration

@@ -15,7 +15,7 @@ from holdfast_cluster.admin.node_methods import NOTHING, NodeMethod, as_protobuf
 from holdfast_cluster.core.coordination.metadata import NodeState
 from holdfast_cluster.core.routing.admin_error import AdminError, NotPartitionLeader, Refused, Unavailable
 from holdfast_log.types import LogError, NotLeader, server_of
-from holdfast_partition_processor.leader.upgrade_keeper import UpgradeKeeper, UpgradeState
+from holdfast_partition_processor.leader.maintenance.upgrade_keeper import UpgradeKeeper, UpgradeState
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model.cluster.upgrade import UpgradePhase
 from holdfast_proto import admin_pb2 as pb

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from holdfast_cluster.admin.display import format_time
-from holdfast_partition_processor.leader.upgrade_keeper import UpgradeState
+from holdfast_partition_processor.leader.maintenance.upgrade_keeper import UpgradeState
 from holdfast_partition_processor.model.cluster.release import WAITING_CHANGES
 from holdfast_partition_processor.model.cluster.upgrade import Laggards, UpgradePhase
 from holdfast_partition_processor.model.command import FORMAT_VERSION, PEER_FORMAT_MIN

@@ -18,7 +18,7 @@ from holdfast_cluster.admin.waits.mismatched_entry import entry_of_check, entry_
 from holdfast_cluster.admin.waits.mistyped_message import AFTER_RESET, drops_answer, ways_out
 from holdfast_cluster.core.routing.admin_error import InvalidRequest
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.leader.mover import Stay
+from holdfast_partition_processor.leader.maintenance.mover import Stay
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.ending.detailed_status import detailed_status
 from holdfast_partition_processor.machine.reset import earlier_runs

@@ -18,7 +18,13 @@ from msgspec.structs import replace
 from holdfast_cluster.admin.commands import submit_commands
 from holdfast_cluster.admin.invocations.steering import TOO_EARLY, deployment_for, response_of
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.leader.move_checks import HAS_CHANGED, Fit, MoveChecks, Verdict, applies_to
+from holdfast_partition_processor.leader.maintenance.move_checks import (
+    HAS_CHANGED,
+    Fit,
+    MoveChecks,
+    Verdict,
+    applies_to,
+)
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.action import Outcome, Reply
 from holdfast_partition_processor.model.command import Deployment, MoveInvocation, ResumeInvocation

@@ -20,7 +20,7 @@ from google.protobuf.message import DecodeError
 from holdfast_cluster.admin.commands import submit_command, submit_commands
 from holdfast_cluster.core.routing.admin_error import InvalidRequest, Refused
 from holdfast_partition_processor.invoker.versions.journal_check import CheckFailed
-from holdfast_partition_processor.leader.move_checks import DIFFERENCE_CHARACTERS_MAX, NO_REASON, MoveChecks
+from holdfast_partition_processor.leader.maintenance.move_checks import DIFFERENCE_CHARACTERS_MAX, NO_REASON, MoveChecks
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.journal.notification import completion, completion_key
 from holdfast_partition_processor.machine.reset.earlier_runs import ENTRIES_MAX

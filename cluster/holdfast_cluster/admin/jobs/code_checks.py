@@ -15,7 +15,7 @@ from typing import NamedTuple
 from holdfast_cluster.admin.invocations.resuming import can_move, target_to_check
 from holdfast_cluster.core.routing.admin_error import Refused
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.leader.move_checks import MoveChecks, Verdict
+from holdfast_partition_processor.leader.maintenance.move_checks import MoveChecks, Verdict
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_partition_processor.model.invocation import Invocation, Status

@@ -38,7 +38,7 @@ from holdfast_cluster.admin.node_methods import NodeMethod, as_msgpack
 from holdfast_cluster.core.ingress.id_generator import IdGenerator
 from holdfast_cluster.core.routing.admin_error import Refused, Unavailable
 from holdfast_cluster.core.security.caller import Caller
-from holdfast_partition_processor.leader.pace import Pace
+from holdfast_partition_processor.leader.maintenance.pace import Pace
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.ending.detailed_status import unselected_decision
 from holdfast_partition_processor.model import tables as t

@@ -38,8 +38,8 @@ from holdfast_cluster.admin.jobs.parts import (
 )
 from holdfast_cluster.admin.jobs.store import JobStore
 from holdfast_cluster.core.routing.admin_error import AdminError
-from holdfast_partition_processor.leader.frozen import FREEZE_SECONDS
-from holdfast_partition_processor.leader.pace import Pace
+from holdfast_partition_processor.leader.maintenance.frozen import FREEZE_SECONDS
+from holdfast_partition_processor.leader.maintenance.pace import Pace
 from holdfast_partition_processor.model.ids import partition_of_id
 from holdfast_partition_processor.model.operations.job import (
     FAILURES_MAX,

@@ -14,7 +14,7 @@ from holdfast_cluster.admin.jobs.store import JobStore
 from holdfast_cluster.admin.namespaces.deletion import NamespaceDeletion
 from holdfast_cluster.admin.node_core import NodeCore
 from holdfast_cluster.core.routing.admin_error import AdminError, NotPartitionLeader
-from holdfast_partition_processor.leader.pace import Pace
+from holdfast_partition_processor.leader.maintenance.pace import Pace
 from holdfast_partition_processor.model.operations.job import DeleteJob, Job
 
 logger = logging.getLogger(__name__)

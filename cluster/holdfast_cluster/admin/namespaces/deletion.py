@@ -29,7 +29,7 @@ from holdfast_cluster.admin.namespaces.steps import (
 )
 from holdfast_cluster.admin.node_core import NodeCore
 from holdfast_cluster.core.routing.admin_error import AdminError
-from holdfast_partition_processor.leader.pace import Pace
+from holdfast_partition_processor.leader.maintenance.pace import Pace
 from holdfast_partition_processor.model.operations.job import Job, JobProgress, JobState
 from holdfast_partition_processor.model.operations.namespace import (
     CloseNamespace,

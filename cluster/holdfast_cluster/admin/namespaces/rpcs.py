@@ -25,7 +25,7 @@ from holdfast_cluster.admin.operations import Audit, catalog_partition, operatio
 from holdfast_cluster.core.routing.admin_error import AdminError, InvalidRequest, NotFound, Refused, Unavailable
 from holdfast_cluster.core.security.caller import Caller
 from holdfast_cluster.core.security.permissions import Permission
-from holdfast_partition_processor.leader.pace import Pace
+from holdfast_partition_processor.leader.maintenance.pace import Pace
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome

@@ -14,7 +14,7 @@ from holdfast_cluster.admin.jobs.parts import STEP_SECONDS_MAX
 from holdfast_cluster.admin.node_core import NodeCore
 from holdfast_cluster.admin.node_methods import NodeMethod, as_msgpack
 from holdfast_cluster.core.routing.admin_error import Unavailable
-from holdfast_partition_processor.leader.pace import Pace
+from holdfast_partition_processor.leader.maintenance.pace import Pace
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.namespaces import contents
 from holdfast_partition_processor.model import tables as t

@@ -24,9 +24,9 @@ from holdfast_partition_processor.catalog.schedule_options import (
     schedule_message,
     with_shape,
 )
-from holdfast_partition_processor.leader.outbox import REPORT_SECONDS
+from holdfast_partition_processor.leader.messages.outbox import REPORT_SECONDS
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.leader.schedule_planner import call_of
+from holdfast_partition_processor.leader.timing.schedule_planner import call_of
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, Reply
 from holdfast_partition_processor.model.cluster.history import OUTBOX_COUNTER

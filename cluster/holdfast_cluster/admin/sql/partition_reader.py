@@ -31,7 +31,7 @@ from holdfast_cluster.core.routing.admin_error import (
 from holdfast_cluster.core.security.caller import HIDDEN
 from holdfast_log.types import LogError, NotLeader
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.leader.recent import Creation
+from holdfast_partition_processor.leader.tracking.recent import Creation
 from holdfast_partition_processor.tables.view import read_in_thread
 from holdfast_proto.features import legacy_texts
 from holdfast_proto.features.legacy_refusals import has_reason

@@ -58,7 +58,7 @@ from holdfast_cluster.core.routing.admin_error import (
 )
 from holdfast_cluster.core.security.caller import Caller
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.leader.recent import END_OF_TIME_MS
+from holdfast_partition_processor.leader.tracking.recent import END_OF_TIME_MS
 from holdfast_partition_processor.model.features.scope import split as split_scope
 from holdfast_partition_processor.model.ids import partition_key_of, partition_of, partition_of_id
 from holdfast_proto import admin_pb2 as pb

@@ -17,7 +17,7 @@ from holdfast_cluster.admin.invocations.view import awaited_limit
 from holdfast_cluster.admin.waits.mismatched_entry import entry_of_check, entry_of_failure
 from holdfast_partition_processor.invoker.attempt.attempt import Attempt, Phase
 from holdfast_partition_processor.invoker.failures.failure_sites import Site
-from holdfast_partition_processor.leader.mover import Stay
+from holdfast_partition_processor.leader.maintenance.mover import Stay
 from holdfast_partition_processor.machine.ending.cleanup import UNDO
 from holdfast_partition_processor.machine.invocation.queries import callee_of
 from holdfast_partition_processor.machine.journal.validation import attached_id

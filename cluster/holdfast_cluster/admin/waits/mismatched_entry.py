@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from itertools import islice
 
-from holdfast_partition_processor.leader.mover import Stay
+from holdfast_partition_processor.leader.maintenance.mover import Stay
 from holdfast_partition_processor.machine.reset.earlier_runs import ENTRIES_MAX
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Invocation

@@ -26,7 +26,7 @@ from holdfast_partition_processor.catalog.catalog import Catalog, is_canary
 from holdfast_partition_processor.invoker.attempt.attempt import Phase
 from holdfast_partition_processor.invoker.failures.failure_sites import worker_of_failure
 from holdfast_partition_processor.invoker.invoker import Invoker
-from holdfast_partition_processor.leader.mover import Mover
+from holdfast_partition_processor.leader.maintenance.mover import Mover
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.invocation.queries import callees, events_of
 from holdfast_partition_processor.model import tables as t

@@ -31,7 +31,7 @@ from holdfast_cluster.core.ingress.ingress import Callee, Ingress
 from holdfast_cluster.core.ingress.payloads import of_grpc
 from holdfast_cluster.core.routing.ingress_error import RETRY_SECONDS, IngressError, Unregistered, bad_request
 from holdfast_cluster.core.security.caller import ANYONE, Caller
-from holdfast_partition_processor.leader.ordered_sender import OrderedSender
+from holdfast_partition_processor.leader.messages.ordered_sender import OrderedSender
 from holdfast_partition_processor.machine.delivery import PRODUCER_BYTES
 from holdfast_partition_processor.model.command import Ingest
 from holdfast_partition_processor.model.ids import producer_suffix, record_fresh_id

@@ -78,7 +78,7 @@ from holdfast_partition_processor.catalog.flow_rules import CALL_HEADERS, header
 from holdfast_partition_processor.catalog.flow_templates import CallFlowOptions
 from holdfast_partition_processor.catalog.limit_owners import forbidden_use
 from holdfast_partition_processor.invoker.attempt.protocol_versions import uses_restate_sdk
-from holdfast_partition_processor.leader.ordered_sender import Courier
+from holdfast_partition_processor.leader.messages.ordered_sender import Courier
 from holdfast_partition_processor.model.command import (
     Cancel,
     HandlerType,

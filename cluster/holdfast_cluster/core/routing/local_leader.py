@@ -45,8 +45,8 @@ from holdfast_cluster.core.routing.messages import (
 from holdfast_cluster.core.routing.request import LeaderState, Request, RequestHolder
 from holdfast_log.types import LogError, LogFull, NotLeader, SpaceLow
 from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError
-from holdfast_partition_processor.leader.ordered_sender import OnDurable
-from holdfast_partition_processor.leader.outbox import DELIVERY_SECONDS_MAX
+from holdfast_partition_processor.leader.messages.ordered_sender import OnDurable
+from holdfast_partition_processor.leader.messages.outbox import DELIVERY_SECONDS_MAX
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.delivery import is_duplicate
 from holdfast_partition_processor.machine.deployments import read_catalog_rows

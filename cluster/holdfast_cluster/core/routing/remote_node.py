@@ -45,7 +45,7 @@ from holdfast_cluster.core.routing.messages import (
 from holdfast_cluster.core.routing.request import Request, RequestHolder
 from holdfast_cluster.core.routing.router import Router
 from holdfast_log.types import LogError, LogFull, NotLeader
-from holdfast_partition_processor.leader.ordered_sender import OnDurable
+from holdfast_partition_processor.leader.messages.ordered_sender import OnDurable
 from holdfast_partition_processor.model.command import Ingest
 
 logger = logging.getLogger(__name__)

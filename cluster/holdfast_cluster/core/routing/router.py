@@ -22,7 +22,7 @@ from holdfast_cluster.core.routing.local_leader import LocalLeader, refusal
 from holdfast_cluster.core.routing.request import Request, RequestHolder
 from holdfast_cluster.core.routing.subscribers import Subscribers
 from holdfast_log.types import NotLeader
-from holdfast_partition_processor.leader.ordered_sender import OnDurable
+from holdfast_partition_processor.leader.messages.ordered_sender import OnDurable
 from holdfast_partition_processor.model.command import Ingest
 from holdfast_partition_processor.model.ids import partition_of_id
 

@@ -31,7 +31,7 @@ from holdfast_partition_processor.endpoints.grpc.workers import WorkerPool
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.invoker.versions.version_health import FAILING_SECONDS
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.leader.stalled import StalledInvocations
+from holdfast_partition_processor.leader.tracking.stalled import StalledInvocations
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_partition_processor.model.telemetry.counts import ONE_CRASH_MS, AttemptCounts, FailureCause
 from holdfast_partition_processor.model.telemetry.step_families import family_of

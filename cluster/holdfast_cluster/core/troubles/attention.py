@@ -20,10 +20,10 @@ from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.endpoints.watch import EndpointWatch
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.invoker.queue.attempt_queue import QueueReading
-from holdfast_partition_processor.leader.mover import Mover, Origin
+from holdfast_partition_processor.leader.maintenance.mover import Mover, Origin
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.leader.schedule_watch import Condition
-from holdfast_partition_processor.leader.stalled import StallCause, StalledInvocations
+from holdfast_partition_processor.leader.tracking.schedule_watch import Condition
+from holdfast_partition_processor.leader.tracking.stalled import StallCause, StalledInvocations
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_proto import admin_pb2 as pb

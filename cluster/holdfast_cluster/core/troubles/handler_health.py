@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from holdfast_cluster.core.troubles.outcomes import MESSAGE_CHARACTERS_MAX, WINDOW_MS_MAX
-from holdfast_partition_processor.leader.past_attempts import PastAttempts
+from holdfast_partition_processor.leader.tracking.past_attempts import PastAttempts
 from holdfast_partition_processor.model.telemetry.counts import FAILURES_KEPT, Durations, FailureCause
 
 FAILING_SPAN_MS_MIN = 3_000

@@ -17,7 +17,7 @@ from holdfast_cluster.core.routing.admin_error import InvalidRequest
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.invoker.attempt.attempt import Attempt
 from holdfast_partition_processor.invoker.invoker import Invoker
-from holdfast_partition_processor.leader.move_checks import MoveChecks
+from holdfast_partition_processor.leader.maintenance.move_checks import MoveChecks
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.ids import partition_of_id
 from holdfast_partition_processor.model.invocation import Invocation

@@ -11,7 +11,7 @@ import heapq
 from collections.abc import Callable
 
 from holdfast_log.runtime.virtual_time import VirtualTime
-from holdfast_partition_processor.leader.timers import SLEEP_SECONDS_MAX
+from holdfast_partition_processor.leader.timing.timers import SLEEP_SECONDS_MAX
 
 CLOCK_JUMP_DETECTION_MS = int(SLEEP_SECONDS_MAX * 1000) + 100
 """The time within which a node notices a jump of its wall clock."""

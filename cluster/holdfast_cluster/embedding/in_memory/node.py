@@ -35,9 +35,9 @@ from holdfast_partition_processor.invoker.attempt.host import InvokerHost, Sessi
 from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.leader.leadership import LeaderDuties
-from holdfast_partition_processor.leader.move_checks import MoveChecks
+from holdfast_partition_processor.leader.maintenance.move_checks import MoveChecks
 from holdfast_partition_processor.leader.processor import PartitionProcessor
-from holdfast_partition_processor.leader.timer_queue import due_ms_of
+from holdfast_partition_processor.leader.timing.timer_queue import due_ms_of
 from holdfast_partition_processor.machine.deployments import CatalogRows
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import RegisterDeployment

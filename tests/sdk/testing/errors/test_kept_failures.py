@@ -248,7 +248,7 @@ async def test_a_filling_disk_drops_the_oldest(shop: Shop, engine: Engine, monke
         await engine.send(shop.place[key])
         await engine.advance("20h")
     processor = engine._driver.node.processors[0]
-    monkeypatch.setattr("holdfast_partition_processor.leader.failure_maintenance.SPARED_BYTES", 0)
+    monkeypatch.setattr("holdfast_partition_processor.leader.maintenance.failure_maintenance.SPARED_BYTES", 0)
     with monkeypatch.context() as low:
         low.setattr(type(processor.log), "is_space_short", True)
         low.setattr(type(processor), "is_space_low", True)

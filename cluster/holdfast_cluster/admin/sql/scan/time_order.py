@@ -25,7 +25,7 @@ from holdfast_cluster.admin.sql.scan.grouping import RowGrouper, narrow
 from holdfast_cluster.admin.sql.scan.pages import Filter, all_pass
 from holdfast_cluster.admin.sql.scan.table import PartitionView
 from holdfast_cluster.core.routing.admin_error import Unavailable
-from holdfast_partition_processor.leader.recent import END_OF_TIME_MS, Creation
+from holdfast_partition_processor.leader.tracking.recent import END_OF_TIME_MS, Creation
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.tables.count_cache import KindCounts
 

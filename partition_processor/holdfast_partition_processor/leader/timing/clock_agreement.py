@@ -24,7 +24,7 @@ from statistics import median_high, median_low
 
 import msgspec
 
-from holdfast_partition_processor.leader.clock import SLACK_MS, SteadyClock, clamp
+from holdfast_partition_processor.leader.timing.clock import SLACK_MS, SteadyClock, clamp
 
 SKEW_MS_MAX = 1_000
 """Clocks that differ by at most this much agree. NTP keeps them far closer."""

@@ -17,7 +17,7 @@ from itertools import islice
 from typing import Protocol
 
 from holdfast_log.types import NotLeader
-from holdfast_partition_processor.leader.timer_queue import DUE_BYTES, TimerQueues, due_ms_of
+from holdfast_partition_processor.leader.timing.timer_queue import DUE_BYTES, TimerQueues, due_ms_of
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import ScheduleFired, TimerFired
 from holdfast_partition_processor.model.tables import Storage, TimerKind

@@ -13,11 +13,11 @@ from itertools import chain
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
-from holdfast_partition_processor.leader.past_attempts import PastAttempts
-from holdfast_partition_processor.leader.recent import RecentInvocations
-from holdfast_partition_processor.leader.retry_on_reconnect import RetryOnReconnect
-from holdfast_partition_processor.leader.schedule_watch import ScheduleWatch
-from holdfast_partition_processor.leader.waiting_calls import WaitingCalls
+from holdfast_partition_processor.leader.tracking.past_attempts import PastAttempts
+from holdfast_partition_processor.leader.tracking.recent import RecentInvocations
+from holdfast_partition_processor.leader.tracking.retry_on_reconnect import RetryOnReconnect
+from holdfast_partition_processor.leader.tracking.schedule_watch import ScheduleWatch
+from holdfast_partition_processor.leader.tracking.waiting_calls import WaitingCalls
 from holdfast_partition_processor.machine.ending.detailed_status import detailed_status
 from holdfast_partition_processor.machine.reset.failed_step import failed_step
 from holdfast_partition_processor.model import tables as t

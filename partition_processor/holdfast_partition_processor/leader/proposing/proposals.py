@@ -32,7 +32,7 @@ from holdfast_log.types import (
     PartitionLog,
     PayloadTooLarge,
 )
-from holdfast_partition_processor.leader.unwritten_bytes import CHARGED_BYTES_MIN, Charge, UnwrittenBytes
+from holdfast_partition_processor.leader.proposing.unwritten_bytes import CHARGED_BYTES_MIN, Charge, UnwrittenBytes
 from holdfast_partition_processor.model.command import (
     PEER_FORMAT_MIN,
     AttemptFailed,

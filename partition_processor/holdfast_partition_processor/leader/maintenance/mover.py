@@ -38,7 +38,7 @@ from holdfast_partition_processor.invoker.attempt.leader_term import LeaderTerm
 from holdfast_partition_processor.invoker.takeover.step_search import may_have_steps
 from holdfast_partition_processor.invoker.takeover.thread_watch import DetachedStops
 from holdfast_partition_processor.invoker.versions.journal_check import CheckFailed, check_journal
-from holdfast_partition_processor.leader.move_checks import (
+from holdfast_partition_processor.leader.maintenance.move_checks import (
     NO_REASON,
     SDK_TOO_OLD,
     SERVED_OVER_HTTP,
@@ -49,7 +49,7 @@ from holdfast_partition_processor.leader.move_checks import (
     other_kind,
     reason_in,
 )
-from holdfast_partition_processor.leader.pace import Pace
+from holdfast_partition_processor.leader.maintenance.pace import Pace
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Deployment
@@ -58,7 +58,7 @@ from holdfast_proto.features import legacy_texts
 from holdfast_proto.features.workers import NEWER_FIELD, version_at
 from holdfast_proto.sessions.session import Session
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("holdfast_partition_processor.leader.mover")  # The name is released.
 
 ROWS_PER_STEP = 250
 MOVES_PER_STEP = 16

@@ -14,7 +14,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from holdfast_log.types import NotLeader
-from holdfast_partition_processor.leader.ordered_sender import Courier, OrderedSender
+from holdfast_partition_processor.leader.messages.ordered_sender import Courier, OrderedSender
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.cluster.history import OUTBOX_COUNTER
 from holdfast_partition_processor.model.command import Ingest, Invoke, Message, OutboxShipped

@@ -1,0 +1,1 @@
+"""Delivers a partition's messages to the other partitions."""

@@ -1,0 +1,1 @@
+"""Decides when commands enter the log, and which are refused."""

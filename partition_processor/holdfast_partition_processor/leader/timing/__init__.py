@@ -1,0 +1,1 @@
+"""The clocks, and the timers and schedules that follow them."""

@@ -16,7 +16,7 @@ TOOLS = {
 }
 ALLOWED = {
     # These find the line of a message, a warning or a recorded command.
-    "holdfast_cluster.node.loop_monitor": {"frames"},
+    "holdfast_cluster.node.host.loop_monitor": {"frames"},
     "holdfast._handler.diagnostics.location": {"frames"},
     "holdfast._handler.journal.places": {"frames"},
     # These only warn.

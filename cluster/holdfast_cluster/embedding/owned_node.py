@@ -43,12 +43,12 @@ from holdfast_cluster.embedding.messages import (
 from holdfast_cluster.embedding.paused_waits import end_paused_waits
 from holdfast_cluster.embedding.retry_notices import RetryNotices
 from holdfast_cluster.embedding.web_ui import open_site_ui, open_web_ui
-from holdfast_cluster.node.descriptors import allow_open_files
-from holdfast_cluster.node.exit_codes import EXIT_FAILED, EXIT_OK, EXIT_REFUSED
+from holdfast_cluster.node.host.descriptors import allow_open_files
+from holdfast_cluster.node.host.exit_codes import EXIT_FAILED, EXIT_OK, EXIT_REFUSED
+from holdfast_cluster.node.host.start_failure import describe_start_failure
 from holdfast_cluster.node.node import Node
 from holdfast_cluster.node.processes.layout import needs_supervisor
 from holdfast_cluster.node.server import environment_warnings, tune_interpreter
-from holdfast_cluster.node.start_failure import describe_start_failure
 from holdfast_cluster.programs.blobs.in_node import sweeping
 from holdfast_log.types import DirectoryInUse, LogError
 from holdfast_partition_processor.model.command import ResumeInvocation

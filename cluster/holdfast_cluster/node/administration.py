@@ -30,8 +30,8 @@ from holdfast_cluster.core.troubles.attention import Attention
 from holdfast_cluster.core.troubles.listing import TroubleLog
 from holdfast_cluster.core.troubles.webhook import Webhook
 from holdfast_cluster.node.apps import Apps
-from holdfast_cluster.node.failed_calls import count_failed_calls
 from holdfast_cluster.node.foundation import Foundation, clock_ms
+from holdfast_cluster.node.troubles.failed_calls import count_failed_calls
 from holdfast_partition_processor.endpoints.discovery import discover
 from holdfast_proto.system.wall_clock import wall_clock_ms
 from holdfast_proto.version import PREVIOUS_VERSION, VERSION

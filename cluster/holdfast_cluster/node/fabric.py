@@ -23,10 +23,10 @@ from holdfast_cluster.core.routing.catalog_cache import CatalogCache
 from holdfast_cluster.core.routing.links import Channel, Links
 from holdfast_cluster.core.routing.remote_node import RemoteNodes
 from holdfast_cluster.core.routing.router import Router
-from holdfast_cluster.node.descriptors import Shares, open_files_max
+from holdfast_cluster.node.host.descriptors import Shares, open_files_max
+from holdfast_cluster.node.host.start_failure import cannot_listen
 from holdfast_cluster.node.peer_addresses import PeerAddresses
 from holdfast_cluster.node.processes.layout import ProcessLayout
-from holdfast_cluster.node.start_failure import cannot_listen
 from holdfast_log.network.hello import Hello
 from holdfast_log.network.transport import AddressSource
 from holdfast_log.network.transport_grpc import GrpcTransport

@@ -17,13 +17,13 @@ from holdfast_cluster.core.public_log.public_logs import PublicLogs
 from holdfast_cluster.core.routing.remote_node import RemoteNodes
 from holdfast_cluster.core.security.security import Security, open_security
 from holdfast_cluster.core.troubles.node_troubles import NodeTroubles
-from holdfast_cluster.node.credential_troubles import find_credential_troubles
-from holdfast_cluster.node.descriptors import find_exhaustion
-from holdfast_cluster.node.disk_troubles import find_disk_troubles
 from holdfast_cluster.node.fabric import Fabric, history_of, open_fabric, open_log
-from holdfast_cluster.node.file_watch import DataDirectory, FileWatch
-from holdfast_cluster.node.filling_disk import FillingDisk
-from holdfast_cluster.node.start_failure import cannot_listen
+from holdfast_cluster.node.host.descriptors import find_exhaustion
+from holdfast_cluster.node.host.start_failure import cannot_listen
+from holdfast_cluster.node.troubles.credential_troubles import find_credential_troubles
+from holdfast_cluster.node.troubles.disk_troubles import find_disk_troubles
+from holdfast_cluster.node.troubles.file_watch import DataDirectory, FileWatch
+from holdfast_cluster.node.troubles.filling_disk import FillingDisk
 from holdfast_log.node.log_node import LogNode
 from holdfast_log.runtime.tls import Tls
 from holdfast_partition_processor.leader.timing.clock import SteadyClock

@@ -30,13 +30,19 @@ from holdfast_cluster.core.routing.catalog_cache import CatalogCache
 from holdfast_cluster.core.security.guards import guard_http
 from holdfast_cluster.core.security.sessions import Sessions
 from holdfast_cluster.node.administration import Administration
-from holdfast_cluster.node.descriptors import Shares, open_files_max, within_share
 from holdfast_cluster.node.foundation import LAST_RESPONSES_SECONDS, Foundation
-from holdfast_cluster.node.grpc_server import GrpcServer, admin_service, ingress_service, log_service, workers_service
+from holdfast_cluster.node.host.descriptors import Shares, open_files_max, within_share
+from holdfast_cluster.node.ports.grpc_server import (
+    GrpcServer,
+    admin_service,
+    ingress_service,
+    log_service,
+    workers_service,
+)
+from holdfast_cluster.node.ports.ui_audit import AuditedIngress
 from holdfast_cluster.node.processes.layout import ProcessLayout
 from holdfast_cluster.node.processes.log_proxy import LogProxy
 from holdfast_cluster.node.processes.sibling_status import SiblingStatus
-from holdfast_cluster.node.ui_audit import AuditedIngress
 
 IDLE_CONNECTION_GRACE_SECONDS = 1.0
 """Time for which a stopping node of a cluster leaves idle connections open; see `HttpServer.close`."""

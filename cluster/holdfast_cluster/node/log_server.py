@@ -14,10 +14,10 @@ from holdfast_cluster.core.routing.router import Router
 from holdfast_cluster.core.security.guards import guard_http
 from holdfast_cluster.core.security.permissions import Permission
 from holdfast_cluster.node import metrics_readings as readings
-from holdfast_cluster.node.descriptors import Shares, open_files_max, within_share
 from holdfast_cluster.node.foundation import LAST_RESPONSES_SECONDS, Foundation
-from holdfast_cluster.node.grpc_server import GrpcServer, log_service
-from holdfast_cluster.node.write_troubles import WriteTroubles
+from holdfast_cluster.node.host.descriptors import Shares, open_files_max, within_share
+from holdfast_cluster.node.ports.grpc_server import GrpcServer, log_service
+from holdfast_cluster.node.troubles.write_troubles import WriteTroubles
 
 logger = logging.getLogger(__name__)
 

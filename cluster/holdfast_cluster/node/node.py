@@ -55,11 +55,11 @@ from holdfast_cluster.node.administration import Administration
 from holdfast_cluster.node.apps import Apps
 from holdfast_cluster.node.fabric import announcement, build_coordination
 from holdfast_cluster.node.foundation import LAST_RESPONSES_SECONDS, Foundation, clock_ms
-from holdfast_cluster.node.grpc_server import GrpcServer
 from holdfast_cluster.node.listeners import IDLE_CONNECTION_GRACE_SECONDS, Listeners
 from holdfast_cluster.node.partitions import PartitionHost, build_admission
+from holdfast_cluster.node.ports.grpc_server import GrpcServer
 from holdfast_cluster.node.processes.supervised import SupervisedProcess
-from holdfast_cluster.node.write_troubles import WriteTroubles
+from holdfast_cluster.node.troubles.write_troubles import WriteTroubles
 from holdfast_log.health.report import DiskPart, DiskPhase
 from holdfast_log.node.log_node import LogNode
 from holdfast_partition_processor.catalog.catalog import Settings

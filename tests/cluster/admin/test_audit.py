@@ -16,7 +16,7 @@ from holdfast_cluster.core.routing.admin_error import Unavailable
 from holdfast_cluster.core.security import denials
 from holdfast_cluster.core.security.caller import Caller
 from holdfast_cluster.core.security.permissions import Permission
-from holdfast_cluster.node.grpc_server import GrpcServer, GrpcService
+from holdfast_cluster.node.ports.grpc_server import GrpcServer, GrpcService
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import ingress_pb2, ingress_pb2_grpc
 from holdfast_proto.names.identifiers import decode_invocation_id, encode_awakeable_id

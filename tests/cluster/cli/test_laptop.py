@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow(10)
 
 AS_ON_MACOS = """
 import os, sys
-if "holdfast_cluster.node.exit_with_parent" in sys.orig_argv:
+if "holdfast_cluster.node.host.exit_with_parent" in sys.orig_argv:
     import ctypes, types
     ctypes.CDLL = lambda _: types.SimpleNamespace(prctl=lambda *_: 0)
     with open(os.path.join(os.path.dirname(__file__), "children"), "a") as file:

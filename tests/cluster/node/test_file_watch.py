@@ -17,10 +17,10 @@ import pytest
 
 from holdfast_cluster.core.config.loading import load
 from holdfast_cluster.core.troubles.kinds import describe
-from holdfast_cluster.node import file_watch
-from holdfast_cluster.node.file_watch import DataDirectory
 from holdfast_cluster.node.log_server import LogServer
 from holdfast_cluster.node.node import Node
+from holdfast_cluster.node.troubles import file_watch
+from holdfast_cluster.node.troubles.file_watch import DataDirectory
 from holdfast_log.record import NO_PARTITION, Record, RecordKind
 from holdfast_log.types import process_name
 from holdfast_proto import admin_pb2 as pb

@@ -8,7 +8,7 @@ import sys
 
 BLOCKING_PROGRAM = """
 import asyncio, logging, signal, sys, threading, time
-from holdfast_cluster.node import loop_monitor
+from holdfast_cluster.node.host import loop_monitor
 
 logging.basicConfig(format="%(message)s")
 # Imitate a thread that is blocked on the disk, which takes no signals.

@@ -15,7 +15,13 @@ import pytest
 from benchmarks.harness.processes import free_ports
 from holdfast_cluster.core.config.config import Config
 from holdfast_cluster.core.http.message import HttpLimits
-from holdfast_cluster.node.descriptors import Shares, allow_open_files, find_exhaustion, warn_of_low_limit, within_share
+from holdfast_cluster.node.host.descriptors import (
+    Shares,
+    allow_open_files,
+    find_exhaustion,
+    warn_of_low_limit,
+    within_share,
+)
 from holdfast_proto import admin_pb2 as pb
 from tests.cluster.real_node import start_node
 from tests.waiting import eventually

@@ -13,8 +13,8 @@ import pytest
 
 from holdfast.log import LogClient, LogError
 from holdfast_cluster.core.config.loading import load
-from holdfast_cluster.node import write_troubles
 from holdfast_cluster.node.node import Node
+from holdfast_cluster.node.troubles import write_troubles
 from holdfast_log.public.public_log import PublicLog
 from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.runtime.files import write_all

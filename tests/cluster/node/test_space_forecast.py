@@ -8,7 +8,7 @@ import pytest
 
 from holdfast_cluster.core.troubles import space_forecast
 from holdfast_cluster.core.troubles.space_forecast import SpaceForecast
-from holdfast_cluster.node.filling_disk import CHECKS_PER_SAMPLE, FillingDisk
+from holdfast_cluster.node.troubles.filling_disk import CHECKS_PER_SAMPLE, FillingDisk
 from holdfast_log.node.space import SpaceReading
 from holdfast_proto import admin_pb2 as pb
 from tests.log.cluster import Cluster

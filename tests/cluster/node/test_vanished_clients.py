@@ -7,7 +7,7 @@ import grpc
 import pytest
 from grpc._cython import cygrpc
 
-from holdfast_cluster.node.grpc_server import PlainServer
+from holdfast_cluster.node.ports.grpc_server import PlainServer
 from tests.waiting import SECONDS_MAX
 
 

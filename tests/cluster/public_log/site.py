@@ -13,7 +13,7 @@ import pytest
 
 from holdfast_cluster.core.public_log.grpc_api import LogServicer
 from holdfast_cluster.core.public_log.public_logs import PublicLogs
-from holdfast_cluster.node.grpc_server import GrpcServer, log_service
+from holdfast_cluster.node.ports.grpc_server import GrpcServer, log_service
 from holdfast_log import LogNode
 from holdfast_log.public.options import PublicLogOptions
 from holdfast_log.simulated_disk import SimulatedDisk

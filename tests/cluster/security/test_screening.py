@@ -19,7 +19,7 @@ from holdfast_cluster.core.security.guards import guard_http
 from holdfast_cluster.core.security.permissions import Permission
 from holdfast_cluster.core.security.sessions import Sessions
 from holdfast_cluster.core.security.tokens import Tokens
-from holdfast_cluster.node.grpc_server import GrpcServer, GrpcService
+from holdfast_cluster.node.ports.grpc_server import GrpcServer, GrpcService
 from holdfast_log.runtime.tls import Tls
 from holdfast_proto import admin_pb2_grpc, http2
 from holdfast_proto.sessions.grpc_wire import SETTINGS, Code, start_call

@@ -29,8 +29,8 @@ from holdfast_cluster.core.security.sign_on import provider as provider_module
 from holdfast_cluster.core.security.sign_on.oauth import CodeFlow, Issued, ProviderApi, SignOnFailed
 from holdfast_cluster.core.security.sign_on.settings import Grant, claim, read_settings
 from holdfast_cluster.core.security.tokens import Refusal, Tokens, TokensError
-from holdfast_cluster.node.credential_troubles import find_credential_troubles
 from holdfast_cluster.node.log_server import LogServer
+from holdfast_cluster.node.troubles.credential_troubles import find_credential_troubles
 from holdfast_log.runtime.tls import Tls, TlsFiles
 from holdfast_proto import admin_pb2, admin_pb2_grpc
 from tests.cluster.admin.live_node import TOKENS, live_node

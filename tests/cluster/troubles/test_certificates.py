@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from holdfast_cluster.core.troubles.kinds import severity_name
 from holdfast_cluster.core.troubles.node_troubles import NodeTroubles
-from holdfast_cluster.node.credential_troubles import find_expiring
+from holdfast_cluster.node.troubles.credential_troubles import find_expiring
 from holdfast_log.runtime.tls import authority_expires_at, expires_at
 
 KEY = Ed25519PrivateKey.generate()

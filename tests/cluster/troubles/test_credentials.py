@@ -13,7 +13,7 @@ from holdfast_cluster.core.security import tokens
 from holdfast_cluster.core.security.security import Security, open_security
 from holdfast_cluster.core.troubles.kinds import WARNING, kind_name
 from holdfast_cluster.core.troubles.node_troubles import NodeTroubles
-from holdfast_cluster.node.credential_troubles import find_credential_troubles
+from holdfast_cluster.node.troubles.credential_troubles import find_credential_troubles
 from holdfast_partition_processor.endpoints.http.request_identity import make_key
 from holdfast_proto.system import followed_files
 from tests.cluster.security.certificates import DAY, Authority

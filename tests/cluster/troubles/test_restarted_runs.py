@@ -19,7 +19,7 @@ from holdfast_cluster.admin.troubles import watch
 from holdfast_cluster.core.troubles import announcer
 from holdfast_cluster.core.troubles.kinds import describe
 from holdfast_cluster.core.troubles.restarts import not_restarted
-from holdfast_cluster.node.failed_calls import count_failed_calls
+from holdfast_cluster.node.troubles.failed_calls import count_failed_calls
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.notation.remedy import as_command
 from tests.cluster.admin.live_node import ENTRIES, live_node

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import pytest
 
-from holdfast_cluster.node.grpc_server import UNACKNOWLEDGED_SECONDS_MAX, GrpcServer
+from holdfast_cluster.node.ports.grpc_server import UNACKNOWLEDGED_SECONDS_MAX, GrpcServer
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has TCP_USER_TIMEOUT")

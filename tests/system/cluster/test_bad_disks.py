@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.cluster import Cluster, Machine, serving
-from holdfast_cluster.node.exit_codes import EXIT_FAILED
+from holdfast_cluster.node.host.exit_codes import EXIT_FAILED
 from tests.cluster.real_node import run_cli
 from tests.system.bad_disk import COORDINATION, TABLES, BadDisk
 from tests.system.cluster.progress import check_progress

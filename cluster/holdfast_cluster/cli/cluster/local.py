@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from holdfast_cluster.node.exit_codes import EXIT_REFUSED
-from holdfast_cluster.node.exit_with_parent import tied_to_this_process
+from holdfast_cluster.node.host.exit_codes import EXIT_REFUSED
+from holdfast_cluster.node.host.exit_with_parent import tied_to_this_process
 from holdfast_proto.system.child_processes import describe_exit, wait_or_kill
 
 PORTS_PER_NODE = 10

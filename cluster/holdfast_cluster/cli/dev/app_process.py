@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
-from holdfast_cluster.node.exit_with_parent import tied_to_this_process
+from holdfast_cluster.node.host.exit_with_parent import tied_to_this_process
 from holdfast_proto.system.child_processes import signal_group, signal_process
 
 if sys.platform != "win32":  # Commands that replay journals use `AppTarget` there too.

@@ -33,10 +33,10 @@ from holdfast_cluster.cli.dev.sample_call import curl_line, sample_call
 from holdfast_cluster.core.backup.omitted_blobs import omitted_blobs
 from holdfast_cluster.core.config.config import GRPC_PORT, Config
 from holdfast_cluster.core.routing.admin_error import AdminError
-from holdfast_cluster.node.descriptors import allow_open_files
 from holdfast_cluster.node.foundation import clock_ms
+from holdfast_cluster.node.host.descriptors import allow_open_files
+from holdfast_cluster.node.host.start_failure import describe_start_failure
 from holdfast_cluster.node.node import Node
-from holdfast_cluster.node.start_failure import describe_start_failure
 from holdfast_cluster.programs.blobs.in_node import sweeping
 from holdfast_log.types import LogError
 from holdfast_partition_processor.model.command import AttemptFailed, Deployment, Pause, Retry

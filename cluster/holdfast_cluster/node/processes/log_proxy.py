@@ -14,7 +14,7 @@ import grpc.aio
 
 from holdfast_cluster.core.public_log.errors import DETAILS_METADATA
 from holdfast_cluster.core.security.permissions import LOG_PERMISSIONS
-from holdfast_cluster.node.grpc_server import MESSAGE_BYTES_MAX, Context, GrpcService, PlainServer
+from holdfast_cluster.node.ports.grpc_server import MESSAGE_BYTES_MAX, Context, GrpcService, PlainServer
 from holdfast_proto import log_pb2
 
 SERVICE = log_pb2.DESCRIPTOR.services_by_name["Log"]

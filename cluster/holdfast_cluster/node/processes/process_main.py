@@ -14,7 +14,7 @@ def main() -> int:
     gc.disable()  # Imports are faster without collections; the node enables them again.
     import msgspec
 
-    from holdfast_cluster.node.exit_with_parent import signal_on_parent_death
+    from holdfast_cluster.node.host.exit_with_parent import signal_on_parent_death
     from holdfast_cluster.node.processes.layout import ProcessLayout
 
     layout = msgspec.json.decode(sys.stdin.buffer.readline(), type=ProcessLayout)

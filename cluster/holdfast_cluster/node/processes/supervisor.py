@@ -23,9 +23,9 @@ from msgspec.structs import replace
 
 from holdfast_cluster.core.config.config import Config
 from holdfast_cluster.core.config.log_format import set_up_logging
-from holdfast_cluster.node.exit_codes import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, EXIT_RETIRED
+from holdfast_cluster.node.host.exit_codes import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, EXIT_RETIRED
+from holdfast_cluster.node.host.start_failure import cannot_listen, describe_start_failure
 from holdfast_cluster.node.processes.layout import ProcessLayout, Report, processes_directory, stored_processes
-from holdfast_cluster.node.start_failure import cannot_listen, describe_start_failure
 from holdfast_log.runtime.connections import reserve_port
 from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.types import DirectoryInUse, LogError, WrongDirectory, process_name

@@ -40,8 +40,8 @@ from holdfast_cluster.core.security.permissions import (
     check_complete,
 )
 from holdfast_cluster.core.security.tokens import Tokens
-from holdfast_cluster.node.descriptors import Shares, open_files_max
-from holdfast_cluster.node.grpc_audit import INGRESS_TRAFFIC, LOG_TRAFFIC, audited
+from holdfast_cluster.node.host.descriptors import Shares, open_files_max
+from holdfast_cluster.node.ports.grpc_audit import INGRESS_TRAFFIC, LOG_TRAFFIC, audited
 from holdfast_log.network.transport_grpc import connection_limit
 from holdfast_log.runtime.tls import Tls
 from holdfast_log.runtime.tls_grpc import server_credentials
@@ -242,7 +242,7 @@ def _try_to_bind(host: str, port: int) -> None:
             probe.bind(address)
 
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("holdfast_cluster.node.grpc_server")  # The name is released.
 
 Context = grpc.aio.ServicerContext[Any, Any]
 

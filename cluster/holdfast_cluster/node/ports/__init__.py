@@ -1,0 +1,1 @@
+"""The gRPC port for clients, and the audit of the requests that bypass the admin service."""

@@ -1,0 +1,1 @@
+"""Detects a node's own troubles, such as a failing disk. `core.troubles` collects and announces them."""

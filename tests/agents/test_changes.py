@@ -28,9 +28,12 @@ from sqlmodel import Field, Relationship, Session, SQLModel, create_engine, sele
 
 from holdfast import InvalidValue, TerminalError
 from holdfast._values.classes import handles
-from holdfast.agents import _activity, _data, _shared, _working_copy
-from holdfast.agents._shared import Shared
-from holdfast.agents._values import decode, encode
+from holdfast.agents._recording.values import decode, encode
+from holdfast.agents._shared_data import activity as _activity
+from holdfast.agents._shared_data import data as _data
+from holdfast.agents._shared_data import shared as _shared
+from holdfast.agents._shared_data import working_copy as _working_copy
+from holdfast.agents._shared_data.shared import Shared
 
 
 @dataclass(frozen=True, slots=True)

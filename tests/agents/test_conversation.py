@@ -22,7 +22,7 @@ from holdfast.agents import (
     _conversation,
 )
 from holdfast.agents._files import for_model
-from holdfast.agents._unanswered import CALLS_MAX, CALLS_UNKNOWN, note_call
+from holdfast.agents._turns.unanswered import CALLS_MAX, CALLS_UNKNOWN, note_call
 from holdfast.testing import Engine
 from holdfast_partition_processor.machine.journal import list_reads
 from holdfast_partition_processor.model.command import Kill

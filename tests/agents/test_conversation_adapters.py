@@ -25,7 +25,7 @@ from holdfast.agents import (
     openai_agents,
     pydantic_ai,
 )
-from holdfast.agents._unanswered import MAY_HAVE_RUN, NO_RESULT
+from holdfast.agents._turns.unanswered import MAY_HAVE_RUN, NO_RESULT
 from holdfast.agents.scripted import Hold, Reply, ScriptedModel
 from holdfast.testing import Engine
 from tests.agents.test_kills import FRAMEWORKS

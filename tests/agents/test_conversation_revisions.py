@@ -18,8 +18,8 @@ from holdfast import TerminalError
 from holdfast._handler.journal import journal as sdk_journal
 from holdfast._handler.journal.rules import rules_field
 from holdfast.agents import Conversation, _conversation, langgraph, pydantic_ai
-from holdfast.agents._errors import as_terminal
-from holdfast.agents._revisions import History, RevisingResult, Revision
+from holdfast.agents._recording.errors import as_terminal
+from holdfast.agents._turns.revisions import History, RevisingResult, Revision
 from holdfast.testing import Engine
 from tests.agents.graphs import chain
 

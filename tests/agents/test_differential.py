@@ -11,7 +11,7 @@ import pytest
 
 from holdfast._handler.journal import journal as sdk_journal
 from holdfast._handler.journal.rules import ENDING_RULES, rules_field
-from holdfast.agents import _shared
+from holdfast.agents._shared_data import shared as _shared
 from holdfast.replaying import replay
 from holdfast.testing import Engine
 from holdfast_proto import admin_pb2

@@ -21,7 +21,7 @@ from langgraph.types import interrupt
 from holdfast import Context, Service, TerminalError
 from holdfast.adapters import current_context
 from holdfast.agents import AgentItem, ApprovalPending
-from holdfast.agents._unanswered import MAY_HAVE_RUN
+from holdfast.agents._turns.unanswered import MAY_HAVE_RUN
 from holdfast.agents.langgraph import durable
 from holdfast.agents.langgraph._leftovers import NOT_APPROVED
 from holdfast.agents.langgraph._merge import merge_states

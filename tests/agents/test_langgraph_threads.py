@@ -16,7 +16,7 @@ from langgraph.types import interrupt
 
 from holdfast import RetryableError, TerminalError
 from holdfast.adapters import current_context
-from holdfast.agents._unanswered import MAY_HAVE_RUN
+from holdfast.agents._turns.unanswered import MAY_HAVE_RUN
 from holdfast.agents.langgraph import durable
 from holdfast.agents.langgraph._leftovers import NOT_APPROVED
 from tests.agents.graphs import Log, chain, logging, run

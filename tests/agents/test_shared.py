@@ -17,8 +17,8 @@ from holdfast.agents import (
     ToolEnded,
     ToolStarted,
 )
-from holdfast.agents._errors import terminal_errors
 from holdfast.agents._options import check_options
+from holdfast.agents._recording.errors import terminal_errors
 from holdfast.agents._steps import AgentSteps, emit_text, report_usage
 from holdfast.testing import Engine
 from tests.waiting import until

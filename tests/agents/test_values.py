@@ -27,7 +27,7 @@ from sqlmodel import Field as Column
 from sqlmodel import Relationship, Session, SQLModel, create_engine, select
 
 from holdfast import InvalidValue
-from holdfast.agents._values import decode, encode
+from holdfast.agents._recording.values import decode, encode
 
 T = TypeVar("T")
 
@@ -211,7 +211,7 @@ def test_recorded_data_does_not_run_the_validators_of_a_class_without_serialiser
 )
 def test_under_earlier_rules_nothing_is_written_that_release_0_6_could_not_read(value, monkeypatch):
     assert decode(encode(value)) == value
-    monkeypatch.setattr("holdfast.agents._values.began_on_earlier_sdk", lambda rules: rules > 4)
+    monkeypatch.setattr("holdfast.agents._recording.values.began_on_earlier_sdk", lambda rules: rules > 4)
     with pytest.raises(InvalidValue, match="can't be recorded"):
         encode(value)
 

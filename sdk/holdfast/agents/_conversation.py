@@ -19,13 +19,13 @@ import msgspec
 
 from holdfast import Cancelled, Keyed, ObjectContext, SharedContext, TerminalError, VirtualObject
 from holdfast.adapters import began_on_earlier_sdk
-from holdfast.agents._approvals import request_approval
-from holdfast.agents._creators import creating_modules
+from holdfast.agents._calls.approvals import request_approval
 from holdfast.agents._files import File, Message, MessageSerde, for_model, text_of
 from holdfast.agents._items import ApprovalDecided, ApprovalPending
-from holdfast.agents._revisions import HISTORY_RULES, History, RevisingResult, Revision
 from holdfast.agents._turn import ApprovalRequest, Decision, TurnRunner
-from holdfast.agents._unanswered import NotedCall, describe_turn, noting_calls, noting_progress
+from holdfast.agents._turns.creators import creating_modules
+from holdfast.agents._turns.revisions import HISTORY_RULES, History, RevisingResult, Revision
+from holdfast.agents._turns.unanswered import NotedCall, describe_turn, noting_calls, noting_progress
 from holdfast.errors import DefinitionError
 from holdfast.handler import HandlerOptions
 from holdfast_proto.journal.framing import FRAME_BYTES_MAX, SIZE_ADVICE, SIZE_GUIDE

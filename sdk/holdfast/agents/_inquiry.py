@@ -24,8 +24,8 @@ from functools import lru_cache
 from typing import TypeVar
 
 from holdfast import RetryableError, TerminalError, UsageError
-from holdfast.agents._errors import causes, status_of
 from holdfast.agents._model_errors import Verdict, is_vague_refusal, refuses_stream_options, verdict_of
+from holdfast.agents._recording.errors import causes, status_of
 
 T = TypeVar("T")
 logger = logging.getLogger("holdfast.agents")

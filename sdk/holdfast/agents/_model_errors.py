@@ -15,7 +15,7 @@ from threading import Lock
 from typing import Any, cast
 
 from holdfast import RetryableError, TerminalError, UsageError
-from holdfast.agents._errors import FRAMEWORK_ERROR_CODE, as_terminal, causes, status_of
+from holdfast.agents._recording.errors import FRAMEWORK_ERROR_CODE, as_terminal, causes, status_of
 
 TRANSIENT_STATUSES = frozenset({408, 409, 425, 429})
 """The statuses below 500 that a later request may not get."""

@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from holdfast import Context, NotDurable, TerminalError
 from holdfast.adapters import is_in_step
-from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
 from holdfast.agents._options import AgentOptions
+from holdfast.agents._recording.errors import FRAMEWORK_ERROR_CODE
 
 
 class EnclosingStep(NamedTuple):

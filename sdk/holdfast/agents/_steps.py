@@ -30,16 +30,16 @@ from holdfast import (
 )
 from holdfast._values.classes.handles import OWN_PACKAGES, retried_in_place
 from holdfast.adapters import began_on_earlier_sdk, current_step, handler_module, interrupt_step, skip_frames
-from holdfast.agents._activity import enter_step
-from holdfast.agents._approvals import ASKING_AGENT, request_approval
-from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
-from holdfast.agents._failures import ENDING_RULES
+from holdfast.agents._calls.approvals import ASKING_AGENT, request_approval
+from holdfast.agents._calls.failures import ENDING_RULES
+from holdfast.agents._calls.live_text import LiveText
 from holdfast.agents._items import ToolEnded, ToolStarted, shown_arguments
-from holdfast.agents._live_text import LiveText
 from holdfast.agents._mcp.scopes import ToolCall
 from holdfast.agents._model_errors import UnknownFailures, classify_provider_error
 from holdfast.agents._nesting import HandlerNeeded, needs_handler
 from holdfast.agents._options import AgentOptions, is_handler_code, tool_options
+from holdfast.agents._recording.errors import FRAMEWORK_ERROR_CODE
+from holdfast.agents._shared_data.activity import enter_step
 from holdfast.agents._turn import ApprovalRequest, Approver, Decision
 from holdfast.context import Future, StepOptions
 from holdfast.serde import BytesSerde

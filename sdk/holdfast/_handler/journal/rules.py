@@ -25,7 +25,7 @@ VALUE_RULES = 3
 """Rows carry their relationships, and values that an open type would change are refused; see `_values.open_types`."""
 AGENT_RULES = 3
 """Agents record values with their classes, and a graph has steps that validate its state and that run the calls of a
-wrapped ``ToolNode``. Adapters don't import this file, so they have this number as `agents._values.AGENT_RULES`."""
+wrapped ``ToolNode``. Adapters don't import this file, so they have this number as `agents._recording.values.AGENT_RULES`."""
 VARIABLE_RULES = 3
 """A task without context variables keeps those that it sets after a signal or an event."""
 CANCELLED_SAGA_RULES = 3
@@ -38,7 +38,7 @@ PLAIN_INPUT_RULES = 4
 """A parameter that is no model does not get the members that a Python caller has added; see `attempt.callers`."""
 CLASS_RULES = 4
 """A step's result that JSON would not restore is recorded with its classes; see `steps.result_format`. Agents have this
-number as `agents._values.CLASS_RULES`."""
+number as `agents._recording.values.CLASS_RULES`."""
 READING_RULES = 4
 """The first reading of a received value is recorded, see `readings`; and state of ``bytes | None`` is not base64."""
 CALLEE_RULES = 4
@@ -54,12 +54,12 @@ PLACEHOLDER_RULES = 5
 SIZE_ADVICE_RULES = 5
 """Errors about size name ``Blob``. `agents._conversation` has this number too."""
 TABLE_RULES = 5
-"""Agents record tables, arrays and whatever else a step may return. `agents._values` has this number too."""
+"""Agents record tables, arrays and whatever else a step may return. `agents._recording.values` has this number too."""
 HISTORY_RULES = 5
 """A graph saves the thread of a failed or cancelled run, and a conversation keeps an agent's changes to its history.
-Agents have this number as `agents._revisions.HISTORY_RULES`."""
+Agents have this number as `agents._turns.revisions.HISTORY_RULES`."""
 ENDING_RULES = 5
-"""A failed agent keeps its finished calls, and its error hooks get no cancellation; see `agents._failures`."""
+"""A failed agent keeps its finished calls, and its error hooks get no cancellation; see `agents._calls.failures`."""
 DETAIL_RULES = 5
 """The OpenAI Agents SDK gets a tool's usage, a session's window, and all events; see `agents.openai_agents._run`."""
 SCRATCH_RULES = 5

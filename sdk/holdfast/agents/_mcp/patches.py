@@ -15,8 +15,8 @@ from typing import Any
 from holdfast.adapters import current_context
 from holdfast.agents._mcp.connection import Server
 from holdfast.agents._mcp.scopes import claim_of, enter_block, exit_block
+from holdfast.agents._recording.values import decode, encode
 from holdfast.agents._steps import AgentSteps, record
-from holdfast.agents._values import decode, encode
 
 READING_METHODS = (
     "list_tools",

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from time import monotonic
 from typing import Any
 
-from holdfast.agents._activity import unfollowed_context
 from holdfast.agents._mcp.connection import ANSWERED, SILENT, Connection, Server
+from holdfast.agents._shared_data.activity import unfollowed_context
 
 IDLE_SECONDS_MAX = 15 * 60
 """How long a session stays open while its invocation has no step here. It covers a prompt approval."""

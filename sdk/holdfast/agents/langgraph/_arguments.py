@@ -23,11 +23,11 @@ from typing import Any
 
 import holdfast.agents.langgraph._internals as private
 from holdfast import InvalidValue
-from holdfast.agents._data import copy_data
-from holdfast.agents._shared import Shared
+from holdfast.agents._calls.validation import Outcome, recordable, schema_of, validate_once
+from holdfast.agents._recording.values import CLASSES_MAX, declaring, decode, encode
+from holdfast.agents._shared_data.data import copy_data
+from holdfast.agents._shared_data.shared import Shared
 from holdfast.agents._steps import AgentSteps, call_identity
-from holdfast.agents._validation import Outcome, recordable, schema_of, validate_once
-from holdfast.agents._values import CLASSES_MAX, declaring, decode, encode
 from holdfast.agents.langgraph._checkpoints import NestedCheckpoints
 
 

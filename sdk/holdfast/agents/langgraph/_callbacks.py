@@ -12,7 +12,7 @@ from langchain_core.runnables import RunnableConfig
 from langgraph.constants import TAG_NOSTREAM
 
 from holdfast import UsageError
-from holdfast.agents._live_text import LiveText
+from holdfast.agents._calls.live_text import LiveText
 from holdfast.agents._steps import note_request, report_usage
 from holdfast.agents.langgraph._internals import StreamMessagesHandler
 

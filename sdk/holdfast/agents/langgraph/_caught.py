@@ -12,8 +12,8 @@ from typing import Any
 
 from holdfast import InvalidValue, TerminalError
 from holdfast._values.classes.names import find_global
-from holdfast.agents._errors import as_terminal
-from holdfast.agents._values import CLASSES_MAX, encode
+from holdfast.agents._recording.errors import as_terminal
+from holdfast.agents._recording.values import CLASSES_MAX, encode
 
 Catches = tuple[type[BaseException], ...]
 """The classes of the exceptions that fallbacks handle."""

@@ -22,8 +22,8 @@ from langgraph.checkpoint.base import (
 
 from holdfast import RetryableError, TerminalError
 from holdfast.adapters import increment_limits
-from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
-from holdfast.agents._values import decode, encode
+from holdfast.agents._recording.errors import FRAMEWORK_ERROR_CODE
+from holdfast.agents._recording.values import decode, encode
 from holdfast.agents.langgraph._internals import STATUS_CHANNELS, runs_in_thread
 from holdfast.agents.langgraph._nested_progress import NestedProgress
 

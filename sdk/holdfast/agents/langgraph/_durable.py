@@ -47,17 +47,17 @@ from holdfast.adapters import (
     inline_executor,
     skip_frames,
 )
-from holdfast.agents._errors import terminal_errors
+from holdfast.agents._calls.validation import VALIDATION
 from holdfast.agents._files import PDF, File, Message, base64_of
-from holdfast.agents._json_values import json_answer, json_value
 from holdfast.agents._nesting import check_nesting
 from holdfast.agents._options import check_tool_names
-from holdfast.agents._revisions import HISTORY_RULES, RevisingResult
+from holdfast.agents._recording.errors import terminal_errors
+from holdfast.agents._recording.json_values import json_answer, json_value
 from holdfast.agents._steps import AgentSteps
 from holdfast.agents._turn import Approver, TurnResult, TurnRunner
-from holdfast.agents._turn_arguments import TurnsWithArguments
-from holdfast.agents._unanswered import UnansweredTurn, has_started_tools, note_progress
-from holdfast.agents._validation import VALIDATION
+from holdfast.agents._turns.revisions import HISTORY_RULES, RevisingResult
+from holdfast.agents._turns.turn_arguments import TurnsWithArguments
+from holdfast.agents._turns.unanswered import UnansweredTurn, has_started_tools, note_progress
 from holdfast.agents.langgraph._checkpoints import NestedCheckpoints
 from holdfast.agents.langgraph._execution import breakpoints_refused
 from holdfast.agents.langgraph._graph import Graph, GraphBuilder

@@ -30,9 +30,9 @@ from langgraph.store.base import BaseStore, Op, Result
 import holdfast.agents.langgraph._internals as private
 from holdfast import UsageError
 from holdfast.adapters import began_on_earlier_sdk
-from holdfast.agents._data import copy_data
+from holdfast.agents._recording.values import decode, encode
+from holdfast.agents._shared_data.data import copy_data
 from holdfast.agents._steps import record
-from holdfast.agents._values import decode, encode
 from holdfast.agents.langgraph._callbacks import CallGuard, callbacks_with
 from holdfast.agents.langgraph._checkpoints import MAY_BLOCK
 from holdfast.agents.langgraph._execution import guard_function

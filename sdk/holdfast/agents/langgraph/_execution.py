@@ -40,12 +40,12 @@ from pydantic import BaseModel
 import holdfast.agents.langgraph._internals as private
 from holdfast import InvalidValue, NotDurable, RetryableError, TerminalError, UsageError
 from holdfast.adapters import began_on_earlier_sdk
-from holdfast.agents._errors import FRAMEWORK_ERROR_CODE, as_terminal, status_of
+from holdfast.agents._calls.validation import VALIDATION
 from holdfast.agents._options import AgentOptions, is_handler_code
-from holdfast.agents._shared import Draft, Loan
+from holdfast.agents._recording.errors import FRAMEWORK_ERROR_CODE, as_terminal, status_of
+from holdfast.agents._recording.values import AGENT_RULES, encode
+from holdfast.agents._shared_data.shared import Draft, Loan
 from holdfast.agents._steps import record, repetition_refused
-from holdfast.agents._validation import VALIDATION
-from holdfast.agents._values import AGENT_RULES, encode
 from holdfast.agents.langgraph._arguments import Arguments, StepArguments
 from holdfast.agents.langgraph._callbacks import UsageReporter, step_callbacks
 from holdfast.agents.langgraph._caught import Catches, describe

@@ -22,7 +22,7 @@ from langgraph.pregel import Pregel
 import holdfast.agents.langgraph._internals as private
 from holdfast import Context, DefinitionError
 from holdfast.adapters import began_on_earlier_sdk, current_context
-from holdfast.agents._values import AGENT_RULES
+from holdfast.agents._recording.values import AGENT_RULES
 from holdfast.agents.langgraph._caught import Catches
 from holdfast.agents.langgraph._checkpoints import MAY_BLOCK
 from holdfast.agents.langgraph._entrypoint import Entrypoint

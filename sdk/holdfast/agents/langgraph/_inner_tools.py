@@ -23,10 +23,10 @@ from langgraph.errors import ParentCommand
 
 import holdfast.agents.langgraph._internals as private
 from holdfast import InvalidValue, TerminalError
-from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
 from holdfast.agents._options import AgentOptions, tool_options
+from holdfast.agents._recording.errors import FRAMEWORK_ERROR_CODE
+from holdfast.agents._recording.values import decode, encode
 from holdfast.agents._steps import call_identity
-from holdfast.agents._values import decode, encode
 from holdfast.agents.langgraph._checkpoints import STEP_NAMESPACE, NestedCheckpoints
 from holdfast.agents.langgraph._interrupts import Answers
 

@@ -15,9 +15,9 @@ from pydantic_core import to_jsonable_python
 
 from holdfast import TerminalError
 from holdfast.adapters import began_on_earlier_sdk, is_in_step
-from holdfast.agents._data import copy_data
-from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
-from holdfast.agents._json_values import json_value
+from holdfast.agents._recording.errors import FRAMEWORK_ERROR_CODE
+from holdfast.agents._recording.json_values import json_value
+from holdfast.agents._shared_data.data import copy_data
 from holdfast.agents._steps import AgentSteps
 from holdfast.agents._turn import ApprovalRequest, Decision
 from holdfast.agents.langgraph._checkpoints import STEP_NAMESPACE

@@ -18,7 +18,7 @@ from langchain_core.messages import AIMessage, ToolMessage
 from langgraph.channels import LastValue
 from langgraph.prebuilt import ToolNode
 
-from holdfast.agents._unanswered import MAY_HAVE_RUN, NotedCall
+from holdfast.agents._turns.unanswered import MAY_HAVE_RUN, NotedCall
 from holdfast.agents.langgraph._execution import Work
 from holdfast.agents.langgraph._messages import messages_in
 

@@ -19,8 +19,8 @@ from langchain_core.messages import BaseMessage, ToolMessage
 from langgraph.channels import BinaryOperatorAggregate
 from langgraph.channels.delta import DeltaChannel
 
+from holdfast.agents._recording.values import encode
 from holdfast.agents._steps import record
-from holdfast.agents._values import encode
 from holdfast.agents.langgraph._leftovers import is_placeholder
 
 _ABSENT: Any = object()

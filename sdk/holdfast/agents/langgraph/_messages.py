@@ -24,7 +24,7 @@ from langgraph.types import Command, Send
 
 from holdfast import Context
 from holdfast.adapters import draw_id
-from holdfast.agents._values import CLASSES_MAX, register
+from holdfast.agents._recording.values import CLASSES_MAX, register
 from holdfast.agents.langgraph._internals import ensure_message_ids
 
 register(Send, "Send", lambda send: [send.node, send.arg, send.timeout], lambda s: Send(s[0], s[1], timeout=s[2]))

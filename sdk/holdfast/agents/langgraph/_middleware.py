@@ -15,8 +15,8 @@ from typing import Any
 
 from holdfast import TerminalError
 from holdfast.adapters import is_in_step
-from holdfast.agents._activity import AgentThreads
-from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
+from holdfast.agents._recording.errors import FRAMEWORK_ERROR_CODE
+from holdfast.agents._shared_data.activity import AgentThreads
 
 HOOK_THREADS_MIN = 1024
 """A hook keeps its thread while it waits for what it wraps, so this also limits the async calls that have a hook."""

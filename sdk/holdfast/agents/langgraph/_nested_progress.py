@@ -13,7 +13,7 @@ from typing import Any
 
 from holdfast import TerminalError, last_progress, record_progress
 from holdfast.adapters import began_on_earlier_sdk, increment_limits, last_increments, record_increments
-from holdfast.agents._values import decode, encode
+from holdfast.agents._recording.values import decode, encode
 from holdfast.agents.langgraph._change_log import ChangeLog
 
 INCREMENT_RULES = 4

@@ -25,14 +25,14 @@ from langgraph.store.base import BaseStore
 import holdfast.agents.langgraph._internals as private
 from holdfast import ExceptionType, UsageError
 from holdfast.adapters import began_on_earlier_sdk, draw_id
-from holdfast.agents._failures import FailureLatch
+from holdfast.agents._calls.failures import FailureLatch
+from holdfast.agents._calls.validation import VALIDATION
 from holdfast.agents._options import AgentOptions, is_handler_code, tool_options
-from holdfast.agents._revisions import HISTORY_RULES
-from holdfast.agents._shared import Shared
+from holdfast.agents._recording.values import AGENT_RULES, decode
+from holdfast.agents._shared_data.shared import Shared
 from holdfast.agents._steps import AgentSteps, call_identity
-from holdfast.agents._unanswered import NotedCall, note_call
-from holdfast.agents._validation import VALIDATION
-from holdfast.agents._values import AGENT_RULES, decode
+from holdfast.agents._turns.revisions import HISTORY_RULES
+from holdfast.agents._turns.unanswered import NotedCall, note_call
 from holdfast.agents.langgraph._arguments import Arguments, validated_in_step
 from holdfast.agents.langgraph._callbacks import TextEmitter, UsageReporter
 from holdfast.agents.langgraph._caught import Catches, rebuild

@@ -23,10 +23,10 @@ from pydantic import BaseModel
 from holdfast import InvalidValue, TerminalError
 from holdfast._values.classes.objects import attributes_of, with_attributes
 from holdfast.adapters import began_on_earlier_sdk
-from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
-from holdfast.agents._shared import Shared
+from holdfast.agents._recording.errors import FRAMEWORK_ERROR_CODE
+from holdfast.agents._recording.values import AGENT_RULES, decode, encode
+from holdfast.agents._shared_data.shared import Shared
 from holdfast.agents._steps import record
-from holdfast.agents._values import AGENT_RULES, decode, encode
 from holdfast.agents.langgraph._run import OPAQUE, GraphRun
 
 STEP_NAME = "validate state"

@@ -28,10 +28,10 @@ import holdfast.agents.langgraph._internals as private
 from holdfast import Cancelled, RetryPolicy, TerminalError
 from holdfast._values.classes.blob_types import restore_types
 from holdfast.adapters import began_on_earlier_sdk, was_cancelled
-from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
-from holdfast.agents._revisions import HISTORY_RULES
+from holdfast.agents._recording.errors import FRAMEWORK_ERROR_CODE
+from holdfast.agents._recording.values import decode, encode
 from holdfast.agents._steps import AgentSteps, record
-from holdfast.agents._values import decode, encode
+from holdfast.agents._turns.revisions import HISTORY_RULES
 from holdfast.agents.langgraph._checkpoints import address_of
 from holdfast.agents.langgraph._leftovers import LEFTOVERS, Leftovers
 from holdfast.agents.langgraph._save import Save, WaitingSave, pending_writes, stored_channels

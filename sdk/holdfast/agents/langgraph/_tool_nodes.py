@@ -40,7 +40,7 @@ from langgraph.prebuilt import ToolNode
 import holdfast.agents.langgraph._internals as private
 from holdfast import Cancelled, TerminalError, UsageError
 from holdfast.adapters import is_in_step
-from holdfast.agents._unanswered import lacks_results, note_result
+from holdfast.agents._turns.unanswered import lacks_results, note_result
 from holdfast.agents.langgraph._arguments import Arguments
 from holdfast.agents.langgraph._caught import Catches
 from holdfast.agents.langgraph._execution import Function, guard_tool

@@ -14,8 +14,8 @@ from langgraph.channels.base import BaseChannel
 from langgraph.checkpoint.base import BaseCheckpointSaver, CheckpointTuple, empty_checkpoint
 
 from holdfast import InvalidValue, TerminalError
-from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
-from holdfast.agents._values import decode, encode
+from holdfast.agents._recording.errors import FRAMEWORK_ERROR_CODE
+from holdfast.agents._recording.values import decode, encode
 from holdfast.agents.langgraph._internals import CHECKPOINTER
 
 _OF_ONE_TURN = ("messages", "structured_response")

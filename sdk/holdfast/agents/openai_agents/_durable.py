@@ -21,15 +21,15 @@ from agents.run_config import RunOptions
 import holdfast.agents.openai_agents._internals as private
 from holdfast import Context, DefinitionError, UsageError
 from holdfast.adapters import current_context, skip_frames
+from holdfast.agents._calls.validation import VALIDATION
 from holdfast.agents._files import PDF, File, Message, base64_of
-from holdfast.agents._json_values import json_answer, json_value
 from holdfast.agents._nesting import check_nesting
 from holdfast.agents._options import AgentOptions, check_options, check_tool_names
+from holdfast.agents._recording.json_values import json_answer, json_value
 from holdfast.agents._steps import AgentSteps
 from holdfast.agents._turn import Approver, TurnResult, TurnRunner
-from holdfast.agents._turn_arguments import TurnsWithArguments
-from holdfast.agents._unanswered import UnansweredTurn
-from holdfast.agents._validation import VALIDATION
+from holdfast.agents._turns.turn_arguments import TurnsWithArguments
+from holdfast.agents._turns.unanswered import UnansweredTurn
 from holdfast.agents.openai_agents._agents import agent_problem, reachable_agents
 from holdfast.agents.openai_agents._mcp import patch_servers
 from holdfast.agents.openai_agents._run import AgentRun

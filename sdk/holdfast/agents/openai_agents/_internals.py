@@ -37,7 +37,7 @@ from agents.tool import invoke_function_tool, maybe_invoke_function_tool_failure
 from agents.tool_context import ToolContext
 from agents.usage import _usage_delta, serialize_usage
 
-from holdfast.agents._values import CLASSES_MAX
+from holdfast.agents._recording.values import CLASSES_MAX
 from holdfast_proto.frameworks import require_attributes, require_call, require_use
 
 __all__ = [

@@ -16,7 +16,6 @@ from pydantic_core import to_jsonable_python
 
 from holdfast import TerminalError, UsageError
 from holdfast.adapters import began_on_earlier_sdk
-from holdfast.agents._errors import FRAMEWORK_ERROR_CODE, as_terminal
 from holdfast.agents._inquiry import (
     Answer,
     Form,
@@ -27,8 +26,9 @@ from holdfast.agents._inquiry import (
     known_model,
 )
 from holdfast.agents._model_errors import ResponseFailed, Verdict, verdict_of
+from holdfast.agents._recording.errors import FRAMEWORK_ERROR_CODE, as_terminal
+from holdfast.agents._recording.values import AGENT_RULES, decode, encode
 from holdfast.agents._steps import emit_text, note_request, replace_text, report_usage
-from holdfast.agents._values import AGENT_RULES, decode, encode
 from holdfast.agents.openai_agents._internals import (
     CHAT_ENDING,
     FAKE_RESPONSES_ID,

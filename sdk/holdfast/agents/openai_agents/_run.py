@@ -14,12 +14,12 @@ from agents.usage import deserialize_usage
 
 import holdfast.agents.openai_agents._internals as private
 from holdfast.adapters import began_on_earlier_sdk
-from holdfast.agents._errors import as_terminal
-from holdfast.agents._failures import FailureLatch
+from holdfast.agents._calls.failures import FailureLatch
 from holdfast.agents._mcp.scopes import Scope
-from holdfast.agents._shared import Shared
+from holdfast.agents._recording.errors import as_terminal
+from holdfast.agents._recording.values import decode, encode
+from holdfast.agents._shared_data.shared import Shared
 from holdfast.agents._steps import AgentSteps, Call, record
-from holdfast.agents._values import decode, encode
 
 Wrapper = TypeVar("Wrapper", bound=RunContextWrapper[Any])
 

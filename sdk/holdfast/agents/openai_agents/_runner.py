@@ -12,7 +12,7 @@ from agents import Agent, AgentsException, RunResult, RunResultStreaming, RunSta
 
 from holdfast import UsageError
 from holdfast.adapters import current_context, inline_executor
-from holdfast.agents._errors import terminal_errors
+from holdfast.agents._recording.errors import terminal_errors
 from holdfast.agents._turn import ApprovalRequest
 from holdfast.agents.openai_agents._agents import AgentCopies
 from holdfast.agents.openai_agents._internals import AgentRunner, get_default_agent_runner, set_default_agent_runner

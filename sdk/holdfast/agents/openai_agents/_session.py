@@ -12,7 +12,7 @@ from agents import OpenAIConversationsSession, RunContextWrapper, Session
 import holdfast.agents.openai_agents._internals as private
 from holdfast import UsageError, last_progress, record_progress
 from holdfast.adapters import began_on_earlier_sdk
-from holdfast.agents._failures import ENDING_RULES
+from holdfast.agents._calls.failures import ENDING_RULES
 from holdfast.agents.openai_agents._run import DETAIL_RULES, AgentRun
 from holdfast_proto.journal.journal_commands import SAVE_STEP_NAME
 

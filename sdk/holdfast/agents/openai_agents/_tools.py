@@ -19,7 +19,7 @@ from holdfast import NotDurable, RetryableError, TerminalError, UsageError
 from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._options import is_handler_code, tool_options
 from holdfast.agents._steps import call_identity
-from holdfast.agents._unanswered import NO_RESULT, note_call
+from holdfast.agents._turns.unanswered import NO_RESULT, note_call
 from holdfast.agents.openai_agents._run import INPUT_CHECKS, IS_IN_TOOL, AgentRun, call_function
 from holdfast.agents.openai_agents._validation import validate_arguments
 

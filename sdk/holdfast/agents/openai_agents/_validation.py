@@ -10,8 +10,8 @@ from agents.tool_context import ToolContext
 
 import holdfast.agents.openai_agents._internals as private
 from holdfast import TerminalError
-from holdfast.agents._shared import Shared
-from holdfast.agents._validation import Outcome, schema_of, validate_once
+from holdfast.agents._calls.validation import Outcome, schema_of, validate_once
+from holdfast.agents._shared_data.shared import Shared
 from holdfast.agents.openai_agents._run import AgentRun
 
 ANSWER = "the answer"

@@ -32,16 +32,16 @@ from pydantic_core import to_json
 
 from holdfast import Context, DefinitionError, UsageError
 from holdfast.adapters import current_context, draw_id, inline_executor, is_in_step
-from holdfast.agents._activity import AgentThreads
-from holdfast.agents._errors import as_terminal, terminal_errors
 from holdfast.agents._files import File, Message
 from holdfast.agents._mcp.scopes import Scope
 from holdfast.agents._nesting import check_nesting
 from holdfast.agents._options import AgentOptions, check_options
+from holdfast.agents._recording.errors import as_terminal, terminal_errors
+from holdfast.agents._shared_data.activity import AgentThreads
 from holdfast.agents._steps import APPROVER, AgentSteps
 from holdfast.agents._turn import Approver, TurnResult, TurnRunner
-from holdfast.agents._turn_arguments import TurnsWithArguments
-from holdfast.agents._unanswered import UnansweredTurn, lacks_results, note_result
+from holdfast.agents._turns.turn_arguments import TurnsWithArguments
+from holdfast.agents._turns.unanswered import UnansweredTurn, lacks_results, note_result
 from holdfast.agents.pydantic_ai._capability import Durability
 from holdfast.agents.pydantic_ai._failures import unsendable_result
 from holdfast.agents.pydantic_ai._history import turn_result

@@ -28,11 +28,11 @@ from pydantic_core import from_json, to_json
 
 from holdfast import Cancelled, Context, DefinitionError, TerminalError
 from holdfast.adapters import began_on_earlier_sdk, current_context, draw_id
+from holdfast.agents._calls.validation import VALIDATION
 from holdfast.agents._options import check_tool_names, is_handler_code
 from holdfast.agents._steps import AgentSteps, call_identity, emit_text
 from holdfast.agents._turn import ApprovalRequest, Decision
-from holdfast.agents._unanswered import note_call
-from holdfast.agents._validation import VALIDATION
+from holdfast.agents._turns.unanswered import note_call
 from holdfast.agents.pydantic_ai._error_hooks import ToolCall
 from holdfast.agents.pydantic_ai._internals import CapabilityWithoutOperations, with_outputs
 from holdfast.agents.pydantic_ai._operations import TOOL_CALL, StepBackend

@@ -19,9 +19,9 @@ from pydantic_ai.messages import ModelMessage, ToolReturnPart
 from pydantic_core import PydanticSerializationError
 
 from holdfast import TerminalError
-from holdfast.agents._errors import FRAMEWORK_ERROR_CODE, as_terminal, status_of
-from holdfast.agents._json_values import has_json
 from holdfast.agents._model_errors import classify_provider_error
+from holdfast.agents._recording.errors import FRAMEWORK_ERROR_CODE, as_terminal, status_of
+from holdfast.agents._recording.json_values import has_json
 
 _PUBLIC: list[Any] = [getattr(exceptions, name) for name in exceptions.__all__]
 _ERRORS = [

@@ -9,8 +9,8 @@ from typing import Any
 from pydantic_ai.messages import ModelMessage, ModelMessagesTypeAdapter
 from pydantic_core import PydanticSerializationError, from_json, to_json
 
-from holdfast.agents._json_values import json_answer, writable
-from holdfast.agents._revisions import RevisingResult
+from holdfast.agents._recording.json_values import json_answer, writable
+from holdfast.agents._turns.revisions import RevisingResult
 
 
 def turn_result(given: Sequence[Any], result: Any) -> RevisingResult:

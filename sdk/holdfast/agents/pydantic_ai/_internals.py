@@ -28,7 +28,7 @@ from pydantic_ai.models.fallback import FallbackModel
 
 from holdfast import Cancelled
 from holdfast.adapters import began_on_earlier_sdk, current_context
-from holdfast.agents._failures import ENDING_RULES
+from holdfast.agents._calls.failures import ENDING_RULES
 from holdfast_proto.frameworks import require_attributes, require_call, require_use
 
 Wrap = Callable[[Any], Any]

@@ -42,12 +42,12 @@ from pydantic_ai.toolsets import AbstractToolset
 
 from holdfast import InvalidValue
 from holdfast.adapters import began_on_earlier_sdk, current_context
-from holdfast.agents._errors import as_terminal
+from holdfast.agents._calls.validation import schema_of, validate_once
 from holdfast.agents._options import is_handler_code
-from holdfast.agents._shared import Draft, Loan, Shared
+from holdfast.agents._recording.errors import as_terminal
+from holdfast.agents._recording.values import AGENT_RULES, CLASSES_MAX, declaring, decode, encode, warn_once
+from holdfast.agents._shared_data.shared import Draft, Loan, Shared
 from holdfast.agents._steps import CHARACTERS_PER_TOKEN, AgentSteps, Call, note_request, record, report_usage
-from holdfast.agents._validation import schema_of, validate_once
-from holdfast.agents._values import AGENT_RULES, CLASSES_MAX, declaring, decode, encode, warn_once
 from holdfast.agents.pydantic_ai._answers import Request, as_whole, complete_answer, response_of, whole_answer
 from holdfast.agents.pydantic_ai._error_hooks import ToolCall, with_error_hooks
 from holdfast.agents.pydantic_ai._failures import MODEL_ERRORS, TOOL_ERRORS, prepared_failure, unsendable_result

@@ -17,9 +17,9 @@ from pydantic_ai.durable_exec import JSON_CODEC
 from pydantic_ai.output import ToolOutput
 
 from holdfast import InvalidValue
+from holdfast.agents._recording.values import declaring, decode, encode
 from holdfast.agents._steps import record
-from holdfast.agents._unanswered import note_call
-from holdfast.agents._values import declaring, decode, encode
+from holdfast.agents._turns.unanswered import note_call
 from holdfast.agents.pydantic_ai._failures import TOOL_ERRORS, prepared_failure
 from holdfast.agents.pydantic_ai._operations import StepBackend
 from holdfast.agents.pydantic_ai._validation import REJECTIONS, outcome_of_rejection, raise_rejection

@@ -18,7 +18,7 @@ from pydantic_ai.exceptions import ToolFailed
 from pydantic_ai.toolsets import ToolsetTool, WrapperToolset
 from pydantic_core import PydanticCustomError, from_json
 
-from holdfast.agents._validation import Outcome, schema_of
+from holdfast.agents._calls.validation import Outcome, schema_of
 
 REJECTIONS = (ModelRetry, ValidationError, ToolFailed)
 """The errors that the model gets."""

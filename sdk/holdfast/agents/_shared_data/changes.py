@@ -22,9 +22,9 @@ from typing import Any, TypeAlias
 from pydantic import BaseModel
 
 from holdfast import TerminalError
-from holdfast.agents._aliases import resolved
-from holdfast.agents._data import content_of, fill, member, member_or, remove, store
-from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
+from holdfast.agents._recording.errors import FRAMEWORK_ERROR_CODE
+from holdfast.agents._shared_data.aliases import resolved
+from holdfast.agents._shared_data.data import content_of, fill, member, member_or, remove, store
 
 Change: TypeAlias = list[Any]
 """An operation, the path of keys, indexes and attribute names to what it changes, and a value."""

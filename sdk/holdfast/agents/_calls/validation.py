@@ -12,9 +12,9 @@ from functools import lru_cache
 from typing import Any, NamedTuple, TypeAlias
 
 from holdfast import InvalidValue
-from holdfast.agents._shared import Shared
+from holdfast.agents._recording.values import CLASSES_MAX, declaring, decode, encode
+from holdfast.agents._shared_data.shared import Shared
 from holdfast.agents._steps import AgentSteps, record
-from holdfast.agents._values import CLASSES_MAX, declaring, decode, encode
 
 VALIDATION = "validation"
 """The name of these steps, and the key of their options in ``tools``."""

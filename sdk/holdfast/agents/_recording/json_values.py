@@ -12,7 +12,7 @@ from pydantic import BaseModel
 from pydantic_core import to_json, to_jsonable_python
 
 from holdfast import TerminalError
-from holdfast.agents._errors import FRAMEWORK_ERROR_CODE
+from holdfast.agents._recording.errors import FRAMEWORK_ERROR_CODE
 
 
 def has_json(value: Any) -> bool:

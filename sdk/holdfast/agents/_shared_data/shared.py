@@ -23,10 +23,10 @@ from typing import Any, Self, TypeVar, cast
 from weakref import WeakValueDictionary
 
 from holdfast._values.classes.handles import is_python_class
-from holdfast.agents._activity import Threads, follow
-from holdfast.agents._changes import Changes, apply_changes
-from holdfast.agents._data import is_data, is_object, is_shared_client, parts_among
-from holdfast.agents._working_copy import WorkingCopy
+from holdfast.agents._shared_data.activity import Threads, follow
+from holdfast.agents._shared_data.changes import Changes, apply_changes
+from holdfast.agents._shared_data.data import is_data, is_object, is_shared_client, parts_among
+from holdfast.agents._shared_data.working_copy import WorkingCopy
 
 T = TypeVar("T")
 

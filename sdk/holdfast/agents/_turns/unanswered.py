@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from hashlib import sha256
 from typing import Any, cast
 
-from holdfast.agents._revisions import RevisingResult
+from holdfast.agents._turns.revisions import RevisingResult
 
 CALLS_MAX = 100
 """Most calls that later turns see. A turn that has looped until its context was full must not make them fail too."""

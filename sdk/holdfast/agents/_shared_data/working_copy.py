@@ -35,9 +35,19 @@ from holdfast import InvalidValue
 from holdfast._values.classes.encoding import is_secret
 from holdfast._values.classes.handles import is_from_library, is_resource
 from holdfast.adapters import began_on_earlier_sdk
-from holdfast.agents._aliases import AliasWriter, occurrences
-from holdfast.agents._changes import NUMBERS, Change, Changes, differences, merge, moved_keys, perform, target_of
-from holdfast.agents._data import (
+from holdfast.agents._recording.values import AGENT_RULES, encode, warn_once
+from holdfast.agents._shared_data.aliases import AliasWriter, occurrences
+from holdfast.agents._shared_data.changes import (
+    NUMBERS,
+    Change,
+    Changes,
+    differences,
+    merge,
+    moved_keys,
+    perform,
+    target_of,
+)
+from holdfast.agents._shared_data.data import (
     Copier,
     Snapshot,
     are_clients,
@@ -53,7 +63,6 @@ from holdfast.agents._data import (
     parts_among,
     values_in,
 )
-from holdfast.agents._values import AGENT_RULES, encode, warn_once
 
 
 @dataclass(eq=False, slots=True)

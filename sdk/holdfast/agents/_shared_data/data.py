@@ -33,8 +33,8 @@ from holdfast import InvalidValue
 from holdfast._values.classes.handles import attribute_reader, is_from_library, is_ordinary, is_resource
 from holdfast._values.classes.rows import is_row_class
 from holdfast.adapters import began_on_earlier_sdk
-from holdfast.agents import _rows
-from holdfast.agents._values import AGENT_RULES, CLASSES_MAX, encode
+from holdfast.agents._recording.values import AGENT_RULES, CLASSES_MAX, encode
+from holdfast.agents._shared_data import rows as _rows
 
 T = TypeVar("T")
 

@@ -9,7 +9,7 @@ from typing import Any
 from holdfast import Context
 from holdfast.agents._files import Message
 from holdfast.agents._turn import Approver, TurnResult
-from holdfast.agents._unanswered import UnansweredTurn
+from holdfast.agents._turns.unanswered import UnansweredTurn
 
 
 @dataclass(frozen=True)

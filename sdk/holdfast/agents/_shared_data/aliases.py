@@ -14,7 +14,8 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import reduce
 from typing import Any
 
-from holdfast.agents._data import (
+from holdfast.agents._recording.values import register
+from holdfast.agents._shared_data.data import (
     content_of,
     fill,
     is_data,
@@ -25,7 +26,6 @@ from holdfast.agents._data import (
     shallow_copy,
     values_in,
 )
-from holdfast.agents._values import register
 
 
 class Alias:

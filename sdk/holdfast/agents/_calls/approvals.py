@@ -11,9 +11,9 @@ from typing import Any
 import msgspec
 
 from holdfast import Cancelled, Context, TerminalError
-from holdfast.agents._activity import AGENT_THREADS
 from holdfast.agents._items import ApprovalDecided, ApprovalPending, shown_arguments
 from holdfast.agents._options import AgentOptions
+from holdfast.agents._shared_data.activity import AGENT_THREADS
 from holdfast.agents._turn import ApprovalRequest, Decision
 from holdfast.retry_policy import to_ms
 

@@ -1,0 +1,1 @@
+"""How an agent's values and errors are recorded."""

@@ -33,7 +33,7 @@ from benchmarks.harness.loads import background_load, local_caller, percentile_m
 from benchmarks.harness.work_directory import work_directory
 from holdfast_cluster.programs.bench.caller import Caller
 from holdfast_cluster.programs.bench.load import Rate
-from tests.system.bad_disk import BadDisk
+from tests.system.harness.bad_disk import BadDisk
 
 WARM_UP_SECONDS = 2.0
 

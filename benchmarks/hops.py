@@ -36,7 +36,7 @@ from benchmarks.harness.work_directory import work_directory
 from benchmarks.systems.slow_link import relay
 from benchmarks.systems.wired_cluster import FABRIC_PORT_OFFSET, NODES
 from holdfast_partition_processor.model.ids import limit_id, partition_key_of, partition_of, partition_of_id
-from tests.system.bad_disk import LOG, BadDisk
+from tests.system.harness.bad_disk import LOG, BadDisk
 
 LINK_HOST = "127.0.0.2"
 """The links listen here, on the nodes' port numbers. Nodes take this host for their own, and name it to the worker."""

@@ -31,7 +31,7 @@ from benchmarks.harness.loads import local_caller, percentile_ms, post, run_load
 from benchmarks.harness.work_directory import work_directory
 from holdfast_cluster.programs.bench.caller import Caller
 from holdfast_cluster.programs.bench.load import InFlight, Rate
-from tests.system.bad_disk import BadDisk
+from tests.system.harness.bad_disk import BadDisk
 
 WARM_UP_SECONDS = 2.0
 SATURATING = InFlight(256)

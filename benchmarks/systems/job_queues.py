@@ -18,7 +18,7 @@ from benchmarks.harness.process_usage import family_cpu_seconds
 from benchmarks.harness.processes import ROOT, Process, free_ports
 from benchmarks.systems.installed_peers import installed_version
 from benchmarks.systems.shapes import Shape, start_nodes
-from tests.system.bad_disk import BadDisk
+from tests.system.harness.bad_disk import BadDisk
 
 ANSWER_SECONDS_MAX = 300.0
 STOP_SECONDS_MAX = 60.0

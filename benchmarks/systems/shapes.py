@@ -26,7 +26,7 @@ from benchmarks.harness.process_usage import children
 from benchmarks.harness.processes import READY_SECONDS_MAX, Process, free_ports, register
 from benchmarks.harness.running import Running, admin_request
 from holdfast import Credentials
-from tests.system.bad_disk import BadDisk
+from tests.system.harness.bad_disk import BadDisk
 
 REPLICAS = 3
 """The default of `cluster.replication`."""

@@ -9,8 +9,8 @@ from holdfast.agents import ApprovalPending
 from holdfast.agents.scripted import Reply, ScriptedModel
 from tests.agents.test_conversation_adapters import last_request, read_until
 from tests.agents.travel.app import FRAMEWORKS
-from tests.system import site as sites
-from tests.system.releases import FIFTH, SIXTH, environment_of
+from tests.system.harness import site as sites
+from tests.system.harness.releases import FIFTH, SIXTH, environment_of
 
 
 def script(request):

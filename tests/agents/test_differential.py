@@ -28,7 +28,7 @@ from tests.agents.differential.runs import (
 )
 from tests.agents.offline import OFFLINE
 from tests.repository.sources import ROOT
-from tests.system.releases import SIXTH, THIRD, code_of, environment_of
+from tests.system.harness.releases import SIXTH, THIRD, code_of, environment_of
 
 pytestmark = pytest.mark.slow
 each_framework = pytest.mark.parametrize("framework", FRAMEWORKS)

@@ -7,8 +7,8 @@ import pytest
 from benchmarks.harness.cluster import serving
 from holdfast import Client
 from holdfast.agents import AgentItem
-from tests.system import site as sites
-from tests.system.releases import FIFTH, environment_of
+from tests.system.harness import site as sites
+from tests.system.harness.releases import FIFTH, environment_of
 from tests.waiting import until
 
 APP = "tests.agents.research_app"

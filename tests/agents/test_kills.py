@@ -9,7 +9,7 @@ from holdfast import Client, Rewind
 from holdfast.agents import AgentItem, ApprovalPending, Text, ToolEnded
 from holdfast.agents.scripted import Hold, Reply, ScriptedModel
 from tests.agents.travel.app import FRAMEWORKS
-from tests.system import site as sites
+from tests.system.harness import site as sites
 from tests.waiting import until
 
 TOOL_CALLS = [

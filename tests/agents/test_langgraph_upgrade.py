@@ -9,8 +9,8 @@ from holdfast.agents import AgentItem, ApprovalPending
 from holdfast.agents.langgraph._leftovers import SENT_FOR_APPROVAL
 from tests.agents.differential.graph_app import GRAPHS, WRAPPERS
 from tests.cluster.real_node import run_cli
-from tests.system import site as sites
-from tests.system.releases import FOURTH, SEVENTH, SIXTH, environment_of
+from tests.system.harness import site as sites
+from tests.system.harness.releases import FOURTH, SEVENTH, SIXTH, environment_of
 
 
 async def request_of(handle):

@@ -11,8 +11,8 @@ from holdfast_proto import admin_pb2
 from tests.agents.differential.chats import calling
 from tests.agents.providers.server import providing
 from tests.agents.shops import ADD, ORDER, SECONDS_MAX, StdioShop
-from tests.system import site as sites
-from tests.system.releases import SIXTH, environment_of
+from tests.system.harness import site as sites
+from tests.system.harness.releases import SIXTH, environment_of
 
 FRAMEWORKS = ["openai_agents", "pydantic_ai"]
 CONFIRM = [("confirm", {})]

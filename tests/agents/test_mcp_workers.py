@@ -13,7 +13,7 @@ from tests.agents.differential.chats import calling
 from tests.agents.providers.clients import model_of
 from tests.agents.providers.server import providing
 from tests.agents.shops import ADD, ORDER, SECONDS_MAX, StdioShop
-from tests.system import site as sites
+from tests.system.harness import site as sites
 from tests.waiting import until
 
 ITEMS = ["gin", "rum", "tea"]

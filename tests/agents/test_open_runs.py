@@ -12,8 +12,8 @@ from holdfast.agents.scripted import Hold, Reply, ScriptedModel
 from tests.agents.runs import calling
 from tests.agents.test_kills import Reader
 from tests.agents.travel.app import FRAMEWORKS
-from tests.system import site as sites
-from tests.system.releases import FIFTH, SIXTH, environment_of
+from tests.system.harness import site as sites
+from tests.system.harness.releases import FIFTH, SIXTH, environment_of
 
 TOOLS = ("weather", "book")
 

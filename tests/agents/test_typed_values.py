@@ -35,7 +35,7 @@ from tests.agents.offline import OFFLINE
 from tests.agents.providers.clients import access_to, openai_client
 from tests.agents.runs import complete
 from tests.repository.sources import ROOT
-from tests.system.releases import FIFTH, FOURTH, code_of
+from tests.system.harness.releases import FIFTH, FOURTH, code_of
 
 T = TypeVar("T")
 each_framework = pytest.mark.parametrize("framework", ["pydantic_ai", "openai_agents"])

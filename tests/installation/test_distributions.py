@@ -24,7 +24,7 @@ from tests.installation.environments import (
     run,
 )
 from tests.repository.sources import ROOT
-from tests.system import site
+from tests.system.harness import site
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -16,7 +16,7 @@ from tests.programs.engine_run import EngineOperator, attempt
 from tests.programs.interpreter import LAYERS, SERVICES, Program, layers
 from tests.programs.model import GeneratorWithVariables, World
 from tests.programs.operators import operator
-from tests.system.site import SECONDS_MAX, create
+from tests.system.harness.site import SECONDS_MAX, create
 
 KEYS = 20
 CONCURRENT_PROGRAMS = 20

@@ -15,7 +15,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.endpoint_pb2_grpc import EndpointStub
 from holdfast_proto.journal.framing import PROTOCOL_VERSION, encode_frame
 from holdfast_proto.journal.framing import MessageType as M
-from tests.system.half_open import Proxy
+from tests.system.harness.half_open import Proxy
 
 PING_INTERVAL_MS = 1_200
 PINGS = 5

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.site import Site, create
+from tests.system.harness.site import Site, create
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from holdfast import outbox
 from holdfast_partition_processor.model.cluster.release import WAITING_CHANGES
 from holdfast_proto.version import PREVIOUS_VERSION
 from tests.cluster.real_node import start_node
-from tests.system.releases import PREVIOUS, environment_of
+from tests.system.harness.releases import PREVIOUS, environment_of
 from tests.ui.conftest import open_dialog, open_page, open_trouble, press, wait_for_text, wait_until_closed
 
 pytestmark = pytest.mark.slow

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from examples.live_chat.model import SENTENCES
-from tests.system.site import create
+from tests.system.harness.site import create
 
 pytestmark = pytest.mark.slow
 

@@ -29,7 +29,7 @@ from holdfast_proto import admin_pb2 as pb
 from tests.cluster.admin.live_node import live_node
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import soon, worker
-from tests.system.releases import SEVENTH, environment_of
+from tests.system.harness.releases import SEVENTH, environment_of
 from tests.waiting import until
 from tests.webhook_receiver import receiving
 

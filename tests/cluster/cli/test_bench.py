@@ -26,7 +26,7 @@ from tests.cluster.real_node import RealNode, run_cli, start_node
 from tests.cluster.security.certificates import Authority
 from tests.durations import short_and_long
 from tests.shared_nodes import shared
-from tests.system.bad_disk import LOG, BadDisk
+from tests.system.harness.bad_disk import LOG, BadDisk
 from tests.waiting import eventually
 
 QUEUES = {"workers", "key", "limit", "failures"}

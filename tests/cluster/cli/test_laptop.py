@@ -18,7 +18,7 @@ from benchmarks.harness.processes import free_ports
 from tests.cluster.cli.test_dev import APP
 from tests.cluster.cli.test_exit_codes import SCRIPT
 from tests.cluster.real_node import run_cli
-from tests.system.wrong_clock import WrongClock
+from tests.system.harness.wrong_clock import WrongClock
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow(10)

@@ -28,7 +28,7 @@ from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.notation.text import Unreadable
 from tests.cluster.security.tenants import entry
-from tests.system.releases import SECOND, THIRD, environment_of
+from tests.system.harness.releases import SECOND, THIRD, environment_of
 
 TOKEN = make_token("team")
 

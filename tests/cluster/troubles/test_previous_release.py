@@ -19,7 +19,7 @@ from holdfast_cluster.node.node import Node
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.system.wall_clock import wall_clock_ms
 from tests.cluster.troubles.test_on_nodes import settings
-from tests.system.releases import PREVIOUS, SIXTH, environment_of
+from tests.system.harness.releases import PREVIOUS, SIXTH, environment_of
 from tests.waiting import SECONDS_MAX, until
 from tests.webhook_receiver import receiving
 

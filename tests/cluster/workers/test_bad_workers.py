@@ -22,7 +22,7 @@ from tests.cluster.real_node import start_node
 from tests.cluster.security.certificates import Authority
 from tests.cluster.workers.helpers import call, labelled, listed, refusal, soon, worker
 from tests.shared_nodes import shared
-from tests.system.releases import SECOND, environment_of
+from tests.system.harness.releases import SECOND, environment_of
 from tests.waiting import until
 
 

@@ -27,7 +27,7 @@ from holdfast_proto.journal.framing import HAND_BACK_SECONDS
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import command, listed, soon, worker
 from tests.shared_nodes import shared
-from tests.system.releases import THIRD, environment_of
+from tests.system.harness.releases import THIRD, environment_of
 from tests.waiting import SECONDS_MAX, until
 
 pytestmark = pytest.mark.discards_work

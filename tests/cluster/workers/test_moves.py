@@ -27,7 +27,7 @@ from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import command, labelled, soon, worker
 from tests.cluster.workers.test_versions import Salted, finish, start_waiting
 from tests.shared_nodes import shared
-from tests.system import releases
+from tests.system.harness import releases
 
 pytestmark = pytest.mark.discards_work
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from holdfast_log import LogNode
-from tests.system.releases import PACKAGES, PREVIOUS, code_of
+from tests.system.harness.releases import PACKAGES, PREVIOUS, code_of
 
 MODULES = (
     "raft.following",

@@ -14,7 +14,7 @@ from holdfast_partition_processor.legacy import unchunked_rows
 from holdfast_partition_processor.machine.invocation.queries import result_of
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.tables.store import LmdbStore
-from tests.system.releases import code_of
+from tests.system.harness.releases import code_of
 
 CALLS = 200
 OPEN = """

@@ -10,7 +10,7 @@ import pytest
 
 from holdfast import Client, SyncClient
 from tests.shared_nodes import shared
-from tests.system.site import Site, create
+from tests.system.harness.site import Site, create
 
 _numbers = count()
 

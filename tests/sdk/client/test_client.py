@@ -16,7 +16,7 @@ from holdfast import CallTimeout, Client, IngressError, InvalidValue, TerminalEr
 from holdfast._client.call_stream import StreamLost
 from tests import app
 from tests.app import Line, add, approve, asks, echo, greet, nap, ping, price, run, slow_step, value, wait_for_news
-from tests.system.site import Site
+from tests.system.harness.site import Site
 
 UNKNOWN_ID = "inv_1000000000000000000000000000000000"
 

@@ -12,8 +12,8 @@ import pytest
 from holdfast import Client
 from holdfast._client import ingress
 from tests.app import add, greet, nap, slow_step, value
-from tests.system.half_open import Proxy
-from tests.system.site import Site, create
+from tests.system.harness.half_open import Proxy
+from tests.system.harness.site import Site, create
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow

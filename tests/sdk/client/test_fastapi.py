@@ -16,7 +16,7 @@ from holdfast import Context, Service, TerminalError
 from holdfast.testing import Engine
 from tests.repository.documents import blocks
 from tests.repository.sources import ROOT
-from tests.system.site import Site
+from tests.system.harness.site import Site
 
 
 @pytest.mark.discards_work

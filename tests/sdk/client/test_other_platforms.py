@@ -14,7 +14,7 @@ import pytest
 
 from benchmarks.harness.processes import Process, free_ports
 from holdfast import SyncClient
-from tests.system.site import Site
+from tests.system.harness.site import Site
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow

@@ -30,7 +30,7 @@ from holdfast_proto.features.legacy_refusals import has_reason, refused_offset
 from holdfast_proto.features.refusals import Reason
 from tests import app
 from tests.app import Line, add, greet, ping, price, value
-from tests.system.site import Site, create
+from tests.system.harness.site import Site, create
 
 KEYS = 50
 """Large tests spread their records over this many keys, because the records of one key run one at a time."""

@@ -25,8 +25,8 @@ from holdfast_proto.names.namespaces import qualify
 from tests.sdk.client.ledger_app import book, job, limited, payees, place
 from tests.sdk.client.relay import Relay, Route, relaying
 from tests.shared_nodes import shared
-from tests.system.releases import FOURTH, environment_of
-from tests.system.site import Site, create
+from tests.system.harness.releases import FOURTH, environment_of
+from tests.system.harness.site import Site, create
 from tests.waiting import until
 
 APP = "tests.sdk.client.ledger_app"

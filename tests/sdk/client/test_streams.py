@@ -9,7 +9,7 @@ import pytest
 
 from holdfast import Client, IngressError, SyncClient, TerminalError
 from tests.app import emit_words
-from tests.system.site import Site
+from tests.system.harness.site import Site
 
 WORDS = ["one", "two\nlines", "drei", "четыре"]
 

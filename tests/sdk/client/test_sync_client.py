@@ -15,7 +15,7 @@ from holdfast import CallTimeout, IngressError, InvalidValue, SyncClient, Termin
 from holdfast._client.loop_thread import LoopThread
 from tests import app
 from tests.app import Line, add, approve, asks, echo, greet, ping, price, run, slow_step, value, wait_for_news
-from tests.system.site import Site
+from tests.system.harness.site import Site
 from tests.waiting import eventually
 
 

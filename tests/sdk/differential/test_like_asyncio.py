@@ -18,7 +18,7 @@ from tests.repository.sources import ROOT
 from tests.sdk.differential.programs import KINDS_WITH_VARIABLES
 from tests.sdk.differential.recording import SERVICE
 from tests.sdk.differential.worlds import differences
-from tests.system.releases import THIRD, environment_of
+from tests.system.harness.releases import THIRD, environment_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.filterwarnings("ignore::holdfast.ReplayWarning")]
 

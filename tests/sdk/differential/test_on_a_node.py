@@ -13,7 +13,7 @@ from holdfast import Client, Handler
 from tests.sdk.differential import app
 from tests.sdk.differential.programs import Case, draw_untimed_case
 from tests.sdk.differential.worlds import run_on_asyncio, run_on_holdfast
-from tests.system.site import SECONDS_MAX, create
+from tests.system.harness.site import SECONDS_MAX, create
 
 CONCURRENT_CASES = 20
 

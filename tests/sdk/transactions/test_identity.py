@@ -20,7 +20,7 @@ from holdfast._transactions.arguments import describe_argument
 from holdfast.testing import Engine
 from tests.sdk.transactions.shops import ON_POSTGRES, TAKE, Db, service_of
 from tests.sdk.transactions.test_fences import execution, in_a_step, outcome
-from tests.system.releases import FIFTH, environment_of
+from tests.system.harness.releases import FIFTH, environment_of
 
 
 class Base(DeclarativeBase): ...

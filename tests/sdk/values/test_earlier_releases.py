@@ -10,7 +10,7 @@ import pytest
 
 from benchmarks.harness.processes import ROOT
 from tests.durations import short_and_long
-from tests.system.releases import FIFTH, FOURTH, environment_of
+from tests.system.harness.releases import FIFTH, FOURTH, environment_of
 
 _WRONG_IN_FIFTH = re.compile(r"\bMessage\(")
 """Both releases could read a subclass of a class without fields as an empty object."""

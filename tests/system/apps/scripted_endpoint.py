@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 from holdfast_proto import admin_pb2
 from holdfast_proto import endpoint_pb2 as ep
 from tests.partition_processor.invoker.fake_endpoint import HELLO, FakeEndpoint, Script
-from tests.system.site import Site
+from tests.system.harness.site import Site
 
 T = TypeVar("T")
 

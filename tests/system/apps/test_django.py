@@ -40,7 +40,7 @@ from tests.cluster.workers.helpers import listed
 from tests.repository.documents import blocks
 from tests.repository.sources import ROOT
 from tests.shared_nodes import shared
-from tests.system.site import create
+from tests.system.harness.site import create
 from tests.system.sources import postgres
 from tests.waiting import eventually
 

@@ -14,7 +14,7 @@ import pytest
 from benchmarks.harness import processes
 from tests.skips import needs_privileges
 from tests.system.apps.misbehaving_app import MODULE, release, runs
-from tests.system.site import Site, create
+from tests.system.harness.site import Site, create
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow

@@ -11,7 +11,7 @@ import pytest
 from tests.shared_nodes import shared
 from tests.system.apps import misbehaving_app
 from tests.system.apps.misbehaving_app import release, runs
-from tests.system.site import Site, create
+from tests.system.harness.site import Site, create
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow

@@ -13,8 +13,8 @@ import pytest
 from benchmarks.harness import processes
 from tests.system.apps import misbehaving_app
 from tests.system.apps.misbehaving_app import release, runs
-from tests.system.half_open import Proxy
-from tests.system.site import Site
+from tests.system.harness.half_open import Proxy
+from tests.system.harness.site import Site
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow

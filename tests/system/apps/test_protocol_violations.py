@@ -21,7 +21,7 @@ from tests.partition_processor.invoker.fake_endpoint import Connection, Script, 
 from tests.shared_nodes import shared
 from tests.system.apps import misbehaving_app
 from tests.system.apps.scripted_endpoint import IMPATIENT, ScriptedEndpoint, manifest, scripted_endpoint
-from tests.system.site import Site, create
+from tests.system.harness.site import Site, create
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow

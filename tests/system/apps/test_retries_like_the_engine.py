@@ -9,7 +9,7 @@ from holdfast.testing import Engine
 from tests.sdk import retrying_app
 from tests.sdk.retrying_app import EXPECTED
 from tests.shared_nodes import shared
-from tests.system.site import Site, create
+from tests.system.harness.site import Site, create
 
 pytestmark = pytest.mark.parametrize("name", EXPECTED)
 

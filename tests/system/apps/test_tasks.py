@@ -24,7 +24,7 @@ from holdfast._client.task_sends import FROM_ENVIRONMENT
 from tests.cluster.real_node import run_cli
 from tests.repository.documents import blocks
 from tests.repository.sources import ROOT
-from tests.system.site import create
+from tests.system.harness.site import create
 from tests.waiting import eventually
 
 WEB_APP = """

@@ -11,7 +11,7 @@ from benchmarks.harness.cluster import Machine, serving
 from holdfast_cluster.cli.main import cli
 from holdfast_cluster.core.backup.log_reader import format_time
 from tests.system.backup.books import SECONDS_MAX, holdfast, now_ms, restore_and_audit, stall, transfers, wait_for_more
-from tests.system.releases import THIRD, environment_of
+from tests.system.harness.releases import THIRD, environment_of
 
 
 @pytest.mark.slow(30)

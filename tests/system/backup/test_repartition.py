@@ -11,7 +11,7 @@ from benchmarks.harness.cluster import Machine, serving
 from holdfast.log import SyncLogClient
 from tests.system.backup.books import SECONDS_MAX, holdfast, poll, resume_and_audit, transfers, wait_for_more
 from tests.system.cluster.verification import verify
-from tests.system.releases import FIRST, SECOND, THIRD, environment_of
+from tests.system.harness.releases import FIRST, SECOND, THIRD, environment_of
 from tests.waiting import eventually
 
 APP = "tests.system.backup.bank"

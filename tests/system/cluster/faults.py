@@ -16,9 +16,9 @@ from contextlib import AbstractContextManager, contextmanager
 
 from benchmarks.harness.cluster import Machine
 from benchmarks.systems.netlab import NetLab
-from tests.system.bad_disk import COORDINATION, EVERYTHING, LOG, TABLES
 from tests.system.cluster.progress import check_progress
 from tests.system.cluster.testbed import PARTITIONS, Testbed
+from tests.system.harness.bad_disk import COORDINATION, EVERYTHING, LOG, TABLES
 from tests.system.log.small_disk import filled
 from tests.waiting import eventually
 

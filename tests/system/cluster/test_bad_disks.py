@@ -16,9 +16,9 @@ import pytest
 from benchmarks.harness.cluster import Cluster, Machine, serving
 from holdfast_cluster.node.host.exit_codes import EXIT_FAILED
 from tests.cluster.real_node import run_cli
-from tests.system.bad_disk import COORDINATION, TABLES, BadDisk
 from tests.system.cluster.progress import check_progress
-from tests.system.releases import PREVIOUS, environment_of
+from tests.system.harness.bad_disk import COORDINATION, TABLES, BadDisk
+from tests.system.harness.releases import PREVIOUS, environment_of
 from tests.waiting import SECONDS_MAX, eventually
 
 pytestmark = pytest.mark.needs("cc")

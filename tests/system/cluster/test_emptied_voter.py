@@ -12,7 +12,7 @@ from holdfast_cluster.core.coordination.member import CHANGE
 from holdfast_cluster.core.coordination.storage import CoordinationLog
 from holdfast_log.runtime.disk import FileDisk
 from tests.cluster.real_node import run_cli
-from tests.system.releases import PREVIOUS, environment_of
+from tests.system.harness.releases import PREVIOUS, environment_of
 from tests.waiting import eventually
 
 

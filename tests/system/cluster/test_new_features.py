@@ -17,7 +17,7 @@ from tests.cluster.real_node import run_cli
 from tests.system.cluster import new_features_app
 from tests.system.cluster.upgrading import ask, install, run_release
 from tests.system.cluster.verification import check_replicas
-from tests.system.releases import EIGHTH, environment_of
+from tests.system.harness.releases import EIGHTH, environment_of
 from tests.waiting import eventually
 
 SECONDS_MAX = 300

@@ -16,7 +16,7 @@ from tests.system.cluster.rollback_shop import CURRENT, Load, Shop
 from tests.system.cluster.upgrade_load import SECONDS_MAX
 from tests.system.cluster.upgrading import install, run_release, upgrade_status
 from tests.system.cluster.verification import check_replicas
-from tests.system.releases import PREVIOUS, environment_of, log_of_this_release
+from tests.system.harness.releases import PREVIOUS, environment_of, log_of_this_release
 from tests.waiting import eventually
 
 pytestmark = [pytest.mark.needs("git history"), pytest.mark.timeout(SECONDS_MAX + 60)]

@@ -23,7 +23,7 @@ from tests.cluster.real_node import run_cli
 from tests.system.cluster.upgrade_load import SECONDS_MAX, Load
 from tests.system.cluster.upgrading import ask, upgrade_status
 from tests.system.cluster.verification import check_replicas
-from tests.system.releases import (
+from tests.system.harness.releases import (
     FIFTH,
     FIRST,
     FOURTH,

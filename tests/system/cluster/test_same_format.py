@@ -19,7 +19,7 @@ from tests.system.cluster.rollback_shop import CURRENT, PARTITION_COUNT, Load, S
 from tests.system.cluster.upgrade_load import SECONDS_MAX
 from tests.system.cluster.upgrading import ask, install, upgrade_status
 from tests.system.cluster.verification import check_replicas
-from tests.system.releases import EIGHTH, SEVENTH, SIXTH, environment_of
+from tests.system.harness.releases import EIGHTH, SEVENTH, SIXTH, environment_of
 from tests.waiting import eventually
 
 pytestmark = [pytest.mark.needs("git history"), pytest.mark.timeout(SECONDS_MAX + 60)]

@@ -14,7 +14,7 @@ from benchmarks.harness.processes import Process
 from tests.cluster.real_node import run_cli
 from tests.system.cluster.upgrading import ask, install
 from tests.system.cluster.verification import check_replicas
-from tests.system.releases import EIGHTH, environment_of
+from tests.system.harness.releases import EIGHTH, environment_of
 from tests.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.needs("git history")]

@@ -15,7 +15,7 @@ from tests.cluster.real_node import run_cli
 from tests.system.cluster.orders_round import FAILED, SECONDS_MAX, WAITING, Round
 from tests.system.cluster.upgrading import ask, install
 from tests.system.cluster.verification import verify
-from tests.system.releases import FOURTH, PREVIOUS, environment_of, unexpected_tracebacks
+from tests.system.harness.releases import FOURTH, PREVIOUS, environment_of, unexpected_tracebacks
 from tests.waiting import eventually
 
 PARTITIONS = "node.partitions=3"

@@ -10,8 +10,8 @@ import pytest
 from benchmarks.harness.client import Client
 from benchmarks.harness.cluster import Machine, serving
 from tests.cluster.real_node import run_cli
-from tests.system.releases import PREVIOUS, environment_of
-from tests.system.wrong_clock import WrongClock
+from tests.system.harness.releases import PREVIOUS, environment_of
+from tests.system.harness.wrong_clock import WrongClock
 from tests.waiting import eventually
 
 HOUR = 3_600

@@ -17,8 +17,8 @@ from benchmarks.harness.cluster import Cluster, Machine, serving
 from benchmarks.harness.processes import Process
 from benchmarks.systems.netlab import NetLab, NoNamespaces, net_lab
 from examples.podcast.outside import Ledger
-from tests.system.bad_disk import BadDisk
 from tests.system.cluster.checker import Effect
+from tests.system.harness.bad_disk import BadDisk
 from tests.system.log.small_disk import NoMounts, mounted
 
 VOLATILE = (sys.executable, "-m", "tests.system.log.volatile_node")

@@ -7,7 +7,7 @@ import time
 
 from benchmarks.harness.cluster import Cluster
 from tests.cluster.real_node import run_cli
-from tests.system.releases import unexpected_tracebacks
+from tests.system.harness.releases import unexpected_tracebacks
 
 RETRY_SECONDS_MAX = 60.0
 

@@ -6,7 +6,7 @@ import pytest
 from holdfast import transactions
 from tests.durations import short_and_long
 from tests.shared_nodes import shared
-from tests.system.site import create
+from tests.system.harness.site import create
 from tests.system.sources import postgres
 from tests.waiting import eventually
 

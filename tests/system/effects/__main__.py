@@ -14,7 +14,7 @@ from tests.system.cluster.rounds import report, run_rounds
 from tests.system.cluster.storm import for_seconds
 from tests.system.effects.fleet import TRANSPORTS
 from tests.system.effects.storm import Setup, storm
-from tests.system.releases import environment_of
+from tests.system.harness.releases import environment_of
 
 
 def main() -> int:

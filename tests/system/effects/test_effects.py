@@ -5,7 +5,7 @@ import pytest
 from tests.system.cluster.storm import distinct_faults
 from tests.system.effects.fleet import TRANSPORTS
 from tests.system.effects.storm import Setup, storm
-from tests.system.releases import THIRD, environment_of
+from tests.system.harness.releases import THIRD, environment_of
 
 pytestmark = [pytest.mark.slow(45), pytest.mark.timeout(1200)]
 

@@ -29,8 +29,8 @@ from tests.programs.model import ProgramGenerator, World
 from tests.programs.operators import read_all
 from tests.shared_nodes import shared
 from tests.system.http_apps import services
+from tests.system.model.test_programs_on_three_nodes import KEYS, stored_counts
 from tests.system.restate.testbed import AWS, asking, node, serving
-from tests.system.test_programs_on_three_nodes import KEYS, stored_counts
 from tests.waiting import eventually, until
 
 pytestmark = pytest.mark.slow

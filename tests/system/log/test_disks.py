@@ -20,7 +20,7 @@ from tests.skips import needs_privileges
 from tests.system.log.small_disk import NoMounts, filled, mounted
 from tests.system.log.test_replaced_disks import start_until_it_votes
 from tests.system.log.workload import Workload
-from tests.system.test_disk_error import FAILING_NODE
+from tests.system.node.test_disk_error import FAILING_NODE
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow

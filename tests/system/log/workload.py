@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from itertools import pairwise
 
 from holdfast.log import LogClient, LogUnavailable
-from tests.system.pace import FULL_SPEED_SECONDS, Pace
+from tests.system.harness.pace import FULL_SPEED_SECONDS, Pace
 
 SETTLE_SECONDS_MAX = 60.0
 CLIENT_SECONDS_MAX = 40.0

@@ -9,8 +9,8 @@ from mcp import Client
 from mcp_types import ElicitResult
 
 import holdfast
+from tests.system.harness.site import Site
 from tests.system.mcp_gateway.gateways import APP, HttpGateway, RawClient, invocation_of, tagged
-from tests.system.site import Site
 from tests.waiting import SECONDS_MAX
 
 pytestmark = pytest.mark.slow(20)

@@ -16,7 +16,7 @@ from holdfast_cluster.programs.sources.cluster_client import ClusterClient
 from holdfast_cluster.programs.sources.feed import Blocker
 from tests.cluster.real_node import RealNode, start_node
 from tests.cluster.security.tenants import http
-from tests.system import releases
+from tests.system.harness import releases
 from tests.system.namespaces import app
 from tests.system.namespaces.teams import UNTOUCHED, Team
 from tests.system.restate import sdks

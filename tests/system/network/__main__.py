@@ -9,10 +9,10 @@ import traceback
 from pathlib import Path
 
 from tests.system.effects import ledger
+from tests.system.harness.releases import SEVENTH, environment_of
 from tests.system.network import judge, lab
 from tests.system.network.scenarios import SCENARIOS
 from tests.system.network.testbed import Testbed, say
-from tests.system.releases import SEVENTH, environment_of
 
 
 def run(directory: Path, names: list[str], is_mixed: bool) -> None:

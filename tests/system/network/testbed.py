@@ -22,10 +22,10 @@ from holdfast import SyncClient
 from tests.cluster.security.certificates import Authority
 from tests.system.cluster.verification import verify
 from tests.system.effects import ledger
+from tests.system.harness.releases import unexpected_tracebacks
 from tests.system.network import app
 from tests.system.network.lab import DOMAIN, Lab
 from tests.system.network.load import CALL_SECONDS_MAX, Load
-from tests.system.releases import unexpected_tracebacks
 from tests.waiting import eventually
 
 NODES = ("node-1", "node-2", "node-3")

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from holdfast._handler.features.references.task_random import MARKER
+from tests.system.harness.releases import PREVIOUS, environment_of
 from tests.system.oracle.recording import Recording, Row, record
-from tests.system.releases import PREVIOUS, environment_of
 
 PROGRAMS = 40
 """Number of programs for each seed."""

@@ -17,7 +17,7 @@ from holdfast import Client
 from tests.programs.engine_run import attempt
 from tests.programs.interpreter import Command, layers
 from tests.programs.model import ProgramGenerator
-from tests.system.site import Site, create
+from tests.system.harness.site import Site, create
 
 TABLES = (
     "sys_invocation", "sys_invocation_status", "sys_invocation_state", "sys_journal", "sys_journal_events",

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.system.harness.releases import PREVIOUS
 from tests.system.production.shape import EXAMPLE_APP, ProductionShape
-from tests.system.releases import PREVIOUS
 
 COMMANDS = """\
 start VERSION [COUNT] [FILE] [NAME=VALUE ...]   add workers that run FILE

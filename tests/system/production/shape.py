@@ -35,13 +35,13 @@ import yaml
 from holdfast import Credentials
 from tests.cluster.real_node import run_cli
 from tests.skips import needs_privileges
-from tests.system.bad_disk import BadDisk
+from tests.system.harness.bad_disk import BadDisk
+from tests.system.harness.wrong_clock import WrongClock
 from tests.system.production import image
 from tests.system.production.image import Image
 from tests.system.production.manual import create_secrets
 from tests.system.production.network import Network
 from tests.system.production.pod import SANDBOX, Manifest, Phase, Pod
-from tests.system.wrong_clock import WrongClock
 from tests.tools import ROOT, tool
 from tests.waiting import eventually
 

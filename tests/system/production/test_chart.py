@@ -20,13 +20,13 @@ from holdfast import SyncClient
 from holdfast_cluster.core.security.tokens import digest
 from holdfast_proto.version import VERSION
 from tests.repository.documents import blocks
+from tests.system.harness.releases import PREVIOUS
 from tests.system.production import orders, receipts
 from tests.system.production.api_server import ApiServer, api_server
 from tests.system.production.chart import APP, CHART, COMPANY, template
 from tests.system.production.pod import Manifest
 from tests.system.production.shape import READY_SECONDS_MAX, ProductionShape
 from tests.system.production.test_shape import check_workers_reach_each_node_directly
-from tests.system.releases import PREVIOUS
 from tests.tools import ROOT, tool
 from tests.waiting import eventually
 

@@ -13,9 +13,9 @@ import pytest
 import yaml
 
 from holdfast_proto.notation.quantity import parse_size
+from tests.system.harness.releases import FIFTH
 from tests.system.production.chart import APP, CHART, COMPANY, adapter_query, chart_of, template
 from tests.system.production.pod import Manifest
-from tests.system.releases import FIFTH
 from tests.tools import tool
 
 pytestmark = pytest.mark.slow

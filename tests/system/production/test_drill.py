@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.system.harness.releases import PREVIOUS
 from tests.system.production.drill import drill
-from tests.system.releases import PREVIOUS
 
 HEALTHY_SECONDS = 60 * float(os.environ.get("HOLDFAST_DRILL_MINUTES", "3"))
 SECONDS_BETWEEN_RELEASES = 45

@@ -16,12 +16,12 @@ import pytest
 
 from holdfast import SyncClient
 from holdfast_proto.version import PREVIOUS_VERSION, VERSION
+from tests.system.harness.releases import PREVIOUS
 from tests.system.production import paying_app
 from tests.system.production.api_server import ApiServer, api_server, controllers
 from tests.system.production.kubelet import Published, kubelet
 from tests.system.production.pod import Manifest
 from tests.system.production.shape import ProductionShape
-from tests.system.releases import PREVIOUS
 from tests.tools import ROOT, tool
 from tests.waiting import eventually
 

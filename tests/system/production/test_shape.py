@@ -17,12 +17,12 @@ import pytest
 
 from holdfast_proto.tls import client_context
 from tests.system.backup.seaweed import BUCKET, s3_server
+from tests.system.harness.releases import PREVIOUS
 from tests.system.production import image
 from tests.system.production.chart import adapter_query
 from tests.system.production.image import Image
 from tests.system.production.pod import Pod
 from tests.system.production.shape import ProductionShape, plain_manifests
-from tests.system.releases import PREVIOUS
 from tests.tools import ROOT, tool
 from tests.waiting import eventually
 

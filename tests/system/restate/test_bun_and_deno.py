@@ -14,7 +14,7 @@ from holdfast_partition_processor.endpoints.http.request_identity import make_ke
 from tests.cluster.real_node import CommandResult, run_cli
 from tests.durations import short_and_long
 from tests.repository.documents import blocks
-from tests.system.site import Site, create
+from tests.system.harness.site import Site, create
 from tests.tools import tool
 from tests.waiting import eventually
 

@@ -24,8 +24,8 @@ import pytest
 from benchmarks.harness.client import Answer, Client
 from benchmarks.harness.processes import PORTS_PER_NODE, ROOT, Process
 from tests.durations import short_and_long
+from tests.system.harness.site import Site, create
 from tests.system.shop.books import SCARCE, Books
-from tests.system.site import Site, create
 from tests.system.sources import postgres
 from tests.waiting import eventually
 

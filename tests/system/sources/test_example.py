@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.processes import ROOT, Process
-from tests.system.site import Site
+from tests.system.harness.site import Site
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow

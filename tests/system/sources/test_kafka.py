@@ -14,9 +14,9 @@ from benchmarks.harness import processes
 from benchmarks.harness.client import Client
 from benchmarks.harness.cluster import Cluster
 from benchmarks.harness.processes import Process
-from tests.system.releases import PREVIOUS, environment_of
-from tests.system.site import Site
-from tests.system.test_leader_changes import call
+from tests.system.harness.releases import PREVIOUS, environment_of
+from tests.system.harness.site import Site
+from tests.system.three_nodes.test_leader_changes import call
 from tests.waiting import eventually
 
 confluent_kafka = pytest.importorskip("confluent_kafka", reason="installed by make install")

@@ -16,7 +16,7 @@ import pytest
 
 from benchmarks.harness.processes import Process
 from holdfast import ObjectContext, VirtualObject, outbox
-from tests.system.site import Site
+from tests.system.harness.site import Site
 from tests.system.sources import postgres
 from tests.waiting import eventually
 

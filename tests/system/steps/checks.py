@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.system.releases import SEVENTH, environment_of
+from tests.system.harness.releases import SEVENTH, environment_of
 from tests.system.steps.ledger import Entry, Ledger
 from tests.system.steps.programs import DEFAULTS, NEXT, PASSED, TIMEOUT_SECONDS, Program, Step
 from tests.system.steps.running import run_programs

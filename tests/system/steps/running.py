@@ -18,7 +18,7 @@ import msgspec
 from benchmarks.harness.processes import Process, wait_until_healthy
 from holdfast import Client, IngressError, InvocationHandle, TerminalError, serve
 from holdfast_proto import admin_pb2
-from tests.system.site import SECONDS_MAX, Site, create
+from tests.system.harness.site import SECONDS_MAX, Site, create
 from tests.system.steps.app import FAILURE_CODE, POLL_SECONDS, SLOW_SECONDS, service_of
 from tests.system.steps.ledger import Ledger
 from tests.system.steps.programs import Program

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.releases import SEVENTH
+from tests.system.harness.releases import SEVENTH
 from tests.system.steps.checks import changes, faults_of, search
 from tests.system.steps.ledger import Ledger
 from tests.system.steps.programs import PASSED, Program, Stage, Step, draw

@@ -7,7 +7,7 @@ from html import escape
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tests.system.site import create
+from tests.system.harness.site import create
 from tests.system.tracing.collector import Collector, ReceivedSpan, collecting
 from tests.system.tracing.test_traces import QUICK, ask
 from tests.waiting import eventually

@@ -9,8 +9,8 @@ import pytest
 
 pytest.importorskip("opentelemetry.exporter.otlp.proto.http", reason="make install brings it")
 
-from tests.system.releases import FIRST, RELEASES, environment_of
-from tests.system.site import create
+from tests.system.harness.releases import FIRST, RELEASES, environment_of
+from tests.system.harness.site import create
 from tests.system.tracing.collector import collecting
 from tests.system.tracing.test_traces import CLIENT, QUICK, ask, complete
 

@@ -18,7 +18,7 @@ pytest.importorskip("opentelemetry.exporter.otlp.proto.http", reason="make insta
 
 from holdfast_proto import admin_pb2, ingress_pb2, ingress_pb2_grpc
 from tests.shared_nodes import shared
-from tests.system.site import Site, create
+from tests.system.harness.site import Site, create
 from tests.system.tracing.collector import Collector, ReceivedSpan, collecting
 
 pytestmark = pytest.mark.slow

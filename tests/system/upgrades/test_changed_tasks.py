@@ -14,7 +14,7 @@ import pytest
 
 from tests.changed_apps import KINDS, OTHER, callees_of, one_callee_of_each_change
 from tests.changed_signatures import CHANGES, FAILS, WAITS
-from tests.system.releases import EIGHTH, NINTH, environment_of
+from tests.system.harness.releases import EIGHTH, NINTH, environment_of
 from tests.system.upgrades.changed_site import REFUSED, SECONDS_MAX, Site
 from tests.waiting import eventually
 

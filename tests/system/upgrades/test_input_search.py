@@ -10,7 +10,7 @@ import pytest
 
 from benchmarks.harness.cluster import Machine, serving
 from tests.cluster.real_node import RealNode
-from tests.system.releases import EIGHTH, environment_of
+from tests.system.harness.releases import EIGHTH, environment_of
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.needs("git history")

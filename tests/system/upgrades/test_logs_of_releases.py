@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.processes import Process
-from tests.system.releases import PREVIOUS, environment_of, unexpected_tracebacks
+from tests.system.harness.releases import PREVIOUS, environment_of, unexpected_tracebacks
 from tests.waiting import eventually
 
 FAILING = "import os; print('2026-01-01 ERROR Zoë failed', flush=True); raise OSError(os.environ['RUN'])"

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from holdfast import SyncClient
-from tests.system import site as sites
-from tests.system.releases import FIFTH, FOURTH, environment_of
+from tests.system.harness import site as sites
+from tests.system.harness.releases import FIFTH, FOURTH, environment_of
 from tests.system.upgrades.strict_app import Patch, set_fields
 
 

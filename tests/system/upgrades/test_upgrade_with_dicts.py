@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from holdfast import SyncClient
-from tests.system import site as sites
-from tests.system.releases import FOURTH, environment_of
+from tests.system.harness import site as sites
+from tests.system.harness.releases import FOURTH, environment_of
 from tests.waiting import eventually
 
 SORTED, AS_BUILT = ["acorn", "medley", "zenith"], ["zenith", "medley", "acorn"]

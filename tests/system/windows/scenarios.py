@@ -27,7 +27,7 @@ from tests.cluster.security.certificates import Authority
 from tests.cluster.security.fake_provider import fake_provider
 from tests.cluster.security.provider_mocks import Dex
 from tests.cluster.security.token_files import ADA, entry
-from tests.system.site import create
+from tests.system.harness.site import create
 from tests.system.windows.wine import CODE_PAGE, HOLDFAST, Windows, booted, interrupt, log_of, windows_path
 from tests.waiting import eventually
 

@@ -16,8 +16,8 @@ from benchmarks.harness.processes import Process
 from holdfast import SyncClient
 from holdfast_proto.journal.framing import DETACHED_STEP_MS
 from tests.cluster.real_node import run_cli
-from tests.system.half_open import Proxy
-from tests.system.releases import unexpected_tracebacks
+from tests.system.harness.half_open import Proxy
+from tests.system.harness.releases import unexpected_tracebacks
 from tests.system.workers import firewalled_app
 from tests.waiting import eventually
 

@@ -23,7 +23,7 @@ from benchmarks.harness.cluster import Cluster
 from benchmarks.harness.processes import Process
 from tests.cluster.real_node import RealNode
 from tests.system.effects import ledger
-from tests.system.pace import Pace
+from tests.system.harness.pace import Pace
 from tests.waiting import eventually
 
 ROOT = Path(__file__).parents[3]

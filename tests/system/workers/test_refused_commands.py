@@ -12,7 +12,7 @@ from holdfast import SyncClient
 from tests.cluster.real_node import run_cli
 from tests.cluster.security.certificates import Authority
 from tests.system.cluster.upgrading import ask
-from tests.system.releases import NINTH, environment_of, unexpected_tracebacks
+from tests.system.harness.releases import NINTH, environment_of, unexpected_tracebacks
 from tests.system.workers import refused_app as app
 from tests.waiting import eventually
 

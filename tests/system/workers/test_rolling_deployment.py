@@ -24,7 +24,7 @@ from tests.cluster.real_node import RealNode
 from tests.cluster.workers.helpers import listed
 from tests.durations import short_and_long
 from tests.skips import needs_privileges
-from tests.system.pace import Pace
+from tests.system.harness.pace import Pace
 from tests.tools import tool
 from tests.waiting import eventually
 

@@ -24,7 +24,7 @@ from holdfast_partition_processor.endpoints.http.request_identity import make_ke
 from holdfast_proto import admin_pb2
 from tests.cluster.real_node import run_cli
 from tests.shared_nodes import shared
-from tests.system import site as sites
+from tests.system.harness import site as sites
 from tests.system.restate.languages.apps import LANGUAGES, programs
 from tests.system.restate.testbed import AWS, Ingress
 from tests.waiting import eventually

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.skips import needs_privileges
-from tests.system.site import Site, create
+from tests.system.harness.site import Site, create
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow

@@ -13,12 +13,12 @@ import pytest
 from benchmarks.harness import processes
 from holdfast import Context, Service, serve
 from holdfast_proto import admin_pb2
-from tests.system.releases import THIRD, environment_of
-from tests.system.site import create
+from tests.system.harness.releases import THIRD, environment_of
+from tests.system.harness.site import create
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow
-MODULE = "tests.system.test_gatherings"
+MODULE = "tests.system.features.test_gatherings"
 mail = Service("mail")
 
 

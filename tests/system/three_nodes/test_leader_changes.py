@@ -21,7 +21,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.cluster import Cluster, serving
-from tests.system.pace import Pace
+from tests.system.harness.pace import Pace
 from tests.waiting import eventually
 
 CLIENTS = 6

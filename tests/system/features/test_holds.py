@@ -9,7 +9,7 @@ import pytest
 
 from benchmarks.harness.cluster import serving
 from holdfast import Client
-from tests.system.holding_app import use
+from tests.system.features.holding_app import use
 from tests.waiting import until
 
 
@@ -19,7 +19,7 @@ async def test_one_holder_at_a_time_through_a_kill_and_a_lost_node(tmp_path: Pat
         path = tmp_path / "ledger"
         return path.read_text().splitlines() if path.exists() else []
 
-    with serving("tests.system.holding_app", tmp_path) as (cluster, _):
+    with serving("tests.system.features.holding_app", tmp_path) as (cluster, _):
         lost = cluster.leader_of_most()
         async with Client(cluster.grpc[(lost + 1) % 3], timeout=120) as client:
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.real_node import run_cli
-from tests.system.site import create
+from tests.system.harness.site import create
 
 pytestmark = pytest.mark.slow
 

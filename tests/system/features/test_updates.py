@@ -16,12 +16,12 @@ from benchmarks.harness import processes
 from benchmarks.harness.processes import Process
 from holdfast import IngressError, SyncClient, TerminalError, Workflow, WorkflowContext, asgi, serve
 from holdfast_proto import admin_pb2
-from tests.system.releases import THIRD, environment_of
-from tests.system.site import Site, create
+from tests.system.harness.releases import THIRD, environment_of
+from tests.system.harness.site import Site, create
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow
-MODULE = "tests.system.test_updates"
+MODULE = "tests.system.features.test_updates"
 notes = Workflow("notes")
 
 

@@ -12,7 +12,7 @@ import pytest
 from benchmarks.harness.client import Client
 from benchmarks.harness.cluster import Machine, serving
 from holdfast import SyncClient
-from tests.system.events_app import booked, collect, pack, packed, paid
+from tests.system.features.events_app import booked, collect, pack, packed, paid
 from tests.waiting import eventually
 
 SECONDS_MAX = 120.0
@@ -22,7 +22,7 @@ KEYS, COUNT = ("a/1", "b", "c", "d"), 12
 @pytest.mark.slow(15)
 def test_each_event_arrives_once_although_a_node_is_killed(tmp_path: Path) -> None:
     with (
-        serving("tests.system.events_app", tmp_path, [Machine()] * 3) as (cluster, _),
+        serving("tests.system.features.events_app", tmp_path, [Machine()] * 3) as (cluster, _),
         SyncClient(cluster.grpc[1], timeout=SECONDS_MAX) as client,
         ThreadPoolExecutor(len(KEYS)) as threads,
     ):

@@ -33,7 +33,7 @@ from holdfast_log.types import server_of
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import admin_pb2_grpc, log_pb2, log_pb2_grpc
 from tests.cluster.security.certificates import Authority
-from tests.system.releases import PREVIOUS, environment_of
+from tests.system.harness.releases import PREVIOUS, environment_of
 from tests.waiting import eventually
 
 SECONDS_MAX = 120

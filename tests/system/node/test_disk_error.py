@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.site import create
+from tests.system.harness.site import create
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow

@@ -15,7 +15,7 @@ import pytest
 from benchmarks.harness.cluster import serving
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto.ingress_pb2_grpc import IngressStub
-from tests.system.test_leader_changes import call
+from tests.system.three_nodes.test_leader_changes import call
 from tests.waiting import eventually
 
 RECORDS = 6_000

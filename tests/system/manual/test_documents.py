@@ -12,7 +12,7 @@ import pytest
 
 from benchmarks.harness import processes
 from tests.repository.documents import DOCUMENTS, Block, blocks, handlers, output_of
-from tests.system.site import Site
+from tests.system.harness.site import Site
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow

@@ -20,12 +20,12 @@ import pytest
 from benchmarks.harness import processes
 from holdfast import Client, Context, IngressError, RetryPolicy, Service, TerminalError, serve
 from holdfast_proto import admin_pb2
-from tests.system.releases import THIRD, environment_of
-from tests.system.site import Site, create
+from tests.system.harness.releases import THIRD, environment_of
+from tests.system.harness.site import Site, create
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow
-MODULE = "tests.system.test_endings"
+MODULE = "tests.system.features.test_endings"
 shop, plain = Service("shop"), Service("plain")
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.processes import node_process
-from tests.system.site import Site
+from tests.system.harness.site import Site
 
 pytestmark = pytest.mark.slow
 

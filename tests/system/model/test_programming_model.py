@@ -13,7 +13,7 @@ import pytest
 
 from holdfast_proto import admin_pb2
 from tests.shared_nodes import shared
-from tests.system.site import Site, create
+from tests.system.harness.site import Site, create
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow

@@ -13,7 +13,7 @@ import pytest
 from examples.podcast.outside import Ledger
 from tests.system.cluster.clients import Clients
 from tests.system.cluster.history import Kind
-from tests.system.site import Site
+from tests.system.harness.site import Site
 
 KILLS = int(os.environ.get("HOLDFAST_KILLS", "25"))
 CLIENTS = 12

@@ -1,7 +1,7 @@
 """Random programs that cover the whole programming model run on three nodes while the app and the nodes are killed.
 Their results and final state must match the model.
 
-A failure prints the seed: ``HOLDFAST_SEED=123 pytest tests/system/test_programs_on_three_nodes.py``.
+A failure prints the seed: ``HOLDFAST_SEED=123 pytest tests/system/model/test_programs_on_three_nodes.py``.
 """
 
 from __future__ import annotations

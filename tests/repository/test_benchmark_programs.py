@@ -10,18 +10,24 @@ from types import SimpleNamespace
 
 import pytest
 
-from benchmarks import comparison, job_queues, soak
+from benchmarks import comparison, job_queues
+from benchmarks.capacity import soak
 from benchmarks.harness import job_ledger
 from benchmarks.harness.loads import LoadFailed
 from benchmarks.harness.rounds import Method
 from tests.repository.sources import ROOT
 
-PROGRAMS = sorted(path.stem for path in (ROOT / "benchmarks").glob("*.py"))
-INDEX = ROOT / "benchmarks/README.md"
+BENCHMARKS = ROOT / "benchmarks"
+PROGRAMS = sorted(
+    path.relative_to(BENCHMARKS).with_suffix("").as_posix()
+    for path in BENCHMARKS.rglob("*.py")
+    if path.relative_to(BENCHMARKS).parts[0] not in ("apps", "harness", "systems")
+)
+INDEX = BENCHMARKS / "README.md"
 
 
 def programs_with_a_row(text):
-    return re.findall(r"^\| \[(\w+)\.py\]\(\1\.py\) \|", text, re.MULTILINE)
+    return re.findall(r"^\| \[\w+\.py\]\(([\w/]+)\.py\) \|", text, re.MULTILINE)
 
 
 def test_the_index_has_one_row_for_each_program():
@@ -36,10 +42,11 @@ def test_make_bench_runs_the_programs_that_the_index_lists_for_the_hot_path():
 
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_a_benchmark_program_can_be_imported(name):
-    assert callable(importlib.import_module(f"benchmarks.{name}").main)
-    source = (ROOT / "benchmarks" / f"{name}.py").read_text()
+    assert callable(importlib.import_module(f"benchmarks.{name.replace('/', '.')}").main)
+    source = (BENCHMARKS / f"{name}.py").read_text()
     if found := re.search(r"^from (benchmarks|examples|tests)\b", source, re.MULTILINE):
-        assert "sys.path.insert" in source[: found.start()], "it is run by its path"
+        root = f"Path(__file__).resolve().parents[{name.count('/') + 1}]"
+        assert f"sys.path.insert(0, str({root}))" in source[: found.start()], "it is run by its path"
 
 
 @pytest.mark.parametrize(

@@ -53,27 +53,29 @@ def test_log_prints_one_json_object_per_row() -> None:
 
 
 def test_bulk_kill_prints_its_time_and_costs() -> None:
-    [row], _ = run_benchmark("bulk_kill --calls 20 --workers 2")
+    [row], _ = run_benchmark("capacity/bulk_kill --calls 20 --workers 2")
     assert (row["what"], row["unit"]) == ("kill", "s")
     assert row["value"] > 0
 
 
 def test_conversation_prints_its_costs_and_sizes() -> None:
-    rows, _ = run_benchmark("conversation --turns 12")
+    rows, _ = run_benchmark("features/conversation --turns 12")
     values = {row["what"]: row["value"] for row in rows}
     assert list(values) == ["turn 10", "turn 12", "log", "written", "retained", "history", "streams"]
     assert 0 < values["history"] < values["retained"] < values["log"] < values["written"]
 
 
 def test_documents_prints_the_memory_of_both_runs() -> None:
-    values = {row["what"]: row["value"] for row in run_benchmark("documents --megabytes 3 --nodes 1 --kills 1")[0]}
+    values = {
+        row["what"]: row["value"] for row in run_benchmark("features/documents --megabytes 3 --nodes 1 --kills 1")[0]
+    }
     assert min(values["undisturbed: requests"], values["killed: requests"]) >= 30
     assert min(values["undisturbed: node memory"], values["killed: node memory"]) > 0
 
 
 @pytest.mark.needs("seaweedfs")
 def test_blobs_compares_each_transfer_with_the_stores_own_client() -> None:
-    rows, _ = run_benchmark("blobs --megabytes 20 --round-megabytes 100 --rounds 1")
+    rows, _ = run_benchmark("features/blobs --megabytes 20 --round-megabytes 100 --rounds 1")
     values = {row["what"]: row["value"] for row in rows}
     assert list(values)[:3] == ["node memory", "worker memory", "journal"]
     assert 0 < values["journal"] < 10
@@ -82,37 +84,39 @@ def test_blobs_compares_each_transfer_with_the_stores_own_client() -> None:
 
 
 def test_storage_prints_the_disk_for_each_run() -> None:
-    values = {row["what"]: row["value"] for row in run_benchmark("storage --only disk --runs 300 --megabytes 2")[0]}
+    values = {
+        row["what"]: row["value"] for row in run_benchmark("capacity/storage --only disk --runs 300 --megabytes 2")[0]
+    }
     assert list(values) == ["greet", "idempotent", "counter", "steps3", "checkout", "copies"]
     assert 0 < values["greet"] < values["checkout"] < 5
     assert round(values["copies"]) == 2
 
 
 def test_long_queue_prints_memory_and_the_cpu_of_a_restart() -> None:
-    values = {row["what"]: row["value"] for row in run_benchmark("long_queue --jobs 3000")[0]}
+    values = {row["what"]: row["value"] for row in run_benchmark("capacity/long_queue --jobs 3000")[0]}
     assert min(values["memory with the queue"], values["CPU of a restart"]) > 0
 
 
 def test_sagas_prints_commits_and_cpu() -> None:
-    rows, _ = run_benchmark("sagas --rounds 1 --calls 100")
+    rows, _ = run_benchmark("features/sagas --rounds 1 --calls 100")
     assert [row["what"] for row in rows] == ["plain: commits", "saga: commits", "plain: CPU", "saga: CPU"]
     assert all(row["value"] > 0 for row in rows)
 
 
 def test_log_failover_prints_its_row() -> None:
-    ((row,), _) = run_benchmark("log_failover --kills 2")
+    ((row,), _) = run_benchmark("replicated_log/log_failover --kills 2")
     assert row.keys() == {"kills", "median_gap_ms", "max_gap_ms", "appends_per_s"}
     assert 0 < row["median_gap_ms"] <= row["max_gap_ms"]
 
 
 def test_light_load_prints_a_row_for_each_load() -> None:
-    rows, _ = run_benchmark("light_load --seconds 1 --warm-up 1")
+    rows, _ = run_benchmark("capacity/light_load --seconds 1 --warm-up 1")
     assert [(row["load"], "p50_ms" in row) for row in rows] == [("idle", False), ("checkout", True), ("job", True)]
     assert all(row["node_cpu_ms"] > 0 and row["node_mib"] > 0 and row["elections"] >= 0 for row in rows)
 
 
 def test_leaders_compares_spread_leaders_with_one_leading_node() -> None:
-    rows, _ = run_benchmark("leaders --workloads job --rates 20 --rounds 1 --seconds 1 --warm-up 1")
+    rows, _ = run_benchmark("capacity/leaders --workloads job --rates 20 --rounds 1 --seconds 1 --warm-up 1")
     assert [row["leaders"] for row in rows] == ["spread", "one node", "ratio"] * 2
     spread, together, ratio = rows[3:]
     assert ratio["runs_per_s"] == pytest.approx(together["runs_per_s"] / spread["runs_per_s"], abs=0.01)
@@ -120,13 +124,13 @@ def test_leaders_compares_spread_leaders_with_one_leading_node() -> None:
 
 
 def test_retries_compares_the_cpu_of_two_installations() -> None:
-    rows, _ = run_benchmark(f"retries --steps 200 --rounds 1 --also {sys.prefix}")
+    rows, _ = run_benchmark(f"features/retries --steps 200 --rounds 1 --also {sys.prefix}")
     assert [row["what"] for row in rows] == ["holdfast: CPU", f"{sys.prefix}: CPU", f"{sys.prefix}: ratio"]
     assert all(row["value"] > 0 for row in rows)
 
 
 def test_tasks_compares_a_task_with_its_handler() -> None:
-    rows, _ = run_benchmark("tasks --jobs 50 --rounds 1")
+    rows, _ = run_benchmark("features/tasks --jobs 50 --rounds 1")
     assert [row["what"] for row in rows if row["value"] > 0] == ["sender", "node", "worker", "all"]
 
 
@@ -156,7 +160,7 @@ def test_job_queues_delays_the_syncs() -> None:
 
 
 def test_log_idle_prints_a_row_for_each_node() -> None:
-    rows, _ = run_benchmark("log_idle --groups 20 --seconds 0.5")
+    rows, _ = run_benchmark("replicated_log/log_idle --groups 20 --seconds 0.5")
     assert [row["node"] for row in rows] == ["node-1", "node-2", "node-3"]
     for row in rows:
         assert row["groups"] == 20
@@ -164,7 +168,7 @@ def test_log_idle_prints_a_row_for_each_node() -> None:
 
 
 def test_log_recovery_prints_a_row_for_each_size_of_record() -> None:
-    rows, _ = run_benchmark("log_recovery --mib 4")
+    rows, _ = run_benchmark("replicated_log/log_recovery --mib 4")
     assert [row["payload_bytes"] for row in rows] == [128, 65536]
     for row in rows:
         assert row.keys() == {"payload_bytes", "log_mb", "scan_mb_per_s", "start_s", "empty_start_s"}
@@ -174,7 +178,7 @@ def test_log_recovery_prints_a_row_for_each_size_of_record() -> None:
 
 def test_sources_prints_its_rows() -> None:
     pytest.importorskip("confluent_kafka", reason="make install brings it")
-    rows, _ = run_benchmark("sources --records 2000 --rounds 1")
+    rows, _ = run_benchmark("features/sources --records 2000 --rounds 1")
     assert [row["what"] for row in rows] == ["sends", "kafka", "outbox"]
     assert all(row["value"] > 0 for row in rows)
 
@@ -206,13 +210,13 @@ def test_bulk_prints_a_row_for_each_operation() -> None:
 
 
 def test_partitions_prints_the_cpu_when_idle_and_for_a_call() -> None:
-    rows, _ = run_benchmark("partitions --partitions 3 --calls 500")
+    rows, _ = run_benchmark("capacity/partitions --partitions 3 --calls 500")
     assert [row["what"] for row in rows] == ["3 partitions, idle", "3 partitions, a call"]
     assert 0 < rows[1]["value"] <= rows[1]["node_cpu_us"]
 
 
 def test_cut_off_prints_its_row() -> None:
-    ((row,), _) = run_benchmark("cut_off --rounds 1 --seconds 1")
+    ((row,), _) = run_benchmark("faults/cut_off --rounds 1 --seconds 1")
     assert row["requests"] > row["failed"] == 0
     assert row["longest_wait_ms"] > 0
 
@@ -226,14 +230,14 @@ def test_failover_prints_its_row() -> None:
 
 @pytest.mark.needs("cc")
 def test_bad_disks_prints_its_row() -> None:
-    ((row,), _) = run_benchmark("bad_disks --rate 10 --seconds 1 --after 1")
+    ((row,), _) = run_benchmark("faults/bad_disks --rate 10 --seconds 1 --after 1")
     assert row["slow_p99_ms"] > 80
     assert row["longest_wait_in_hang_ms"] > 1_000
 
 
 @pytest.mark.needs("cc")
 def test_unequal_disks_prints_its_row() -> None:
-    ((row,), _) = run_benchmark("unequal_disks --rate 20 --seconds 1 --rounds 1")
+    ((row,), _) = run_benchmark("faults/unequal_disks --rate 20 --seconds 1 --rounds 1")
     assert 2 < row["median_ms"] <= row["p99_ms"]
     assert row["saturated_per_s"] > 0
 
@@ -241,7 +245,7 @@ def test_unequal_disks_prints_its_row() -> None:
 @pytest.mark.needs("cc")
 def test_hops_delays_every_link_and_sync() -> None:
     """A busy machine can only raise a count. A lower one means that something has bypassed the delays."""
-    rows, _ = run_benchmark("hops --repeats 1 --only no-step forwarded-client relayed-worker")
+    rows, _ = run_benchmark("capacity/hops --repeats 1 --only no-step forwarded-client relayed-worker")
     assert [row["call"] for row in rows] == ["no-step", "forwarded-client", "relayed-worker"]
     for row, hops in zip(rows, (8, 10, 10), strict=True):
         assert row["syncs"] >= 2
@@ -252,7 +256,7 @@ def test_hops_delays_every_link_and_sync() -> None:
 def test_rebuild_prints_its_row() -> None:
     if os.geteuid():
         needs_privileges("creating network namespaces needs root")
-    ((row,), _) = run_benchmark("rebuild --megabytes 12")
+    ((row,), _) = run_benchmark("faults/rebuild --megabytes 12")
     assert 1 <= row["times_data"] < 2
     assert row["seconds"] > row["link_seconds"]
 
@@ -281,7 +285,14 @@ def test_peers_runs_the_production_shape_on_a_slower_disk_or_network(slower: str
 
 
 def test_soak_prints_a_line_for_each_interval_and_judges_each_figure() -> None:
-    command = [sys.executable, "benchmarks/soak.py", "--json", "--minutes=0.1", "--interval=2", "--peak-seconds=0.3"]
+    command = [
+        sys.executable,
+        "benchmarks/capacity/soak.py",
+        "--json",
+        "--minutes=0.1",
+        "--interval=2",
+        "--peak-seconds=0.3",
+    ]
     ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX, check=False)
     rows = [json.loads(line) for line in ended.stdout.splitlines()]
     lines, verdicts = rows[:3], {row["figure"]: row["is_level"] for row in rows[3:]}
@@ -320,7 +331,7 @@ def test_peers_finds_the_best_number_in_flight() -> None:
 
 @pytest.mark.needs("cc")
 def test_scaling_compares_sizes_and_counts_messages() -> None:
-    (one, three), _ = run_benchmark("scaling --nodes 1 3 --workloads checkout --rounds 1 --in-flight 4")
+    (one, three), _ = run_benchmark("capacity/scaling --nodes 1 3 --workloads checkout --rounds 1 --in-flight 4")
     assert (one["growth"], one["log"], one["links"]) == (1, 0, 0)
     assert three["growth"] == pytest.approx(three["calls_per_s"] / one["calls_per_s"])
     assert all(three[count] > 0 for count in ("log", "links", "app", "flushes"))
@@ -328,7 +339,7 @@ def test_scaling_compares_sizes_and_counts_messages() -> None:
 
 def test_scaling_compares_installations_on_pinned_cores() -> None:
     options = f"--pinned --also {sys.prefix} --nodes 1 --workloads job --rounds 1 --seconds 3 --in-flight 4"
-    (ours, other), _ = run_benchmark(f"scaling {options}")
+    (ours, other), _ = run_benchmark(f"capacity/scaling {options}")
     assert other["times_by_rate"] == pytest.approx(ours["calls_per_s"] / other["calls_per_s"])
 
 
@@ -356,13 +367,13 @@ def test_a_process_in_slow_motion_has_one_core_by_its_own_clock(tmp_path: Path) 
 
 
 def test_backup_prints_its_rows() -> None:
-    rows = {row["what"]: row for row in run_benchmark("backup --rounds 1 --seconds 0.3")[0]}
+    rows = {row["what"]: row for row in run_benchmark("faults/backup --rounds 1 --seconds 0.3")[0]}
     assert set(rows) == {"cost", "lag", "restore", "restore memory"}
     assert rows["restore"]["count"] > 0
 
 
 def test_distant_backup_restores_every_job_from_a_store_that_throttles() -> None:
-    found, _ = run_benchmark("distant_backup --partitions 2 --hours 0.05 --seconds 6 --lag-ms 20 --throttle 16")
+    found, _ = run_benchmark("faults/distant_backup --partitions 2 --hours 0.05 --seconds 6 --lag-ms 20 --throttle 16")
     rows = {row["what"]: row for row in found}
     restores = {"archive", "restore", "restore CPU", "restore memory", "restore requests", "verify"}
     assert set(rows) == restores | {"lag", "PUT", "LIST", "GET"}
@@ -371,7 +382,7 @@ def test_distant_backup_restores_every_job_from_a_store_that_throttles() -> None
 
 
 def test_repartition_prints_its_rows() -> None:
-    rows = {row["what"]: row for row in run_benchmark("repartition --workflows 1")[0]}
+    rows = {row["what"]: row for row in run_benchmark("faults/repartition --workflows 1")[0]}
     assert set(rows) == {"directory", "directory memory", "backup", "backup memory"}
     assert rows["directory"]["count"] > 0
 
@@ -384,13 +395,13 @@ def test_overload_prints_the_completions_and_the_latency_of_another_service() ->
 
 
 def test_backlog_prints_how_busy_each_worker_is() -> None:
-    rows, _ = run_benchmark("backlog --nodes 1 --jobs 2000 --seconds 2 --sizes 2 4")
+    rows, _ = run_benchmark("capacity/backlog --nodes 1 --jobs 2000 --seconds 2 --sizes 2 4")
     assert [row["count"] for row in rows if row["what"].startswith("busy") and row["value"] > 0] == [2, 4]
 
 
 def test_workers_compares_a_worker_with_a_dialled_endpoint() -> None:
     options = ["--rounds", "1", "--seconds", "0.3", "--in-flight", "16", "--workloads", "greet"]
-    command = [sys.executable, "benchmarks/workers.py", *options]
+    command = [sys.executable, "benchmarks/capacity/workers.py", *options]
     ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX, check=False)
     assert ended.returncode == 0, ended.stderr
     assert "greet" in ended.stdout
@@ -398,7 +409,7 @@ def test_workers_compares_a_worker_with_a_dialled_endpoint() -> None:
 
 
 def test_bad_jobs_leave_the_healthy_ones_alone() -> None:
-    command = [sys.executable, "benchmarks/bad_jobs.py", "--jobs", "50", "--systems", "processes", "--json"]
+    command = [sys.executable, "benchmarks/faults/bad_jobs.py", "--jobs", "50", "--systems", "processes", "--json"]
     ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX, check=False)
     assert ended.returncode == 0, ended.stderr
     row = json.loads(ended.stdout)
@@ -406,7 +417,16 @@ def test_bad_jobs_leave_the_healthy_ones_alone() -> None:
 
 
 def test_input_search_finds_its_jobs_beside_calls() -> None:
-    command = [sys.executable, "benchmarks/input_search.py", "--jobs", "300", "--seconds", "0.5", "--rate", "50"]
+    command = [
+        sys.executable,
+        "benchmarks/features/input_search.py",
+        "--jobs",
+        "300",
+        "--seconds",
+        "0.5",
+        "--rate",
+        "50",
+    ]
     ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX, check=False)
     assert ended.returncode == 0, ended.stderr
     assert "300 jobs" in ended.stdout
@@ -414,7 +434,7 @@ def test_input_search_finds_its_jobs_beside_calls() -> None:
 
 def test_fleet_compares_several_workers_with_one() -> None:
     options = ["--workers", "3", "--rounds", "1", "--seconds", "0.3", "--workloads", "greet"]
-    command = [sys.executable, "benchmarks/fleet.py", *options]
+    command = [sys.executable, "benchmarks/capacity/fleet.py", *options]
     ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SECONDS_MAX, check=False)
     assert ended.returncode == 0, ended.stderr
     assert "3 workers" in ended.stdout
@@ -422,7 +442,7 @@ def test_fleet_compares_several_workers_with_one() -> None:
 
 
 def test_neighbours_prints_the_figures_of_both_parts() -> None:
-    ((row,), _) = run_benchmark("neighbours --timers 500 --megabytes 1 --rounds 1")
+    ((row,), _) = run_benchmark("capacity/neighbours --timers 500 --megabytes 1 --rounds 1")
     assert 0.2 <= row["sleep_median_seconds"] <= row["sleep_longest_seconds"]
     assert 0 < row["small_call_median_seconds"] <= row["small_call_p99_seconds"]
     assert row["small_calls_refused"] == 0

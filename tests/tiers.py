@@ -94,7 +94,7 @@ PARTS: dict[str, dict[str, tuple[str, ...]]] = {
         "network": ("tests/system/network",),
         "shop": ("tests/system/shop", "tests/system/workers"),
         "blobs": ("tests/system/blobs",),
-        "benchmarks": ("tests/system/benchmarks/test_benchmarks.py", "tests/cluster/cli/test_bench.py"),
+        "benchmarks": ("tests/system/benchmarks", "tests/cluster/cli/test_bench.py"),
         "languages": ("tests/system/restate/languages", "tests/system/manual/test_go_stubs.py"),
         "kafka": ("tests/system/sources",),
         "queue": ("tests/system/features/test_long_queue.py",),

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from benchmarks.apps.conversation import PlainAgent
-from benchmarks.conversation import table_bytes
+from benchmarks.features.conversation import table_bytes
 from holdfast import DefinitionError, Interceptor, InvalidValue, Limit, TerminalError
 from holdfast.agents import (
     AgentItem,

@@ -5,7 +5,7 @@ import struct
 import pytest
 from obstore.store import LocalStore
 
-from benchmarks.documents import run
+from benchmarks.features.documents import run
 from examples.documents import app, model
 from holdfast import RetryableError, TerminalError
 from holdfast.testing import Engine

@@ -9,7 +9,7 @@ import grpc
 
 from holdfast import Client, ItemStream, Rewind
 from holdfast_proto import admin_pb2, admin_pb2_grpc
-from holdfast_proto.journal.framing import MessageType
+from tests.any_release import framing
 
 ASK_SECONDS = 10.0
 KILLED_BEFORE = (grpc.StatusCode.NOT_FOUND, grpc.StatusCode.FAILED_PRECONDITION)
@@ -56,7 +56,7 @@ class RemoteOperator:
 
     async def restart(self, id: str, share: float) -> str:
         detail = await self._admin.GetInvocation(admin_pb2.GetInvocationRequest(id=id), timeout=ASK_SECONDS)
-        output = next(entry.index for entry in detail.journal if entry.type == MessageType.OUTPUT)
+        output = next(entry.index for entry in detail.journal if entry.type == framing.MessageType.OUTPUT)
         request = admin_pb2.RestartInvocationRequest(id=id, keep_through=int(share * output))
         restarted = await self._admin.RestartInvocation(request, timeout=ASK_SECONDS)
         return restarted.invocation_id

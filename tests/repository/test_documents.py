@@ -1,4 +1,4 @@
-"""The manual's Python code compiles and runs. tests/system/manual/test_documents.py runs the blocks that need a node."""
+"""The manual's Python code compiles and runs. tests/system/manual/test_documents.py runs the code that needs a node."""
 
 from __future__ import annotations
 

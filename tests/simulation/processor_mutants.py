@@ -190,7 +190,7 @@ PROCESSOR_MUTANTS = (
     mutant(
         "timers-forgotten",
         "a new leader does not load the stored timers",
-        f"{PROCESSOR}.leader.timers",
+        f"{PROCESSOR}.leader.timing.timers",
         "        self._queues.read(self._clock_ms())\n        self._sleep()\n",
         "        self._queues._cursor = None\n",
         Script("crash while a call is suspended"),
@@ -199,7 +199,7 @@ PROCESSOR_MUTANTS = (
     mutant(
         "timer-early",
         "a timer fires before its time",
-        f"{PROCESSOR}.leader.timers",
+        f"{PROCESSOR}.leader.timing.timers",
         "take_due(now, cleanup=False)",
         "take_due(now + 100, cleanup=False)",
         Script("sleeps that end close together"),
@@ -217,7 +217,7 @@ PROCESSOR_MUTANTS = (
     mutant(
         "missed-for-good",
         "a new leader skips the due times that have already passed",
-        f"{PROCESSOR}.leader.schedule_planner",
+        f"{PROCESSOR}.leader.timing.schedule_planner",
         "recurrence.between(oldest_ms, now_ms)",
         "recurrence.between(max(oldest_ms, now_ms - 100), now_ms)",
         Script("crash during a schedule"),

@@ -43,7 +43,7 @@ START_MUTANTS = (
     mutant(
         "promotion-lost-with-its-grant",
         "a call that returns to a rate's queue loses its promotion, so low priorities starve",
-        f"{PROCESSOR}.model.flow",
+        f"{PROCESSOR}.model.limits.flow",
         "own if grant is None else min(own, grant.priority)",
         "own",
         REFERENCE,

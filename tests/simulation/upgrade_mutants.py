@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.simulation.mutant import Tests, mutant
 
-KEEPER = "holdfast_partition_processor.leader.upgrade_keeper"
+KEEPER = "holdfast_partition_processor.leader.maintenance.upgrade_keeper"
 RULES = "holdfast_partition_processor.model.cluster.upgrade"
 UPGRADES = Tests("tests/simulation/test_upgrade.py")
 

@@ -4,9 +4,9 @@
 
     deliver every message between the parents ─▶ for each parent: copy its rows ─▶ rewrite the few others
 
-With no message in flight, the children inherit no outbox and no numbers from each other. `model.cluster.division` says where
-each row goes, and `tables.file_division` copies them. The other two steps are here. They are generators, so that the
-caller can write the changes back while they run.
+With no message in flight, the children inherit no outbox and no numbers from each other. `model.cluster.division` says
+where each row goes, and `tables.file_division` copies them. The other two steps are here. They are generators, so that
+the caller can write the changes back while they run.
 """
 
 from __future__ import annotations

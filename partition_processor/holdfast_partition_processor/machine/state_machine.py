@@ -7,7 +7,8 @@ It is total: any decodable batch produces rows and actions, never an exception. 
 effects, a timer without a row, a duplicate message) are ignored, and invalid input from an endpoint or a client is
 refused before any of it is stored. An exception from `apply` is a bug in Holdfast.
 
-The text of a failure that `apply` stores is part of the tables, so changing it needs a new format; see `model.cluster.release`.
+The text of a failure that `apply` stores is part of the tables, so changing it needs a new format; see
+`model.cluster.release`.
 """
 
 from __future__ import annotations

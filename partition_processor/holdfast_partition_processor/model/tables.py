@@ -236,7 +236,7 @@ class Gathering(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Division(Enum):
-    """Which children of a partition get a row when the number of partitions is multiplied; see `model.cluster.division`."""
+    """Which children of a partition get a row when the number of partitions is multiplied; see `cluster.division`."""
 
     SUB_ID = auto()
     """The owner of the id with which the sub starts: that of an invocation, a limit or a schedule."""

@@ -17,7 +17,7 @@ from holdfast.testing import Engine
 from holdfast_cluster.admin.invocations.view import invocation_detail
 from holdfast_partition_processor.model import tables as t
 from holdfast_proto import admin_pb2
-from holdfast_proto.names.identifiers import decode_invocation_id
+from tests.any_release import identifiers
 from tests.sdk.differential.programs import DURATION_SECONDS_MAX, KINDS, Case, Interpreter, Program, Trace, draw_case
 from tests.sdk.differential.worlds import play, service_for
 
@@ -44,7 +44,7 @@ async def record(count: int, directory: Path) -> None:
     async with Engine([SERVICE], replay="never") as engine:
         for seed, id in enumerate(await play(engine, SERVICE, [draw(seed) for seed in range(count)])):
             storage = engine._driver.node.storage
-            row = storage.get(t.INVOCATIONS, b"", t.sortable_id(decode_invocation_id(id)))
+            row = storage.get(t.INVOCATIONS, b"", t.sortable_id(identifiers.decode_invocation_id(id)))
             detail = invocation_detail(storage, 0, row, admin_pb2.GetInvocationRequest(whole=True))
             (directory / f"{seed}.journal").write_bytes(detail.SerializeToString())
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks.long_queue import LongQueue
+from benchmarks.capacity.long_queue import LongQueue
 
 LONG = [pytest.mark.long, pytest.mark.timeout(3_600)]
 

@@ -17,7 +17,7 @@ from holdfast_cluster.core.config.rules import is_loopback
 
 NODE_PATTERN = re.compile(r"([^\s=,]+)=([^\s=,]+?)(?::([0-9]+))?")
 PARTITIONS_MIN = 12
-"""The least number that three, four and six nodes share evenly. More cost CPU; see benchmarks/partitions.py."""
+"""The least that three, four and six nodes share evenly. More cost CPU; see benchmarks/capacity/partitions.py."""
 NAMED_CLUSTER_PARTITIONS = 8
 """The default up to 0.5.0. Files with a given name may be for a cluster that exists, which another number stops."""
 SECRETS_DIR = "/etc/holdfast"

@@ -1,4 +1,4 @@
-"""Keeps each event's record of the runs that it has started, woken or cancelled; see `model.features.event.EventRecord`."""
+"""Keeps each event's record of the runs that it has started, woken or cancelled; see `EventRecord`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Records for which key a call was made, and whether others use it too; `model.operations.erasure` defines the terms."""
+"""Records for which key a call was made, and whether others use it too; `model.operations.erasure` has the terms."""
 
 from __future__ import annotations
 

@@ -158,7 +158,8 @@ UNLIMITED_CANCEL_ON_FORMAT = 5
 EVENT_RECORDS_FORMAT = 5
 """From this format on, a kept event records its publisher and the runs that it has reached, and can be erased."""
 OWNERS_FORMAT = 5
-"""From this format on, a call records for which key it was made, and whether others use it; see `model.operations.erasure`."""
+"""From this format on, a call records for which key it was made, and whether others use it; see
+`model.operations.erasure`."""
 IDLE_GATHERINGS_FORMAT = 5
 """From this format on, a gathering forgets the names in its latest call when that has ended."""
 ATTRIBUTE_LIMIT_FORMAT = 5

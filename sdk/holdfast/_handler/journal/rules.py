@@ -25,7 +25,8 @@ VALUE_RULES = 3
 """Rows carry their relationships, and values that an open type would change are refused; see `_values.open_types`."""
 AGENT_RULES = 3
 """Agents record values with their classes, and a graph has steps that validate its state and that run the calls of a
-wrapped ``ToolNode``. Adapters don't import this file, so they have this number as `agents._recording.values.AGENT_RULES`."""
+wrapped ``ToolNode``. Adapters don't import this file, so they have this number as
+`agents._recording.values.AGENT_RULES`."""
 VARIABLE_RULES = 3
 """A task without context variables keeps those that it sets after a signal or an event."""
 CANCELLED_SAGA_RULES = 3

@@ -34,7 +34,7 @@ from holdfast._values.classes.handles import attribute_reader, is_from_library, 
 from holdfast._values.classes.rows import is_row_class
 from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._recording.values import AGENT_RULES, CLASSES_MAX, encode
-from holdfast.agents._shared_data import rows as _rows
+from holdfast.agents._shared_data import rows
 
 T = TypeVar("T")
 
@@ -113,7 +113,7 @@ def parts_among(values: Iterable[Any], opaque: tuple[type, ...]) -> list[Any]:
             elif nature is _Nature.SEQUENCE:
                 found += filterfalse(are_clients, members)
             else:
-                found += members if nature is _Nature.PART else filter(_rows.is_free, members)
+                found += members if nature is _Nature.PART else filter(rows.is_free, members)
         level = inner
     return found
 
@@ -291,7 +291,7 @@ def store(owner: Any, key: Any, value: Any) -> None:
     if isinstance(owner, (dict, *_SEQUENCES)):
         owner[key] = value
     elif is_row_class(owner.__class__):
-        _rows.store_in_row(owner, key, value)
+        rows.store_in_row(owner, key, value)
     elif isinstance(owner, msgspec.Struct):
         msgspec.structs.force_setattr(owner, key, value)
     elif isinstance(owner, BaseModel) and key not in type(owner).model_fields and key not in vars(owner):
@@ -307,7 +307,7 @@ def remove(owner: Any, key: Any) -> None:
     if issubclass(owner.__class__, dict):
         owner.pop(key, None)
     elif is_row_class(owner.__class__):
-        _rows.remove_from_row(owner, key)
+        rows.remove_from_row(owner, key)
     elif key in _views([owner])[0]:
         (delattr if isinstance(owner, BaseModel) and key not in vars(owner) else object.__delattr__)(owner, key)
 
@@ -378,7 +378,7 @@ def _reader(kind: Any) -> Callable[[Any], Any] | None:
     if issubclass(kind, _SEQUENCES):
         return list
     if is_row_class(kind):
-        return _rows.content_of_row
+        return rows.content_of_row
     if not issubclass(kind, BaseModel):
         return attribute_reader(kind)
     if kind.__private_attributes__ or kind.model_config.get("extra") == "allow":
@@ -391,7 +391,7 @@ def _shallow_copies(parts: list[Any]) -> list[Any]:
     if kind in (dict, list, set):
         return list(map(kind, parts))
     if is_row_class(kind):
-        return list(map(_rows.copy_row, parts))
+        return list(map(rows.copy_row, parts))
     if issubclass(kind, _CONTAINERS):
         return list(map(copy.copy, parts))
     twins: list[Any] = [object.__new__(kind) for _ in parts]

@@ -21,14 +21,14 @@ MAY_IMPORT = {
 
 
 def folder_table() -> list[list[str]]:
-    """Return the cells of each row: a package, its folders, and the pure ones among them."""
+    """Return the cells of each row: a package, and its folders, of which the pure ones are in bold."""
     section = (ROOT / "docs/ARCHITECTURE.md").read_text().partition("\n## Folders\n")[2].partition("\n## ")[0]
     rows = [line.replace("`", "").split("|")[1:-1] for line in section.splitlines() if line.startswith("| `")]
     return [[cell.strip() for cell in row] for row in rows]
 
 
 # The folders of each package, lowest first. A folder, with its subfolders, imports only the folders before it.
-FOLDERS = {package: folders for package, folders, _ in folder_table()}
+FOLDERS = {package: folders.replace("*", "") for package, folders in folder_table()}
 
 HANDLER = "holdfast._handler"
 
@@ -41,7 +41,7 @@ HANDLER_LAYERS = {
 }
 
 # Folders that use no clock, socket, file, thread or random source.
-PURE = {f"{package}.{name}" for package, _, pure in folder_table() for name in pure.split()}
+PURE = {f"{package}.{name}" for package, folders in folder_table() for name in re.findall(r"\*\*(\w+)", folders)}
 
 CLIENTS = "holdfast_cluster.programs"
 """The programs that run next to the nodes. In the cluster package, only they and their commands may import the SDK."""
@@ -83,7 +83,7 @@ def entries_for(module: Module) -> set[str]:
 
 
 def test_the_table_of_folders_is_read():
-    assert PACKAGES.keys() - FOLDERS.keys() == {"holdfast_proto"}
+    assert PACKAGES.keys() <= FOLDERS.keys()
     assert {"holdfast_log.raft", "holdfast_partition_processor.machine"} <= PURE
     assert {f"{module.package}.{folder(module)}" for module in modules()} >= PURE
 

@@ -18,7 +18,7 @@ def test_the_changelog_begins_with_the_current_version() -> None:
     assert "](docs/operations/upgrading.md" in text
 
 
-@pytest.mark.parametrize("page", ["upgrading.md", "upgrading-older.md"])
+@pytest.mark.parametrize("page", ["operations/upgrading.md", "reference/upgrading-older.md"])
 def test_the_upgrade_notes_lead_to_the_current_version(page: str) -> None:
-    first_paragraph = (ROOT / "docs/operations" / page).read_text().split("\n\n")[1]
+    first_paragraph = (ROOT / "docs" / page).read_text().split("\n\n")[1]
     assert RELEASE.findall(first_paragraph)[0] == VERSION

@@ -99,7 +99,6 @@ nav:
       - source/CHANGELOG.md.md
       - operations/compatibility.md
       - operations/upgrading.md
-      - operations/upgrading-older.md
   - Help:
       - help/troubleshooting.md
       - help/patterns.md
@@ -117,6 +116,7 @@ nav:
       - reference/metrics.md
       - reference/restate.md
       - reference/performance.md
+      - reference/upgrading-older.md
   - Internals:
       - Architecture: ARCHITECTURE.md
       - internals/engine.md

@@ -593,6 +593,16 @@ def hanging_mail(archive, monkeypatch):
     mail.released.set()
 
 
+async def test_each_failed_attempt_of_a_task_is_one_warning_of_the_backend(archive, caplog):
+    with backend(RETRY=RetryPolicy(max_attempts=2)):
+        async with archive.engine() as engine:
+            result, handle = await archive.enqueue(engine, archive.tasks.divide, 1, 0)
+            await fails(engine, handle.id)
+    own = [each for each in caplog.records if each.name in ("holdfast", "holdfast.django.tasks")]
+    warning = ("holdfast.django.tasks", "WARNING", f"task {result.task.module_path} ({result.id}) raised an exception")
+    assert [(each.name, each.levelname, each.getMessage()) for each in own if each.levelname != "INFO"] == [warning] * 2
+
+
 async def test_a_failed_task_runs_again_by_a_reset_and_not_by_a_restart(archive, monkeypatch):
     from holdfast.django.tasks._api import signals
 

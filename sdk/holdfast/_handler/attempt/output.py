@@ -7,17 +7,16 @@ from typing import Any
 from holdfast._calls import wire
 from holdfast._handler.attempt.core import Core
 from holdfast._handler.diagnostics.failure import final_cause, raised_at
-from holdfast._handler.diagnostics.job_errors import report_failed_job
+from holdfast._handler.diagnostics.job_errors import report_failed_job, report_if_crashed
 from holdfast._handler.diagnostics.subprocess_output import error_output
 from holdfast._handler.journal import commands
 from holdfast._handler.journal.rules import TASK_RULES, VALUE_RULES
 from holdfast._handler.runners.runner import Outcome
 from holdfast._values.mode import Mode, in_mode
 from holdfast._values.unset_fields import DOLLAR
-from holdfast.errors import Cancelled, TerminalError
+from holdfast.errors import TerminalError
 from holdfast.serde import Serde, write_scalar
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.features.endings import CRASH_CODES
 from holdfast_proto.features.http_callers import is_from_http
 from holdfast_proto.journal.framing import MessageType
 from holdfast_proto.values.related_rows import RELATED
@@ -44,8 +43,7 @@ def issue_output(core: Core, outcome: Outcome) -> str | BaseException | None:
             write = write_result if core.conversion is None else core.conversion.write_result
             _issue(core, commands.output(write(core, outcome.value)), b"")
         elif (terminal := final_cause(error, journal.rules)) is not None:
-            if core.invocation.is_job and _has_crashed_too_often(terminal) and not journal.commands_left:
-                report_failed_job(core.invocation, terminal)
+            report_if_crashed(core.invocation, terminal, is_replay=journal.commands_left > 0)
             message = _issue_failure(core, terminal, error)
         elif journal.cancel_pending:
             # The handler fails before Cancelled can be raised in it, and would do so in every attempt.
@@ -53,8 +51,8 @@ def issue_output(core: Core, outcome: Outcome) -> str | BaseException | None:
         else:
             return error
     except TerminalError as problem:  # The result can't be serialised, or the output is too large.
-        if core.invocation.is_job and error is None and not journal.commands_left:
-            report_failed_job(core.invocation, problem)
+        if error is None:
+            report_failed_job(core.invocation, problem, is_replay=journal.commands_left > 0)
         try:
             message = _issue_failure(core, problem, problem)
         except TerminalError as too_large:
@@ -62,11 +60,6 @@ def issue_output(core: Core, outcome: Outcome) -> str | BaseException | None:
     if journal.commands_left:
         journal.check_all_issued(ends=True)
     return message if journal.failure is None else journal.failure
-
-
-def _has_crashed_too_often(failure: TerminalError) -> bool:
-    """Return whether the node has stopped the invocation because lost attempts have used up its retry policy."""
-    return isinstance(failure, Cancelled) and failure.code in CRASH_CODES
 
 
 def write_result(core: Core, value: Any) -> bytes:

@@ -11,9 +11,12 @@ from typing import Any, NamedTuple
 import pytest
 
 from holdfast import RetryPolicy, Service, TerminalError
+from holdfast._handler.diagnostics import job_errors
 from holdfast._handler.steps.attempt import proposals
+from holdfast.replaying import replay
 from holdfast.serde import BytesSerde
 from holdfast.testing import Engine
+from tests.sdk.testing.step_tools import detail_of
 from tests.waiting import SECONDS_MAX, until
 
 RESULT_BYTES_MAX = 10_000
@@ -187,3 +190,17 @@ async def test_a_failed_job_leaves_exactly_these_records(caplog, monkeypatch, ca
     assert all(each.name == "holdfast" for each in logged)
     assert [summary(each, job.id) for each in logged] == case.records
     assert reported == ([case.argument] if has_on_failure else [])
+
+
+async def test_a_replay_does_not_report_a_recorded_failure_again(caplog, monkeypatch):
+    monkeypatch.setattr(job_errors, "logger", logging.getLogger(__name__))  # `replay` disables that of the SDK.
+    jobs = Service("jobs")
+    task = jobs.task(Work(CASES["unserialisable result"]).coroutine())
+    async with Engine([jobs]) as engine:
+        job = await engine.send(task, 7)
+        with pytest.raises(TerminalError):
+            await job.result()
+        recording = detail_of(engine, job.id)
+    await asyncio.to_thread(replay, [jobs], recording)
+    errors = [summary(each, job.id) for each in caplog.records if each.levelno >= logging.ERROR]
+    assert errors == [has_failed(UNSERIALISABLE, "TerminalError")]

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from holdfast._calls import wire
 from holdfast._handler.diagnostics.failure import stored_traceback
-from holdfast._handler.diagnostics.job_errors import report_failed_job
+from holdfast._handler.diagnostics.job_errors import is_unforeseen_by_job, report_failed_job
 from holdfast._handler.diagnostics.subprocess_output import error_output
 from holdfast._handler.steps.attempt.owner import StepOwner
 from holdfast._handler.steps.model import at_most_once
@@ -55,18 +55,13 @@ def after_only_execution(step: Step, error: BaseException, owner: StepOwner) -> 
 def unknown_outcome(step: Step, reason: str, cause: BaseException | None = None) -> TerminalError:
     """Return the failure of a step that runs at most once and may have acted. Log it if it ends a job."""
     failure = at_most_once.unknown_outcome(step, reason)
-    if step.invocation.is_job:
-        report_failed_job(step.invocation, failure, cause)
+    report_failed_job(step.invocation, failure, cause=cause)
     return failure
 
 
 def _declared(step: Step, raised: BaseException, owner: StepOwner) -> FinalFailure:
-    """Return the failure for an exception that ``raises`` covers.
-
-    A task declares `Exception` or `TimeoutError` only to prevent retries, so it has not foreseen such a failure."""
-    assert step.policy.raises is not None, "it covers the exception"
-    is_timeout = step.has_timed_out or type(raised) is TimeoutError
-    if step.invocation.is_job and (is_timeout or not step.policy.raises.is_specific_to(raised)):
+    """Return the failure for an exception that ``raises`` covers."""
+    if is_unforeseen_by_job(step, raised):
         return _give_up(step, _failed_with(step, raised), raised, owner)
     return _expected(step, _failed_with(step, raised), raised)
 

@@ -103,8 +103,7 @@ def report_unstorable(step: Step, error: Exception) -> TerminalError:
     else:
         failure = wire.unserialisable(what, error)
         remedy = " Fix the codec." if isinstance(error, CodecFailed) else _REMEDY
-    if step.invocation.is_job:
-        report_failed_job(step.invocation, failure, error, remedy)
+    if report_failed_job(step.invocation, failure, cause=error, remedy=remedy):
         return failure
     logger.error(
         "%s (%s): %s.%s The function has run and is not retried; the handler gets a TerminalError",

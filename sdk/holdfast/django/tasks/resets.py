@@ -1,10 +1,13 @@
-"""What a task's invocation needs to know to run a failed task again.
+"""Lets a failed Django task run again after a reset, and refuses to run it after a restart.
 
-A task's exception is the result of a step, so a reset keeps the whole journal. The handler replays up to the failure,
-and then takes a checkpoint instead of failing. A cut before the task's step was rejected for two reasons: it renews the
-references of transaction steps, and a worker of 0.7.0 would report a success without calling the task.
+A task has a *record* in Django's database, and its *own invocation*, whose idempotency key is the record's id. A
+*reset* runs that invocation again under the same id. It may *reopen* the failed record, which makes it ready again.
+A *restart* is a copy under another id. It may not reopen the record, because its transactions would commit again.
 
-Only the task's own invocation may reopen its record. A restart has another id, so its transactions would commit again.
+A task's exception is the result of a step, so the reset finds no failed step to cut at, and keeps the whole journal.
+The handler replays these *kept commands* up to the failure, and then takes a checkpoint instead of failing. A cut
+before the task's step was rejected for two reasons: it renews the references of transaction steps, and a worker of
+0.7.0 would report a success without calling the task.
 """
 
 from __future__ import annotations
@@ -26,47 +29,58 @@ from holdfast_proto.names.namespaces import qualify
 from holdfast_proto.protocol_pb2 import RunCommandMessage
 
 REOPENED = '"reopened"'
-"""The return value of a reopened record until it finishes again. Django shows only that of a successful task."""
+"""Marks a reopened record, as its return value, until it finishes again. Django shows that only after a success."""
 
 
 class RestartRefused(TerminalError):
-    """A failed task was started under another invocation's id."""
+    """A failed task was started under another invocation's id. Journals store this class's module and name."""
 
 
 class Run:
-    """One run of a task's invocation."""
+    """What the handler of a task knows about the resets of its invocation, and whether it is a restart."""
 
     def __init__(self, ctx: Context, request: Progress) -> None:
         core = cast(HandlerContext, ctx)._core
-        invocation, resets, self._journal = core.invocation, core.opening.resets, core.journal
+        invocation, resets = core.invocation, core.opening.resets
         service = qualify(core.opening.namespace, invocation.service)
+        self._journal = core.journal
         self._own_id = idempotent_id(service, None, invocation.handler, request.id)
         self.is_restart = invocation.raw_id != self._own_id
         self._kept_commands = resets[-1].commands if resets and not self.is_restart else 0
-        if resets and not isinstance(request, ResetProgress):
+        if resets and not isinstance(request, ResetProgress):  # No checkpoint has saved the failed run's seed yet.
             request = ResetProgress(**asdict(request), seed=invocation.random_seed)
         self.progress = request
         self.reset = request if isinstance(request, ResetProgress) and not self.is_restart else None
-        """The progress if the task's own invocation was ever reset, which lets it reopen the record."""
+        """The same as `progress` if the task's own invocation was ever reset, and otherwise None."""
 
-    def counted(self, attempt: int) -> int:
-        """Return an attempt's number for RETRY, which starts anew at a reset."""
+    def since_reset(self, attempt: int) -> int:
+        """Return an attempt's number as the option RETRY counts it: from 1 again after each reset."""
         return attempt - (self.reset.earlier_attempts if self.reset else 0)
 
     @property
-    def kept_ahead(self) -> int:
-        """How many commands from before the latest reset the handler has yet to issue; negative beyond them."""
-        return self._kept_commands - self._journal.position
+    def replays_kept_commands(self) -> bool:
+        """Whether the handler's next command is one that the latest reset has kept."""
+        return self._journal.position < self._kept_commands
 
-    def replays_wait(self) -> bool:
-        """Return whether the next recorded command waits for the thread of an attempt that has timed out."""
+    @property
+    def is_past_kept_commands(self) -> bool:
+        """Whether the handler has issued a command that no reset has kept."""
+        return self._journal.position > self._kept_commands
+
+    def waits_for_thread(self, *, is_retried: bool) -> bool:
+        """Return whether the handler must wait for the thread of an attempt that has timed out, as before a retry.
+
+        Among the kept commands the journal decides, because RETRY may have changed since they were recorded."""
+        if not self.replays_kept_commands:
+            return is_retried
         code, body = self._journal.peek() or (None, b"")
         return code == MessageType.RUN and RunCommandMessage.FromString(body).name.startswith(WAIT_STEP_PREFIX)
 
     async def start_anew_if_reset(self, ctx: Context, attempt: int) -> None:
-        """Take a checkpoint, which never returns, if a reset has followed the failure that was just stored."""
-        if (reset := self.reset) and self.kept_ahead == 0:
-            await ctx.checkpoint(ResetProgress(reset.id, attempt + 1, earlier_attempts=attempt, seed=reset.seed))
+        """Call this after storing a failure. If that was the last kept command, take a checkpoint, and never return."""
+        if (reset := self.reset) and self._journal.position == self._kept_commands:
+            progress = ResetProgress(reset.id, attempt=attempt + 1, earlier_attempts=attempt, seed=reset.seed)
+            await ctx.checkpoint(progress)
 
     def refusal(self) -> RestartRefused:
         return RestartRefused(
@@ -77,6 +91,7 @@ class Run:
 
 
 def is_refusal(outcome: Outcome) -> bool:
+    """Return whether the outcome of an attempt records a `RestartRefused`."""
     path = f"{RestartRefused.__module__}.{RestartRefused.__qualname__}"
     return outcome.error is not None and outcome.error["exception_class_path"] == path
 

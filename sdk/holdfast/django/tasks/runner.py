@@ -118,7 +118,7 @@ class TaskRunner:
             outcome, is_final = None, False
             try:
                 if attempt > request.attempt:
-                    await ctx.sleep(policy.delay_ms(run.counted(attempt) - 1) / 1000)
+                    await ctx.sleep(policy.delay_ms(run.since_reset(attempt) - 1) / 1000)
                 outcome = await self._attempt(ctx, run, origin, attempt, started_ms)
                 if outcome is None:
                     return
@@ -131,7 +131,7 @@ class TaskRunner:
                             request, attempt=attempt, running_ms=now_ms - started_ms, waits=0, waiting_since_ms=None
                         )
                     await self._wait_for_other_worker(ctx, request, outcome.summary, now_ms)
-                is_exhausted = policy.exhausted(run.counted(attempt), now_ms - started_ms)
+                is_exhausted = policy.exhausted(run.since_reset(attempt), now_ms - started_ms)
                 is_final = outcome.error is None or outcome.is_terminal or is_exhausted
                 await ctx.run(self.store, request.id, outcome, attempt, is_final, origin)
             except TerminalError as error:  # It was cancelled, no worker could run it, or the outcome is too large.
@@ -141,20 +141,20 @@ class TaskRunner:
             if outcome.error is None:
                 return
             await run.start_anew_if_reset(ctx, attempt)
-            if is_final and run.kept_ahead < 0:  # RETRY may have allowed more attempts before a reset.
+            if is_final and run.is_past_kept_commands:  # RETRY may have allowed more attempts before a reset.
                 raise TerminalError(outcome.summary)
         raise run.refusal()
 
     async def _attempt(self, ctx: Context, run: Run, origin: Origin, attempt: int, started_ms: int) -> Outcome | None:
         """Run `execute` within the task's time limit. Attempts before a reset may have had other options."""
         result_id, seconds = run.progress.id, self._options.timeout_seconds or 0
-        if not seconds and run.kept_ahead <= 0:
+        if not seconds and not run.replays_kept_commands:
             return await ctx.run(self.execute, result_id, origin)
         try:
             return await ctx.step(timeout=seconds or None, raises=TimeoutError)(self.execute, result_id, origin)
         except TimeoutError:
-            is_retried = not self._options.retry.exhausted(run.counted(attempt), point_ms(ctx.now()) - started_ms)
-            if run.replays_wait() if run.kept_ahead > 0 else is_retried:
+            is_retried = not self._options.retry.exhausted(run.since_reset(attempt), point_ms(ctx.now()) - started_ms)
+            if run.waits_for_thread(is_retried=is_retried):
                 await wait_for_thread(ctx, result_id, seconds)
             return timed_out(seconds)
 

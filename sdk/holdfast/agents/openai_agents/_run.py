@@ -1,4 +1,10 @@
-"""The state of one durable run in a handler, and the steps that run the user's functions with its context."""
+"""Holds what the agents of one run share, and calls the user's tools, guardrails and callbacks as steps.
+
+A *run* is one call of the framework's runner in a handler. The framework passes each function a *wrapper*, with the
+user's own object as ``context`` and the tokens used so far as ``usage``. A function may change both, but a replay does
+not call it. So a step works on a copy, and records its changes with its result. The handler then applies that record to
+the real wrapper, in the first attempt as in a replay. `agents._shared` copies and compares the user's object.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +30,8 @@ from holdfast.agents._steps import AgentSteps, Call, record
 Wrapper = TypeVar("Wrapper", bound=RunContextWrapper[Any])
 
 DETAIL_RULES = 5
-"""The SDK's rules from which steps record usage and a session's window, and a streamed run yields more events."""
+"""The version of the SDK's rules (`journal.rules`) from which steps record their usage and a session's limit on its
+history, and a streamed run yields more events. An invocation that began under earlier rules keeps them."""
 
 IS_IN_TOOL: ContextVar[bool] = ContextVar("holdfast_is_in_agent_tool", default=False)
 """Whether the running agent is another agent's tool. Its text is then a tool's result, and is not emitted."""
@@ -38,12 +45,13 @@ class AgentRun:
     def __init__(self, steps: AgentSteps, default_provider: ModelProvider) -> None:
         self.steps = steps
         self.scope = Scope(steps.ctx)
+        """The run's claims on the MCP servers that it uses."""
         self.default_provider = default_provider
         """The provider of models that are given by name, if there is no ``run_config``."""
         self.failures = FailureLatch()
         self.validated_calls: set[str] = set()
         """The ids of the tool calls whose arguments are validated in a step of their own."""
-        self._contexts: dict[int, Shared] = {}
+        self._contexts: dict[int, Shared] = {}  # Never read: it keeps alive what `Shared.of` refers to only weakly.
 
     async def call(
         self,
@@ -55,27 +63,30 @@ class AgentRun:
         masks_secrets: bool = False,
         is_cleanup: bool = False,
     ) -> Any:
-        """Call a function in the step that ``start_step`` starts, and preserve what it changes in the run context.
+        """Call ``function`` in a step, apply its changes to ``wrapper``, and return its result.
 
-        If ``start_step`` returns None, the function is called as handler code."""
-        shared = self._contexts[id(wrapper.context)] = Shared.of(wrapper.context, (AgentBase,))
+        ``start_step`` runs its argument as a step and returns the record. If it returns None instead, the function is
+        called as handler code. ``is_cleanup`` allows the step after the run has failed; see `FailureLatch.watching`."""
+        shared = self._contexts[id(wrapper.context)] = Shared.of(wrapper.context, opaque=(AgentBase,))
+        loan = shared.lend("context", step=name)
         records_usage = not began_on_earlier_sdk(DETAIL_RULES)
 
         async def execute() -> bytes | Exception:
+            """In the step: return the record, which lists the result, the context's changes, and any added usage."""
             async with loan.draft() as draft:
                 own = copy.copy(wrapper)
                 own.context = draft.value
-                used = private.lend_usage(own) if records_usage else list[Any]
+                added_usage: Callable[[], list[Any]] = private.lend_usage(own) if records_usage else list
                 try:
                     result = await draft.watch(function(own))
                 except AgentsException as error:
                     raise as_terminal(error) from error
-                return record(lambda: encode([result, draft.commit(), *used()], masks_secrets=masks_secrets))
+                return record(lambda: encode([result, draft.commit(), *added_usage()], masks_secrets=masks_secrets))
 
-        with shared.lend("context", name) as loan, self.failures.watching(is_cleanup=is_cleanup):
-            if (content := await start_step(execute)) is None:
+        with loan, self.failures.watching(is_cleanup=is_cleanup):
+            if (recorded := await start_step(execute)) is None:
                 return await function(wrapper)
-            result, changes, *usages = decode(content)
+            result, changes, *usages = decode(recorded)
             loan.apply(changes)
         for usage in usages:
             wrapper.usage.add(deserialize_usage(usage))

@@ -3,7 +3,7 @@
 A *run* is one call of the framework's runner in a handler. The framework passes each function a *wrapper*, with the
 user's own object as ``context`` and the tokens used so far as ``usage``. A function may change both, but a replay does
 not call it. So a step works on a copy, and records its changes with its result. The handler then applies that record to
-the real wrapper, in the first attempt as in a replay. `agents._shared` copies and compares the user's object.
+the real wrapper, in the first attempt as in a replay. `agents._shared_data.shared` copies and compares the user's object.
 """
 
 from __future__ import annotations

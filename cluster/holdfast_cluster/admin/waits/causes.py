@@ -1,9 +1,11 @@
-"""Reads from an invocation's row and journal why it makes no progress.
+"""Finds out why one invocation makes no progress, from its row, its journal and what its leader has in memory.
 
-A *cause* is a kind with fields (`pb.Cause`). It has no text until `cause_text` words it.
+The answer is a list of *causes*. A cause is a kind with fields, and has no text until `cause_text` words it. `Cause` in
+admin.proto says what fields such as ``number`` and ``count`` mean for each kind. Most kinds are reasons to wait, but a
+*remark* is only worth knowing. A cause *leads to* another invocation if this one waits for that one.
 
-A waiting handler stays at its endpoint for a while before it is suspended. During that time, it is taken to wait for
-the commands in its journal that have no result, except the timers that it reports as idle.
+Start at `causes_of`. `_status_causes` has a case for each status of `model.invocation`, and the sections below it serve
+those cases. docs/internals/terms.md defines terms such as gathering, spilled, stranded and suspect.
 """
 
 from __future__ import annotations
@@ -40,7 +42,8 @@ PERMITS_MAX = 10
 WAITING_UPDATES_MAX = 5
 """Limit on the updates listed for one run. The last one stands for the others too."""
 INBOX_COUNTED_MAX = 1_000
-_IDLE = (Status.SCHEDULED, Status.INBOXED, Status.LIMITED, Status.SUSPENDED)
+"""Limit on the rows of an inbox that are read to count the calls ahead of one."""
+_NEEDS_NO_APP = (Status.SCHEDULED, Status.INBOXED, Status.LIMITED, Status.SUSPENDED)
 
 REMARKS = frozenset({
     Cause.CANCELLED, Cause.CANCELLED_AND_CONTINUED, Cause.STOPPED, Cause.DEADLINE, Cause.RESET,
@@ -56,19 +59,17 @@ class Circumstances:
     """What a node knows about an invocation besides the tables of its partition. Only the leader has attempts."""
 
     is_leading: bool = False
-    leaderless_partition: int | None = None
-    paused_since_ms: int | None = None
+    leaderless_partition: int | None = None  # The invocation's partition, if this node knows of no leader for it.
+    paused_since_ms: int | None = None  # Set while the cluster is paused.
     attempt: Attempt | None = None
-    failure_sites: tuple[Site, ...] = ()
-    is_queued: bool = False
-    """Whether it waits for a slot or for its app's capacity, in memory or in a stored queue."""
-    app_lacks: str = ""
-    lacks_worker: bool = False
-    version: str = ""
-    is_canary: bool = False
-    stay: Stay | None = None
-    gathering: t.Gathering | None = None
-    """None also if its partition is not on this node."""
+    failure_sites: tuple[Site, ...] = ()  # The workers on which it has failed under this leader.
+    is_queued: bool = False  # It waits for a slot or for its app's capacity, in memory or in a stored queue.
+    app_lacks: str = ""  # If it is queued: what its app has run out of; empty if it waits for a slot.
+    lacks_worker: bool = False  # Its attempts have found no worker, and none takes calls now.
+    version: str = ""  # The version of workers that it is on; empty if it is on none.
+    is_canary: bool = False  # Whether that version is a canary.
+    stay: Stay | None = None  # Set if it is stranded: why it can't move to the version in use.
+    gathering: t.Gathering | None = None  # The one that it has joined, if that one's partition is on this node.
 
 
 def causes_of(row: Invocation, storage: TableReader, known: Circumstances) -> Iterator[Cause]:
@@ -83,7 +84,7 @@ def causes_of(row: Invocation, storage: TableReader, known: Circumstances) -> It
         yield Cause(kind=Cause.STRANDED, since_ms=known.stay.since_ms, detail=known.stay.reason, number=entry)
     elif row.cancelled_ms:
         yield _cancellation(row)
-    if known.stay is None or row.status in _IDLE:  # Retries don't help a stranded one, but timers and queues apply.
+    if known.stay is None or row.status in _NEEDS_NO_APP:  # If stranded, only its timers and queues matter.
         yield from _waits(row, storage, known)
     yield from _remarks(row)
 
@@ -107,6 +108,7 @@ def waiting_updates(run: Invocation, storage: TableReader) -> list[Cause]:
 
 
 def _leading_to(kind: Cause.Kind.ValueType, since_ms: int, other: bytes, *, count: int = 0, limit: str = "") -> Cause:
+    """Return a cause that leads to the invocation ``other``, whose id is empty if it is not known."""
     name = encode_invocation_id(other) if other else ""
     return Cause(kind=kind, since_ms=since_ms, leads_to=name, other_id=name, count=count, limit=limit)
 
@@ -119,10 +121,11 @@ def _with_failure(cause: Cause, row: Invocation) -> Cause:
 
 
 def _waits(row: Invocation, storage: TableReader, known: Circumstances) -> Iterator[Cause]:
+    """Yield the reasons to wait: first those of the cluster and the app, then those of the invocation's status."""
     attempt = known.attempt
     if known.paused_since_ms is not None:
         yield Cause(kind=Cause.CLUSTER_PAUSED, since_ms=known.paused_since_ms)
-        if row.status is Status.INVOKED and attempt is None:
+        if row.status is Status.INVOKED and attempt is None:  # The pause alone keeps it from starting.
             return
     if known.app_lacks:
         yield Cause(kind=Cause.APP_FULL, since_ms=row.ready_ms, detail=known.app_lacks)
@@ -157,25 +160,29 @@ def _status_causes(row: Invocation, storage: TableReader, known: Circumstances) 
         case Status.INVOKED if row.is_spilled:
             yield Cause(kind=Cause.NO_SLOT, since_ms=since)
         case Status.BACKING_OFF:
-            entry, due_ms = entry_of_failure(row, storage), row.next_retry_ms
-            retry = Cause(kind=Cause.BACKING_OFF, since_ms=since, at_ms=due_ms, number=entry)
+            mismatched_entry = entry_of_failure(row, storage)
+            retry = Cause(kind=Cause.BACKING_OFF, since_ms=since, at_ms=row.next_retry_ms, number=mismatched_entry)
             retry.lacks_worker = known.lacks_worker
             yield _with_failure(retry, row)
-        case Status.PAUSED if row.pause_requested:
-            pause = Cause(kind=Cause.PAUSED_BY_OPERATOR, since_ms=since, number=entry_of_failure(row, storage))
-            pause.name = _failing_step(row)
-            yield _with_failure(pause, row) if pause.HasField("number") else pause
         case Status.PAUSED:
-            entry, step = entry_of_failure(row, storage), _failing_step(row)
-            yield _with_failure(Cause(kind=Cause.PAUSED, since_ms=since, number=entry, name=step), row)
+            yield _pause(row, storage)
         case Status.SUSPENDED:
             yield from _suspension(row, storage, row.waiting or Waiting())
         case Status.INVOKED if known.is_leading and (attempt is None or attempt.phase in (Phase.QUEUED, Phase.WAITING)):
             yield _not_started(row, attempt)
         case Status.INVOKED:
-            if attempt is not None and attempt.note:
-                yield Cause(kind=Cause.NO_THREAD, since_ms=row.modified_ms, detail=attempt.note)
             yield from _running(row, storage, attempt)
+
+
+# ---------------------------------------------------------------- failures
+
+
+def _pause(row: Invocation, storage: TableReader) -> Cause:
+    """Return the cause for a paused invocation. An operator's pause shows the last failure only if it is a mismatch."""
+    kind = Cause.PAUSED_BY_OPERATOR if row.pause_requested else Cause.PAUSED
+    mismatched_entry = entry_of_failure(row, storage)
+    cause = Cause(kind=kind, since_ms=row.status_ms, number=mismatched_entry, name=_failing_step(row))
+    return cause if row.pause_requested and mismatched_entry is None else _with_failure(cause, row)
 
 
 def _failing_step(row: Invocation) -> str:
@@ -185,33 +192,12 @@ def _failing_step(row: Invocation) -> str:
     return last.related_name if last is not None and is_failing and last.related_type == MessageType.RUN else ""
 
 
-def _cancellation(row: Invocation) -> Cause:
-    has_continued = row.last_progress_ms > row.cancelled_ms or (
-        row.status is Status.SUSPENDED and row.status_ms >= row.cancelled_ms
-    )
-    return Cause(kind=Cause.CANCELLED_AND_CONTINUED if has_continued else Cause.CANCELLED, since_ms=row.cancelled_ms)
-
-
-def _remarks(row: Invocation) -> Iterator[Cause]:
-    """Yield what will end the invocation, the permits that it keeps from others, and its latest reset."""
-    if row.stop is not None:
-        yield Cause(kind=Cause.STOPPED, since_ms=row.status_ms, detail=shortened(row.stop.cause.message))
-    elif row.deadline_at_ms:
-        yield Cause(kind=Cause.DEADLINE, since_ms=row.created_ms, at_ms=t.clamp_time(row.deadline_at_ms))
-    for hold in [each for each in row.holds if not each.is_waiting][:PERMITS_MAX]:
-        kind = Cause.BORROWED_PERMIT if hold.lender else Cause.RELEASED_PERMIT if hold.awaited else Cause.OWN_PERMIT
-        lender = encode_invocation_id(hold.lender) if hold.lender else ""
-        yield Cause(kind=kind, since_ms=hold.since_ms, limit=hold.name, number=hold.index, other_id=lender)
-    for reset in row.resets[-1:]:
-        earlier_run = encode_invocation_id(reset.earlier_run)
-        yield Cause(kind=Cause.RESET, since_ms=reset.at_ms, number=reset.entry, other_id=earlier_run)
-
-
 def _crashes(row: Invocation, suspicion: Suspicion, storage: TableReader, attempt: Attempt | None) -> Iterator[Cause]:
+    """Yield the code that is blamed for the crashes of the app, or else that the invocation is only a suspect."""
     since, crashes = suspicion.since_ms, suspicion.crashes
     if not suspicion.culprits:
         reader = None if attempt is None else attempt.reader
-        is_waiting = reader is not None and reader.running == {}
+        is_waiting = reader is not None and reader.running == {}  # Its app has reported that none of its code runs.
         yield Cause(kind=Cause.WAITING_SUSPECT if is_waiting else Cause.SUSPECT, since_ms=since, count=crashes)
         return
     for step in open_commands(row, storage, suspicion.culprits).values():
@@ -220,51 +206,49 @@ def _crashes(row: Invocation, suspicion: Suspicion, storage: TableReader, attemp
         yield Cause(kind=Cause.CRASHING_HANDLER, since_ms=since, count=crashes)
 
 
-def _gathering(row: Invocation, found: t.Gathering | None) -> Cause:
-    held, rule, since = row.membership, None if row.flow is None else row.flow.gather, row.status_ms
-    assert held is not None
+# ---------------------------------------------------------------- queues
+
+
+def _gathering(row: Invocation, gathering: t.Gathering | None) -> Cause:
+    """Return the cause for a call that debounce, a batch or ``cancel_running`` holds back."""
+    member, since = row.membership, row.status_ms
+    rule = None if row.flow is None else row.flow.gather
+    assert member is not None
     assert rule is not None
-    if held.phase is MemberPhase.IN_BATCH:
-        return _leading_to(Cause.BATCH_RUN, row.modified_ms, held.other)
-    if found is not None and found.running is not None and found.running.id != row.id and not found.timer_ms:
-        if found.free_at_ms:
-            earlier = encode_invocation_id(found.running.id)
-            return Cause(kind=Cause.LEFT_THREAD, since_ms=since, at_ms=found.free_at_ms, other_id=earlier)
-        return _leading_to(Cause.CANCELLED_CALL if found.is_cancelling else Cause.EARLIER_CALL, since, found.running.id)
-    if rule.batch and found is not None:
-        return Cause(kind=Cause.BATCH, since_ms=since, at_ms=found.timer_ms, count=found.items, number=rule.batch)
+    if member.phase is MemberPhase.IN_BATCH:
+        return _leading_to(Cause.BATCH_RUN, row.modified_ms, member.other)
     kind = Cause.BATCH if rule.batch else Cause.DEBOUNCE if rule.debounce_ms else Cause.EARLIER_CALLS
-    return Cause(kind=kind, since_ms=since, at_ms=0 if found is None else found.timer_ms)
+    if gathering is None:
+        return Cause(kind=kind, since_ms=since)
+    earlier = gathering.running
+    if earlier is not None and earlier.id != row.id and not gathering.timer_ms:  # It is due, but another call runs.
+        if gathering.free_at_ms:  # That call has ended, and its threads have not.
+            other_id = encode_invocation_id(earlier.id)
+            return Cause(kind=Cause.LEFT_THREAD, since_ms=since, at_ms=gathering.free_at_ms, other_id=other_id)
+        return _leading_to(Cause.CANCELLED_CALL if gathering.is_cancelling else Cause.EARLIER_CALL, since, earlier.id)
+    if rule.batch:
+        return Cause(kind=kind, since_ms=since, at_ms=gathering.timer_ms, count=gathering.items, number=rule.batch)
+    return Cause(kind=kind, since_ms=since, at_ms=gathering.timer_ms)
 
 
 def _lock(row: Invocation, storage: TableReader) -> Cause:
+    """Return the cause for a call in an object's inbox, with the lock's holder and the number of calls ahead."""
     group = t.object_group(row.target.service, row.target.key or "")
     lock = storage.get(t.LOCKS, b"", group)
     assert lock is not None, "an object with an inbox is locked"
-    before = row.inbox_sequence - lock.first
-    if before and lock.waiting != lock.last - lock.first + 1:  # Calls have left from the middle of the inbox.
-        earlier = storage.scan(t.INBOX, group, limit=min(before, INBOX_COUNTED_MAX))
-        before = sum(int.from_bytes(sub, "big") < row.inbox_sequence for sub, _ in earlier)
-    return _leading_to(Cause.OBJECT, row.status_ms, lock.holder, count=before)
+    ahead = row.inbox_sequence - lock.first
+    has_gaps = lock.waiting != lock.last - lock.first + 1  # Calls have left from the middle of the inbox.
+    if ahead and has_gaps:
+        inbox = storage.scan(t.INBOX, group, limit=min(ahead, INBOX_COUNTED_MAX))
+        ahead = sum(int.from_bytes(sequence, "big") < row.inbox_sequence for sequence, _ in inbox)
+    return _leading_to(Cause.OBJECT, row.status_ms, lock.holder, count=ahead)
 
 
-def _left_permits(row: Invocation, storage: TableReader) -> Iterator[Cause]:
-    """Yield what keeps the permits of a completed invocation from passing on."""
-    for _, left in storage.scan(t.LEFT_HOLDS, row.id, limit=PERMITS_MAX):
-        for callee in left.hold.callees:
-            yield _leading_to(Cause.PERMIT_KEPT_FOR_CALL, row.completed_ms, callee, limit=left.hold.name)
-        if has_threads(storage, row.id, left):
-            yield Cause(kind=Cause.PERMIT_KEPT_FOR_STEP, since_ms=row.completed_ms, limit=left.hold.name)
-    retained = storage.scan(t.RETAINED_PERMITS, b"", row.id, PERMITS_MAX)
-    names = {name for sub, threads in retained if sub.startswith(row.id) for each in threads for name in each}
-    for name in sorted(names):
-        yield Cause(kind=Cause.PERMIT_KEPT_FOR_STEP, since_ms=row.completed_ms, limit=name)
-
-
-# ---------------------------------------------------------------- running
+# ---------------------------------------------------------------- attempts
 
 
 def _not_started(row: Invocation, attempt: Attempt | None) -> Cause:
+    """Return the cause for an attempt that the leader has not yet sent to its app."""
     if attempt is None:
         return Cause(kind=Cause.STARTING, since_ms=row.status_ms)
     if attempt.phase is Phase.QUEUED:
@@ -277,7 +261,13 @@ def _not_started(row: Invocation, attempt: Attempt | None) -> Cause:
 
 
 def _running(row: Invocation, storage: TableReader, attempt: Attempt | None) -> Iterator[Cause]:
-    """Yield the causes for an attempt at its endpoint. Only the leader knows what its handler reports awaiting."""
+    """Yield the causes for an attempt at its app. Only the leader has ``attempt``, with what the app has reported.
+
+    A waiting handler stays at its app for a while before it is suspended. During that time, it is taken to wait for
+    the commands in its journal that have no result, except the timers that it reports as idle.
+    """
+    if attempt is not None and attempt.note:
+        yield Cause(kind=Cause.NO_THREAD, since_ms=row.modified_ms, detail=attempt.note)
     if row.pause_requested:
         yield Cause(kind=Cause.PAUSING, since_ms=row.modified_ms)
     awaited = open_commands(row, storage, frames_max=row.journal_length)
@@ -288,19 +278,26 @@ def _running(row: Invocation, storage: TableReader, attempt: Attempt | None) -> 
     yield from _signals(row, row.modified_ms, reported.waiting_signals, reported.waiting_named_signals)
     if not (awaited or reported.waiting_signals or reported.waiting_named_signals):
         yield Cause(kind=Cause.RUNNING, since_ms=row.status_ms, deployment_id=row.deployment)
-    waits = {step.step: step for step in row.steps if step.waits_since_ms}
+    yield from _awaited_commands(row, storage, awaited, step_waits)
+
+
+def _awaited_commands(
+    row: Invocation, storage: TableReader, awaited: dict[int, OpenCommand], step_waits: dict[int, protocol_pb2.StepWait]
+) -> Iterator[Cause]:
+    """Both dicts are by completion id. A `StepWait` is the app's report of a wait, such as a saga's for that step."""
+    lacking_permit = {step.step: step for step in row.steps if step.waits_since_ms}
     failures = {step.step: step for step in row.failed_steps if step.failures}
-    is_saga_waiting = any(each.kind == protocol_pb2.StepWait.UNDOS for each in step_waits.values())
-    for wait in step_waits.values():
-        if wait.kind == protocol_pb2.StepWait.UNDOS and wait.step not in awaited:  # Its thread has outlived it.
+    saga_waits = [each for each in step_waits.values() if each.kind == protocol_pb2.StepWait.UNDOS]
+    for wait in saga_waits:
+        if wait.step not in awaited:  # The step has its result, but its thread still runs.
             yield _with_wait(Cause(kind=Cause.STEP, since_ms=row.modified_ms, name=wait.name), wait)
     for number, command in awaited.items():
         name = command.shown.name
-        if is_saga_waiting and command.code == MessageType.RUN and name.startswith(WAIT_STEP_PREFIX):
-            continue  # This is the SDK's own entry for that wait.
+        if saga_waits and command.code == MessageType.RUN and name.startswith(WAIT_STEP_PREFIX):
+            continue  # This is the SDK's own entry for the saga's wait.
         if number in failures:
             yield _with_wait(_failed_step(row, name, failures[number]), step_waits.get(number))
-        if step := waits.get(number):
+        if step := lacking_permit.get(number):
             since = step.waits_since_ms
             yield Cause(kind=Cause.STEP_PERMIT, since_ms=since, limit=step.name, name=name, number=step.weight)
         elif number not in failures:
@@ -346,6 +343,7 @@ def _signals(row: Invocation, since_ms: int, numbers: Iterable[int], names: Iter
 
 
 def _command(row: Invocation, storage: TableReader, command: OpenCommand) -> Cause:
+    """Return the cause for a command in the journal that has no result yet."""
     since, shown = command.appended_ms, command.shown
     match command.code:
         case MessageType.SLEEP:
@@ -357,17 +355,14 @@ def _command(row: Invocation, storage: TableReader, command: OpenCommand) -> Cau
             cause = _leading_to(Cause.CALL, since, callee)
             cause.service, cause.handler, cause.key = call.service_name, call.handler_name, call.key
             cause.detail = shortened(format_payload(call.parameter))
-            cause.is_cleanup = (
-                UNDO.read(command.body) is not None
-                or (row.flow is not None and row.flow.is_cleanup)
-                or 0 < row.cancelled_ms <= since
-            )
+            is_undo = UNDO.read(command.body) is not None
+            follows_cancellation = 0 < row.cancelled_ms <= since
+            cause.is_cleanup = is_undo or follows_cancellation or (row.flow is not None and row.flow.is_cleanup)
             return cause
         case MessageType.ATTACH_INVOCATION:
             attach = protocol_pb2.AttachInvocationCommandMessage.FromString(command.body)
-            cause = _leading_to(
-                Cause.RESULT, since, attached_id("AttachInvocation", attach, namespace_of(row.target.service))
-            )
+            attached = attached_id("AttachInvocation", attach, namespace_of(row.target.service))
+            cause = _leading_to(Cause.RESULT, since, attached)
             cause.awaited = shown.detail
             return cause
         case MessageType.ACQUIRE_PERMIT:
@@ -385,3 +380,42 @@ def _command(row: Invocation, storage: TableReader, command: OpenCommand) -> Cau
             return Cause(kind=Cause.STEP, since_ms=since, name=shown.name, detail=progress, at_ms=at_ms)
         case _:
             return Cause(kind=Cause.OTHER_PARTITION, since_ms=since, detail=shown.detail)
+
+
+# ---------------------------------------------------------------- remarks, and permits that outlast an invocation
+
+
+def _cancellation(row: Invocation) -> Cause:
+    """Return the remark on a cancelled invocation. It has continued if it has stored a command or suspended since."""
+    has_suspended = row.status is Status.SUSPENDED and row.status_ms >= row.cancelled_ms
+    has_continued = row.last_progress_ms > row.cancelled_ms or has_suspended
+    return Cause(kind=Cause.CANCELLED_AND_CONTINUED if has_continued else Cause.CANCELLED, since_ms=row.cancelled_ms)
+
+
+def _remarks(row: Invocation) -> Iterator[Cause]:
+    """Yield what will end the invocation, the permits that it keeps from others, and its latest reset."""
+    if row.stop is not None:
+        yield Cause(kind=Cause.STOPPED, since_ms=row.status_ms, detail=shortened(row.stop.cause.message))
+    elif row.deadline_at_ms:
+        yield Cause(kind=Cause.DEADLINE, since_ms=row.created_ms, at_ms=t.clamp_time(row.deadline_at_ms))
+    for hold in [each for each in row.holds if not each.is_waiting][:PERMITS_MAX]:
+        kind = Cause.BORROWED_PERMIT if hold.lender else Cause.RELEASED_PERMIT if hold.awaited else Cause.OWN_PERMIT
+        lender = encode_invocation_id(hold.lender) if hold.lender else ""
+        yield Cause(kind=kind, since_ms=hold.since_ms, limit=hold.name, number=hold.index, other_id=lender)
+    if row.resets:
+        reset = row.resets[-1]
+        earlier_run = encode_invocation_id(reset.earlier_run)
+        yield Cause(kind=Cause.RESET, since_ms=reset.at_ms, number=reset.entry, other_id=earlier_run)
+
+
+def _left_permits(row: Invocation, storage: TableReader) -> Iterator[Cause]:
+    """Yield the callees and the threads of steps for which a completed invocation still keeps permits."""
+    for _, left in storage.scan(t.LEFT_HOLDS, row.id, limit=PERMITS_MAX):
+        for callee in left.hold.callees:
+            yield _leading_to(Cause.PERMIT_KEPT_FOR_CALL, row.completed_ms, callee, limit=left.hold.name)
+        if has_threads(storage, row.id, left):
+            yield Cause(kind=Cause.PERMIT_KEPT_FOR_STEP, since_ms=row.completed_ms, limit=left.hold.name)
+    retained = storage.scan(t.RETAINED_PERMITS, b"", row.id, PERMITS_MAX)
+    threads = [thread for sub, each in retained if sub.startswith(row.id) for thread in each]
+    for name in sorted({name for limits in threads for name in limits}):
+        yield Cause(kind=Cause.PERMIT_KEPT_FOR_STEP, since_ms=row.completed_ms, limit=name)

@@ -3,7 +3,7 @@
 A *run* is one call of the framework's runner in a handler. The framework passes each function a *wrapper*, with the
 user's own object as ``context`` and the tokens used so far as ``usage``. A function may change both, but a replay does
 not call it. So a step works on a copy, and records its changes with its result. The handler then applies that record to
-the real wrapper, in the first attempt as in a replay. `agents._shared_data.shared` copies and compares the user's object.
+the real wrapper, in the first attempt as in a replay. `Shared` copies and compares the user's object.
 """
 
 from __future__ import annotations
@@ -68,8 +68,8 @@ class AgentRun:
         ``start_step`` runs its argument as a step and returns the record. If it returns None instead, the function is
         called as handler code. ``is_cleanup`` allows the step after the run has failed; see `FailureLatch.watching`."""
         shared = self._contexts[id(wrapper.context)] = Shared.of(wrapper.context, opaque=(AgentBase,))
-        loan = shared.lend("context", step=name)
         records_usage = not began_on_earlier_sdk(DETAIL_RULES)
+        loan = shared.lend("context", step=name)
 
         async def execute() -> bytes | Exception:
             """In the step: return the record, which lists the result, the context's changes, and any added usage."""

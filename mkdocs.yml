@@ -102,9 +102,10 @@ nav:
   - Help:
       - help/troubleshooting.md
       - help/patterns.md
-      - help/assistants.md
       - help/glossary.md
       - source/SECURITY.md.md
+  - Files to copy:
+      - downloads/assistants.md
   - Reference:
       - reference/api.md
       - reference/commands.md
@@ -114,7 +115,15 @@ nav:
       - reference/permissions.md
       - reference/sql.md
       - reference/metrics.md
+      - reference/troubles.md
+      - reference/failures.md
+      - reference/statuses-and-resets.md
+      - reference/erasure-and-audit.md
+      - reference/values.md
+      - reference/cron.md
+      - reference/agent-differences.md
       - reference/restate.md
+      - reference/tested.md
       - reference/performance.md
       - reference/upgrading-older.md
   - Internals:

@@ -1,7 +1,7 @@
 # Each alert links to its section of docs/operations/runbook.md.
 # Every rule keeps the labels that tell clusters apart: docs/operations/monitoring.md#several-clusters-in-one-prometheus
 groups:
-  # These two cover every trouble that `holdfast status` shows, except notes. docs/operations/monitoring.md lists the kinds.
+  # These two cover every trouble that `holdfast status` shows, except notes. docs/reference/troubles.md lists the kinds.
   - name: holdfast-troubles
     rules:
       - alert: HoldfastError

@@ -84,9 +84,15 @@ def _unescape_bars(markdown: str) -> str:
 
 
 def on_page_content(html: str, page: Page, config: MkDocsConfig, files: Files) -> str:
-    """Give the page its weight in the search. Front matter could do that too, but a code host would show it."""
+    """Give the page its weight in the search. Front matter could do that too, but a code host would show it.
+
+    A page in downloads/ also gets a link to its Markdown, which llms.py writes beside the HTML.
+    """
     weight = next((weight for prefix, weight in SEARCH_WEIGHTS.items() if page.file.src_uri.startswith(prefix)), 1)
     page.meta.setdefault("search", {})["boost"] = weight
+    if page.file.src_uri.startswith("downloads/"):
+        name = posixpath.basename(page.file.src_uri)
+        return html.replace("</h1>", f'</h1>\n<p><a href="{name}" download>Download {name}</a></p>', 1)
     return html
 
 

@@ -16,7 +16,7 @@ from mkdocs.structure.pages import Page
 from mkdocs.utils import write_file
 from mkdocs.utils.templates import TemplateContext
 
-RULES = "help/assistants.md"
+RULES = "downloads/assistants.md"
 HEADINGS = {"Internals": "Optional"}
 """In this format, an assistant that is short of context skips the section "Optional"."""
 TOPICS_MAX = 20

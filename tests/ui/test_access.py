@@ -60,7 +60,7 @@ def browser(browser: Any) -> Iterator[Any]:
 
 
 def code_block(document: str, language: str) -> str:
-    return re.findall(rf"```{language}\n(.*?)```", (ROOT / "docs" / document).read_text(), re.DOTALL)[0]
+    return re.findall(rf"```{language}\n(.*?)```", (ROOT / document).read_text(), re.DOTALL)[0]
 
 
 def sign_in(page: Any, url: str, token: str) -> None:
@@ -161,7 +161,7 @@ def test_the_example_of_the_manual_reads_a_stream_across_a_restart(site: Tenants
 
     def open_in(origin: str) -> None:
         page.goto(origin)
-        example = code_block("handlers/events.md", "js")
+        example = code_block("docs/handlers/events.md", "js")
         page.evaluate(f"url => {{ window.items = []; {example}; window.events = events; }}", url)
 
     say("one")
@@ -184,7 +184,7 @@ def test_the_example_of_the_manual_reads_a_stream_across_a_restart(site: Tenants
 
 def nginx(directory: Path, port: int, upstream: int) -> list[str]:
     """Return the command for the manual's configuration, with two more ways to forward."""
-    locations = code_block("operations/invocations.md", "nginx") + (
+    locations = code_block("deploy/ui-proxy.md", "nginx") + (
         "location / { proxy_pass http://127.0.0.1:9070; } location /pages/ { proxy_pass http://127.0.0.1:9070/ui/; }"
     )
     paths = "".join(f"{kind}_temp_path {kind};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
@@ -199,9 +199,7 @@ def nginx(directory: Path, port: int, upstream: int) -> list[str]:
 def traefik(directory: Path, port: int, upstream: int) -> list[str]:
     """Return the command for the manual's configuration, with one more router, which has no prefix."""
     plain = '  routers:\n    plain: {rule: "PathPrefix(`/`)", service: holdfast}\n'
-    routes = (
-        code_block("operations/invocations.md", "yaml").replace("9070", str(upstream)).replace("  routers:\n", plain)
-    )
+    routes = code_block("deploy/ui-proxy.md", "yaml").replace("9070", str(upstream)).replace("  routers:\n", plain)
     (directory / "routes.yml").write_text(routes)
     return [
         tool("traefik"),

@@ -29,9 +29,8 @@ STREAMING = Difference("Answers are streamed", remove_streaming)
 
 def in_manual():
     """Return the framework and the title of each difference in the manual."""
-    page = (ROOT / "docs/integrations/agents.md").read_text()
-    section = page.split("\n## Differences from the plain framework\n")[1].split("\n#")[0]
-    rows = [line.removeprefix("| ").split(" | ") for line in section.splitlines() if line.startswith("| ")][1:]
+    page = (ROOT / "docs/reference/agent-differences.md").read_text()
+    rows = [line.removeprefix("| ").split(" | ") for line in page.splitlines() if line.startswith("| ")][1:]
     return {
         (FRAMEWORK_NAMES[name], title)
         for names, title, _ in rows

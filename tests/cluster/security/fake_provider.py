@@ -18,11 +18,12 @@ from tests.waiting import SECONDS_MAX
 
 AUDIENCE = "https://holdfast.example.com"
 PAGE = ROOT / "docs/operations/security.md"
+PROVIDERS_PAGE = ROOT / "deploy/sign-on.md"
 
 
 def manual_example(start):
     """Return the manual's code block that starts with this text."""
-    [text] = [block.text for block in blocks(PAGE) if block.text.startswith(start)]
+    [text] = [block.text for block in (*blocks(PAGE), *blocks(PROVIDERS_PAGE)) if block.text.startswith(start)]
     return text
 
 

@@ -18,7 +18,14 @@ from holdfast_cluster.core.security.permissions import Permission
 from holdfast_cluster.core.security.tokens import Refusal
 from tests.cluster.admin.live_node import live_node
 from tests.cluster.real_node import RealNode
-from tests.cluster.security.fake_provider import AUDIENCE, PAGE, fake_provider, manual_example, write_sign_on
+from tests.cluster.security.fake_provider import (
+    AUDIENCE,
+    PAGE,
+    PROVIDERS_PAGE,
+    fake_provider,
+    manual_example,
+    write_sign_on,
+)
 from tests.cluster.security.provider_mocks import EMAIL, MOCKS, SECRET, Dex, Entra, Kubernetes, ResourceServer
 from tests.cluster.security.tenants import http
 from tests.cluster.security.test_sign_on import accepting, provider, verdict  # noqa: F401 - a fixture
@@ -29,7 +36,7 @@ UI_CALLBACK = "https://holdfast.example.com/ui/callback"
 
 def rows():
     """Return the settings and the claims of each provider, as TOML."""
-    lines = [line.split(" | ") for line in PAGE.read_text().splitlines() if "| `issuer = " in line]
+    lines = [line.split(" | ") for line in PROVIDERS_PAGE.read_text().splitlines() if "| `issuer = " in line]
     return {each[0][2:]: ("\n".join(re.findall("`(.*?)`", each[1])), each[2].strip("`")) for each in lines}
 
 

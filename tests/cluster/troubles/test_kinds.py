@@ -21,7 +21,7 @@ from tests.tools import ROOT
 def test_the_manual_lists_each_kind_with_its_severity_and_delay() -> None:
     rows = re.findall(
         r"^\| `(\w+)` \| (\w+)[^|]*\| (?:(\d+) s )?\|",
-        (ROOT / "docs/operations/monitoring.md").read_text(),
+        (ROOT / "docs/reference/troubles.md").read_text(),
         re.MULTILINE,
     )
     assert {name: (severity, int(seconds or 0)) for name, severity, seconds in rows} == {

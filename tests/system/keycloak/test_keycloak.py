@@ -278,7 +278,7 @@ def broker_for(site):
 
 @contextmanager
 def reader_for(site, kafka, secret):
-    [cluster] = [each.text for each in blocks(ROOT / "docs/integrations/kafka.md") if "realms/REALM" in each.text]
+    [cluster] = [each.text for each in blocks(ROOT / "deploy/kafka-sign-in.md") if "realms/REALM" in each.text]
     cluster = cluster.replace("kafka-1:9092", kafka.secure_servers).replace("SASL_SSL", "SASL_PLAINTEXT")
     file = site.directory / "kafka.toml"
     file.write_text(f"""{site.realm.filled_in(cluster)}

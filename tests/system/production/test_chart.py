@@ -329,7 +329,7 @@ def test_a_default_installation_runs_and_is_restored_from_nothing_but_its_backup
     values = {"workers": {"orders": APP}, "backup": {"url": url}}
     file.write_text(json.dumps(values))
     manual = "\n".join(
-        block.text for block in blocks(ROOT / "docs/operations/backup.md") if block.text.startswith("helm ")
+        block.text for block in blocks(ROOT / "deploy/kubernetes/restore/README.md") if block.text.startswith("helm ")
     )
     lines = manual.replace("s3://backups/holdfast", url).replace("values.yaml", str(file)).splitlines()
     uninstall, delete_claims, restore, list_jobs, _, start = map(shlex.split, filter(None, lines))

@@ -29,7 +29,8 @@ COUNTED_STEP = """async () => {
 
 
 def snippet(beginning: str) -> str:
-    (text,) = (b.text for b in blocks(ROOT / "docs/integrations/typescript.md") if b.text.startswith(beginning))
+    pages = (ROOT / "docs/integrations/typescript.md", ROOT / "examples/hosting/typescript.md")
+    (text,) = (block.text for page in pages for block in blocks(page) if block.text.startswith(beginning))
     return text
 
 

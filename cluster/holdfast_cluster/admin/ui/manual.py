@@ -32,6 +32,7 @@ SECTIONS = {
     "integrations": "Integrations",
     "operations": "Operations",
     "help": "Help",
+    "downloads": "Files to copy",
     "reference": "Reference",
     "internals": "Internals",
 }

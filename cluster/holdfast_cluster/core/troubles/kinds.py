@@ -3,7 +3,7 @@
 To add a kind:
 
 1. Add it to ``Trouble.Kind`` in admin.proto, to `KINDS` with ``is_new``, and to the table in
-   docs/operations/monitoring.md. Give it a few words in trouble_lines.py and trouble-lines.js.
+   docs/reference/troubles.md. Give it a few words in trouble_lines.py and trouble-lines.js.
 2. Write a *detector*: a cheap function without I/O that yields ``pb.Trouble(kind=…, reason=…)`` while the trouble
    lasts. For a trouble of a node, pass it to `NodeTroubles.add` (``Foundation.troubles``).
 3. Cause it in tests/system/production/test_troubles.py, and give it a row in tests/cluster/workers/test_remedies.py.

@@ -47,14 +47,18 @@ markdown_extensions:
 
 nav:
   - Overview: index.md
-  - Getting started:
+  - The short path:  # manual.py lists the same pages for the web UI
       - Quickstart: start/quickstart.md
+      - Steps and failures: start/tutorial.md
+      - An order workflow: start/tutorial-workflow.md
+      - Background jobs and production: start/tutorial-production.md
+      - Security: operations/security.md
+      - Running a cluster: operations/cluster.md
+      - Monitoring: operations/monitoring.md
+  - "Optional: Getting started":
       - Installation: start/installation.md
-      - 1. Steps and failures: start/tutorial.md
-      - 2. An order workflow: start/tutorial-workflow.md
-      - 3. Background jobs and production: start/tutorial-production.md
       - Coming from other systems: start/coming-from.md
-  - Writing handlers:
+  - "Optional: Writing handlers":
       - handlers/tasks.md
       - handlers/basics.md
       - handlers/steps.md
@@ -72,7 +76,7 @@ nav:
       - handlers/versions.md
       - handlers/testing.md
       - handlers/interceptors.md
-  - Integrations:
+  - "Optional: Integrations":
       - integrations/clients.md
       - integrations/embedded.md
       - integrations/web-apps.md
@@ -83,30 +87,28 @@ nav:
       - integrations/mcp.md
       - integrations/typescript.md
       - integrations/languages.md
-  - Operations:
+  - "Optional: Operations":
       - operations/small-site.md
-      - operations/cluster.md
       - operations/deploying.md
-      - operations/monitoring.md
       - operations/invocations.md
       - operations/capacity.md
-      - operations/security.md
       - operations/namespaces.md
       - operations/audit.md
       - operations/backup.md
       - operations/runbook.md
-  - Releases:
+  - "Optional: Releases":
       - source/CHANGELOG.md.md
       - operations/compatibility.md
       - operations/upgrading.md
-  - Help:
+      - operations/upgrading-older.md
+  - "Optional: Help":
       - help/troubleshooting.md
       - help/patterns.md
       - help/glossary.md
       - source/SECURITY.md.md
-  - Files to copy:
+  - "Optional: Files to copy":
       - downloads/assistants.md
-  - Reference:
+  - "Optional: Reference":
       - reference/api.md
       - reference/commands.md
       - reference/settings.md
@@ -125,8 +127,7 @@ nav:
       - reference/restate.md
       - reference/tested.md
       - reference/performance.md
-      - reference/upgrading-older.md
-  - Internals:
+  - "Optional: Internals":
       - Architecture: ARCHITECTURE.md
       - internals/engine.md
       - internals/replication.md

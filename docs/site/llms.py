@@ -17,7 +17,7 @@ from mkdocs.utils import write_file
 from mkdocs.utils.templates import TemplateContext
 
 RULES = "downloads/assistants.md"
-HEADINGS = {"Internals": "Optional"}
+HEADINGS = {"Optional: Internals": "Optional"}
 """In this format, an assistant that is short of context skips the section "Optional"."""
 TOPICS_MAX = 20
 """A link's note lists so many of its page's headings."""
@@ -37,6 +37,7 @@ def _index(nav: Navigation, config: MkDocsConfig) -> str:
         f"# {config.site_name}",
         f"> {config.site_description}",
         f"Read [the rules for coding assistants]({base}{RULES}) before you write a handler.",
+        "The short path is all that most teams need. Read the other pages when a task calls for them.",
     ]
     for item in nav.items:
         pages = item.children if isinstance(item, Section) else [item]

@@ -26,6 +26,8 @@ DIRECTORY = _PACKAGED if _PACKAGED.is_dir() else Path(__file__).parents[4] / "do
 """The folder of the pages: in a wheel the copy that cluster/manual_hook.py has made, and otherwise the repository's."""
 CONTENTS = "contents"
 """The name of the generated page that lists all others."""
+SHORT_PATH = ("quickstart", "tutorial", "tutorial-workflow", "tutorial-production", "security", "cluster", "monitoring")
+"""The pages that most teams need, in the order of mkdocs.yml. The contents list them first."""
 SECTIONS = {
     "start": "Getting started",
     "handlers": "Writing handlers",
@@ -102,12 +104,22 @@ def encoded_page(name: str) -> bytes:
 
 
 def _contents() -> str:
-    links: dict[str, list[str]] = {folder: [] for folder in SECTIONS}
-    for path in _files().values():
-        title = path.read_text(encoding="utf-8").partition("\n")[0].lstrip("# ")
-        page = path.relative_to(DIRECTORY)
-        links[page.parent.name or "internals"].append(f"* [{title}]({page.as_posix()})\n")
-    return "# Manual\n" + "".join(f"\n## {SECTIONS[folder]}\n\n{''.join(sorted(links[folder]))}" for folder in links)
+    optional: dict[str, list[str]] = {folder: [] for folder in SECTIONS}
+    for name, path in _files().items():
+        if name not in SHORT_PATH:
+            optional[path.relative_to(DIRECTORY).parent.name or "internals"].append(f"* {_link_to(path)}\n")
+    return "".join(
+        [
+            "# Manual\n\n## The short path\n\nThese pages are all that most teams need. Read them in this order.\n\n",
+            *(f"1. {_link_to(_files()[name])}\n" for name in SHORT_PATH),
+            *(f"\n## Optional: {SECTIONS[folder]}\n\n{''.join(sorted(links))}" for folder, links in optional.items()),
+        ]
+    )
+
+
+def _link_to(page: Path) -> str:
+    title = page.read_text(encoding="utf-8").partition("\n")[0].lstrip("# ")
+    return f"[{title}]({page.relative_to(DIRECTORY).as_posix()})"
 
 
 def _target(href: str, folder: Path) -> str:

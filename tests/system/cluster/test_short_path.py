@@ -12,7 +12,7 @@ import pytest
 
 from benchmarks.harness.processes import Process, free_ports
 from tests.repository.documents import blocks
-from tests.tools import ROOT
+from tests.repository.sources import ROOT
 from tests.waiting import eventually
 
 SECONDS_MAX = 120

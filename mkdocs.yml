@@ -100,7 +100,6 @@ nav:
       - source/CHANGELOG.md.md
       - operations/compatibility.md
       - operations/upgrading.md
-      - operations/upgrading-older.md
   - "Optional: Help":
       - help/troubleshooting.md
       - help/patterns.md
@@ -127,6 +126,7 @@ nav:
       - reference/restate.md
       - reference/tested.md
       - reference/performance.md
+      - reference/upgrading-older.md
   - "Optional: Internals":
       - Architecture: ARCHITECTURE.md
       - internals/engine.md

@@ -11,7 +11,6 @@ class TableSpace:
 
     def __init__(self, space: Space) -> None:
         self.stores: dict[int, LmdbStore] = {}
-        self._space = space
         space.consumers = self._use
         space.on_low = self._compact_one
 

@@ -73,7 +73,7 @@ class Hosting:
                     lost = self._lost or configuration == NO_MEMBERS
                     self.replicas[group] = self._found_group(group, index, configuration, lost=lost)
 
-    def open(self, group: int, founders: Configuration | None) -> Replica:
+    def open(self, group: int) -> Replica:
         """Host ``group``. Raises LogClosed while an earlier drop of the group is not durable yet."""
         assert group not in self.replicas, "the group is already hosted"
         if group in self._leaving:
@@ -82,7 +82,7 @@ class Hosting:
         if index.memberships:
             replica = self._replica(group, index, lost=False)
         else:
-            replica = self._found_group(group, index, founders or NO_MEMBERS, lost=founders is None)
+            replica = self._found_group(group, index, NO_MEMBERS, lost=True)
         self.replicas[group] = replica
         return replica
 

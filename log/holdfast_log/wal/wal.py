@@ -66,7 +66,6 @@ time relative to such a flush, and would use half of the disk's write bandwidth.
 class Flush(msgspec.Struct, frozen=True):
     """An encoded flush and its position in a segment."""
 
-    number: int
     segment: Segment
     offset: int
     span: int
@@ -209,7 +208,7 @@ class Wal:
         parts, sizes, self._chain = encode_records(records, self._chain, self._seed)
         head = encode_flush_header(FlushHeader(number, body_bytes, len(records), self._chain), self._seed)
         buffers = [head, *parts, flush_padding(body_bytes)]
-        flush = Flush(number, segment, segment.position, span, buffers, records, sizes)
+        flush = Flush(segment, segment.position, span, buffers, records, sizes)
         segment.position += span
         self._next_flush += 1
         self._in_flight.append(flush)

@@ -35,10 +35,6 @@ class DeclaredLimit(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     rate: str = ""
     burst: int = 0
 
-    @classmethod
-    def of(cls, name: str, limit: Limit) -> DeclaredLimit:
-        return cls(name, limit.at_once, format_rate(limit), limit.burst)
-
     def limit(self) -> Limit:
         """Validate and convert the numbers, or raise BadFlow."""
         if self.at_once is not None and not 0 <= self.at_once <= AT_ONCE_MAX:

@@ -18,7 +18,7 @@ import random
 import secrets
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
 from contextvars import copy_context
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
@@ -42,8 +42,6 @@ from holdfast.testing._engine_loop import EngineLoop
 from holdfast_cluster.embedding import ADMIN_PREFIX, ClientErrors, InMemoryNode, SimulatedDisk, VirtualClock
 from holdfast_proto import admin_pb2 as admin
 from holdfast_proto import ingress_pb2 as pb
-
-T = TypeVar("T")
 
 ROUNDS_MAX = 100
 """Maximum number of exchanges between node and app per loop iteration, so that the test's other tasks can run."""

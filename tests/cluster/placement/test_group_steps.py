@@ -20,7 +20,7 @@ FILLING = MemberProgress(0, ProgressState.SNAPSHOT, alive=True, filled=0.614, re
 
 def group(voters: str, leader: str = "a", learners: str = "", **progress: MemberProgress) -> GroupState:
     known = {name: progress.get(name, HAS_ALL) for name in voters + learners}
-    return GroupState(3, leader, frozenset(voters), frozenset(learners), False, LAST, known)
+    return GroupState(leader, frozenset(voters), frozenset(learners), False, LAST, known)
 
 
 def desired(voters: str, leader: str = "") -> DesiredPlacement:
@@ -127,7 +127,7 @@ def test_every_sequence_of_steps_is_safe_and_reaches_the_desired_placement(
         progress = {
             name: replace(HAS_ALL, alive=name not in away, ready=name not in away) for name in voters | learners
         }
-        step = next_step(GroupState(0, leader, voters, learners, False, LAST, progress), wanted)
+        step = next_step(GroupState(leader, voters, learners, False, LAST, progress), wanted)
         if isinstance(step, HandOver):
             assert step.to in voters - away
             leader = step.to
@@ -149,7 +149,7 @@ def test_every_sequence_of_steps_is_safe_and_reaches_the_desired_placement(
 @pytest.mark.parametrize(("returning", "successor"), [("b", "c"), ("bc", "b")])
 def test_a_leader_that_must_leave_avoids_returning_nodes_but_waits_for_none(returning: str, successor: str) -> None:
     progress = dict.fromkeys("abc", MemberProgress(1, ProgressState.REPLICATE, alive=True))
-    state = GroupState(0, "a", frozenset("abc"), frozenset(), False, 1, progress, returning=frozenset(returning))
+    state = GroupState("a", frozenset("abc"), frozenset(), False, 1, progress, returning=frozenset(returning))
     step = next_step(state, DesiredPlacement(("b", "c"), "b"))
     assert isinstance(step, HandOver)
     assert step.to == successor

@@ -144,7 +144,7 @@ def test_no_intermediate_membership_has_two_voters_on_one_machine(seed: int) -> 
         members = voters | learners
         progress = {name: MemberProgress(1, ProgressState.REPLICATE, True, ready=name in caught_up) for name in members}
         leader = min(voters & desired or voters)
-        group = GroupState(0, leader, voters, learners, False, 1, progress, machines={n: server_of(n) for n in members})
+        group = GroupState(leader, voters, learners, False, 1, progress, machines={n: server_of(n) for n in members})
         step = next_step(group, DesiredPlacement(tuple(sorted(desired))))
         if isinstance(step, ChangeMembers):
             voters, learners = step.voters, step.learners

@@ -55,8 +55,7 @@ class PageFile(msgspec.Struct, frozen=True):
 class PageFiles:
     """The static files, compressed once and served with ETags."""
 
-    def __init__(self, directory: Path = DIRECTORY) -> None:
-        self._directory = directory
+    def __init__(self) -> None:
         self._files: dict[str, PageFile] | None = None
 
     def serve(self, path: str, request: Request, responder: Responder) -> None:
@@ -86,7 +85,7 @@ class PageFiles:
         if self._files is None:
             self._files = {
                 path.name: _page_file(path.read_bytes(), TYPES[path.suffix])
-                for path in self._directory.iterdir()
+                for path in DIRECTORY.iterdir()
                 if path.suffix in TYPES
             } | {RESTARTS_NAME: _page_file(RESTARTS_SCRIPT.encode(), TYPES[".js"])}
         return self._files

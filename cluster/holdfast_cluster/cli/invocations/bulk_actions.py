@@ -505,7 +505,7 @@ def _run_wave(
     outstanding: deque[tuple[list[str], Any]] = deque()
     for batch in batches:
         if len(outstanding) == OUTSTANDING_MAX:
-            _collect(node, operation, tally, *outstanding.popleft())
+            _collect(node, tally, *outstanding.popleft())
         request = admin_pb2.SteerInvocationsRequest(method=operation.rpc, ids=batch, wave=wave, **operation.fields)
         future = node.admin.SteerInvocations.future(request, timeout=REQUEST_SECONDS_MAX)
         outstanding.append((batch, future))
@@ -514,10 +514,10 @@ def _run_wave(
                 future.exception(timeout=checked_portions.WAIT_SECONDS_MAX)
         progress.show(f"{operation.done} {len(tally.done) + len(tally.appended):,}")
     while outstanding:
-        _collect(node, operation, tally, *outstanding.popleft())
+        _collect(node, tally, *outstanding.popleft())
 
 
-def _collect(node: Connection, operation: Operation, tally: Tally, ids: list[str], future: Any) -> None:
+def _collect(node: Connection, tally: Tally, ids: list[str], future: Any) -> None:
     import grpc
 
     try:

@@ -28,7 +28,6 @@ HAND_OVER_LAG_MAX = 256
 class GroupState(msgspec.Struct, frozen=True):
     """The state of a Raft group as its leader sees it."""
 
-    partition: int
     leader: str
     voters: frozenset[str]
     learners: frozenset[str]

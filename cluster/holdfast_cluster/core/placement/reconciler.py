@@ -223,7 +223,6 @@ class Reconciler:
     def _state(self, replica: Replica) -> GroupState:
         members, (_, since) = replica.members, self._led[replica.partition]
         return GroupState(
-            replica.partition,
             self._node,
             members.voters.incoming,
             members.learners,

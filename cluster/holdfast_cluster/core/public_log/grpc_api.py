@@ -7,7 +7,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Sequence
-from typing import Any, NoReturn, TypeVar
+from typing import NoReturn, TypeVar
 
 import grpc
 import grpc.aio
@@ -29,7 +29,6 @@ READ_RECORDS_MAX = 16_384
 TAIL_MESSAGE_BYTES = MIB
 """Record bytes in one message of a tail, unless the client asks for less or a single record is larger."""
 
-Done = Callable[[Any], None]
 Failed = Callable[[LogError], None]
 A = TypeVar("A")
 

@@ -93,12 +93,11 @@ class Caller(msgspec.Struct, frozen=True):
             return self.reach.caller_in(namespace)
         return self if self.namespaces is None or namespace in self.namespaces else None
 
-    def spans(self, namespace: str) -> bool:
-        """Return whether an overview of all the caller's namespaces includes this one. Naming one confines it."""
-        return not self.is_namespace_named and self.rights_in(namespace) is not None
-
     def moved_to(self, namespace: str) -> Caller:
-        """Return the caller as it acts in a namespace that it spans. For any other, return it unchanged."""
+        """Return the caller as it acts in another of its namespaces, for an overview of them all.
+
+        It is returned unchanged if it has no rights there, or if its request has named a namespace.
+        """
         moved = None if self.is_namespace_named else self.rights_in(namespace)
         return self if moved is None else msgspec.structs.replace(moved, namespace=namespace)
 

@@ -56,7 +56,7 @@ _OVERVIEW_METHODS = frozenset(
 _OVERVIEW_ROUTE = re.compile(
     rb"(/v\d+)?/((troubles|audit|namespaces)(\?|$)|invocations/inv_|jobs/job_|deployments/dp_)"
 )
-"""These cover all namespaces of a token, so one that has several need not choose; see `Caller.spans`."""
+"""These cover all namespaces of a token, so one that has several need not choose; see `Caller.moved_to`."""
 
 Needed = Permission | Callable[[Request], Permission]
 

@@ -46,7 +46,6 @@ from holdfast_cluster.core.security.permissions import (
 )
 from holdfast_cluster.core.security.rewriting import rewrite
 from holdfast_cluster.core.security.rights import Right, Rights
-from holdfast_proto.features.workers import covers
 from holdfast_proto.names.namespaces import DEFAULT, DEFAULT_NAME, BadNamespace, display_name, parse_namespace
 from holdfast_proto.notation.text import Unreadable, read
 from holdfast_proto.system.followed_files import FollowedFiles
@@ -70,9 +69,6 @@ class Entry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The services to which the role is limited: names, or prefixes that end in ``*``. None means no limit."""
     namespaces: tuple[str, ...] | None = None
     """The namespaces to which the role is limited, as users write them, or ``*`` for all; see `caller_with`."""
-
-    def covers(self, service: str) -> bool:
-        return self.services is None or covers(self.services, service)
 
     def caller(self, name: str) -> Caller:
         return caller_with(name, self.role, self.services, self.namespaces)

@@ -54,7 +54,6 @@ NOT_READY = frozenset(
 )  # fmt: skip
 """Errors of Invoke, other than 429, by which Lambda reports that it can't start the function yet."""
 
-Sign = Callable[[str, str, bytes], Mapping[str, str]]
 """Region, URL and body of an Invoke; returns the headers to send. Blocks when credentials have to be renewed."""
 
 

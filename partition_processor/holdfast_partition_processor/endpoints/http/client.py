@@ -103,7 +103,6 @@ class Http2Link:
         self._connection.on_capacity = self.protocol.on_closed = partial(on_capacity, self)
         self._scheme, self._authority = uri.scheme.encode(), uri.authority.encode()
         self._streams_max = streams_max
-        self._on_capacity = on_capacity
         self._is_hypercorn = False
         self._is_native = False
         self.requests = 0

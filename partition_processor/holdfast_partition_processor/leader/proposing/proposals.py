@@ -140,10 +140,6 @@ class Proposals:
         self._full: str | None = None  # The log's LogFull message, while it is full.
         self._retry: asyncio.TimerHandle | None = None
 
-    @property
-    def waiting(self) -> int:
-        return len(self._waiting)
-
     def unapplied(self) -> Iterator[Command]:
         """Yield the commands that were accepted, and are not applied yet."""
         for proposal in self._in_flight.values():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from holdfast_log.raft.membership import Configuration, SnapshotMeta
+from holdfast_log.raft.membership import SnapshotMeta
 from holdfast_log.raft.message import Message
 from holdfast_log.types import Entry
 
@@ -65,8 +65,6 @@ class Ready(msgspec.Struct, frozen=True):
 
     committed: tuple[Entry, ...] = ()
     catch_up: range | None = None
-    configuration: Configuration | None = None
-    """The new membership, or None if it is unchanged."""
 
     entries_wanted: tuple[EntriesWanted, ...] = ()
     snapshots_wanted: tuple[str, ...] = ()

@@ -11,6 +11,7 @@ from holdfast_log import LogNode
 from tests.system.harness.releases import PACKAGES, PREVIOUS, code_of
 
 MODULES = (
+    "raft.ready",
     "raft.following",
     "raft.replication",
     "raft.leadership",

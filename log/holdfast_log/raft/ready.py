@@ -74,7 +74,3 @@ class Ready(msgspec.Struct, frozen=True):
     reads_confirmed: tuple[ReadConfirmed, ...] = ()
     reads_lost: tuple[int, ...] = ()
     """Contexts of reads that will never be confirmed because leadership changed. They may be retried."""
-
-    @property
-    def must_sync(self) -> bool:
-        return self.number > 0

@@ -22,7 +22,7 @@ async def test_a_connection_serves_many_requests(server: HttpServer) -> None:
         for number in range(3):
             answer = await client.ask("POST", f"/{number}", b"hello")
             assert (answer.status, answer.body) == (200, f"/{number} hello".encode())
-    assert server.requests == 3
+    assert server.answers == {200: 3}
 
 
 async def test_requests_with_a_cached_head_are_handled_like_parsed_ones(
@@ -58,10 +58,12 @@ class FastPathHandler(ScriptedHandler):
     def __init__(self) -> None:
         super().__init__()
         self.taken: list[tuple[bytes, Responder]] = []
+        self.parsed_targets: list[bytes] = []
 
     def __call__(self, request: Request, responder: Responder) -> None:
         if request.head is not None:
             request.head.remember(self.fast_path, len(request.body))
+        self.parsed_targets.append(request.target)
         responder.respond(200, b"", b"parsed " + request.body)
 
     def fast_path(self, body: bytes, responder: Responder) -> bool:
@@ -83,7 +85,7 @@ async def test_the_fast_path_preserves_the_order_of_responses() -> None:
         await until(lambda: bool(handler.taken))
         client.request("POST", "/", b"c")  # before the previous response
         client.request("GET", "/other")
-        await until(lambda: server.requests == 7)
+        await until(lambda: b"/other" in handler.parsed_targets)
         body, responder = handler.taken.pop()
         responder.respond(200, b"", b"taken " + body)
         assert [(await client.answer()).body for _ in range(3)] == [b"taken b", b"parsed c", b"parsed "]
@@ -384,7 +386,7 @@ async def test_a_client_that_does_not_read_is_cut(server: HttpServer) -> None:
     async with connect(server.port) as client:
         client.writer.transport.pause_reading()  # type: ignore[attr-defined]
         client.request("GET", "/big")
-        await until(lambda: server.requests == 1)
+        await until(lambda: server.answers[200] == 1)
         await until(lambda: not server.connections)
 
 

@@ -55,12 +55,18 @@ def file(provider, tmp_path):
     return write_sign_on(tmp_path, provider.issuer)
 
 
+async def refresh_keys(sign_on):
+    """Fetch the keys of all providers now, instead of waiting until they are due."""
+    for each in sign_on._issuers:
+        await each.keys.refresh()
+
+
 @asynccontextmanager
 async def accepting(file):
     sign_on = open_provider(str(file))
     await sign_on.start(file.parent)
     try:
-        await sign_on.refresh_keys()
+        await refresh_keys(sign_on)
         yield Tokens(None, sign_on)
     finally:
         sign_on.close()
@@ -85,7 +91,7 @@ async def test_stale_grants_and_keys_are_troubles_until_they_are_read_again(prov
     security = Security(None, None, Tls(TlsFiles()), tokens, None, tokens.sign_on)
 
     async def reasons():
-        await tokens.sign_on.refresh_keys()
+        await refresh_keys(tokens.sign_on)
         assert await verdict(tokens, provider.token("platform")) == before
         return [each.reason for each in find_credential_troubles(security)]
 
@@ -349,7 +355,7 @@ async def test_a_refusal_says_why_userinfo_has_added_nothing(provider, asking):
     assert "another subject" in await explained(asking, thin(provider, sub="u2"))
     assert "userinfo was not asked" in await explained(asking, thin(provider).partition("~")[0])
     del provider.discovery["userinfo_endpoint"]
-    await asking.sign_on.refresh_keys()
+    await refresh_keys(asking.sign_on)
     assert "no userinfo endpoint" in await explained(asking, thin(provider, "second"))
 
 
@@ -357,7 +363,7 @@ async def test_userinfo_is_suggested_only_where_it_could_help(provider, tokens):
     assert "userinfo = true" in await explained(tokens, provider.signed({}))
     assert "userinfo" not in await explained(tokens, provider.token("guests"))
     del provider.discovery["userinfo_endpoint"]
-    await tokens.sign_on.refresh_keys()
+    await refresh_keys(tokens.sign_on)
     assert "userinfo" not in await explained(tokens, provider.signed({}))
 
 

@@ -15,7 +15,7 @@ are delivered. Every step is also checked against the invariants of consensus.
     > hold a · sync a · release a   stall the disk of a; complete one write; resume
     > crash a · restart a [no-vote] a crash loses the writes that are not durable
     > trim a 5 · install a · fail-install a · snapshot-gone a b
-    > disconnect a b · connect a b · unreachable a b · wake a · disk-failed a · allow-vote a
+    > disconnect a b · connect a b · unreachable a b · disk-failed a · allow-vote a
     > status · log [a] · mail
 """
 
@@ -211,9 +211,6 @@ class Script:
 
     def do_unreachable(self, name: str, peer: str) -> None:
         self.hosts[name].raft.report_unreachable(peer)
-
-    def do_wake(self, name: str) -> None:
-        self.hosts[name].raft.wake()
 
     def do_disk_failed(self, name: str) -> None:
         self.hosts[name].writes.clear()

@@ -47,7 +47,7 @@ def test_its_own_vote_counts_only_once_it_is_durable() -> None:
     raft.campaign()
     first = ready(raft)
     assert first.hard_state == HardState(term=5, vote="n", commit=0)
-    assert first.must_sync
+    assert first.number > 0
     assert not raft.is_leader
     raft.advance(first)
     assert raft.is_leader
@@ -109,7 +109,7 @@ def test_the_commit_index_is_written_only_along_with_entries() -> None:
     raft.propose(b"one")
     raft.advance(ready(raft))
     delivery = ready(raft)
-    assert not delivery.must_sync
+    assert delivery.number == 0
     raft.propose(b"two")
     state = ready(raft).hard_state
     assert state is not None

@@ -119,7 +119,7 @@ class Host:
     def take(self, bytes_max: int = BYTES_MAX) -> Ready:
         """Take one Ready: send its messages, deliver its entries, and start its write."""
         ready = self.raft.ready(bytes_max)
-        if ready.must_sync:
+        if ready.number > 0:
             self.writes.append(ready)
         for message in ready.messages:
             self.send(message)

@@ -89,7 +89,7 @@ async def test_the_pool_forgets_the_connection_of_an_abandoned_request(bench):
         bench.use(HttpEndpoint(http_1=True, bidirectional=False), address=server.url)
         server.response = response(b"unread" * 100, content_type="text/plain")
         await bench.commands(bench.start(bench.row(), INPUT))
-        await bench.until(lambda: not bench.http.connections)
+        await bench.until(lambda: not any(origin._links for origin in bench.http._origins.values()))
 
 
 @pytest.mark.parametrize("attempt_memory_bytes", [64 * 1024, 512 * 1024, 8 * 1024 * 1024])

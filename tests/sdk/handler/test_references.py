@@ -12,7 +12,7 @@ from itertools import count
 import pytest
 from msgspec.structs import replace
 
-from holdfast._handler.steps.model.references import StepDraws, StepOrigin, recorded_task, task_field
+from holdfast._handler.steps.model.references import StepDraws, StepOrigin, drawn_uuid, recorded_task, task_field
 from holdfast_proto import endpoint_pb2 as ep
 
 ITEM = b"0123456789abcdef" * 2
@@ -80,7 +80,8 @@ def test_each_execution_draws_the_released_values_from_separate_sequences():
     for draws in (execution_of(step), execution_of(step)):
         assert str(draws.next_uuid()) == UUIDS[0]
         assert draws.generator.random() == 0.1939042664010926
-        assert str(draws.next_uuid("transaction take")) == "885f61d7-2160-4a5f-be67-84ecb3e723e7"
+        number = draws.next_number("transaction take")
+        assert str(drawn_uuid(step.reference(), number, "transaction take")) == "885f61d7-2160-4a5f-be67-84ecb3e723e7"
         for part in (draws.for_part(b"part"), draws.for_part(b"part")):
             assert str(part.next_uuid()) == "6f7f0e47-19ae-401a-90a9-8493274357d9"
             assert part.generator.random() == 0.7122473662947642

@@ -272,13 +272,11 @@ class Http1Connection(asyncio.Protocol):
                 return False
         except Exception:  # noqa: BLE001 - as in `_handle`
             self._failed(head.target, responder)
-        self.server.requests += 1
         return True
 
     def _handle_cached(self, request: Request, connection_header: bytes) -> None:
         """Handle a complete request that the `HeadCache` has parsed."""
         self._phase_since = self._received_at = self._loop.time()
-        self.server.requests += 1
         responder = OrderedResponder(self, connection_header, request.method == b"HEAD")
         if self._blocked_since or self._outstanding:
             self._parsed.append((request, responder))
@@ -414,7 +412,6 @@ class Http1Connection(asyncio.Protocol):
             header = KEEP_ALIVE  # HTTP/1.0 clients need this confirmation
         request = Request(self._method, self._target, self._headers, body)
         self._parsed.append((request, OrderedResponder(self, header, self._method == b"HEAD")))
-        self.server.requests += 1
         self._body = []
         self._resuming = self._continue_due = False
         self._enter(_IDLE)

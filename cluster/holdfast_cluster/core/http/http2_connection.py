@@ -310,7 +310,6 @@ class Http2Connection(Http2Protocol):
         if request.is_grpc:
             request.respond(200, NO_GRPC)
             return
-        self.server.requests += 1
         message = request.take()
         head, body = message.head, message.body
         try:

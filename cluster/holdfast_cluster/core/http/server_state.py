@@ -144,7 +144,6 @@ class ServerState:
         self._lingering: set[Connection] = set()
         self.bodies = BodyBudget(self.limits.bodies_bytes_max)
         self.pipelining = PipelineBudget()
-        self.requests = 0
         self.answers: Counter[int] = Counter()
         """Number of responses sent, by status."""
         self.refused_connections = 0

@@ -231,10 +231,6 @@ class Origin:
         self._seen: dict[OwnLink, int] = {}  # each link's request count at the last idle check
         self._closed = False
 
-    @property
-    def connections(self) -> int:
-        return len(self._links)
-
     def connect(self, user: LinkUser) -> None:
         if not self._waiting:
             for link in self._links:

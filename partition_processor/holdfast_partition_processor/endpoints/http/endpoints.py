@@ -120,10 +120,6 @@ class HttpEndpoints:
         self._aws = Aws(lambda uri: self.origin(uri, http_1=True))
         self._closed = False
 
-    @property
-    def connections(self) -> int:
-        return sum(origin.connections for origin in self._origins.values())
-
     def open(self, deployment: Deployment, user: HttpUser) -> None:
         """Request a stream. ``user.opened`` or ``user.lost`` is called, possibly before this returns."""
         assert not self._closed, "attempts end before their connections are closed"

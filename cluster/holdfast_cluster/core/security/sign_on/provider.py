@@ -96,10 +96,6 @@ class Provider:
         for each in self._issuers:
             each.keys.close()
 
-    async def refresh_keys(self) -> bool:
-        """Fetch the keys of all providers, and return whether that has succeeded."""
-        return all([await each.keys.refresh() for each in self._issuers])
-
     def grants(self) -> dict[str, Entry]:
         self._reload()
         remark = ", added to the others" if self.settings.grants_add_up else ""

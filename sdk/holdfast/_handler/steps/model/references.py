@@ -174,9 +174,9 @@ class StepDraws(msgspec.Struct, eq=False):
             self._generator = self._generator or seeded  # Another thread may have been faster.
         return self._generator
 
-    def next_uuid(self, purpose: str = "") -> UUID:
-        """Return the next UUID. Each purpose has its own sequence, which no use of `generator` shifts."""
-        return drawn_uuid(self.origin.reference() + self.part, self.next_number(purpose), purpose)
+    def next_uuid(self) -> UUID:
+        """Return the next UUID. They have a sequence of their own, which no use of `generator` shifts."""
+        return drawn_uuid(self.origin.reference() + self.part, self.next_number(""), "")
 
     def next_number(self, purpose: str) -> int:
         """Take the next place in the sequence of a purpose. The first is 1."""

@@ -27,7 +27,6 @@ from holdfast_cluster.core.routing.admin_error import (
     Unavailable,
 )
 from holdfast_log.node.log_node import LogNode
-from holdfast_log.node.replica import Replica
 from holdfast_log.types import LogError, NotLeader
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.command import FORMAT_VERSION
@@ -111,7 +110,7 @@ class ReplicaMaintenance:
 
     async def verify(self, request: pb.VerifyPartitionRequest) -> pb.VerifyPartitionResponse:
         """Hash the tables of all replicas at the same log index, and report whether they are equal."""
-        names = sorted(self._replica(request.partition).members.members)
+        names = sorted(self._log.group(request.partition).members.members)
         for _ in range(VERIFY_ATTEMPTS_MAX):
             index = await self._upcoming_index(request.partition)
             digests = [
@@ -131,7 +130,7 @@ class ReplicaMaintenance:
 
     async def _upcoming_index(self, partition: int) -> int:
         """Estimate an index that the log will reach shortly. For an idle log, this is its last index."""
-        replica = self._replica(partition)
+        replica = self._log.group(partition)
         before = replica.last_index
         await asyncio.sleep(RATE_SECONDS)
         return replica.last_index + LEAD_INTERVALS * (replica.last_index - before)
@@ -145,7 +144,7 @@ class ReplicaMaintenance:
         return await self._ask(name, HASH_REPLICA, forwarded)
 
     def _selected_replicas(self, request: pb.SnapshotPartitionRequest | pb.TrimPartitionRequest) -> list[str]:
-        members = sorted(self._replica(request.partition).members.members)
+        members = sorted(self._log.group(request.partition).members.members)
         if request.node and request.node not in members:
             hosts = ", ".join(members)
             raise InvalidRequest(f"node: {request.node[:80]!r} does not host partition {request.partition}; {hosts} do")
@@ -157,7 +156,7 @@ class ReplicaMaintenance:
         The other replicas must retain the entries that it lacks. A member that is down gets a snapshot later if
         necessary.
         """
-        replica = self._replica(partition)
+        replica = self._log.group(partition)
         try:
             progress = replica.member_progress()
         except NotLeader as error:
@@ -194,7 +193,7 @@ class ReplicaMaintenance:
         return pb.ReplicaDigest(node=self._name, index=found.index, rows=found.rows, digest=found.digest)
 
     async def _trim_local(self, partition: int, up_to_index: int) -> pb.ReplicaTrim:
-        snapshot_index, replica = self._processor(partition).durable_index, self._replica(partition)
+        snapshot_index, replica = self._processor(partition).durable_index, self._log.group(partition)
         from_index, up_to = replica.first_index, replica.trim_limit(min(up_to_index, snapshot_index))
         freed_bytes = replica.trim_now(up_to)
         deadline = time.monotonic() + TRIM_SECONDS_MAX
@@ -216,9 +215,6 @@ class ReplicaMaintenance:
         if processor is None:
             raise Unavailable(f"{self._name} does not host partition {partition} at present")
         return processor
-
-    def _replica(self, partition: int) -> Replica:
-        return self._log.group(partition)
 
 
 async def _result_or_failure(

@@ -11,7 +11,7 @@ import json
 import logging
 import re
 from collections.abc import Iterable
-from functools import cache, partial
+from functools import cache
 from typing import Any
 
 import grpc
@@ -122,12 +122,8 @@ class Rest:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         if method == "GET":
-            responder.on_disconnect = partial(_cancel, task)
+            responder.on_disconnect = task.cancel
         return True
-
-
-def _cancel(task: asyncio.Task[None]) -> None:
-    task.cancel()
 
 
 async def _respond(request: RestRequest, responder: Responder, path: str) -> None:

@@ -105,7 +105,7 @@ class EventStream:
         self._loop = asyncio.get_running_loop()
         self._silence: asyncio.TimerHandle | None = None
         task = self._loop.create_task(self._run(ingress, offset, authorize))
-        responder.on_disconnect = lambda: _cancel(task)
+        responder.on_disconnect = task.cancel
 
     async def _run(self, ingress: Ingress, offset: int, authorize: Callable[[], Awaitable[Caller]]) -> None:
         responder = self._responder
@@ -142,10 +142,6 @@ class EventStream:
         if self._silence is not None:
             self._silence.cancel()
         self._silence = None if seconds is None else self._loop.call_later(seconds, self._write, b":\n\n")
-
-
-def _cancel(task: asyncio.Task[None]) -> None:
-    task.cancel()
 
 
 def _event(part: StreamPart) -> bytes:

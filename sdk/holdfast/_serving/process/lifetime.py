@@ -83,7 +83,7 @@ class Lifetime:
     async def run(self, steps: StepExecutor) -> int:
         """Wait for a reason to stop the started endpoint, and stop it. Return the exit status."""
         refusal = asyncio.create_task(self._wait_refused())
-        reasons = [refusal, asyncio.create_task(self._wait_for_signal())]
+        reasons: list[asyncio.Task[object]] = [refusal, asyncio.create_task(self._signalled.wait())]
         if self._options.calls_max is not None:
             reasons.append(asyncio.create_task(self._retire_after_calls(self._options.calls_max)))
         if self._options.memory_bytes_max is not None:
@@ -119,9 +119,6 @@ class Lifetime:
         if self._signalled.is_set():
             os._exit(1)  # A second signal stops the process immediately.
         self._signalled.set()
-
-    async def _wait_for_signal(self) -> None:
-        await self._signalled.wait()
 
     async def _wait_refused(self) -> None:
         if await self._endpoint.wait_refused() is None:  # It is no worker, or it is draining.

@@ -9,9 +9,7 @@ from __future__ import annotations
 import hashlib
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterator
-from typing import Any, Protocol, TypeVar
-
-import msgspec
+from typing import Any, TypeVar
 
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.tables import (
@@ -20,7 +18,6 @@ from holdfast_partition_processor.model.tables import (
     INVOCATIONS,
     JOURNAL,
     Frame,
-    Storage,
     Table,
     TableReader,
     TablesDigest,
@@ -126,51 +123,6 @@ def digest(storage: TableReader) -> str:
     return state.hexdigest()
 
 
-# ------------------------------------------------------------ snapshots
-
-Rows = list[tuple[bytes, bytes, bytes]]  # group, sub, encoded row
-
-
-class _Copy(msgspec.Struct, array_like=True):
-    """The content of a snapshot: the rows of all tables after entry ``applied_index``."""
-
-    applied_index: int
-    tables: dict[str, Rows]
-
-
-def encode_tables(storage: Storage, applied_index: int) -> bytes:
-    """Return a snapshot of all rows, which are the state after entry ``applied_index``."""
-    tables: dict[str, Rows] = {}
-    for table in ALL_TABLES:
-        encode = table.encoder().encode
-        tables[table.name] = [
-            (group, sub, encode(row))
-            for group in storage.scan_groups(table, b"")
-            for sub, row in storage.scan(table, group)
-        ]
-    return msgspec.msgpack.encode(_Copy(applied_index, tables))
-
-
-def decode_tables(data: bytes, storage: Storage) -> int:
-    """Load a snapshot into an empty ``storage``, and return its last entry's index. Raises msgspec.DecodeError."""
-    copy = msgspec.msgpack.decode(data, type=_Copy)
-    for table in ALL_TABLES:
-        decode = table.decoder().decode
-        for group, sub, row in copy.tables.get(table.name, []):
-            storage.put(table, group, sub, decode(row))
-    return copy.applied_index
-
-
-class SnapshotFiles(Protocol):
-    """The file system in which a `MemoryStore` stores its snapshots."""
-
-    def write(self, path: str, data: bytes) -> None:
-        """Create or replace the file at ``path``."""
-
-    def read(self, path: str) -> bytes:
-        """Return the content of the file at ``path``."""
-
-
 class _MemoryView(MemoryStorage):
     """A copy of all rows, which another thread can read safely."""
 
@@ -203,7 +155,7 @@ class _MemoryView(MemoryStorage):
 
 
 class MemoryStore(MemoryStorage):
-    """Implements `write_back.Store` without a file. Snapshots work only if ``files`` is given."""
+    """Implements `write_back.Store` without a file. It can neither take nor install a snapshot."""
 
     time_ms = 0
     pending_bytes = 0
@@ -212,13 +164,12 @@ class MemoryStore(MemoryStorage):
     is_migrating = False
     file_bytes = 0
 
-    def __init__(self, files: SnapshotFiles | None = None) -> None:
+    def __init__(self) -> None:
         super().__init__()
         self.durable_index = 0
         self.on_durable: Callable[[int], None] | None = None
         self.on_error: Callable[[StoreFull | StoreFailed], None] | None = None
         self.failure: StoreFull | StoreFailed | None = None
-        self._files = files
 
     def write_back(self, applied_index: int) -> None:
         """Do nothing; there is no file."""
@@ -232,20 +183,10 @@ class MemoryStore(MemoryStorage):
     def take_snapshot(
         self, path: str, applied_index: int, done: Callable[[int | None, BaseException | None], None]
     ) -> None:
-        if self._files is None:
-            done(None, StoreError("this store has no files for snapshots"))
-            return
-        self._files.write(path, encode_tables(self, applied_index))
-        done(applied_index, None)
+        done(None, StoreError("this store has no files for snapshots"))
 
     async def install_snapshot(self, path: str, index: int) -> None:
-        if self._files is None:
-            raise StoreError("this store has no files for snapshots")
-        fresh = MemoryStorage()
-        found = decode_tables(self._files.read(path), fresh)
-        if found != index:
-            raise StoreError(f"{path} holds the state after entry {found}, not {index}")
-        self._tables = fresh._tables
+        raise StoreError("this store has no files for snapshots")
 
     async def digest(self) -> TablesDigest:
         return TablesDigest(self.durable_index, 0, digest(self))

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from holdfast_partition_processor.model.tables import LOCKS, META, STATE, Lock
-from holdfast_partition_processor.tables.memory_store import MemoryStore, digest
+from holdfast_partition_processor.tables.memory_store import digest
 from holdfast_partition_processor.tables.store import (
     LmdbStore,
     StoreCorrupted,
@@ -23,6 +23,7 @@ from holdfast_partition_processor.tables.store import (
 from holdfast_partition_processor.tables.write_back import WriteBackOptions, WriteBackScheduler
 from tests.partition_processor.leader.fakes import FakeLog, invoke, loop_iterations
 from tests.partition_processor.leader.fixture import Fixture, leading
+from tests.partition_processor.tables.memory_snapshots import SnapshottingStore
 
 SMALL_MAP = StoreOptions(map_bytes_initial=256 * 1024)
 
@@ -229,17 +230,6 @@ async def test_a_failed_snapshot_does_not_affect_the_store(pair: Pair, monkeypat
 # ------------------------------------------------------------ the processor
 
 
-class Files:
-    def __init__(self) -> None:
-        self.content: dict[str, bytes] = {}
-
-    def write(self, path: str, data: bytes) -> None:
-        self.content[path] = data
-
-    def read(self, path: str) -> bytes:
-        return self.content[path]
-
-
 async def copied(source: Fixture, path: str) -> int:
     done: asyncio.Future[int | None] = asyncio.get_running_loop().create_future()
     source.processor.take_snapshot(path, lambda index, error: done.set_result(index))
@@ -253,13 +243,13 @@ async def installed(target: Fixture, path: str, index: int) -> BaseException | N
 
 
 async def test_a_processor_continues_after_an_installed_snapshot() -> None:
-    files = Files()
-    source = leading(MemoryStore(files))
+    files: dict[str, bytes] = {}
+    source = leading(SnapshottingStore(files))
     source.processor.submit(invoke(1))
     await source.commit()
     index = await copied(source, "snapshot")
     assert index == source.processor.applied_index
-    target = Fixture(MemoryStore(files))
+    target = Fixture(SnapshottingStore(files))
     assert await installed(target, "snapshot", index) is None
     assert target.processor.applied_index == index
     assert digest(target.store) == digest(source.store)
@@ -271,9 +261,9 @@ async def test_a_processor_continues_after_an_installed_snapshot() -> None:
 
 
 async def test_a_snapshot_that_can_not_be_read_is_reported_and_changes_nothing() -> None:
-    files = Files()
-    target = Fixture(MemoryStore(files))
-    source = leading(MemoryStore(files))
+    files: dict[str, bytes] = {}
+    target = Fixture(SnapshottingStore(files))
+    source = leading(SnapshottingStore(files))
     index = await copied(source, "snapshot")
     error = await installed(target, "snapshot", index + 1)
     assert isinstance(error, StoreError)

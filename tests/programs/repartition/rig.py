@@ -22,8 +22,9 @@ from holdfast_partition_processor.machine.repartition import deliver_messages
 from holdfast_partition_processor.machine.retention.kept_failures import total_bytes
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.simulation.queue_checks import queue_faults
-from holdfast_partition_processor.tables.memory_store import MemoryStorage, MemoryStore, decode_tables, encode_tables
+from holdfast_partition_processor.tables.memory_store import MemoryStorage, MemoryStore
 from holdfast_partition_processor.tables.store import LmdbStore
+from tests.partition_processor.tables.memory_snapshots import decode_tables, encode_tables
 from tests.programs.pairs.rig import Rig
 
 PARTITIONS_MAX = 18

@@ -27,8 +27,7 @@ from holdfast_partition_processor.model.cluster.division import Family
 from holdfast_partition_processor.model.cluster.history import start_new_history
 from holdfast_partition_processor.model.ids import partition_of_id
 from holdfast_partition_processor.model.invocation import Status
-from holdfast_partition_processor.model.limits.flow import FailureHandler, Flow
-from holdfast_partition_processor.tables.memory_store import MemoryStorage, decode_tables, encode_tables
+from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.admin_pb2 import BackupStatus
@@ -37,6 +36,7 @@ from holdfast_proto.journal.framing import HEADER_BYTES
 from holdfast_proto.journal.framing import MessageType as M
 from holdfast_proto.names.identifiers import encode_invocation_id
 from holdfast_proto.names.scratch import SCRATCH, folder_name
+from tests.partition_processor.tables.memory_snapshots import decode_tables, encode_tables
 from tests.programs.repartition.rig import rows_of
 
 HOUR_MS = 3_600_000

@@ -27,6 +27,7 @@ from holdfast_partition_processor.model.cluster.division import Family
 from holdfast_partition_processor.model.cluster.history import start_new_history
 from holdfast_partition_processor.model.ids import partition_of_id
 from holdfast_partition_processor.model.invocation import Status
+from holdfast_partition_processor.model.limits.flow import FailureHandler, Flow
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb

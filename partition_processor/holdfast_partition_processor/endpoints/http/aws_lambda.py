@@ -54,8 +54,6 @@ NOT_READY = frozenset(
 )  # fmt: skip
 """Errors of Invoke, other than 429, by which Lambda reports that it can't start the function yet."""
 
-"""Region, URL and body of an Invoke; returns the headers to send. Blocks when credentials have to be renewed."""
-
 
 class Aws:
     """Holds the node's AWS credentials, and creates the `Function` for an ARN."""

@@ -11,7 +11,7 @@ from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.invoker.attempt.attempt_failure import FIXED_DELAY
 from holdfast_partition_processor.leader.leadership import LeaderDuties
 from holdfast_partition_processor.leader.tracking.retry_on_reconnect import RetryOnReconnect
-from holdfast_partition_processor.leader.tracking.stalled import PERSISTENT_FAILURES_MIN, StalledInvocations
+from holdfast_partition_processor.leader.tracking.stalled import StalledInvocations
 from holdfast_partition_processor.model.command import (
     AttemptFailed,
     Deployment,
@@ -93,7 +93,8 @@ async def test_failing_and_paused_invocations_are_counted_until_they_progress():
     await submit(f, failed(1, 1, Pause()), failed(2, 1, Retry(9_000)))
     assert f.counts() == (1, 1, 0)
     started = f.stalled.handlers[HANDLER].failing[invocation_id(2)]
-    for attempt in range(2, PERSISTENT_FAILURES_MIN + 1):
+    documented_failures = 5
+    for attempt in range(2, documented_failures + 1):
         f.now_ms += 10_000
         due = f.processor.invocation(invocation_id(2)).next_retry_ms
         await submit(f, TimerFired(due, b"\x02" + invocation_id(2) + (attempt - 1).to_bytes(4, "big")))
@@ -102,7 +103,7 @@ async def test_failing_and_paused_invocations_are_counted_until_they_progress():
     assert f.counts() == (1, 0, 1)
     assert f.stalled.handlers[HANDLER].failing_persistently[invocation_id(2)] == started
     due = f.processor.invocation(invocation_id(2)).next_retry_ms
-    await submit(f, TimerFired(due, b"\x02" + invocation_id(2) + PERSISTENT_FAILURES_MIN.to_bytes(4, "big")))
+    await submit(f, TimerFired(due, b"\x02" + invocation_id(2) + documented_failures.to_bytes(4, "big")))
     attempt = f.processor.invocation(invocation_id(2)).attempt
     done = output(type("Started", (), {"invocation": f.processor.invocation(invocation_id(2))}))
     assert done.attempt == attempt

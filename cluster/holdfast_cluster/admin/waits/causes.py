@@ -40,7 +40,7 @@ from holdfast_proto.names.namespaces import namespace_of
 PERMITS_MAX = 10
 """Limit on the permits listed for one invocation."""
 WAITING_UPDATES_MAX = 5
-"""Limit on the updates listed for one run. The last one stands for the others too."""
+"""Limit on the updates listed for one run. The last one that is listed says how many more there are."""
 INBOX_COUNTED_MAX = 1_000
 """Limit on the rows of an inbox that are read to count the calls ahead of one."""
 _NEEDS_NO_APP = (Status.SCHEDULED, Status.INBOXED, Status.LIMITED, Status.SUSPENDED)
@@ -92,7 +92,7 @@ def causes_of(row: Invocation, storage: TableReader, known: Circumstances) -> It
 def waiting_updates(run: Invocation, storage: TableReader) -> list[Cause]:
     """Return the remarks on the updates that a run has not answered, such as a second click on an approval."""
     rows = (storage.get(t.INVOCATIONS, b"", t.sortable_id(each)) for each in run.updates)
-    waiting = [row for row in rows if row is not None and row.is_waiting_update]  # The list keeps killed ones.
+    waiting = [row for row in rows if row is not None and row.is_waiting_update]  # Some may have been killed.
     listed = [
         Cause(
             kind=Cause.WAITING_UPDATE,
@@ -116,7 +116,7 @@ def _leading_to(kind: Cause.Kind.ValueType, since_ms: int, other: bytes, *, coun
 def _with_failure(cause: Cause, row: Invocation) -> Cause:
     if row.last_failure is not None:
         cause.failure_code = row.last_failure.failure.code
-        cause.detail = row.last_failure.failure.message  # The invoker has bounded it, and its end may be the advice.
+        cause.detail = row.last_failure.failure.message  # Not shortened, because it may end with advice.
     return cause
 
 
@@ -178,7 +178,7 @@ def _status_causes(row: Invocation, storage: TableReader, known: Circumstances) 
 
 
 def _pause(row: Invocation, storage: TableReader) -> Cause:
-    """Return the cause for a paused invocation. An operator's pause shows the last failure only if it is a mismatch."""
+    """Return the cause for a paused invocation. An operator's pause shows no failure but a journal mismatch."""
     kind = Cause.PAUSED_BY_OPERATOR if row.pause_requested else Cause.PAUSED
     mismatched_entry = entry_of_failure(row, storage)
     cause = Cause(kind=kind, since_ms=row.status_ms, number=mismatched_entry, name=_failing_step(row))
@@ -186,7 +186,7 @@ def _pause(row: Invocation, storage: TableReader) -> Cause:
 
 
 def _failing_step(row: Invocation) -> str:
-    """Return the name of the step whose failure is the invocation's last, unless it has gone on since."""
+    """Return the name of the step that has failed last, unless the invocation has made progress since."""
     last = row.last_failure
     is_failing = row.retry_count > row.unreached or any(each.failures for each in row.failed_steps)
     return last.related_name if last is not None and is_failing and last.related_type == MessageType.RUN else ""

@@ -1,4 +1,7 @@
-"""Reports the failures of an attempt to the log, to observers and to the node, as its ``on_max_attempts`` requires."""
+"""Reports the failures of an attempt to the log, to observers and to the node, as its ``on_max_attempts`` requires.
+
+`diagnostics.job_errors` logs the further failures that only a job has.
+"""
 
 from __future__ import annotations
 

@@ -3,7 +3,9 @@
 A *run* is one call of the framework's runner in a handler. The framework passes each function a *wrapper*, with the
 user's own object as ``context`` and the tokens used so far as ``usage``. A function may change both, but a replay does
 not call it. So a step works on a copy, and records its changes with its result. The handler then applies that record to
-the real wrapper, in the first attempt as in a replay. `Shared` copies and compares the user's object.
+the real wrapper, in the first attempt as in a replay.
+
+`Shared` tracks the user's object. A `Loan` is the handler's side of one step's use of it, and a `Draft` the step's.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ from holdfast.agents._steps import AgentSteps, Call, record
 Wrapper = TypeVar("Wrapper", bound=RunContextWrapper[Any])
 
 DETAIL_RULES = 5
-"""The version of the SDK's rules (`journal.rules`) from which steps record their usage and a session's limit on its
+"""Since this version of the SDK's rules (`journal.rules`), steps record their usage and a session's limit on its
 history, and a streamed run yields more events. An invocation that began under earlier rules keeps them."""
 
 IS_IN_TOOL: ContextVar[bool] = ContextVar("holdfast_is_in_agent_tool", default=False)
@@ -45,7 +47,7 @@ class AgentRun:
     def __init__(self, steps: AgentSteps, default_provider: ModelProvider) -> None:
         self.steps = steps
         self.scope = Scope(steps.ctx)
-        """The run's claims on the MCP servers that it uses."""
+        """Decides which MCP sessions the run's steps use, and when they end."""
         self.default_provider = default_provider
         """The provider of models that are given by name, if there is no ``run_config``."""
         self.failures = FailureLatch()

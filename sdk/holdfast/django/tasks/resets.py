@@ -4,10 +4,10 @@ A task has a *record* in Django's database, and its *own invocation*, whose idem
 *reset* runs that invocation again under the same id. It may *reopen* the failed record, which makes it ready again.
 A *restart* is a copy under another id. It may not reopen the record, because its transactions would commit again.
 
-A task's exception is the result of a step, so the reset finds no failed step to cut at, and keeps the whole journal.
-The handler replays these *kept commands* up to the failure, and then takes a checkpoint instead of failing. A cut
-before the task's step was rejected for two reasons: it renews the references of transaction steps, and a worker of
-0.7.0 would report a success without calling the task.
+A reset usually drops the journal from the failed step on. But the step that calls a task succeeds, and returns the
+task's exception as a value. So the reset keeps the whole journal. The handler replays these *kept commands* up to the
+failure, and then takes a checkpoint instead of failing. Dropping the task's step was rejected for two reasons. Its
+transactions would get new ids and commit again, and a worker of 0.7.0 would report a success without calling the task.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from holdfast_proto.names.namespaces import qualify
 from holdfast_proto.protocol_pb2 import RunCommandMessage
 
 REOPENED = '"reopened"'
-"""Marks a reopened record, as its return value, until it finishes again. Django shows that only after a success."""
+"""Marks a reopened record, as its return value, until it finishes again. Django shows no failed task's value."""
 
 
 class RestartRefused(TerminalError):
@@ -47,7 +47,7 @@ class Run:
         self._own_id = idempotent_id(service, None, invocation.handler, request.id)
         self.is_restart = invocation.raw_id != self._own_id
         self._kept_commands = resets[-1].commands if resets and not self.is_restart else 0
-        if resets and not isinstance(request, ResetProgress):  # No checkpoint has saved the failed run's seed yet.
+        if resets and not isinstance(request, ResetProgress):  # Keep the seed from which transactions get their ids.
             request = ResetProgress(**asdict(request), seed=invocation.random_seed)
         self.progress = request
         self.reset = request if isinstance(request, ResetProgress) and not self.is_restart else None

@@ -74,6 +74,13 @@ async def test_every_request_waits_for_a_busy_store_and_the_command_says_so_once
     assert len(keys_of(cloud, "verified")) == (command == "verify")
 
 
+async def test_a_verification_does_not_wait_for_a_store_that_refuses_only_its_note(cloud, monkeypatch):
+    monkeypatch.setattr(busy_store, "BUSY_SECONDS_MAX", 1)
+    cloud.intercept = lambda request: (503, SLOW_DOWN) if request.command == "PUT" else None
+    result = await run("verify")
+    assert (result.code, "won't learn" in result.err, cloud.requests.count("PUT")) == (0, True, 1), result
+
+
 async def test_json_gets_no_notice(cloud):
     cloud.intercept = refusing(1, 503)
     result = await run("restore", "--json")

@@ -260,10 +260,12 @@ def _verify(url: str | None, address: str, timeout_s: float, *, every_object: bo
 
 def _note(write: Callable[[], None]) -> bool:
     """Write the result of a verification into the archive, and return whether that was possible."""
+    from holdfast_cluster.core.backup.busy_store import patient_only_after_waits
     from holdfast_cluster.core.backup.object_store import BackupError
 
     try:
-        write()
+        with patient_only_after_waits():
+            write()
     except BackupError as error:
         click.echo(printable(f"warning: the cluster won't learn of this verification: {error}"), err=True)
         return False

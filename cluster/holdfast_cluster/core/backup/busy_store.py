@@ -33,6 +33,7 @@ class Patience:
         self._notify = notify
         self._busy_since = inf
         self._notified_at = -inf
+        self.has_waited = False
 
     @contextmanager
     def applied(self) -> Iterator[None]:
@@ -59,7 +60,7 @@ class Patience:
 
     def _note_refusal(self, error: StoreBusy) -> None:
         """Raises StoreBusy if the time is used up."""
-        now = time.monotonic()
+        self.has_waited, now = True, time.monotonic()
         self._busy_since = min(self._busy_since, now)
         if now - self._busy_since >= BUSY_SECONDS_MAX:
             message = f"{error}; the store has been busy for {now - self._busy_since:.0f} s"
@@ -74,6 +75,17 @@ _CURRENT: ContextVar[Patience | None] = ContextVar("holdfast_patience", default=
 
 def current_patience() -> Patience | None:
     return _CURRENT.get()
+
+
+@contextmanager
+def patient_only_after_waits() -> Iterator[None]:
+    """Let optional requests wait only if earlier ones had to. A store that refuses only those may never serve them."""
+    patience = _CURRENT.get()
+    token = _CURRENT.set(patience if patience is not None and patience.has_waited else None)
+    try:
+        yield
+    finally:
+        _CURRENT.reset(token)
 
 
 def patiently(request: Callable[[], T]) -> T:

@@ -144,8 +144,9 @@ async def test_one_node_announces_for_all_and_the_last_one_needs_no_quorum(tmp_p
             for_earlier_release = await nodes[0].core.others.call(last.name, TROUBLES_OF_NODE, b"")
             assert not for_earlier_release.troubles
 
-            copy = last.base.directory / announcer.FILE_NAME
-            await until(lambda: copy.exists() and "certificate_expiring" in copy.read_text())
+            # While the two stop, either may announce for a moment, so all three need the record.
+            copies = [node.base.directory / announcer.FILE_NAME for node in nodes]
+            await until(lambda: all(copy.exists() and "certificate_expiring" in copy.read_text() for copy in copies))
             await asyncio.gather(nodes.pop(0).stop(), nodes.pop(0).stop())
             await until(lambda: receiver.lines("ERROR no_leader"))
     finally:

@@ -238,9 +238,30 @@ def test_long_names_leave_the_reset_whole_and_safe_to_paste(handler):
     assert not re.search(r"[<>&!$\\]", command)
 
 
-def test_one_message_has_the_resets_of_two_handlers():
-    both = [trouble(handler, failed_step="deliver", since_ms=10**12) for handler in ("welcome", "run")]
-    assert announcer._message("shop", both, []).count("--on auto`") == 2
+@pytest.mark.parametrize(("handlers", "resets"), [(2, 1), (4, 0)])
+def test_a_reset_takes_only_the_room_that_the_lines_of_other_handlers_leave(handlers, resets):
+    failing = [trouble(f"handler{number}", failed_step="deliver", since_ms=10**12) for number in range(handlers)]
+    message = announcer._message("shop", failing, [])
+    assert message.count("mostly_failing:") == handlers
+    assert message.count("--on auto`") == resets
+    assert message.count(announcer.INSTEAD_OF_COMMAND) == handlers - resets
+    assert len(message) <= 3_000
+
+
+@pytest.mark.parametrize("verb", ["kill", "cancel"])
+async def test_a_copy_that_is_withdrawn_before_it_runs_takes_nothing_over(mails, verb):
+    [original] = await mails.play("ann", "nothing")
+    assert (await mails.live.cli("services", "pause", "mail")).code == 0
+    [copy] = (await mails.live.cli("invocations", "restart", original, "--json")).json["new_ids"].values()
+    assert (await mails.live.cli("invocations", verb, copy)).code == 0
+    await mails.run("services", "resume", "mail")
+    assert (await mails.repair("ann"))[1] == {"ann": 1}
+
+
+@pytest.mark.parametrize(("story", "warns"), [("works, restart 0 works", False), ("restart 0 works", True)])
+async def test_only_the_restart_of_a_failed_run_warns_of_its_copy(mails, story, warns):
+    original, _ = await mails.play("ann", story)
+    assert (WARNING in (await mails.run("invocations", "restart", original)).err) == warns
 
 
 def test_no_condition_keeps_its_line_out_of_the_message():

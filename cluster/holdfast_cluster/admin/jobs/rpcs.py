@@ -68,6 +68,7 @@ LEFT_OUT_SECONDS_MAX = 5.0
 """How long a preview counts what a reset leaves out. The command line waits 10 s for all warnings."""
 RESTARTED_SECONDS_MAX = 2.0
 """How long a preview looks for restarts. The reset or restart of a single invocation waits for that too."""
+_HAS_NOT_SUCCEEDED = "(completion_result = 'success') IS NOT TRUE"
 STEPS_PER_PAGE_MAX = 100
 """Limit on the work for one page of items. With a filter, a page may be short and still have a successor."""
 REST_SECONDS = 0.002
@@ -174,14 +175,19 @@ class JobRpcs:
         return is_declared and group.handler == RUN_HANDLER
 
     async def _restart_warning(self, portions: Sequence[InvocationFilter], caller: Caller) -> str:
-        """Return the warning about the selected runs whose work another has taken over, or an empty text."""
+        """Return the warning about the selected runs whose work another has taken over, or an empty text.
+
+        Whoever repeats a success means to do its work again, perhaps every night, so that gets no warning.
+        """
         audited, count = AUDITED_RESTART if caller.payloads else "false", 0
         try:
             async with asyncio.timeout(RESTARTED_SECONDS_MAX):
                 has_copies = await self._may_have_copies(portions, caller)
                 condition = f"NOT {NOT_RESTARTED} OR {audited}" if has_copies else audited
                 for each in portions:
-                    narrowed = replace(each, where=(*each.where, "earlier_run_of IS NULL", condition))
+                    narrowed = replace(
+                        each, where=(*each.where, "earlier_run_of IS NULL", _HAS_NOT_SUCCEEDED, condition)
+                    )
                     count += (await self._select("count(*)", narrowed, caller))[0][0]
         except (AdminError, TimeoutError):
             return RESTARTS_UNKNOWN

@@ -43,6 +43,7 @@ from holdfast_cluster.core.troubles.kinds import (
 )
 from holdfast_cluster.core.troubles.webhook import NotDelivered, in_daemon_thread
 from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.notation.remedy import as_command
 from holdfast_proto.notation.text import one_line
 
 logger = logging.getLogger(__name__)
@@ -57,11 +58,12 @@ GATHER_MS_MAX = 20_000
 """A message waits until a round adds nothing to it, but no longer than this."""
 RETRY_MS = (5_000, 10_000, 20_000, 40_000, 80_000, 160_000, 300_000, 300_000)
 """The pauses between the attempts to deliver one message. After the last, only a further change is attempted."""
-TEXT_CHARACTERS_MAX = 3_500
-"""Enough for two resets. Slack advises at most 4,000, and the rest is left for the count of the omitted lines."""
+TEXT_CHARACTERS_MAX = 3_000
+"""Slack advises at most 4,000. The rest is left for the count of the omitted lines."""
 LINE_CHARACTERS_MAX = 1_000
 CONDITION_CHARACTERS_MAX = 1_500
 """A line may be longer by its repair's SQL condition, up to this length. Any line still fits into a message."""
+INSTEAD_OF_COMMAND = "the command that `holdfast status` shows"
 INSTEAD_OF_PAYLOADS = "(`holdfast status` has the details)"
 _ENDINGS = {
     Ending.WORKS: "works again: a call has succeeded, and none of those that failed is still retried or paused",
@@ -319,30 +321,54 @@ def _with_count(record: Record, counts: Mapping[str, stored_failures.Count] | No
 
 
 def _message(cluster: str, begun: Collection[pb.Trouble], ended: Collection[Record]) -> str:
-    """Return a line for each change, as many as fit. Each kind has its turn, so a flood of one hides no other."""
-    lines = [(f"{kind_name(each.kind)} begun", _begin_line(each)) for each in begun]
-    lines += [(f"{kind_name(each.key[0])} resolved", each.end_line) for each in ended]
+    """Return a line for each change, as many as fit. Each kind has its turn, so a flood of one hides no other.
+
+    A repair with a long SQL condition gets only the room that is left, so it hides no other line either.
+    """
+    changes = [(f"{kind_name(each.kind)} begun", _short_begin_line(each), _begin_line(each)) for each in begun]
+    changes += [(f"{kind_name(each.key[0])} resolved", each.end_line, each.end_line) for each in ended]
     turns, ranked = Counter[str](), []
-    for label, line in lines:
+    for label, short, whole in changes:
         turns[label] += 1
-        ranked.append((turns[label], label, line))
-    text, omitted = f"Holdfast cluster {cluster}:", Counter[str]()
-    for _, label, line in sorted(ranked, key=lambda each: each[0]):
-        if omitted or len(text) + len(line) > TEXT_CHARACTERS_MAX:
+        ranked.append((turns[label], label, short, whole))
+    text = f"Holdfast cluster {cluster}:"
+    room, shown, omitted = TEXT_CHARACTERS_MAX - len(text), [], Counter[str]()
+    for _, label, short, whole in sorted(ranked, key=lambda each: each[0]):
+        if omitted or len(short) > room:
             omitted[label] += 1
         else:
-            text += f"\n{line}"
+            room -= len(short) + 1
+            shown.append((short, whole))
+    for short, whole in shown:
+        line = whole if len(whole) - len(short) <= room else short
+        room -= len(line) - len(short)
+        text += f"\n{line}"
     counts = ", ".join(f"{count:,} {label}" for label, count in omitted.items())
     return f"{text}\nAnd {counts}; `holdfast status` lists the present ones." if omitted else text
 
 
 def _begin_line(trouble: pb.Trouble) -> str:
+    condition_characters = min(sum(map(len, trouble.repair.filter.where)), CONDITION_CHARACTERS_MAX)
+    return _cut(_announcement(trouble), LINE_CHARACTERS_MAX + condition_characters)
+
+
+def _short_begin_line(trouble: pb.Trouble) -> str:
+    """Return the line without the command of its repair, if that has an SQL condition."""
+    line = _announcement(trouble)
+    if trouble.repair.filter.where:
+        line = line.replace(f"`{as_command(trouble.repair)}`", INSTEAD_OF_COMMAND)
+    return _cut(line, LINE_CHARACTERS_MAX)
+
+
+def _announcement(trouble: pb.Trouble) -> str:
     shown = copy(trouble)
     if KINDS[shown.kind].quotes_payloads and shown.reason and shown.circumstance != pb.Trouble.BY_OPERATOR:
         shown.reason = INSTEAD_OF_PAYLOADS
         describe(shown)
-    line = f"{severity_name(shown).upper()} {kind_name(shown.kind)}: {shown.summary}. Remedy: {shown.remedy}"
-    condition_characters = min(sum(map(len, shown.repair.filter.where)), CONDITION_CHARACTERS_MAX)
-    cut = one_line(line, LINE_CHARACTERS_MAX + condition_characters)
+    return f"{severity_name(shown).upper()} {kind_name(shown.kind)}: {shown.summary}. Remedy: {shown.remedy}"
+
+
+def _cut(line: str, characters_max: int) -> str:
+    cut = one_line(line, characters_max)
     before, start, command = cut.rpartition("`holdfast ")
     return f"{before}…" if start and "`" not in command else cut  # A part of a command would select more.

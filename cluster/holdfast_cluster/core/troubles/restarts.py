@@ -8,6 +8,8 @@ piece of work, for as long as the copies are stored. Only one of those runs stan
    So the descendants of a success rank like one: they are new work, which only a later run takes over.
 3. Otherwise it is the newest run. A reset renews ``created_at``.
 
+A copy that was killed or cancelled before its first command has taken nothing over, and does not count.
+
 A column would be shorter, but a node of 0.9.0 would refuse a remedy that names it. The text has no < or >, which the
 webhook escapes, and no ! or $, which a shell would read.
 """
@@ -21,6 +23,7 @@ _IS_TASK = (
     f"(target_handler_name = '{RUN_HANDLER}' AND json_extract(attributes, '{ID_ATTRIBUTE}') = idempotency_key) IS TRUE"
 )
 """A Django task's own invocation always stands for its work, since its copies only fail."""
+_IS_WITHDRAWN = f"({IS_COPY} AND journal_size = 1 AND detailed_status IN ('killed', 'cancelled'))"
 
 
 def not_restarted(handler: str) -> str:
@@ -40,7 +43,8 @@ def not_restarted(handler: str) -> str:
         "WHERE completion_result = 'failure' AND earlier_run_of IS NOT NULL "
         "UNION SELECT c.p, f.id FROM f JOIN c ON c.id = f.p), "
         f"r AS (SELECT id, created_at t, completion_result e, resets = 0 AND NOT {IS_COPY} call{task} "
-        f"FROM sys_invocation WHERE id IN (SELECT id FROM f) UNION SELECT p{nulls} FROM c WHERE p = '') "
+        f"FROM sys_invocation WHERE id IN (SELECT id FROM f) AND {_IS_WITHDRAWN} IS NOT TRUE "
+        f"UNION SELECT p{nulls} FROM c WHERE p = '') "
         f"SELECT id FROM (SELECT id, rank() OVER (PARTITION BY p ORDER BY {task_first}calls DESC, call, "
         "e = 'failure' AND s IS NULL NULLS FIRST, t DESC, id) n FROM (SELECT *, sum(call::int) OVER (PARTITION BY p "
         "ORDER BY t) calls FROM f JOIN r USING (id) LEFT JOIN (SELECT DISTINCT f.id, 1 s FROM f JOIN r ON r.id = p "

@@ -20,7 +20,12 @@ CHANGES_METADATA = "holdfast.inputs_changed"
 """Metadata of a version: for each ``service/handler`` whose input has ever changed, when it last did, as JSON.
 
 Each version inherits it, because the version that made the change may be removed while calls from before still wait.
-A canary moves the times of its own changes forward when it takes over; see `redated_canaries`.
+"""
+TAKEN_OVER_METADATA = "holdfast.inputs_taken_over"
+"""Like `CHANGES_METADATA`, but when the canary that made the change took over; see `redated_canaries`.
+
+Only delayed sends use it. With one date for both, an invalid call that was queued during the canary would seem to
+precede the change once a later version has inherited the date, and would wait instead of getting 400.
 """
 REVERT_MS = 7 * 24 * 3_600_000
 """A release that takes back a change of a type within this time is treated like a rollback."""
@@ -78,6 +83,12 @@ def changed_at_ms(deployment: Deployment, service: str, handler: str) -> int:
     return times_in(deployment, CHANGES_METADATA).get(f"{service}/{handler}", 0)
 
 
+def in_effect_at_ms(deployment: Deployment, service: str, handler: str) -> int:
+    """Return the time of `changed_at_ms` or, if a canary made the change, when that canary took over."""
+    taken_over_ms = times_in(deployment, TAKEN_OVER_METADATA).get(f"{service}/{handler}", 0)
+    return max(changed_at_ms(deployment, service, handler), taken_over_ms)
+
+
 def times_in(deployment: Deployment, key: str) -> Mapping[str, int]:
     """Return the times, by name, that a version has in its metadata under ``key``."""
     return _decode(dict(deployment.metadata).get(key, "{}"))
@@ -102,6 +113,7 @@ def changes_metadata(
     The input of a version that was rolled back counts too, since the new version lets that one be removed.
     """
     changes: dict[str, int] = {}
+    taken_over: dict[str, int] = {}
     for service in services:
         if (old := in_use.get(service.name)) is None:
             continue
@@ -111,7 +123,9 @@ def changes_metadata(
             is_changed = any(_inputs_of(each, (service.name, handler.name)) - {input_of(handler)} for each in recent)
             if at_ms := now_ms if is_changed else changed_at_ms(old.deployment, service.name, handler.name):
                 changes[f"{service.name}/{handler.name}"] = at_ms
-    return _as_metadata(changes)
+                if (later_ms := in_effect_at_ms(old.deployment, service.name, handler.name)) > at_ms:
+                    taken_over[f"{service.name}/{handler.name}"] = later_ms
+    return (*_as_metadata(CHANGES_METADATA, changes), *_as_metadata(TAKEN_OVER_METADATA, taken_over))
 
 
 def redated_canaries(
@@ -126,23 +140,25 @@ def redated_canaries(
     after = uses_of(replace(row, use=uses.get(id, row.use)) for id, row in deployments.items())
     for row in (each for each in deployments.values() if each.use.share < FULL_SHARE):
         is_promoted = uses.get(row.id, row.use).share >= FULL_SHARE
-        changes = dict(times_in(row, CHANGES_METADATA))
+        changes = dict(times_in(row, TAKEN_OVER_METADATA))
         for service in row.services:
             old, new = before[service.name].in_use.deployment, after[service.name].in_use.deployment
             if is_promoted or old.id != row.id == new.id:
                 changes |= _own_changes(row, old, service, now_ms)
-        if changes != times_in(row, CHANGES_METADATA):
-            yield replace(row, metadata=tuple(dict((*row.metadata, *_as_metadata(changes))).items()))
+        if changes != times_in(row, TAKEN_OVER_METADATA):
+            metadata = dict((*row.metadata, *_as_metadata(TAKEN_OVER_METADATA, changes)))
+            yield replace(row, metadata=tuple(metadata.items()))
 
 
 def _own_changes(canary: Deployment, old: Deployment, service: Service, now_ms: int) -> Iterator[tuple[str, int]]:
     """Yield the new time of each change that a canary has not inherited. ``old`` was in use until now."""
     for handler in service.handlers:
         names = service.name, handler.name
-        if (at_ms := changed_at_ms(canary, *names)) >= canary.created_at_ms:
+        if changed_at_ms(canary, *names) >= canary.created_at_ms:
+            at_ms = in_effect_at_ms(canary, *names)
             is_in_effect = old.id != canary.id and input_of(handler) in _inputs_of(old, names)
-            yield "/".join(names), max(at_ms, changed_at_ms(old, *names) if is_in_effect else now_ms)
+            yield "/".join(names), max(at_ms, in_effect_at_ms(old, *names) if is_in_effect else now_ms)
 
 
-def _as_metadata(changes: Mapping[str, int]) -> tuple[tuple[str, str], ...]:
-    return ((CHANGES_METADATA, msgspec.json.encode(changes).decode()),) if changes else ()
+def _as_metadata(key: str, changes: Mapping[str, int]) -> tuple[tuple[str, str], ...]:
+    return ((key, msgspec.json.encode(changes).decode()),) if changes else ()

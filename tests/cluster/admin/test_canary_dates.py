@@ -8,9 +8,10 @@ from collections.abc import Awaitable, Callable
 import pytest
 from msgspec.structs import replace
 
+from holdfast_cluster.admin.deployments.view import deployment_message
 from holdfast_cluster.core.routing.admin_error import Unavailable
 from holdfast_log.types import NotLeader
-from holdfast_partition_processor.catalog.input_changes import CHANGES_METADATA, changed_at_ms
+from holdfast_partition_processor.catalog.input_changes import TAKEN_OVER_METADATA, in_effect_at_ms
 from holdfast_partition_processor.catalog.presence import PROMOTION_MS_MAX, Presence
 from holdfast_partition_processor.catalog.worker_versions import WorkerOffer
 from holdfast_partition_processor.invoker.attempt.attempt_opening import _has_foreign_input
@@ -59,7 +60,7 @@ def row(node: MemoryNode, version: str) -> Deployment:
 
 
 def date(node: MemoryNode, version: str, handler: str = "remind") -> int:
-    return changed_at_ms(row(node, version), "mails", handler)
+    return in_effect_at_ms(row(node, version), "mails", handler)
 
 
 @pytest.fixture
@@ -99,7 +100,7 @@ async def test_a_promotion_dates_the_own_changes_and_nothing_else(
     assert (promoted.use.share, date(node, "v2")) == (FULL_SHARE, promoted_ms)
     assert date(node, "v2", "greet") == row(node, "v1").created_at_ms
     assert replace(promoted, use=canary.use, metadata=canary.metadata) == canary
-    assert {**dict(promoted.metadata), CHANGES_METADATA: ""} == {**dict(canary.metadata), CHANGES_METADATA: ""}
+    assert {**dict(promoted.metadata), TAKEN_OVER_METADATA: ""} == {**dict(canary.metadata), TAKEN_OVER_METADATA: ""}
 
     await ramp(node, "v2")
     await start(node, "v3", greet="string", remind="string")
@@ -179,13 +180,31 @@ async def test_a_crash_between_the_commands_leaves_a_canary_that_is_dated_when_i
     assert await promote(node) == date(node, "v2")
 
 
-@pytest.mark.parametrize("is_delayed", [False, True])
-async def test_of_the_sends_from_during_the_canary_only_a_delayed_one_may_wait(
-    node: MemoryNode, canary: Deployment, is_delayed: bool
+@pytest.mark.parametrize("version", ["v2", "v3"])
+async def test_of_the_calls_from_during_the_canary_only_a_delayed_send_of_a_changed_handler_may_wait(
+    node: MemoryNode, canary: Deployment, version: str
 ) -> None:
-    sent_ms = an_hour_later(node)
-    id = node.invoke(1, "mails", "remind", at_ms=sent_ms + 2 * HOUR_MS if is_delayed else 0)
+    due_ms = an_hour_later(node) + 9 * HOUR_MS
+    ids = {
+        "delayed": node.invoke(1, "mails", "remind", at_ms=due_ms),
+        "queued": node.invoke(2, "mails", "remind"),
+        "delayed, unchanged": node.invoke(3, "mails", "greet", at_ms=due_ms),
+    }
     await ramp(node, "v2")
-    sent = node.of(id).invocation(id)
-    assert sent is not None
-    assert _has_foreign_input(sent, row(node, "v2"), node.catalog) is is_delayed
+    an_hour_later(node)
+    ids["delayed, after the promotion"] = node.invoke(4, "mails", "remind", at_ms=due_ms)
+    if version == "v3":
+        await start(node, "v3", greet="string", remind="string")
+
+    def may_wait(id: bytes) -> bool:
+        sent = node.of(id).invocation(id)
+        assert sent is not None
+        return _has_foreign_input(sent, row(node, version), node.catalog)
+
+    assert [name for name, id in ids.items() if may_wait(id)] == ["delayed"]
+
+
+async def test_a_promotion_does_not_change_the_metadata_that_users_see(node: MemoryNode, canary: Deployment) -> None:
+    before = deployment_message(node.catalog, canary).metadata
+    await ramp(node, "v2")
+    assert deployment_message(node.catalog, row(node, "v2")).metadata == before

@@ -65,3 +65,22 @@ async def test_a_delayed_send_waits_for_code_that_fits_and_the_others_keep_their
             await soon(lambda: "for another version" in node.done("invocations", "why", delayed.id), "it waits")
         async with worker(node, f"{name}-3", mails(name, int | str)), asyncio.timeout(60):
             assert await delayed.result() == "7"
+
+
+async def test_an_invalid_call_that_is_queued_across_a_further_release_gets_400_and_frees_its_key(node):
+    name = "twice"
+    async with Client(node.address) as client:
+
+        async def send(handler, body):
+            return await client.send_by_name(name, handler, body, key="k")
+
+        async with worker(node, f"{name}-1", mails(name, int)), worker(node, f"{name}-2", mails(name, str), ramp=0):
+            held = await send("hold", None)
+            invalid, bystander = await send("remind", []), await send("remind", "ada")
+            await command(node, "workers", "promote", f"{name}-2")
+            async with worker(node, f"{name}-3", mails(name, str)):
+                await client.signal(held.id, "go", "now")
+                assert await bystander.result(timeout=30) == "'ada'"
+                with pytest.raises(TerminalError) as error:
+                    await invalid.result(timeout=30)
+                assert error.value.code == 400

@@ -13,7 +13,7 @@ from itertools import groupby, islice
 from typing import Protocol
 
 from holdfast_partition_processor.catalog.catalog import Catalog, ResolvedHandler, Settings, UnknownDeployment
-from holdfast_partition_processor.catalog.input_changes import changed_at_ms, other_inputs
+from holdfast_partition_processor.catalog.input_changes import changed_at_ms, in_effect_at_ms, other_inputs
 from holdfast_partition_processor.catalog.newer_fields import fields_for_attempt
 from holdfast_partition_processor.invoker.attempt.added_members import MemberFilter
 from holdfast_partition_processor.invoker.attempt.attempt import Attempt
@@ -196,8 +196,9 @@ def _has_foreign_input(row: Invocation, deployment: Deployment, catalog: Catalog
     if needs_ramp(row) and names not in catalog.varying_inputs:
         return version_at(deployment.address) is not None  # The version that it waits for has been removed.
     # Of the calls made while the version was a canary, only delayed sends wait. Callers rely on the others' 400.
-    may_precede_change = row.created_ms <= deployment.created_at_ms or row.execute_at_ms > 0
-    return may_precede_change and row.created_ms <= changed_at_ms(deployment, *names)
+    if row.execute_at_ms:
+        return row.created_ms <= in_effect_at_ms(deployment, *names)
+    return row.created_ms <= deployment.created_at_ms and row.created_ms <= changed_at_ms(deployment, *names)
 
 
 @lru_cache(maxsize=4_096)

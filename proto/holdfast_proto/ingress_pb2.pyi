@@ -107,7 +107,7 @@ class InvokeRequest(_message.Message):
     It does so at once if the stream's token has changed. Continue with Attach then.
     """
     start_shape: _builtins.str
-    """like shape, for the run's input in the header x-holdfast-start"""
+    """for the run's input in the header x-holdfast-start; see InputCommandMessage"""
     @_builtins.property
     def target(self) -> Global___Target: ...
     @_builtins.property

@@ -771,6 +771,7 @@ class InputCommandMessage(_message.Message):
     SHAPE_FIELD_NUMBER: _builtins.int
     READINGS_FIELD_NUMBER: _builtins.int
     DECLARATION_FIELD_NUMBER: _builtins.int
+    START_SHAPE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     shape: _builtins.str
     """Holdfast extension: what the handler took when the call was accepted. "*" is one value, and the parameter's name
@@ -779,6 +780,11 @@ class InputCommandMessage(_message.Message):
     declaration: _builtins.str
     """Holdfast extension, for a job: what its sender knew of the task's parameters. It starts with the shape that the
     sender wrote and a semicolon; only the SDK reads the rest. It is not part of `shape`, which 0.8.0 compares whole.
+    """
+    start_shape: _builtins.str
+    """Holdfast extension, for a client's or_start: the shape that the client wrote, if it has one parameter and the
+    handler several, or the reverse. The worker uses it only if reading the body in `shape` fails or ignores the first
+    argument, and then records a Reading. It does not describe the input of a checkpoint. Release 0.9.0 ignores it.
     """
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Header]: ...
@@ -797,10 +803,11 @@ class InputCommandMessage(_message.Message):
         shape: _builtins.str = ...,
         readings: _abc.Iterable[Global___Reading] | None = ...,
         declaration: _builtins.str = ...,
+        start_shape: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["declaration", b"declaration", "headers", b"headers", "name", b"name", "readings", b"readings", "shape", b"shape", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["declaration", b"declaration", "headers", b"headers", "name", b"name", "readings", b"readings", "shape", b"shape", "start_shape", b"start_shape", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

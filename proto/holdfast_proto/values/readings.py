@@ -22,10 +22,6 @@ ALL_REQUIRED = "!"
 Such a caller may describe the fields of a handler's only parameter, of which the first may have that parameter's name.
 With this mark the first names differ, also for a node of 0.8.0, so the body stays that parameter's value.
 """
-MAY_BE_FIELDS = "?"
-"""Marks an `InvokeRequest.start_shape` whose arguments a stub may mean as the fields of the handler's only parameter.
-
-The class of the first argument precedes it, as in ``Order?order,plan``. A call with only that argument has no mark."""
 SHAPE_CHARACTERS_MAX = 1_024
 """The longest shape or declaration that a node takes from a caller, since it caches them."""
 DECLARATION_SEPARATOR = ";"
@@ -63,6 +59,11 @@ def _first_name(shape: str) -> str:
 def shape_field(shape: str) -> bytes:
     """Return the encoded field that adds a shape to an Input command."""
     return InputCommandMessage(shape=shape).SerializeToString()
+
+
+def start_shape_field(shape: str) -> bytes:
+    """Return the encoded field that adds the shape of a client's ``or_start`` to an Input command."""
+    return InputCommandMessage(start_shape=shape).SerializeToString()
 
 
 def declaration_field(declaration: str) -> bytes:

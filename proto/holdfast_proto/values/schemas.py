@@ -97,26 +97,6 @@ def _misfit(schema: Any, value: Any, definitions: Any, path: str, check: Check |
 
 
 @lru_cache(maxsize=4_096)
-def may_have(text: str, member: str) -> bool:
-    """Return whether a value of the schema may keep a member of this name; true if the schema can't be read."""
-    try:
-        schema = json.loads(text)
-        return _may_have(schema, member, schema.get("$defs", {}))
-    except (ValueError, TypeError, AttributeError, RecursionError):  # A user's serde may declare any schema.
-        return True
-
-
-def _may_have(schema: Any, member: str, definitions: Any) -> bool:
-    if "$ref" in schema:
-        return _may_have(definitions.get(schema["$ref"].rpartition("/")[2], {}), member, definitions)
-    if choices := schema.get("anyOf") or schema.get("oneOf"):
-        return any(_may_have(each, member, definitions) for each in choices)
-    if "properties" in schema:
-        return member in schema["properties"] or schema.get("additionalProperties", False) is not False
-    return "object" in schema.get("type", "object")
-
-
-@lru_cache(maxsize=4_096)
 def records_of(text: str) -> Records:
     """Return the record types in a schema; none if it can't be read."""
     try:

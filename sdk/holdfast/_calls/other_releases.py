@@ -20,7 +20,7 @@ import msgspec
 from holdfast._calls.declaration import Declaration, Form, form_of
 from holdfast._calls.parameters import Arguments, Parameters, WrapSerde
 from holdfast._values.changes import field_names
-from holdfast._values.fields import unread_members
+from holdfast._values.fields import dropped_members, unread_members
 from holdfast._values.json import JSON
 from holdfast._values.nested_bytes import mark_of
 from holdfast.errors import InvalidValue
@@ -62,6 +62,31 @@ def read_in_shape(
     except InvalidValue as error:
         raise OtherShape(str(error)) from None
     return Reading(parameters.decode(body, wrap), own) if arguments is None else Reading(arguments)
+
+
+def names_arguments(parameters: Parameters, body: bytes) -> bool:
+    """Return whether a body that was written as one value holds named arguments, as the one dict of a stub does."""
+    first = next(iter(parameters.serdes), "")
+    return first in (_members_of(body) or ()) and not _takes_as_record(parameters, first, body)
+
+
+def ignores_its_argument(parameters: Parameters, body: bytes, arguments: Arguments) -> bool:
+    """Return whether the only parameter has provably ignored the member with its name, and could take that instead.
+
+    A class without such a field may still read the member, through an alias or a validator. So the body is read again
+    without it. Other bodies are not read again, since validators may have effects.
+    """
+    name, members = parameters.only_name, dict(_members_of(body) or {})
+    if not name or name not in members:
+        return False
+    value, meant = parameters.as_body(*arguments), bytes(members.pop(name))
+    if not any(dropped_members({name: None}, value)):
+        return False
+    try:
+        is_ignored = parameters.decode(msgspec.json.encode(members)) == arguments
+        return is_ignored and _takes(parameters, name, meant) and parameters.read(name, name, meant, None) != value
+    except Exception:  # noqa: BLE001 - a validator may raise anything for data that nobody has sent.
+        return False
 
 
 def read_job(

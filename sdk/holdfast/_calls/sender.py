@@ -24,6 +24,8 @@ class Sender(msgspec.Struct, frozen=True, gc=False):
     _opening: ep.Open
     guards_fields: bool = False
     """Whether both that release and this code have ``on_misfit="wait"``."""
+    start_shape: str = ""
+    """The shape of a client's ``or_start``, if it has one parameter and this code several, or the reverse."""
 
     def may_be_other_version(self, body: bytes) -> bool:
         """Return whether the node knows of another version for which the body may have been written."""
@@ -34,6 +36,10 @@ def sender_of(entry: pb.InputCommandMessage, opening: ep.Open, body: bytes, defi
     """Return what is known about the sender of a ``body`` that has reached this handler."""
     shape, text = entry.shape, entry.declaration
     if not text:
+        written = entry.start_shape
+        # A checkpoint replaces the body but keeps this field. And the node has compared it with the version in use.
+        if written and not opening.name_seed and ("," in written) != ("," in definition.parameters.shape):
+            return Sender(shape, None, opening, start_shape=written)
         return Sender(shape, None, opening)
     parameters, waits = definition.parameters, text.endswith(WAIT_MARK)
     # A job without the mark counts as another release for a handler that has taken its task's place.

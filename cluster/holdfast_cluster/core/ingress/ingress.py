@@ -106,7 +106,7 @@ from holdfast_proto.journal.framing import FRAME_BYTES_MAX, SIZE_ADVICE, value_p
 from holdfast_proto.names.identifiers import MalformedIdentifier, decode_awakeable_id, decode_invocation_id
 from holdfast_proto.names.namespaces import qualify
 from holdfast_proto.notation.quantity import DURATION_MS_MAX
-from holdfast_proto.values.readings import READS_DECLARATIONS, declaration_field, shape_field
+from holdfast_proto.values.readings import READS_DECLARATIONS, declaration_field, shape_field, start_shape_field
 
 LOCAL_REQUESTS_MAX = 512
 """With this many requests outstanding, new calls use all partitions at any rate, since slow ones need their slots."""
@@ -155,7 +155,7 @@ class Callee(msgspec.Struct, frozen=True):
     allowed_secrets: tuple[bytes, ...] = ()  # the secret headers that the handler receives; see `payloads.SECRETS`
     as_restate: bool = False  # follow Restate: accept empty keys, and refuse a content type without a body
     caller: Caller | None = None  # the sender, if it has a token
-    shape_field: bytes = b""  # the encoded `InputCommandMessage.shape`, and its `declaration`
+    shape_field: bytes = b""  # the encoded `InputCommandMessage.shape`, and its `declaration` or `start_shape`
     is_job: bool = False  # whether the request has a declaration
     start_shape: str = ""  # the `InvokeRequest.start_shape` of an update that starts its run
 
@@ -170,6 +170,11 @@ class Callee(msgspec.Struct, frozen=True):
         """
         flow, metadata = self.resolved.flow, self.resolved.deployment.metadata
         return self.is_job and READS_DECLARATIONS in metadata and (flow is None or flow.gather is None)
+
+    def for_start(self, written: str) -> Callee:
+        """Return the callee for the input of an ``or_start``, which a client may have ``written`` for a shape."""
+        field = shape_field(self.resolved.unnamed_shape) + start_shape_field(self.resolved.start_shape(written))
+        return replace(self, shape_field=field)
 
     def with_shape(self, shape: str, declaration: str = "") -> Callee:
         if declaration and (field := declaration_field(declaration)):
@@ -542,7 +547,7 @@ class Ingress:
             callee = callee.for_caller(caller)
         passed, content_type, body = start_input(callee.resolved.handler.input, headers(callee))
         start = self._command(
-            callee.with_shape(callee.resolved.start_shape(shape)),
+            callee.for_start(shape),
             passed,
             content_type,
             body,

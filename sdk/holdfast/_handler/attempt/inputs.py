@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 
 import msgspec
 
-from holdfast._calls.other_releases import as_sent, guess_arguments
+from holdfast._calls.other_releases import as_sent, guess_arguments, ignores_its_argument, names_arguments
 from holdfast._calls.sender import Sender, sender_of
 from holdfast._handler.attempt.callers import body_for, warn_of_query
 from holdfast._handler.attempt.core import Arguments, Core
@@ -15,6 +16,8 @@ from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.attempt.newer_fields import DroppedField, ForeignValue, check_fields
 from holdfast._handler.attempt.node_features import NAMED_REFERENCE_FEATURES
 from holdfast._handler.attempt.received import read_arguments, read_foreign, stable
+from holdfast._handler.journal.journal import Journal
+from holdfast._handler.journal.rules import READING_RULES
 from holdfast._handler.runners.runner import Outcome
 from holdfast._values.mode import Mode, in_mode
 from holdfast._values.unset_fields import DOLLAR
@@ -64,7 +67,7 @@ def decide(core: Core, sender: Sender) -> Arguments | Outcome:
     sources = None
     try:
         if release is None:
-            arguments = _read(core, sender.shape)
+            arguments = _read(core, sender)
         else:
             sources = ArgumentSources(journal)
             arguments = read_foreign(journal, parameters, body, release, sources.wrap)
@@ -100,17 +103,50 @@ def decide(core: Core, sender: Sender) -> Arguments | Outcome:
     return arguments
 
 
-def _read(core: Core, shape: str) -> Arguments:
-    """Read a body of this shape. Raises InvalidValue."""
+def _read(core: Core, sender: Sender) -> Arguments:
+    """Read a body whose sender has declared no other release. Raises InvalidValue."""
     invocation, journal, parameters = core.invocation, core.journal, core.definition.resolved()[0]
     if parameters.error_name is not None:
-        return _decode_with_error(core, shape)
+        return _decode_with_error(core, sender.shape)
     may_omit = not invocation.body or (parameters.has_optional_members and _has_callers_body(core.opening))
     if may_omit and not journal.has_commands:
         urls = [header.value for header in invocation.raw_headers if header.key == PATH_HEADER]
         if urls and (not invocation.body or _is_url_of(core.definition.name, urls[0])):
             _check_query(core, urls[0])
-    return read_arguments(journal, INPUT, parameters, invocation.body, shape, journal.has_commands)
+    if sender.start_shape and _may_choose_shape(journal):
+        return _read_start(core, sender)
+    return read_arguments(journal, INPUT, parameters, invocation.body, sender.shape, journal.has_commands)
+
+
+def _may_choose_shape(journal: Journal) -> bool:
+    """Return whether the input is read for the first time, and its shape can be recorded. A reset keeps a reading."""
+    was_read = journal.has_commands or (journal.readings is not None and INPUT in journal.readings.shapes)
+    return not was_read and journal.rules >= READING_RULES
+
+
+def _read_start(core: Core, sender: Sender) -> Arguments:
+    """Read the input of a client's ``or_start`` that was written for other parameters. Raises InvalidValue.
+
+    A stub may describe the handler's own body in another way, and nothing tells it from another release. So the
+    client's shape counts only if the body can't be read as the handler's own, or would lose its first argument. That
+    choice is recorded as a reading, which replays follow, also on release 0.9.0.
+    """
+    journal, parameters, body = core.journal, core.definition.parameters, core.invocation.body
+    read, written = partial(read_arguments, journal, INPUT, parameters, body, was_read=False), sender.start_shape
+    try:
+        own = read(sender.shape)
+    except InvalidValue:
+        with suppress(Exception):  # The first error stands, whatever a validator raises for the other reading.
+            if "," in written or not names_arguments(parameters, body):
+                arguments = read(written)
+                journal.create_readings().note_shape(INPUT, written)
+                return arguments
+        raise
+    if not ignores_its_argument(parameters, body, own):
+        return own
+    # Noted first, so that it replaces the note of the reading above even after a 400, which a reset must get again.
+    journal.create_readings().note_shape(INPUT, written)
+    return read(written)
 
 
 def _check_query(core: Core, url: str) -> None:

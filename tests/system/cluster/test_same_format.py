@@ -1,4 +1,4 @@
-"""Nodes and workers go from 0.7.0 or 0.8.0 to this release and back under load, which they can do at any time.
+"""Nodes and workers go from 0.7.0, 0.8.0 or 0.9.0 to this release and back under load, which they can do at any time.
 
 These releases have the same data format, so neither direction affects the rollback period of an upgrade from 0.6.0.
 """
@@ -19,13 +19,13 @@ from tests.system.cluster.rollback_shop import CURRENT, PARTITION_COUNT, Load, S
 from tests.system.cluster.upgrade_load import SECONDS_MAX
 from tests.system.cluster.upgrading import ask, install, upgrade_status
 from tests.system.cluster.verification import check_replicas
-from tests.system.harness.releases import EIGHTH, SEVENTH, SIXTH, environment_of
+from tests.system.harness.releases import EIGHTH, NINTH, SEVENTH, SIXTH, environment_of
 from tests.waiting import eventually
 
 pytestmark = [pytest.mark.needs("git history"), pytest.mark.timeout(SECONDS_MAX + 60)]
 
 FOUNDER, NEW = PREVIOUS_VERSION, VERSION
-SAME_FORMAT = {"0.7.0": SEVENTH, "0.8.0": EIGHTH}
+SAME_FORMAT = {"0.7.0": SEVENTH, "0.8.0": EIGHTH, "0.9.0": NINTH}
 from_each_release = pytest.mark.parametrize("old", SAME_FORMAT)
 NODES = range(PARTITION_COUNT)
 """After a change of a node, each node is made to lead the partition with its own number."""

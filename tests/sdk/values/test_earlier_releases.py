@@ -5,6 +5,7 @@ import os
 import re
 import subprocess
 import sys
+from datetime import date
 
 import pytest
 
@@ -12,10 +13,13 @@ from benchmarks.harness.processes import ROOT
 from tests.durations import short_and_long
 from tests.system.harness.releases import FIFTH, FOURTH, environment_of
 
+DAY = date(2030, 1, 2)
 _WRONG_IN_FIFTH = re.compile(r"\bMessage\(")
 """Both releases could read a subclass of a class without fields as an empty object."""
 _WRONG_IN_FOURTH = re.compile(r"\b(Line|Login|Member|Message)\(")
 """Release 0.4 also left strings in the fields of rows."""
+_BYTES, _BASE64 = "bytes(b'tea')", "bytes(b'dGVh')"
+"""The only bytes that are sent, and their base64 text, which both releases could return in their place."""
 
 
 def outcomes_of(commit, directory, seed, count):
@@ -27,12 +31,50 @@ def outcomes_of(commit, directory, seed, count):
     return report["outcomes"]
 
 
+def corrects_bytes(earlier, now):
+    """Return whether base64 text has become the bytes that were sent, and the rest is as before or as it was sent."""
+    is_wrong = _BYTES in earlier["sent"] and _BASE64 in earlier["arrived"]
+    return is_wrong and now["arrived"] in (earlier["arrived"].replace(_BASE64, _BYTES), earlier["sent"])
+
+
 def is_compatible(fourth, fifth, now):
     """The latest release that accepted the value decides. Its wrong result may be corrected, but not refused."""
     for earlier, wrong in ((fifth, _WRONG_IN_FIFTH), (fourth, _WRONG_IN_FOURTH)):
         if "arrived" in earlier:
-            return "arrived" in now and (now["arrived"] == earlier["arrived"] or bool(wrong.search(earlier["arrived"])))
+            if "arrived" not in now:
+                return False
+            is_same = now["arrived"] == earlier["arrived"]
+            return is_same or bool(wrong.search(earlier["arrived"])) or corrects_bytes(earlier, now)
     return True
+
+
+@pytest.mark.parametrize(
+    ("sent", "before", "now", "is_allowed"),
+    [
+        pytest.param({DAY: b"tea"}, {DAY: b"dGVh"}, {DAY: b"tea"}, True, id="corrected"),
+        pytest.param({DAY: b"tea"}, {str(DAY): b"dGVh"}, {str(DAY): b"tea"}, True, id="the key is still a text"),
+        pytest.param({DAY: b"tea"}, {str(DAY): b"dGVh"}, {DAY: b"tea"}, True, id="the key is corrected too"),
+        pytest.param({DAY: b"tea"}, {DAY: b"dGVh"}, {str(DAY): b"tea"}, False, id="the key has become a text"),
+        pytest.param({DAY: b"tea"}, {DAY: b"dGVh"}, {DAY: b"te"}, False, id="other bytes"),
+        pytest.param({DAY: b"tea"}, {DAY: b"dGVh"}, {DAY: "tea"}, False, id="a text for the bytes"),
+        pytest.param({DAY: b"tea"}, {DAY: b"dGVh"}, None, False, id="refused"),
+        pytest.param({DAY: b"tea"}, {DAY: b"tea"}, {DAY: b"dGVh"}, False, id="right before"),
+        pytest.param({DAY: b"tea"}, {DAY: "dGVh"}, {DAY: b"tea"}, False, id="a text before"),
+        pytest.param({DAY: b"tea"}, {str(DAY): b"tea"}, {DAY: b"tea"}, False, id="only the key differs"),
+        pytest.param({DAY: b"dGVh"}, {DAY: b"dGVh"}, {DAY: b"tea"}, False, id="base64 was sent"),
+    ],
+)
+def test_base64_text_may_only_become_the_bytes_that_were_sent(sent, before, now, is_allowed):
+    def shape(mapping):
+        """Like that of `generated_pairs`, whose imports are too many for a quick test."""
+        [pair] = mapping.items()
+        return f"dict({': '.join(f'{type(each).__name__}({each})' for each in pair)})"
+
+    def outcome(value):
+        return {"sent": shape(sent)} | ({"error": "refused"} if value is None else {"arrived": shape(value)})
+
+    assert is_compatible(outcome(before), outcome(before), outcome(now)) is is_allowed
+    assert is_compatible(outcome(before), outcome(None), outcome(now)) is is_allowed
 
 
 @pytest.mark.slow(20)

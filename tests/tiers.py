@@ -87,7 +87,9 @@ PARTS: dict[str, dict[str, tuple[str, ...]]] = {
         "starts": ("tests/simulation/starts",),
         "system": ("tests/system",),
         "faults": ("tests/system/cluster", "tests/system/log"),
-        "upgrades": ("tests/system/cluster/test_new_features.py", "tests/system/cluster/test_rolling_upgrade.py"),
+        "upgrades": tuple(
+            f"tests/system/cluster/test_{name}.py" for name in ("new_features", "tenth_features", "rolling_upgrade")
+        ),
         "rollbacks": ("tests/system/cluster/test_same_format.py",),
         "signatures": ("tests/system/upgrades/test_changed_tasks.py",),
         "effects": ("tests/system/backup", "tests/system/effects"),

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
+from unittest import mock
 from uuid import uuid4
 
 import pytest
 
-from holdfast import Context, RetryPolicy, Service
+from holdfast import Context, RetryPolicy, Service, step_cancelled
+from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast_cluster.core.troubles.kinds import describe
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.journal.framing import HAND_BACK_SECONDS
@@ -106,6 +108,38 @@ async def test_what_is_kept_does_not_delay_the_shutdown(node, handler, caplog) -
         stopped = time.monotonic()
     assert time.monotonic() - stopped < deadline
     assert "cut off" not in caplog.text
+
+
+@pytest.mark.parametrize("case", ["coroutine", "thread", "coroutine beside a hung thread"])
+async def test_a_shutdown_cancels_a_running_step_and_waits_for_its_cleanup(node, case, monkeypatch) -> None:  # noqa: F811
+    orders, events = Orders(), []
+
+    async def coroutine() -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(0.5)
+            events.append("unlocked")
+
+    def thread() -> None:
+        while not step_cancelled():
+            time.sleep(0.01)
+        time.sleep(0.5)
+        events.append("unlocked")
+
+    @orders.service.handler(retry=RetryPolicy(initial_interval=600, max_interval=600))
+    async def lock(ctx: Context, label: str) -> None:
+        ctx.send_by_name(orders.mails.name, "receipt")
+        await ctx.run(thread if case == "thread" else coroutine)
+
+    if "hung" in case:
+        limit = mock.Mock(must_exit=True, hung={})
+        monkeypatch.setattr(StepExecutor, "drain", lambda steps: setattr(steps, "hard_limit", limit))
+    async with worker(node, uuid4().hex, orders.service, shutdown_deadline=60):
+        await refused(node, await send(node, orders, "lock", "card"), 1)
+        stopped = time.monotonic()
+    assert events == ["unlocked"]
+    assert time.monotonic() - stopped < 60
 
 
 async def test_a_resume_on_another_version_stops_the_running_step(node) -> None:  # noqa: F811

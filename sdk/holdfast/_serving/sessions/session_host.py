@@ -48,6 +48,7 @@ class SessionHost(ABC):
         self._draining = False
         self._calls_left: Callable[[], int] | None = None
         self._has_drained = False
+        self._cleaning_up: set[str] = set()  # the invocations whose steps the drain has cancelled after a refusal
         assert environment.capacity is not None
         self._invitations = Invitations(environment.capacity)
         self._hung_drain = HungDrain(environment.steps, self._sessions.keys())
@@ -100,7 +101,6 @@ class SessionHost(ABC):
         self._has_drained = True
         for attempt in [attempt for session in self._sessions for attempt in session]:
             attempt.release_output()
-        steps.detached.stop_refused()
         for step in steps.detached.running_steps():
             _cut_off(step, seconds)
         steps.detached.close()
@@ -124,8 +124,12 @@ class SessionHost(ABC):
 
     async def _is_drained(self) -> bool:
         steps = self._environment.steps
-        if steps.hard_limit is not None and steps.hard_limit.must_exit:
-            return await self._hung_drain.advance(steps.hard_limit)
+        self._cleaning_up.update(steps.detached.cancel_refused())
+        if steps.hard_limit is not None and steps.hard_limit.must_exit:  # `HungDrain` knows which threads may end.
+            has_tasks = not self._cleaning_up.isdisjoint(steps.cancelled_tasks.by_invocation)
+            return not has_tasks and await self._hung_drain.advance(steps.hard_limit)
+        if any(map(steps.has_leftovers, self._cleaning_up)):
+            return False
         is_delivering = any(session.is_delivering for session in self._sessions)
         return not (self.attempts or steps.detached.awaits_adoption or is_delivering)
 

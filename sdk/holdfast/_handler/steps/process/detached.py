@@ -10,7 +10,7 @@ event loop.
 
 A node that *refuses* a command stores no result that comes with it or later, so those steps are detached as well. The
 refusal may last for days, and the node says when the steps are no longer wanted. So they have no time limit, unless
-they still run when that node is lost.
+they still run when that node is lost or this process drains.
 
 To *adopt* a step is to use its result instead of running it again.
 """
@@ -252,9 +252,14 @@ class DetachedSteps:
             owner.supersede(session)
         self.stop(invocation_id, created_ms)
 
-    def stop_refused(self) -> None:
-        for invocation_id in list(self.refusals):
-            self.stop(invocation_id)
+    def cancel_refused(self) -> list[str]:
+        """Cancel the steps that run after refusals, because the process drains. Return their invocations' ids.
+
+        Letting them finish would double their effects: their results would be lost with the process."""
+        running = [invocation_id for invocation_id in self.refusals if self._entries[invocation_id].is_running]
+        for invocation_id in running:
+            self._cancel_running(self._entries[invocation_id])
+        return running
 
     def stop_all(self) -> None:
         for invocation_id in list(self._entries):
@@ -277,10 +282,15 @@ class DetachedSteps:
                     invocation_id,
                     DETACHED_STEP_MS // 1000,
                 )
+        self._cancel_running(entry)
+        if entry.steps and invocation_id not in self.refusals:
+            delay_ms = RESULT_KEPT_MS - DETACHED_STEP_MS
+            entry.timer = self._executor.call_later(delay_ms, partial(self.stop, invocation_id))
+
+    def _cancel_running(self, entry: _Entry) -> None:
+        for step in entry.steps:
+            if step.phase is RUNNING:
                 self._executor.cancel(step)
         entry.steps = [step for step in entry.steps if step.phase is not CANCELLED or step.start_token]
         if not entry.steps:
-            self.stop(invocation_id)
-        elif invocation_id not in self.refusals:
-            delay_ms = RESULT_KEPT_MS - DETACHED_STEP_MS
-            entry.timer = self._executor.call_later(delay_ms, partial(self.stop, invocation_id))
+            self.stop(entry.invocation.id)

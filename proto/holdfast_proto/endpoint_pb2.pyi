@@ -1411,6 +1411,7 @@ class Reset(_message.Message):
     CODE_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     IS_REFUSAL_FIELD_NUMBER: _builtins.int
+    LOG_FRAMES_FIELD_NUMBER: _builtins.int
     code: _builtins.int
     """an HTTP-like status"""
     message: _builtins.str
@@ -1418,16 +1419,19 @@ class Reset(_message.Message):
     """Node only: it has refused frames, and with them the results of steps. The endpoint keeps the attempt's steps until
     another attempt adopts them or WatchThreads stops them, however long that takes.
     """
+    log_frames: _builtins.int
+    """With is_refusal: how many of the attempt's LogLines frames the node stores. It drops the later ones."""
     def __init__(
         self,
         *,
         code: _builtins.int = ...,
         message: _builtins.str = ...,
         is_refusal: _builtins.bool = ...,
+        log_frames: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "is_refusal", b"is_refusal", "message", b"message"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "is_refusal", b"is_refusal", "log_frames", b"log_frames", "message", b"message"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -38,7 +38,7 @@ def row_of(engine: Engine, invocation_id: str) -> Invocation:
 
 def detail_of(engine: Engine, invocation_id: str) -> admin_pb2.InvocationDetail:
     """Return the invocation and its journal, as the admin API would."""
-    request = admin_pb2.GetInvocationRequest(whole=True)
+    request = admin_pb2.GetInvocationRequest(whole=True, logs=True)
     return invocation_detail(engine._driver.node.storage, 0, row_of(engine, invocation_id), request)
 
 

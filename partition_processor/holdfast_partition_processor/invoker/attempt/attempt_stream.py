@@ -93,8 +93,8 @@ class AttemptStream:
         """End the stream after the app has sent Error."""
         self.wire.reset(code, message)
 
-    def end_after_refusal(self, code: int, message: str) -> None:
-        """End the stream after frames were refused."""
+    def end_after_refusal(self, code: int, message: str, *, refusal: ep.Reset) -> None:
+        """End the stream after frames were refused. ``refusal`` has the fields for an app that keeps its steps."""
         self.wire.reset(code, message)
 
     def end_after_hand_back(self) -> None:
@@ -156,8 +156,8 @@ class InSession(AttemptStream):
         self.session = wire.session
         self.member_filter = None
 
-    def end_after_refusal(self, code: int, message: str) -> None:
-        self.wire.reset(code, message, is_refusal=self.wire.session.peer.outlives_refusals)
+    def end_after_refusal(self, code: int, message: str, *, refusal: ep.Reset) -> None:
+        self.wire.reset(code, message, refusal=refusal if self.wire.session.peer.outlives_refusals else None)
 
 
 class OverHttp(AttemptStream):

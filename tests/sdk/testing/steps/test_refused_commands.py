@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+from collections import deque
 from contextlib import nullcontext
 
 import pytest
@@ -22,14 +24,17 @@ from holdfast import (
     emit,
 )
 from holdfast._handler.attempt.attempt import Attempt
+from holdfast._handler.attempt.invocation import LINES_MAX, Invocation
 from holdfast._handler.steps.model.step import Step
 from holdfast._handler.steps.process import detached
+from holdfast.logging import InvocationFilter
 from holdfast.testing import Engine, HandlerFailed
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.invocation import Status
+from holdfast_proto.endpoint_pb2 import LogLine
 from tests.sdk.testing.gated_steps import Gate, interrupt
 from tests.sdk.testing.limit_tools import usage
-from tests.sdk.testing.step_tools import pass_time, row_of, step_records, submit
+from tests.sdk.testing.step_tools import detail_of, pass_time, row_of, step_records, submit
 from tests.waiting import SECONDS_MAX, until
 
 EACH_SECOND = RetryPolicy(initial_interval=1, factor=1, max_attempts=1_000)
@@ -578,3 +583,131 @@ async def test_an_app_that_has_not_announced_it_keeps_nothing() -> None:
         await engine.advance(0.5)
         row = row_of(engine, handle.id)
         assert (row.retry_count, row.may_have_detached_steps, kept(engine)) == (1, False, [])
+
+
+@pytest.fixture
+def log():
+    logger, stores = logging.getLogger("shop.charges"), InvocationFilter()
+    logger.addFilter(stores)
+    yield logger.warning
+    logger.removeFilter(stores)
+
+
+def stored_lines(engine: Engine, handle) -> list[str]:
+    return [line.text for line in detail_of(engine, handle.id).logs]
+
+
+@pytest.mark.parametrize("ends", ["at once", "during the refusal", "afterwards"])
+@pytest.mark.parametrize("place", ["before", "after"])
+async def test_the_log_of_a_kept_step_is_stored_once_and_in_order(log, place, ends) -> None:
+    shop, gate = Shop(), Gate()
+
+    async def charge() -> None:
+        log("begin")
+        if ends != "at once":
+            await gate.waits()
+        log("end")
+
+    @shop.service.handler
+    async def checkout(ctx: Context) -> None:
+        if place == "before":
+            charged = ctx.run(charge)
+            await ctx.sleep(2)
+        ctx.send(shop.receipt)
+        if place == "after":
+            log("sent")
+            charged = ctx.run(charge)
+        await charged
+
+    async with Engine([shop.service], replay="never") as engine:
+        handle = await engine.send(checkout)
+        await refused(engine, handle, times=2)
+        if ends == "during the refusal":
+            gate.open.set()
+            await until(lambda: gate.ended)
+        await refused(engine, handle, times=2)
+        await engine.deploy([shop.mails])
+        await pass_time(engine, 2)
+        gate.open.set()
+        await handle.result()
+        assert stored_lines(engine, handle) == ["sent"] * (place == "after") + ["begin", "end"]
+
+
+async def test_lines_that_were_stored_with_a_result_are_not_sent_again(log) -> None:
+    shop, gate = Shop(), Gate()
+
+    async def reserve() -> None:
+        await gate.waits()
+        log("reserved")
+
+    async def charge() -> None:
+        log("charged")
+
+    @shop.service.handler
+    async def checkout(ctx: Context) -> None:
+        reserved = ctx.run(reserve)
+        await ctx.sleep(1)
+        ctx.send(shop.receipt)
+        await asyncio.gather(reserved, ctx.run(charge))
+
+    async with Engine([shop.service], replay="never") as engine:
+        handle = await engine.send(checkout)
+        await refused(engine, handle, times=2)
+        gate.open.set()
+        await until(lambda: gate.ended)
+        await refused(engine, handle, times=3)
+        await engine.deploy([shop.mails])
+        await handle.result()
+        assert stored_lines(engine, handle) == ["charged", "reserved"]
+
+
+async def test_lines_that_the_node_stored_before_the_refusal_are_not_sent_again(log) -> None:
+    shop, gate = Shop(), Gate()
+
+    async def charge() -> None:
+        log("begin")
+        await gate.waits()
+
+    @shop.service.handler
+    async def checkout(ctx: Context) -> None:
+        charged = ctx.run(charge)
+        await ctx.sleep(1)
+        await ctx.sleep(1)  # The line goes with this command.
+        ctx.send(shop.receipt)
+        await charged
+
+    async with Engine([shop.service], replay="never") as engine:
+        handle = await engine.send(checkout)
+        await until(lambda: gate.started)
+        await refused(engine, handle, times=2)
+        await engine.deploy([shop.mails])
+        gate.open.set()
+        await handle.result()
+        assert stored_lines(engine, handle) == ["begin"]
+
+
+async def test_the_lines_of_a_recorded_step_are_forgotten(log) -> None:
+    shop, gate = Shop(), Gate()
+
+    @shop.service.handler
+    async def checkout(ctx: Context) -> None:
+        await ctx.run(lambda: log("charged"))
+        await ctx.run(gate.waits)
+
+    async with Engine([shop.service], replay="never") as engine:
+        await engine.send(checkout)
+        await until(lambda: gate.started)
+        assert [step.invocation._sent_lines for step in engine._driver.app.steps.running] == [[]]
+
+
+def test_only_the_latest_lines_of_unrecorded_steps_are_kept_for_a_refusal() -> None:
+    invocation = Invocation("shop", "checkout", "", "inv_1", 1, None, 0, logging.INFO, logged=deque(maxlen=LINES_MAX))
+    lines = [(1, LogLine(text=str(number))) for number in range(LINES_MAX + 1)]
+    for batch in (lines[:10], lines[:-3], [(2, LogLine(text="recorded")), (3, LogLine(text="not kept"))]):
+        invocation.logged.extend(batch)
+        invocation.take_lines()
+    assert len(invocation._sent_lines) == LINES_MAX
+    invocation.forget_lines(2)
+    invocation.logged.extend(lines[-3:])
+    assert invocation.restore_lines(0, {1, 2}) == sum(line.ByteSize() for _, line in lines[1:])
+    assert list(invocation.logged) == lines[1:]

@@ -27,6 +27,7 @@ from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.steps.model.step import ADOPTABLE, CANCELLED, RUNNING, Cancellable, Step
 from holdfast._handler.steps.process.stalls import Stalls
 from holdfast._sdk_logger import SdkLogger
+from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.journal.framing import DETACHED_STEP_MS, REFUSED_STEPS
 
 logger = SdkLogger()
@@ -38,7 +39,7 @@ RESULT_KEPT_MS = 600_000
 INVOCATIONS_MAX = 10_000
 """Most invocations with detached steps; beyond that, the oldest is dropped."""
 REFUSED_BYTES_MAX = 256 * 1024 * 1024
-"""Most bytes of inputs and results that are kept after refusals; beyond that, the oldest invocation is dropped."""
+"""Most bytes of inputs, results and log lines that refusals leave here; beyond that, the oldest entry is dropped."""
 
 
 class _Executor(Protocol):
@@ -127,7 +128,9 @@ class DetachedSteps:
         delay_ms = max(ADOPTION_MS_MIN, DETACHED_STEP_MS - self._executor.stalls.recent_stall_ms())
         entry.timer = self._executor.call_later(delay_ms, partial(self._expire, entry.invocation.id))
 
-    def note_refusal(self, invocation: Invocation, session: object, times_ms: Mapping[int, int]) -> None:
+    def note_refusal(
+        self, invocation: Invocation, session: object, times_ms: Mapping[int, int], reset: ep.Reset
+    ) -> None:
         """Keep what an attempt has just left without a time limit. ``times_ms`` is its `HandlerClock.times_ms`."""
         entry = self._entries.get(invocation.id)
         if entry is None or entry.invocation is not invocation:
@@ -137,6 +140,7 @@ class DetachedSteps:
         entry.timer = None
         last = max((step.command_index for step in entry.steps if step.phase in ADOPTABLE), default=0)
         size = len(invocation.body) + sum(len(step.proposal) for step in entry.steps)
+        size += invocation.restore_lines(reset.log_frames, {step.completion_id for step in entry.steps})
         self.refusals[invocation.id] = Refusal(session, {at: ms for at, ms in times_ms.items() if at < last}, size)
         self._refused_bytes += size
         while self._refused_bytes > REFUSED_BYTES_MAX:

@@ -17,6 +17,7 @@ from asyncio.tasks import _enter_task, _leave_task
 from collections.abc import Callable, Generator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextvars import Context
 from functools import partial, wraps
 from operator import attrgetter
 from types import FrameType
@@ -81,6 +82,19 @@ awaited_future: Callable[[asyncio.Task[Any]], asyncio.Future[Any] | None] = attr
 def has_callbacks(future: asyncio.Future[Any]) -> bool:
     """Return whether a task or a callback waits for the future."""
     return bool(future._callbacks)
+
+
+def count_callbacks(future: asyncio.Future[Any]) -> int:
+    return len(future._callbacks or ())
+
+
+def context_of(task: asyncio.Task[Any]) -> Context | None:
+    """Return the context in which a task runs. Before Python 3.12, a task that is written in C does not tell."""
+    if sys.version_info >= (3, 12):
+        return task.get_context()
+    else:
+        referents = gc.get_referents(task)
+        return next((each for each in referents if type(each) is Context), getattr(task, "_context", None))
 
 
 def has_readers(future: asyncio.Future[Any]) -> bool:

@@ -24,10 +24,12 @@ from holdfast import Context, Interceptor, Limit, RetryPolicy, Service, Terminal
 from holdfast._handler.attempt.offers import OFFER_BYTES_MAX
 from holdfast._serving.sessions.session import AttemptStream
 from holdfast.flask import ApplicationContext
+from holdfast.logging import InvocationFilter
 from holdfast.serde import JsonSerde
 from holdfast_partition_processor.leader.leadership import FRAMES_AT_ONCE, LeaderHost
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Cancel, Kill, PauseInvocation
+from holdfast_proto.endpoint_pb2 import LogLines
 from holdfast_proto.journal.framing import HEADER, OFFERING_STREAMS_MAX, MessageType, encode_frame
 from holdfast_proto.names.identifiers import decode_invocation_id
 from tests.programs.crashes.rig import SYNC_SECONDS, CrashRig, commits_in_a_row
@@ -525,3 +527,70 @@ def test_the_next_leader_lets_an_app_drop_a_result_whose_confirmation_was_lost()
         return leftovers(rig)
 
     assert play(service, story) == []
+
+
+late_log = logging.getLogger("jobs.late")
+late_log.addFilter(InvocationFilter())
+BACKGROUND: set[asyncio.Task[None]] = set()
+
+
+async def log_late(seconds: float) -> None:
+    try:
+        await asyncio.gather(asyncio.sleep(seconds), asyncio.sleep(seconds))
+    finally:
+        late_log.warning("late")
+
+
+async def background_task() -> None:
+    BACKGROUND.add(asyncio.create_task(log_late(SYNC_SECONDS / 4)))
+
+
+async def cancelled_helper() -> None:
+    helper = asyncio.create_task(log_late(100))
+    await asyncio.sleep(STEP_SECONDS)
+    helper.cancel()
+
+
+async def done_callback() -> None:
+    asyncio.current_task().add_done_callback(lambda _: late_log.warning("late"))
+
+
+async def callback_of_a_short_task() -> None:
+    asyncio.create_task(receipt()).add_done_callback(lambda _: late_log.warning("late"))
+
+
+async def task_of_a_callback() -> None:
+    asyncio.get_running_loop().call_soon(lambda: BACKGROUND.add(asyncio.create_task(log_late(0))))
+
+
+@pytest.mark.parametrize("options", [{}, {"timeout": "1m"}], ids=["plain", "guarded"])
+@pytest.mark.parametrize(
+    "function", [background_task, cancelled_helper, done_callback, callback_of_a_short_task, task_of_a_callback]
+)
+def test_the_lines_of_what_a_job_leaves_behind_are_stored(function, options):
+    service, task = task_of(function, **options)
+
+    async def story(rig):
+        sent = await rig.client.send(task)
+        await rig.client.attach(sent.id)
+        rows = rig._node.processors[0].storage.scan(t.LOGS, t.sortable_id(decode_invocation_id(sent.id)))
+        return [line.text for _, row in rows for line in LogLines.FromString(row.lines).lines]
+
+    assert play(service, story) == play(service, story, offers=False) == ["late"]
+
+
+def test_tasks_that_have_ended_or_belong_to_another_job_cost_no_commit():
+    async def gather(leaves: bool) -> None:
+        await asyncio.gather(receipt(), receipt())
+        if leaves:
+            BACKGROUND.add(asyncio.create_task(asyncio.sleep(50)))
+
+    service, task = task_of(gather)
+
+    async def story(rig):
+        await rig.client.call(task, True)
+        assert OFFER not in rig.boundaries
+        await rig.client.call(task, False)
+        assert OFFER in rig.boundaries
+
+    play(service, story)

@@ -125,6 +125,8 @@ class Invocation(msgspec.Struct, eq=False):
     """Whether the failure that pauses or fails the invocation was logged."""
     result_rules: ResultRules | None = None
     """None until it starts a step."""
+    may_offer: bool = False
+    """Whether it is a job whose node takes offers, and whose step has left no task or callback behind."""
     has_saga_header: bool = False
     _log_frames: int = 0  # the number of LOG frames that the attempt has sent
     # The latest lines that were sent for steps without a recorded result, each with the numbers of its frame and step.

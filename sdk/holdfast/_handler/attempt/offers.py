@@ -27,7 +27,7 @@ def offer_of(core: Core, proposal: bytes, payloads: AttemptPayloads | None) -> b
     """Return the frame that offers the output of a task whose step has just ended, or None if there is to be none.
 
     The result is serialised and encoded only once. A second time it could be empty, as a used-up iterator is."""
-    if len(proposal) > OFFER_BYTES_MAX or not _ends_with_result(core):
+    if len(proposal) > OFFER_BYTES_MAX or not core.invocation.may_offer or not _ends_with_result(core):
         return None
     [value] = core.journal.proposed.values()
     try:

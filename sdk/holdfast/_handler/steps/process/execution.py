@@ -31,7 +31,7 @@ from threading import local
 from time import monotonic
 from typing import Any, Protocol
 
-from holdfast._handler.attempt.invocation import Invocation
+from holdfast._handler.attempt.invocation import CURRENT, Invocation
 from holdfast._handler.capacity.pool import Pool
 from holdfast._handler.capacity.threads import HARD_LIMIT_ADVICE, Job, WorkerThreads, exit_forked_child
 from holdfast._handler.diagnostics.job_errors import report_late_finish
@@ -58,6 +58,7 @@ from holdfast._values.annotations import signature_of
 from holdfast._values.parts import PLAIN
 from holdfast._values.placeholder import Placeholder
 from holdfast.errors import UsageError
+from holdfast_proto.system.asyncio_internals import context_of, count_callbacks
 
 logger = SdkLogger()
 
@@ -388,9 +389,22 @@ class Execution:
         except TypeError as error:
             raise _explain_bad_arguments(step, kwargs, error)  # noqa: B904 - the cause is set
         try:
-            return await awaitable
+            value = await awaitable
         except (SystemExit, KeyboardInterrupt) as error:
             raise _wrap_exit(error) from error
+        if step.invocation.may_offer:
+            self._note_leftovers()
+        return value
+
+    def _note_leftovers(self) -> None:
+        """Rule out an offer if the job has left tasks or done-callbacks behind: no line is stored after its output.
+
+        This is called when the function returns, and again after the callbacks that were due then."""
+        invocation, own = self._step.invocation, self._task
+        contexts = (context_of(task) for task in asyncio.all_tasks(self._facilities.loop) if task is not own)
+        has_tasks = any(each is not None and CURRENT in each and each[CURRENT][0] is invocation for each in contexts)
+        if has_tasks or (own is not None and count_callbacks(own) > 1):  # The first one is `_task_ended`.
+            invocation.may_offer = False
 
     async def _report_lag(self) -> None:
         self._facilities.on_late(self._step)
@@ -421,6 +435,8 @@ class Execution:
             if self._call is not None:
                 self._call.close_coroutine()  # It may never have started.
         if self._step.phase is not CANCELLED:
+            if self._step.invocation.may_offer:
+                self._note_leftovers()
             self._done(self._step, task.result() if error is None else None, error)
         elif error is not None:
             clear_ended_frames(error)

@@ -934,6 +934,7 @@ class Open(_message.Message):
     From 4 on: the commands for lists; and if step_reports is set, StepStart, StepProgress, StepSettlement, and a
     step's weight and details.
     From 5 on: HandBack, and the header x-holdfast-deadline of calls.
+    From 7 on: AwaitingOn.idle_timers.
     """
     items: _builtins.int
     """the number of the handler's own items that are stored; it must not send them again"""

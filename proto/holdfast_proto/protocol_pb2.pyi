@@ -493,7 +493,7 @@ class AwaitingOnMessage(_message.Message):
 
     @_builtins.property
     def idle_timers(self) -> Global___IdleTimers:
-        """Holdfast extension, set alone. An earlier node takes the frame for a heartbeat."""
+        """Holdfast extension, set alone, from Open.features 7 on"""
 
     def __init__(
         self,

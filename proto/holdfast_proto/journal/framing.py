@@ -148,7 +148,7 @@ CODEC_MARK = b"\0hfc\x01"
 
 PROTOCOL_VERSION = 6
 """The service protocol version of sessions with apps."""
-FEATURES = 6
+FEATURES = 7
 """The level of the protocol extensions that nodes can store for Holdfast apps; see `Open.features`."""
 UNANNOUNCED_RULES = 4
 """What `Open.rules` and `Hello.rules` stand for if they are not set."""

@@ -30,3 +30,5 @@ WORKFLOW_SIGNAL_FEATURES = 5
 """From this level on, a node accepts SignalWorkflow."""
 NAMED_REFERENCE_FEATURES = 5
 """From this level on, a node sends `Open.name_seed`."""
+IDLE_TIMER_FEATURES = 7
+"""From this level on, a node knows `AwaitingOn.idle_timers`. An earlier one would take it for a heartbeat."""

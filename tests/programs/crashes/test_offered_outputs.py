@@ -22,6 +22,7 @@ from opentelemetry.sdk.trace import TracerProvider, sampling
 
 from holdfast import Context, Interceptor, Limit, RetryPolicy, Service, TerminalError, emit, saga
 from holdfast._handler.attempt.offers import OFFER_BYTES_MAX
+from holdfast._handler.steps.process.task_search import TASKS_MAX, TaskSearch
 from holdfast._serving.sessions.session import AttemptStream
 from holdfast.flask import ApplicationContext
 from holdfast.logging import InvocationFilter
@@ -594,3 +595,13 @@ def test_tasks_that_have_ended_or_belong_to_another_job_cost_no_commit():
         assert OFFER in rig.boundaries
 
     play(service, story)
+
+
+async def test_a_crowded_loop_is_not_searched_and_seldom_counted():
+    search = TaskSearch(asyncio.get_running_loop())
+    crowd = [asyncio.create_task(asyncio.sleep(50)) for _ in range(10 * TASKS_MAX)]
+    assert search.may_find(None, besides=None)
+    for task in crowd:
+        task.cancel()
+    await asyncio.wait(crowd)
+    assert [search.may_find(None, besides=None) for _ in range(11)] == [True] * 10 + [False]

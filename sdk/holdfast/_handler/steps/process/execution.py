@@ -31,7 +31,7 @@ from threading import local
 from time import monotonic
 from typing import Any, Protocol
 
-from holdfast._handler.attempt.invocation import CURRENT, Invocation
+from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.capacity.pool import Pool
 from holdfast._handler.capacity.threads import HARD_LIMIT_ADVICE, Job, WorkerThreads, exit_forked_child
 from holdfast._handler.diagnostics.job_errors import report_late_finish
@@ -52,13 +52,14 @@ from holdfast._handler.steps.process.hard_limit import HardLimit
 from holdfast._handler.steps.process.local_limits import LocalLimit, LocalLimits
 from holdfast._handler.steps.process.retry_rules import thread_wait_seconds
 from holdfast._handler.steps.process.stalls import Stalls
+from holdfast._handler.steps.process.task_search import TaskSearch
 from holdfast._handler.steps.results.error_frames import clear_ended_frames
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.annotations import signature_of
 from holdfast._values.parts import PLAIN
 from holdfast._values.placeholder import Placeholder
 from holdfast.errors import UsageError
-from holdfast_proto.system.asyncio_internals import context_of, count_callbacks
+from holdfast_proto.system.asyncio_internals import count_callbacks
 
 logger = SdkLogger()
 
@@ -151,6 +152,7 @@ class Facilities(Protocol):
     threads: WorkerThreads
     limits: LocalLimits
     stalls: Stalls
+    task_search: TaskSearch
     resources: OpenResources
     abandoned: AbandonedThreads
     hard_limit: HardLimit | None
@@ -401,8 +403,7 @@ class Execution:
 
         This is called when the function returns, and again after the callbacks that were due then."""
         invocation, own = self._step.invocation, self._task
-        contexts = (context_of(task) for task in asyncio.all_tasks(self._facilities.loop) if task is not own)
-        has_tasks = any(each is not None and CURRENT in each and each[CURRENT][0] is invocation for each in contexts)
+        has_tasks = self._facilities.task_search.may_find(invocation, besides=own)
         if has_tasks or (own is not None and count_callbacks(own) > 1):  # The first one is `_task_ended`.
             invocation.may_offer = False
 

@@ -22,6 +22,7 @@ from holdfast._handler.steps.process.hard_limit import HardLimit
 from holdfast._handler.steps.process.isolation import Isolation
 from holdfast._handler.steps.process.local_limits import LocalLimits
 from holdfast._handler.steps.process.stalls import Stalls
+from holdfast._handler.steps.process.task_search import TaskSearch
 from holdfast_proto.journal.framing import FRAME_BYTES_MAX
 
 PROPOSAL_OVERHEAD_BYTES = 64
@@ -62,6 +63,7 @@ class StepExecutor:
         self.finish_by: float | None = None
         """The loop time of the shutdown deadline, while a draining process continues what it has begun."""
         self.stalls = Stalls(loop)
+        self.task_search = TaskSearch(loop)
         self.limits = LocalLimits()
         self.resources = resources or OpenResources(loop)
         self.watch: StepWatch | None = None

@@ -30,6 +30,8 @@ def test_replicas_are_placed_and_nodes_are_replaced(page, tmp_path):
         def node_row(name):
             return page.locator(f".matrix tr[data-key={name}]")
 
+        # A new cluster refuses transfers until its coordinator has recorded the first placement.
+        eventually(lambda: node.cli("cluster", "transfer", "0", "node-1").code == 0, "the placement is known")
         open_page(page, node, "cluster")
         row = page.get_by_label("Partitions").locator("tr[data-key='0']")
         leader = "node-2" if status()["partitions"][0]["leader"] == "node-1" else "node-1"

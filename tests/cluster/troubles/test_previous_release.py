@@ -28,9 +28,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.needs("git history")]
 HOLDFAST = str(Path(sys.executable).with_name("holdfast"))
 
 
-def run(release: str, directory: Path, *command: str) -> str:
+def run(release: str, directory: Path, *command: str, code: int = 0) -> str:
     environment = os.environ | environment_of(release, directory)
-    return subprocess.check_output(command, env=environment, text=True, timeout=SECONDS_MAX)
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=SECONDS_MAX, check=False)
+    assert (done.returncode, "Traceback" in done.stderr) == (code, False), done
+    return done.stdout
 
 
 def test_each_kind_that_came_after_the_sixth_release_is_declared_new(tmp_path: Path) -> None:
@@ -65,7 +67,9 @@ async def test_a_watcher_and_a_command_line_of_the_previous_release_survive_new_
         await nodes[0].core.others.call("n0", EXCHANGE, shared)
         for port in (of_old["listen.port_base"] + 1, nodes[0].grpc.port):
             for words in (["status"], ["status", "--json"], ["cluster", "status"]):
-                await asyncio.to_thread(run, PREVIOUS, tmp_path, HOLDFAST, *words, f"--address=127.0.0.1:{port}")
+                sees_error = port == nodes[0].grpc.port  # The new kind FILES_GONE is an error.
+                command = [HOLDFAST, *words, f"--address=127.0.0.1:{port}"]
+                await asyncio.to_thread(run, PREVIOUS, tmp_path, *command, code=int(sees_error))
         kinds.append(pb.Trouble.CERTIFICATE_EXPIRING)
         await until(lambda: receiver.lines("WARNING certificate_expiring"))
         kinds.pop()

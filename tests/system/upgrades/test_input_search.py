@@ -30,7 +30,9 @@ def mixed_cluster(directory: Path) -> Iterator[tuple[RealNode, RealNode, list[st
         eventually(lambda: all(len(cluster.led_by(each)) == 1 for each in range(3)), "each node leads a partition")
         ids = []
         while len(new.json("sql", "SELECT DISTINCT partition FROM sys_invocation")["rows"]) < 3:
-            ids.append(new.json("send", "greeter/greet", '"ada"', "--delay", "1h")["invocation_id"])
+            # Calls without a key stay in one partition for a while, so there could be more than a page shows.
+            options = "--delay", "1h", "--idempotency-key", f"call-{len(ids)}"
+            ids.append(new.json("send", "greeter/greet", '"ada"', *options)["invocation_id"])
         yield new, old, ids
 
 

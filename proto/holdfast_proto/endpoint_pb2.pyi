@@ -1413,7 +1413,6 @@ class Reset(_message.Message):
     MESSAGE_FIELD_NUMBER: _builtins.int
     IS_REFUSAL_FIELD_NUMBER: _builtins.int
     LOG_FRAMES_FIELD_NUMBER: _builtins.int
-    REFUSED_COMMAND_FIELD_NUMBER: _builtins.int
     code: _builtins.int
     """an HTTP-like status"""
     message: _builtins.str
@@ -1423,8 +1422,6 @@ class Reset(_message.Message):
     """
     log_frames: _builtins.int
     """With is_refusal: how many of the attempt's LogLines frames the node stores. It drops the later ones."""
-    refused_command: _builtins.int
-    """with is_refusal: the index of that command; 0 if the refused frame is not a command"""
     def __init__(
         self,
         *,
@@ -1432,11 +1429,10 @@ class Reset(_message.Message):
         message: _builtins.str = ...,
         is_refusal: _builtins.bool = ...,
         log_frames: _builtins.int = ...,
-        refused_command: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "is_refusal", b"is_refusal", "log_frames", b"log_frames", "message", b"message", "refused_command", b"refused_command"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "is_refusal", b"is_refusal", "log_frames", b"log_frames", "message", b"message"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

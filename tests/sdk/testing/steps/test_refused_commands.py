@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 
 import pytest
 from msgspec.structs import replace
@@ -27,7 +27,6 @@ from holdfast._handler.attempt.attempt import Attempt
 from holdfast._handler.attempt.invocation import LINES_MAX, Invocation
 from holdfast._handler.steps.model.step import Step
 from holdfast._handler.steps.process import detached
-from holdfast._serving.sessions.session import AttemptStream
 from holdfast.logging import InvocationFilter
 from holdfast.testing import Engine, HandlerFailed
 from holdfast_partition_processor.model import command as c
@@ -712,147 +711,3 @@ def test_only_the_latest_lines_of_unrecorded_steps_are_kept_for_a_refusal() -> N
     invocation.logged.extend(lines[-3:])
     assert invocation.restore_lines(0, {1, 2}) == sum(line.ByteSize() for _, line in lines[1:])
     assert list(invocation.logged) == lines[1:]
-
-
-class Report(Gate):
-    """A step that changes its argument, emits an item, and fails the first time."""
-
-    def __init__(self, error: Exception | None = None) -> None:
-        super().__init__()
-        self.error = error or TerminalError("no receipt")
-
-    async def fetch(self, pages: list[int]) -> list[int]:
-        is_first = not self.started
-        pages.append(self.started + 1)
-        await emit(pages[-1])
-        await self.waits()
-        if is_first:
-            raise self.error
-        return pages
-
-
-FINAL_FAILURES = {
-    "terminal": (None, {}),
-    "declared": (KeyError("receipt"), {"raises": KeyError}),
-    "out of time": (OSError("no receipt"), {"retry": RetryPolicy(max_duration=1)}),
-}
-
-
-@pytest.mark.parametrize("fails", ["during the refusal", "afterwards"])
-@pytest.mark.parametrize("failure", FINAL_FAILURES)
-async def test_a_step_that_ran_on_without_the_command_and_failed_for_good_runs_once_more(failure, fails) -> None:
-    shop, (error, options) = Shop(), FINAL_FAILURES[failure]
-    report = Report(error)
-
-    @shop.service.handler
-    async def checkout(ctx: Context) -> list[int]:
-        ctx.send(shop.receipt)
-        return await ctx.step(**options)(report.fetch, [])
-
-    async with Engine([shop.service], replay="never") as engine:
-        handle = await engine.send(checkout)
-        await refused(engine, handle, times=3)
-        if fails == "during the refusal":
-            report.open.set()
-            await until(lambda: report.ended)
-        await refused(engine, handle, times=5)
-        await engine.deploy([shop.mails])
-        await pass_time(engine, 2)
-        report.open.set()
-        assert (await handle.result(), report.started, report.stopped) == ([2], 2, 0)
-        assert handle.id not in kept(engine)
-        assert [item async for item in handle.stream()] == [2]
-
-
-async def test_a_cleanup_that_has_failed_without_the_command_waits_for_it_too() -> None:
-    shop = Shop()
-    report = Report()
-
-    @shop.service.handler
-    async def checkout(ctx: Context) -> list[int]:
-        try:
-            await ctx.sleep(DAY)
-        except TerminalError:
-            ctx.send(shop.receipt)
-        return await ctx.run(report.fetch, [])
-
-    async with Engine([shop.service], replay="never") as engine:
-        handle = await engine.send(checkout)
-        await pass_time(engine, 1)
-        submit(engine, c.Cancel, handle.id)
-        await refused(engine, handle)
-        report.open.set()
-        await until(lambda: report.ended)
-        await refused(engine, handle, times=4)
-        assert report.started == 1
-        await engine.deploy([shop.mails])
-        assert await handle.result() == [2]
-
-
-@pytest.mark.parametrize(
-    "case", ["issued before the command", "failed before the refusal", "failed in its retry", "no command"]
-)
-async def test_any_other_final_failure_is_kept(case, monkeypatch) -> None:
-    shop, gate, reset = Shop(), Gate(), AttemptStream._reset
-
-    def after_the_failure(stream: AttemptStream, message) -> None:
-        if stream.attempt.unfinished_steps:
-            asyncio.get_running_loop().call_soon(after_the_failure, stream, message)
-        else:
-            reset(stream, message)
-
-    def of_another_frame(stream: AttemptStream, message) -> None:
-        message.refused_command = 0
-        reset(stream, message)
-
-    if case == "no command":
-        monkeypatch.setattr(AttemptStream, "_reset", of_another_frame)
-    elif case == "failed before the refusal":
-        monkeypatch.setattr(AttemptStream, "_reset", after_the_failure)
-
-    async def decline() -> None:
-        is_first = shop.charge() == 1
-        if case != "failed before the refusal":
-            await gate.waits()
-        raise OSError("busy") if is_first and case == "failed in its retry" else TerminalError("declined")
-
-    @shop.service.handler
-    async def checkout(ctx: Context) -> None:
-        if case == "issued before the command":
-            declined = ctx.run(decline)
-            ctx.send(shop.receipt)
-        else:
-            ctx.send(shop.receipt)
-            declined = ctx.run(decline)
-        await declined
-
-    async with Engine([shop.service], replay="never") as engine:
-        handle = await engine.send(checkout)
-        await refused(engine, handle, times=3)
-        await engine.deploy([shop.mails])
-        await pass_time(engine, 2)
-        gate.open.set()
-        with pytest.raises(TerminalError, match="declined"):
-            await handle.result()
-        assert len(shop.charges) == (2 if case == "failed in its retry" else 1)
-
-
-async def test_a_step_that_the_handler_has_given_up_is_not_replaced(monkeypatch) -> None:
-    shop, report, replaced = Shop(), Report(), []
-    monkeypatch.setattr(Step, "replace_failed", lambda step: replaced.append(step))
-
-    @shop.service.handler(inactivity_timeout="1h")
-    async def checkout(ctx: Context) -> None:
-        ctx.send(shop.receipt)
-        with suppress(TimeoutError):
-            await asyncio.wait_for(ctx.run(report.fetch, []), 10)
-        await ctx.sleep(60)
-
-    async with Engine([shop.service], replay="never") as engine:
-        handle = await engine.send(checkout)
-        await refused(engine, handle)
-        await engine.deploy([shop.mails])
-        await pass_time(engine, 20)
-        report.open.set()
-        await handle.result()
-        assert (report.started, report.ended, replaced) == (1, 1, [])

@@ -42,9 +42,7 @@ class Adoption:
         for old in same:
             new = unmatched[old.completion_id]
             old.end_doubt()
-            if old.phase is CANCELLED and old.is_replacement:
-                new.replace_failed()
-            elif old.phase is CANCELLED:
+            if old.phase is CANCELLED:
                 new.set_start_token(old.start_token)
                 if new.start_token:  # The step may have to queue again, or this attempt may end before it starts.
                     self._gate.withdraw_start(new)

@@ -498,8 +498,8 @@ class AttemptSteps:
                 retained.append(step)  # Of a step that backs off, only its failures are passed on.
             else:
                 self._executor.cancel(step)
-                if detach and ((step.start_token and step.policy.at_most_once) or step.is_replacement):
-                    retained.append(step)  # Only its token is passed on, or that it must wait.
+                if detach and step.start_token and step.policy.at_most_once:
+                    retained.append(step)  # Only its token is passed on.
         if detach and self.gate is not None:
             for step in self.gate.starts.withdrawn:
                 if step.start_token and step.policy.at_most_once and step not in self.executing:
@@ -655,26 +655,11 @@ class AttemptSteps:
         ) and not step.is_last_attempt:
             self._owner.fail(error, step)
             return
-        replacement = None if step.is_last_attempt or step.is_settled else step.replacement
-        if replacement is not None and final_failures.would_be_final(step, error, self._owner, self._executor.now_ms()):
-            self._replace(step, replacement)
-            return
         failure = final_failures.unless_retried(step, error, self._owner, self._executor.now_ms)
         if failure is None:
             self.create_retries().schedule(step, error)
         else:
             self._propose_failure(step, *failure)
-
-    def _replace(self, failed: Step, replacement: Step) -> None:
-        """Drop a failure that the lack of a refused command may have caused, and run the step again without that lack.
-
-        The failed execution may have changed its arguments, so this uses the ones that the replay has built."""
-        self._executor.cancel(failed)
-        self.remove(failed)
-        self._owner.retract_items(failed)
-        replacement.replace_failed()
-        self.start([replacement])
-        self._owner.end_if_idle()
 
     def _propose_failure(
         self, step: Step, failure: TerminalError, raised: BaseException | None = None, stacktrace: str = ""

@@ -33,22 +33,12 @@ def unless_retried(
     if not step.is_last_attempt:
         if is_final(step, error):
             return _declared(step, error, owner)
-        if _has_attempt_left(step, step.failures, owner, now_ms()):
+        if not owner.uses_up_attempts(step, ep.FAIL, step.failures) and may_retry(
+            step, step.total_elapsed_ms(now_ms())
+        ):
             return None
     message = f"step {step.name!r} failed {step.failures} times, the last time with {wire.format_error(error)}"
     return _give_up(step, TerminalError(message), error, owner)
-
-
-def would_be_final(step: Step, error: BaseException, owner: StepOwner, now_ms: int) -> bool:
-    """Return whether `unless_retried` would end the step, but count and log nothing. Raises UsageError."""
-    if wire.terminal_cause(error) is not None or is_final(step, error):
-        return True
-    return not _has_attempt_left(step, step.failures + 1, owner, now_ms)
-
-
-def _has_attempt_left(step: Step, failures: int, owner: StepOwner, now_ms: int) -> bool:
-    is_used_up = owner.uses_up_attempts(step, ep.FAIL, failures)
-    return not is_used_up and may_retry(step, failures, step.total_elapsed_ms(now_ms))
 
 
 def after_only_execution(step: Step, error: BaseException, owner: StepOwner) -> FinalFailure:

@@ -30,7 +30,6 @@ from holdfast._handler.attempt.interception import AroundStep
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.capacity.threads import Job, describe
 from holdfast._handler.diagnostics.location import caller
-from holdfast._handler.journal.rules import CANCELLED_SAGA_RULES
 from holdfast._handler.sameness.snapshot import Snapshot
 from holdfast._handler.steps.model.notes import StepNotes
 from holdfast._handler.steps.model.references import StepDraws, StepOrigin
@@ -329,9 +328,6 @@ class Step(msgspec.Struct, eq=False):
     is_last_attempt: bool = False  # abandoned by the handler, so a failure is not retried
     is_told_to_stop: bool = False  # it was interrupted, or `step_cancelled` has said yes; its result may be partial
     is_in_doubt: bool = False  # detached from a request, whose loss may mean that the invocation was killed
-    lacked_command: bool = False  # this execution ran on when the node refused a command that came before the step
-    replacement: Step | None = None  # with `lacked_command`, while it is adopted: the step as that attempt issued it
-    is_replacement: bool = False  # it runs instead of a step that has lacked a command, and failed for good
 
     @property
     def name(self) -> str:
@@ -449,7 +445,6 @@ class Step(msgspec.Struct, eq=False):
     def back_off(self, now_ms: int, timer: Cancellable | None = None, error: bytes = b"") -> None:
         self._enter(BACKING_OFF)
         self.execution, self.retry_timer, self.error = None, timer, error
-        self.lacked_command, self.replacement = False, None
         if not self.started_ms:
             self.started_ms = now_ms
 
@@ -488,7 +483,7 @@ class Step(msgspec.Struct, eq=False):
     # ---------------------------------------------------------------- changes within a phase
 
     def detach(self) -> None:
-        self.holder = self.replacement = None
+        self.holder = None
         if not self.is_settled:
             self.future = None  # Unwinding the handler cancels its futures, but the result is still wanted.
 
@@ -525,15 +520,6 @@ class Step(msgspec.Struct, eq=False):
         """Let it begin only when the command with this index is durable."""
         self.durable_first = max(self.durable_first, index)
 
-    def note_missing_command(self) -> None:
-        self.lacked_command = True
-
-    def replace_failed(self) -> None:
-        """Let it run instead of a step that has lacked a command, once the commands before it are durable."""
-        self.is_replacement = True
-        if self.invocation.rules >= CANCELLED_SAGA_RULES:  # Earlier rules take a step that asks for at-most-once.
-            self.await_command(self.command_index)
-
     def follow(self, others: frozenset[int]) -> None:
         """Start only when the steps with these completion ids have ended."""
         self.after |= others
@@ -552,8 +538,6 @@ class Step(msgspec.Struct, eq=False):
     def adopt(self, holder: StepHolder, issued: Step) -> None:
         """Stand in for the same step as a later attempt has issued it."""
         self.future, self.command_index = issued.future, issued.command_index
-        if self.lacked_command:
-            self.replacement = issued
         if self.phase is RUNNING:
             self.holder = holder
 

@@ -138,9 +138,6 @@ class DetachedSteps:
         assert entry.timer is not None, "`keep` has set it"
         entry.timer.cancel()
         entry.timer = None
-        for step in entry.steps:
-            if step.phase is RUNNING and 0 < reset.refused_command < step.command_index:
-                step.note_missing_command()
         last = max((step.command_index for step in entry.steps if step.phase in ADOPTABLE), default=0)
         size = len(invocation.body) + sum(len(step.proposal) for step in entry.steps)
         size += invocation.restore_lines(reset.log_frames, {step.completion_id for step in entry.steps})

@@ -40,9 +40,9 @@ def is_final(step: Step, error: BaseException) -> bool:
     return not step.policy.raises.should_retry(error, default=is_retried)
 
 
-def may_retry(step: Step, failures: int, elapsed_ms: int) -> bool:
+def may_retry(step: Step, elapsed_ms: int) -> bool:
     """Return whether the policy allows a retry. A delay that the error requests must end within ``max_duration``."""
-    return step.retry is None or not step.retry.exhausted(failures, elapsed_ms + (step.requested_ms or 0))
+    return step.retry is None or not step.retry.exhausted(step.failures, elapsed_ms + (step.requested_ms or 0))
 
 
 def full_thread_wait_seconds(timeout_seconds: float, hard_limit_seconds: float) -> float:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from collections import Counter
 from unittest import mock
@@ -10,7 +11,7 @@ from uuid import uuid4
 
 import pytest
 
-from holdfast import Context, RetryPolicy, Service, step_cancelled
+from holdfast import Context, RetryPolicy, Service
 from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast_cluster.core.troubles.kinds import describe
 from holdfast_proto import admin_pb2 as pb
@@ -110,8 +111,8 @@ async def test_what_is_kept_does_not_delay_the_shutdown(node, handler, caplog) -
     assert "cut off" not in caplog.text
 
 
-@pytest.mark.parametrize("case", ["coroutine", "thread", "coroutine beside a hung thread"])
-async def test_a_shutdown_cancels_a_running_step_and_waits_for_its_cleanup(node, case, monkeypatch) -> None:  # noqa: F811
+@pytest.mark.parametrize("case", ["alone", "beside a hung thread"])
+async def test_a_shutdown_cancels_a_running_coroutine_and_waits_for_its_cleanup(node, case, monkeypatch) -> None:  # noqa: F811
     orders, events = Orders(), []
 
     async def coroutine() -> None:
@@ -121,16 +122,10 @@ async def test_a_shutdown_cancels_a_running_step_and_waits_for_its_cleanup(node,
             await asyncio.sleep(0.5)
             events.append("unlocked")
 
-    def thread() -> None:
-        while not step_cancelled():
-            time.sleep(0.01)
-        time.sleep(0.5)
-        events.append("unlocked")
-
     @orders.service.handler(retry=RetryPolicy(initial_interval=600, max_interval=600))
     async def lock(ctx: Context, label: str) -> None:
         ctx.send_by_name(orders.mails.name, "receipt")
-        await ctx.run(thread if case == "thread" else coroutine)
+        await ctx.run(coroutine)
 
     if "hung" in case:
         limit = mock.Mock(must_exit=True, hung={})
@@ -140,6 +135,26 @@ async def test_a_shutdown_cancels_a_running_step_and_waits_for_its_cleanup(node,
         stopped = time.monotonic()
     assert events == ["unlocked"]
     assert time.monotonic() - stopped < 60
+
+
+async def test_a_shutdown_does_not_let_a_thread_finish_whose_result_would_be_lost(node) -> None:  # noqa: F811
+    orders, events, may_charge = Orders(), [], threading.Event()
+
+    def charge() -> None:
+        may_charge.wait(20)
+        events.append("charged")
+
+    @orders.service.handler(retry=RetryPolicy(initial_interval=600, max_interval=600))
+    async def pay(ctx: Context, label: str) -> None:
+        ctx.send_by_name(orders.mails.name, "receipt")
+        await ctx.run(charge)
+
+    try:
+        async with worker(node, uuid4().hex, orders.service, shutdown_deadline=60):
+            await refused(node, await send(node, orders, "pay", "card"), 1)
+        assert events == []
+    finally:
+        may_charge.set()
 
 
 async def test_a_resume_on_another_version_stops_the_running_step(node) -> None:  # noqa: F811

@@ -125,11 +125,11 @@ class SessionHost(ABC):
     async def _is_drained(self) -> bool:
         steps = self._environment.steps
         self._cleaning_up.update(steps.detached.cancel_refused())
-        if steps.hard_limit is not None and steps.hard_limit.must_exit:  # `HungDrain` knows which threads may end.
-            has_tasks = not self._cleaning_up.isdisjoint(steps.cancelled_tasks.by_invocation)
-            return not has_tasks and await self._hung_drain.advance(steps.hard_limit)
-        if any(map(steps.has_leftovers, self._cleaning_up)):
+        # Only coroutines are awaited. A thread can't be interrupted, so waiting for it would let it repeat its effect.
+        if not self._cleaning_up.isdisjoint(steps.cancelled_tasks.by_invocation):
             return False
+        if steps.hard_limit is not None and steps.hard_limit.must_exit:
+            return await self._hung_drain.advance(steps.hard_limit)
         is_delivering = any(session.is_delivering for session in self._sessions)
         return not (self.attempts or steps.detached.awaits_adoption or is_delivering)
 

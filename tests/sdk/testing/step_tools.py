@@ -26,8 +26,12 @@ async def pass_time(engine: Engine, seconds: float) -> None:
 
 def submit(engine: Engine, command: type, invocation_id: str) -> None:
     """Propose an operator's command for one invocation."""
+    propose(engine, command(decode_invocation_id(invocation_id)))
+
+
+def propose(engine: Engine, command: object) -> None:
     driver = engine._driver
-    driver.node.process.run(lambda: driver.node._processor.submit(command(decode_invocation_id(invocation_id))))
+    driver.node.process.run(lambda: driver.node._processor.submit(command))
     driver.clock.scheduler.run(0.0)
     driver.wake()
 

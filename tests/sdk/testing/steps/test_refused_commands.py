@@ -34,7 +34,7 @@ from holdfast_partition_processor.model.invocation import Status
 from holdfast_proto.endpoint_pb2 import LogLine
 from tests.sdk.testing.gated_steps import Gate, interrupt
 from tests.sdk.testing.limit_tools import usage
-from tests.sdk.testing.step_tools import detail_of, pass_time, row_of, step_records, submit
+from tests.sdk.testing.step_tools import detail_of, pass_time, propose, row_of, step_records, submit
 from tests.waiting import SECONDS_MAX, until
 
 EACH_SECOND = RetryPolicy(initial_interval=1, factor=1, max_attempts=1_000)
@@ -285,23 +285,53 @@ async def test_a_time_that_no_step_has_seen_is_read_again() -> None:
         assert await engine.call(checkout, engine.now.timestamp()) == 1
 
 
-async def test_a_step_of_an_object_may_have_changed_its_argument() -> None:
+def edit_cart(engine: Engine, name: bytes, value: bytes) -> None:
+    propose(engine, c.EditState("carts", "7", ((name, value),), (), False))
+
+
+@pytest.mark.parametrize("kind", ["handler", "shared"])
+async def test_a_step_of_an_object_may_have_changed_its_argument(kind) -> None:
     shop, carts = Shop(), VirtualObject("carts", retry=EACH_SECOND)
 
     async def charge(items: list[str]) -> None:
         shop.charge(items.pop())
 
-    @carts.handler
-    async def checkout(ctx: ObjectContext) -> None:
+    async def checkout(ctx: SharedContext) -> None:
+        items = await ctx.get("items", list[str])
         ctx.send(shop.receipt)
-        await ctx.run(charge, ["book"])
+        charged = ctx.run(charge, items)
+        await ctx.get("read after the step", str)
+        await charged
 
+    handler = getattr(carts, kind)(checkout)
     async with Engine([carts], replay="never") as engine:
-        handle = await engine.send(checkout["7"])
+        edit_cart(engine, b"items", b'["book"]')
+        handle = await engine.send(handler["7"])
+        await engine.advance(5)
+        edit_cart(engine, b"read after the step", b'"pen"')
         await engine.advance(5)
         await engine.deploy([shop.mails])
         await handle.result()
         assert shop.charges == ["book"]
+
+
+@pytest.mark.parametrize("read", ["value", "names"])
+async def test_a_step_runs_for_the_state_that_an_operator_has_set_during_the_refusal(read) -> None:
+    shop, carts = Shop(), VirtualObject("carts", retry=EACH_SECOND)
+
+    @carts.handler
+    async def checkout(ctx: ObjectContext) -> int:
+        items = await (ctx.get("pen", list[str], default=[]) if read == "value" else ctx.keys())
+        ctx.send(shop.receipt)
+        return await ctx.run(shop.charge_async, items)
+
+    async with Engine([carts], replay="never") as engine:
+        handle = await engine.send(checkout["7"])
+        await engine.advance(5)
+        edit_cart(engine, b"pen", b'["pen"]')
+        await engine.advance(5)
+        await engine.deploy([shop.mails])
+        assert (await handle.result(), shop.charges) == (2, [[], ["pen"]])
 
 
 async def test_a_shared_handler_that_has_read_other_state_runs_another_step() -> None:

@@ -78,7 +78,12 @@ class Refusal(NamedTuple):
 
     session: object  # Identifies the session over which the refusal came.
     times_ms: Mapping[int, int]  # By position in the journal, the results of ``ctx.now()`` that those steps have seen.
+    reads: Mapping[int, int]  # Likewise, hashes of the state that they have seen.
     size: int  # The bytes that count toward `REFUSED_BYTES_MAX`.
+
+    def has_seen_other_state(self, reads: Mapping[int, int]) -> bool:
+        """Return whether a retry with these ``reads`` has found other state, as after an operator's edit."""
+        return any(reads.get(at, seen) != seen for at, seen in self.reads.items())
 
 
 @dataclass(slots=True)
@@ -129,9 +134,14 @@ class DetachedSteps:
         entry.timer = self._executor.call_later(delay_ms, partial(self._expire, entry.invocation.id))
 
     def note_refusal(
-        self, invocation: Invocation, session: object, times_ms: Mapping[int, int], reset: ep.Reset
+        self,
+        invocation: Invocation,
+        session: object,
+        reset: ep.Reset,
+        times_ms: Mapping[int, int],
+        reads: Mapping[int, int],
     ) -> None:
-        """Keep what an attempt has just left without a time limit. ``times_ms`` is its `HandlerClock.times_ms`."""
+        """Keep what an attempt has just left without a time limit. See `HandlerClock.times_ms` and `State.reads`."""
         entry = self._entries.get(invocation.id)
         if entry is None or entry.invocation is not invocation:
             return
@@ -141,7 +151,7 @@ class DetachedSteps:
         last = max((step.command_index for step in entry.steps if step.phase in ADOPTABLE), default=0)
         size = len(invocation.body) + sum(len(step.proposal) for step in entry.steps)
         size += invocation.restore_lines(reset.log_frames, {step.completion_id for step in entry.steps})
-        self.refusals[invocation.id] = Refusal(session, {at: ms for at, ms in times_ms.items() if at < last}, size)
+        self.refusals[invocation.id] = Refusal(session, _before(last, times_ms), _before(last, reads), size)
         self._refused_bytes += size
         while self._refused_bytes > REFUSED_BYTES_MAX:
             self.stop(next(iter(self.refusals)))
@@ -298,3 +308,7 @@ class DetachedSteps:
         entry.steps = [step for step in entry.steps if step.phase is not CANCELLED or step.start_token]
         if not entry.steps:
             self.stop(entry.invocation.id)
+
+
+def _before(position: int, by_position: Mapping[int, int]) -> dict[int, int]:
+    return {at: value for at, value in by_position.items() if at < position}

@@ -6,7 +6,7 @@ import shlex
 
 import pytest
 
-from holdfast import Client, Context, RetryPolicy, Service
+from holdfast import Client, Context, RetryPolicy, Service, Workflow, WorkflowContext
 from holdfast_proto.features.workers import FAILED_MIN
 from tests.cluster.workers.helpers import command, soon, worker
 from tests.cluster.workers.test_changed_inputs import deployment_of
@@ -193,9 +193,9 @@ def in_why(node, sent):
     return re.findall(r"`holdfast (invocations [^`]+)`", node.done("invocations", "why", sent.id))
 
 
-def in_the_manual(node, sent):
+def in_the_manual(node, sent, service="in_the_manual"):
     section = (ROOT / "docs/operations/deploying.md").read_text().split("### Roll back\n")[1].split("\n#")[0]
-    return re.findall(r"^holdfast (invocations .+)$", section.replace("greeter", "in_the_manual"), re.MULTILINE)
+    return re.findall(r"^holdfast (invocations .+)$", section.replace("greeter", service), re.MULTILINE)
 
 
 @pytest.mark.parametrize("advice", [in_why, in_the_manual])
@@ -222,3 +222,29 @@ async def test_a_job_that_a_rollback_has_stranded_runs_on_the_version_that_sent_
         await command(node, *reset)
         await sent.result()
     assert mails == [("ada", "de")]
+
+
+async def test_the_manual_moves_a_stranded_workflow_that_has_received_a_signal(node):
+    old, new = (Workflow("signalled", on_misfit="wait") for _ in range(2))
+
+    @old.main(name="order")
+    async def order_without_note(ctx: WorkflowContext, item: str) -> str:
+        return item
+
+    @new.main
+    async def order(ctx: WorkflowContext, item: str, note: str = "") -> str:
+        return f"{item}, {note}, {await ctx.signal('paid', str)}"
+
+    async with worker(node, "signalled-1", old), worker(node, "signalled-2", new), Client(node.address) as client:
+        await command(node, "workers", "rollback", "signalled-1")
+        sent = await client.send(order["7"], "tea", "a gift")
+        await soon(lambda: "it is stranded" in node.done("invocations", "why", sent.id), "it is stranded")
+        await client.signal(order["7"], "paid", "by card")
+        deployment = deployment_of(node, "signalled-2")
+        pause, reset = (
+            shlex.split(each.replace("DEPLOYMENT", deployment)) for each in in_the_manual(node, sent, old.name)
+        )
+        await command(node, *pause)
+        await soon(lambda: "is paused" in node.done("invocations", "why", sent.id), "its attempt has ended")
+        await command(node, *reset)
+        assert await sent.result() == "tea, a gift, by card"

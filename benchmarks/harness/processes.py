@@ -20,8 +20,8 @@ from pathlib import Path
 import grpc
 
 from holdfast_proto import admin_pb2, admin_pb2_grpc
-from holdfast_proto.names.namespaces import NAMESPACE_HEADER
 
+NAMESPACE_HEADER = "holdfast-namespace"  # Not imported, because this module also runs on earlier releases' packages.
 PORTS_PER_NODE = 4
 PORTS_PER_BLOCK = 20
 BLOCKS = range(10_000, 32_000, PORTS_PER_BLOCK)

@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 
 from holdfast import Context, RetryPolicy, Service, TerminalError, asgi, serve
+from holdfast._handler.steps.process.isolation import UNCONFIRMED_MS, Turn
 
 jobs = Service("jobs", retry=RetryPolicy(initial_interval=0.05, max_attempts=2), on_max_attempts="kill")
 
@@ -55,6 +56,19 @@ async def poisoned(ctx: Context) -> None:
     os._exit(13)
 
 
+def stall_after_reports() -> None:
+    """Stall the event loop as a busy machine does, between a suspect's report and its transmission."""
+    report = Turn.report
+
+    def report_and_stall(*args, **kwargs) -> None:
+        report(*args, **kwargs)
+        time.sleep(3 * UNCONFIRMED_MS / 1000)
+
+    Turn.report = report_and_stall
+
+
+if os.environ.get("STALLS"):
+    stall_after_reports()
 app = asgi.app([jobs])
 
 if __name__ == "__main__":

@@ -78,8 +78,12 @@ def test_only_the_poison_inputs_give_up(transport, tmp_path):
 
 
 @pytest.mark.slow(10)
-@pytest.mark.parametrize("transport", ["worker", *(pytest.param(each, marks=pytest.mark.long) for each in SERVERS)])
-def test_a_step_that_was_alone_until_the_poison_came_is_not_blamed(transport, tmp_path):
+@pytest.mark.parametrize(
+    ("transport", "stalls"),
+    [("worker", ""), ("uvicorn", "stalls"), *(pytest.param(each, "", marks=pytest.mark.long) for each in SERVERS)],
+)
+def test_a_step_that_was_alone_until_the_poison_came_is_not_blamed(transport, stalls, tmp_path, monkeypatch):
+    monkeypatch.setenv("STALLS", stalls)
     with running(transport, tmp_path) as (node, app, caller):
         result = caller.submit(node.done, "call", "jobs/innocent")
         eventually((tmp_path / "begun").exists, "the step has begun")

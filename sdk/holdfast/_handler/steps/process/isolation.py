@@ -90,9 +90,15 @@ class Turn:
         """Tell the node that it is about to run."""
         self._stop_timer()
         self.phase, self._begin = Phase.ASKING, begin or self._begin
-        if not self._owner.is_answered:
-            self._timer = self._isolation.clock.call_later(UNCONFIRMED_MS, self.run)
         self.report(is_alone, asks=self._owner.is_answered)
+        if self.phase is Phase.ASKING and not self._owner.is_answered:
+            self._timer = self._isolation.clock.call_later(0, self._run_unconfirmed)
+
+    def _run_unconfirmed(self) -> None:
+        """Start `UNCONFIRMED_MS` only now that the response's writer has had its turn on the event loop.
+
+        If the loop stalls after the report, uvloop runs a timer that has become due before it runs that writer."""
+        self._timer = self._isolation.clock.call_later(UNCONFIRMED_MS, self.run)
 
     def run(self) -> None:
         begin, self._begin, self.phase = self._begin, None, Phase.RUNNING

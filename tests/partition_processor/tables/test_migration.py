@@ -31,7 +31,7 @@ store = LmdbStore.open(pathlib.Path(sys.argv[1]), partition=0)
 """
 WRITE = f"""
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.framing import MessageType as M  # This program runs on the earlier release.
 commands = []
 for number in range({CALLS}):
     id, value = bytes((number,)) * 24, b"%d" % number

@@ -23,6 +23,7 @@ ITEMS_MAX = 1_000
 class Run(NamedTuple):
     id: str
     call: str  # empty if no handler of the scenario has seen it
+    caller: str  # the call that has invoked it, or empty
     status: str
     has_succeeded: bool
 
@@ -43,10 +44,14 @@ class Operator:
 
     async def runs(self) -> list[Run]:
         rows = await self._rig.query(
-            "SELECT id, status, completion_result FROM sys_invocation WHERE earlier_run_of IS NULL "
+            "SELECT id, invoked_by_id, status, completion_result FROM sys_invocation WHERE earlier_run_of IS NULL "
             "ORDER BY created_at, id"
         )
-        return [Run(id, self._ledger.names.get(id, ""), status, result == "success") for id, status, result in rows]
+        names = self._ledger.names
+        return [
+            Run(id, names.get(id, ""), names.get(caller, ""), status, result == "success")
+            for id, caller, status, result in rows
+        ]
 
     # ------------------------------------------------------------ single runs
 
@@ -57,7 +62,7 @@ class Operator:
             return
         run = fitting[action.pick % len(fitting)]
         is_beside_another = any(
-            each.id != run.id and not each.has_ended and is_within(each.call, run.call) for each in runs
+            each.id != run.id and not each.has_ended and is_within(each.call or each.caller, run.call) for each in runs
         )
         sequence = self._ledger.executions_begun
         try:

@@ -68,6 +68,18 @@ def test_only_an_operators_choice_excuses_the_repeat_that_it_causes() -> None:
     assert [each.property for each in check(ledger)] == ["once.otherwise"]
 
 
+def test_a_restart_sends_again_while_the_first_callee_has_not_begun() -> None:
+    call = s.Call("call", (s.Invoke(s.Call("", (s.Step(),), "def"), is_sent=True),))
+    ledger = run(
+        scenario_of((0, s.PauseService("def", paused=True)), (1, s.Send(call)), (2, s.Steer("restart", "call")))
+    )
+    (executions,) = ledger.executions.values()
+    assert len(executions) == len({each.invocation_id for each in executions}) == 2
+    assert not list(check(ledger))
+    ledger.choices.clear()
+    assert [each.property for each in check(ledger)] == ["once.otherwise"]
+
+
 def test_a_restart_that_takes_over_failed_work_does_not_allow_it_twice() -> None:
     call = s.Call("call", (s.Step(is_declined=True),))
     restart = (3, s.Outage(False)), (4, s.Steer("restart", "call"))

@@ -27,11 +27,7 @@ from holdfast_cluster.core.routing.links import Channel
 from holdfast_log.network.fragments import Reassembly
 from holdfast_log.wal.wal import Wal
 from holdfast_proto.fabric_pb2 import Batch
-
-try:
-    from holdfast_proto.sessions.session import Session
-except ModuleNotFoundError:  # With --also, this may run in an installation of 0.9.0.
-    from holdfast_proto.session import Session
+from holdfast_proto.sessions.session import Session
 
 SAMPLE_SECONDS = 0.001
 

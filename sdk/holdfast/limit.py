@@ -125,7 +125,3 @@ def inline_origin(limit: Limit) -> Origin | None:
 def limit_metadata(limit: Limit) -> dict[str, str | int]:
     """Return the limit as an entry of the metadata ``holdfast.limits``."""
     return {name: value for name in ("name", "at_once", "rate", "burst") if (value := getattr(limit, name))}
-
-
-StepLimit = Limit
-"""An alias of `Limit`, for compatibility."""

@@ -1,6 +1,5 @@
 """holdfast-server and holdfast-sdk install from wheels and git URLs without an index, and run outside the checkout."""
 
-import re
 import shutil
 import sys
 import tarfile
@@ -23,13 +22,11 @@ from tests.installation.environments import (
     download_dependencies,
     run,
 )
-from tests.repository.sources import ROOT
 from tests.system.harness import site
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 APP = Path(__file__).with_name("app.py")
-LAST_RELEASE_NAMED_HOLDFAST = "f877f6e"
 
 
 @pytest.fixture(scope="module")
@@ -217,17 +214,3 @@ def test_either_editable_installation_can_be_removed(sources, tmp_path, removed)
     environment.install("--editable", sources, "--editable", sources / "sdk")
     environment.uninstall(removed)
     assert sdk_folder(environment) == ["sdk", "proto"]
-
-
-@pytest.mark.long
-def test_installing_over_the_distribution_named_holdfast_warns_until_it_is_repaired(wheels, tmp_path):
-    environment = Environment(tmp_path / "upgraded", SERVER_REQUIREMENTS)
-    run("git", "archive", "--output", tmp_path / "old.tar", LAST_RELEASE_NAMED_HOLDFAST, cwd=ROOT)
-    environment.install(tmp_path / "old.tar")
-    environment.install(wheels[0])
-    [names] = re.findall(r"pip uninstall (.*), and then", environment.command("--version").stderr)
-
-    environment.uninstall(*names.split())
-    environment.install(wheels[0])
-    assert environment.command("--version").stderr == ""
-    assert_workflow_runs(environment, environment, tmp_path)

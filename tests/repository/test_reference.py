@@ -31,7 +31,6 @@ def test_the_api_reference_describes_each_type_once() -> None:
     options = re.findall(r"\*\*(?:options|filters): (\w+)", page)
     assert {"InvocationHandle", "FoundInvocation", "Step", *options} <= by_name.keys()
     assert "AgentItem = Text | ToolStarted" in by_name["AgentItem"]
-    assert "StepLimit = Limit" in by_name["StepLimit"]
 
 
 def test_a_signature_is_rendered_apart_from_its_description() -> None:

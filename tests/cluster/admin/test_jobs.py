@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections import Counter, defaultdict
+from collections import Counter
 
 import pytest
 
@@ -319,7 +319,6 @@ async def test_a_bulk_command_for_one_key_does_not_need_the_other_partitions(liv
     async def no_leader(self, partition, what):
         raise Unavailable("it has no leader")
 
-    monkeypatch.setattr("holdfast_proto.features.legacy_refusals._PHRASES", defaultdict(lambda: "an earlier wording"))
     await live.send("/signup/a/run/send?delay=1h")
     monkeypatch.setattr(parts.JobParts, "step", no_leader)
     everything = await live.cli("invocations", "kill", "--service", "signup", "--yes")

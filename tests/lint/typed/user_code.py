@@ -40,7 +40,6 @@ from holdfast import (
     Service,
     SharedContext,
     StepCall,
-    StepLimit,
     SyncClient,
     SyncInvocationHandle,
     TerminalError,
@@ -115,7 +114,7 @@ async def place(ctx: Context, order: Order) -> Receipt:
     ctx.send_signal("inv_1", "news", receipt)
     ctx.reject_signal("inv_1", "news", "there are none", code=404)
     await ctx.sleep(timedelta(seconds=1))
-    assert_type(await ctx.step(timeout=timedelta(seconds=5), limit=StepLimit(2))(fetch, "url"), bytes)
+    assert_type(await ctx.step(timeout=timedelta(seconds=5), limit=Limit(2))(fetch, "url"), bytes)
     return receipt
 
 

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from holdfast import Context, Endpoint, Limit, RetryPolicy, Service, StepLimit, TerminalError, asgi, needs
+from holdfast import Context, Endpoint, Limit, RetryPolicy, Service, TerminalError, asgi, needs
 from holdfast._handler.steps.attempt.attempt_steps import AttemptSteps
 from holdfast._handler.steps.model.step import Step, StepPolicy
 from holdfast._handler.steps.process import retry_rules
@@ -95,7 +95,7 @@ async def test_timeout_does_not_affect_a_step_that_ends_in_time(make_driver: Mak
 
 
 async def test_concurrent_steps_never_exceed_their_limit(make_driver: MakeDriver) -> None:
-    limit, lock = StepLimit(2), threading.Lock()
+    limit, lock = Limit(2), threading.Lock()
     running, most = 0, 0
 
     def enter(by: int) -> None:
@@ -129,7 +129,7 @@ async def test_concurrent_steps_never_exceed_their_limit(make_driver: MakeDriver
 
 
 async def test_abandoned_thread_holds_its_permit_until_it_ends(make_driver: MakeDriver) -> None:
-    limit, proceed, order = StepLimit(1), threading.Event(), list[str]()
+    limit, proceed, order = Limit(1), threading.Event(), list[str]()
 
     def hangs() -> None:
         proceed.wait(30)
@@ -162,20 +162,20 @@ async def test_a_result_over_the_limit_is_a_terminal_error_that_names_it(make_dr
 
 def test_step_limit_of_zero_is_refused() -> None:
     with pytest.raises(ValueError, match="at_once must be at least 1, not 0"):
-        StepLimit(0)
+        Limit(0)
 
 
 def test_numeric_string_is_not_silently_used_as_a_limit_name() -> None:
     """Environment variables produce such strings. A limit with only a name would be unlimited."""
     with pytest.raises(TypeError, match="'5'"):
-        StepLimit("5")  # type: ignore[arg-type]
+        Limit("5")  # type: ignore[arg-type]
     with pytest.warns(UserWarning, match="write 5, without quotes"):
         Service("some", limit="5")
 
 
 def test_limit_accepts_a_numeric_name_and_a_fractional_count() -> None:
-    assert StepLimit(name="4711").name == "4711"
-    assert [StepLimit(cores / 2).at_once for cores in (8, 3)] == [4, 2]  # type: ignore[arg-type]
+    assert Limit(name="4711").name == "4711"
+    assert [Limit(cores / 2).at_once for cores in (8, 3)] == [4, 2]  # type: ignore[arg-type]
 
 
 def test_step_abandoned_while_waiting_for_a_permit_releases_it() -> None:

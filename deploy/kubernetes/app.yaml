@@ -89,7 +89,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: register
-          image: holdfast:0.10.0
+          image: holdfast:0.11.0
           args: [deployments, register, "grpcs://orders-v1:9080"]
           env:
             - {name: HOLDFAST_ADDRESS, value: "holdfast:8081"}

@@ -71,7 +71,7 @@ spec:
       terminationGracePeriodSeconds: 60
       containers:
         - name: holdfast
-          image: holdfast:0.10.0
+          image: holdfast:0.11.0
           command: # the first three pods form the cluster; further pods join after `holdfast cluster add`
             - sh
             - -c

@@ -43,7 +43,7 @@ spec:
       restartPolicy: Never
       containers:
         - name: holdfast
-          image: holdfast:0.10.0
+          image: holdfast:0.11.0
           command: [holdfast, restore]
           args: ["s3://backups/holdfast"]
           env:

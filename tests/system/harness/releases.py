@@ -32,7 +32,9 @@ EIGHTH = "21b1d345"
 """Version 0.8.0, which also writes that format."""
 NINTH = "a6f5779f5"
 """Version 0.9.0, likewise."""
-PREVIOUS = SIXTH
+TENTH = "2d813e53a"
+"""Version 0.10.0, the last one that writes format 7."""
+PREVIOUS = TENTH
 """The only release of an earlier format whose nodes can share a cluster with this one's."""
 RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH)
 PACKAGES = ("proto", "log", "partition_processor", "cluster", "sdk")

@@ -18,7 +18,6 @@ from typing import get_args
 
 from holdfast_log.types import LogError
 from holdfast_partition_processor.model import command as c
-from holdfast_partition_processor.model.limits.flow import Grant
 from holdfast_partition_processor.model.limits.spill import RecallInvocation, SpillAttempt
 from holdfast_partition_processor.model.operations.audit import RecordAudit
 from holdfast_partition_processor.model.operations.erasure import EraseKey, MarkErasure
@@ -199,22 +198,9 @@ RESERVED_STARTS_FORMAT = 7
 SCRATCH_FORMAT = 7
 """Introduced `Invoke.scratch`."""
 
-SDK_RULES_BY_FORMAT = {6: 4, 7: 5}
+SDK_RULES_BY_FORMAT = {7: 5, 8: 6}
 """The newest rules under which an app may begin a journal, for each format that leaders write; see `Open.rules`."""
-WAITING_CHANGES = (
-    "Pausing an invocation that an error has paused holds it, so that remedies leave it alone.",
-    "A step whose result can't be recorded returns a placeholder instead of failing.",
-    "The errors that a handler gets for too large a value name Blob.",
-    "An agent's tools and nodes may return whatever a step may, such as a DataFrame.",
-    "A LangGraph run that fails or is cancelled saves its thread.",
-    "A conversation keeps what its agent has removed from the history or summarised.",
-    "An agent's session and messages keep the tool calls that had finished when its run failed.",
-    "A paused invocation that was cancelled stays cancelled when it is reset.",
-    "A rate counts starts as apps see them: a busy app saves up none, and an absent app uses up none.",
-    "Calls and steps that wait for a limit keep their order while their app is busy or absent.",
-    "A remedy tells apart the steps of a called handler, and respects that call's version and cancellation.",
-    "Handlers can call ctx.use_scratch(), and pass temporary blobs between their steps.",
-)
+WAITING_CHANGES: tuple[str, ...] = ()
 """What operators are told about the features and fixes that need the newest format, or its rules."""
 
 
@@ -225,14 +211,8 @@ def required_format(command: c.Command) -> int:
             return max([c.PEER_FORMAT_MIN, *(FRAME_FORMATS.get(frame.type, c.FIRST_FORMAT) for frame in frames)])
         case c.Ingest(message=message):
             return required_format(message)
-        case c.Invoke(scratch=folder) | c.NotifySignal(start=c.Invoke(scratch=folder)):
-            return SCRATCH_FORMAT if folder else c.PEER_FORMAT_MIN
         case c.RunJobItem(action=action) if action is not None:
             return required_format(action)
-        case c.TakeLimit(earlier_round=int()) | c.LimitTaken(grant=Grant()):
-            return RESERVED_STARTS_FORMAT
-        case c.TakeLimit(since_ms=since_ms) if since_ms:
-            return RESERVED_STARTS_FORMAT
     return max(COMMAND_FORMATS[type(command)], c.PEER_FORMAT_MIN)
 
 

@@ -65,7 +65,7 @@ DETAIL_RULES = 5
 """The OpenAI Agents SDK gets a tool's usage, a session's window, and all events; see `agents.openai_agents._run`."""
 SCRATCH_RULES = 5
 """A node that allows these rules records claims on scratch folders, also in journals with earlier rules."""
-CURRENT_RULES = 5
+CURRENT_RULES = 6
 
 
 @lru_cache(maxsize=CURRENT_RULES + 1)

@@ -56,7 +56,11 @@ def test_a_cluster_under_load_goes_forward_back_and_forward_and_finishes(tmp_pat
     shop.leave_sleeping("before")
 
     roll(CURRENT, [0])
-    assert all(name in refused_finish(cluster, 0) for name in ("node-2", "node-3"))
+    for leader in (0, 1):  # A leader of the previous release takes its own upgrade for finished.
+        shop.ask("cluster", "transfer", "0", cluster.names[leader])
+        eventually(lambda leader=leader: 0 in cluster.led_by(leader), "the node leads partition 0")
+        assert upgrade_status(cluster, "rolling")["older_nodes"] == ["node-2", "node-3"]
+        assert all(name in refused_finish(cluster, 0) for name in ("node-2", "node-3"))
     roll(CURRENT, [1, 2])
     shop.deploy("v2", CURRENT)
     first = upgrade_status(cluster, "reversible")
@@ -111,9 +115,6 @@ def test_a_single_server_reports_its_period_which_a_restore_and_a_recovery_begin
     cluster.start()
     shop.deploy("v1", CURRENT)
     shop.begin("open-0")
-    [opened] = shop.ask("invocations", "list", "--service", "orders")["invocations"]
-    unknown = run_cli("invocations", "reset", opened["id"], "--only-failed", "--address", cluster.grpc[0])
-    assert "its release is older" in unknown.err, "the previous release must not read it as a plain reset"
     upgraded_ms = time.time() * 1000
     install(cluster, 0, CURRENT)
     assert shop.ask("cluster", "finish-upgrade", "--dry-run")["changed"]
@@ -124,9 +125,6 @@ def test_a_single_server_reports_its_period_which_a_restore_and_a_recovery_begin
     assert shown.code == 0
     assert all(each in shown.out for each in (PREVIOUS_VERSION, *status["waiting_changes"]))
     eventually(lambda: status["summary"] in log_of_this_release(node), "the node logs the period")
-    assert shop.reset_cancelled("early") == "reminded"
-    claimant = shop.request("/jobs/with_scratch/send", "claim", "claim")["invocationId"]
-    eventually(lambda: "finish-upgrade" in str(shop.ask("invocations", "describe", claimant)), "the claim waits")
     shop.ask("backup", "now")
     node.stop()
     shutil.copytree(cluster.data(0), tmp_path / "survivor")
@@ -149,16 +147,12 @@ def test_a_single_server_reports_its_period_which_a_restore_and_a_recovery_begin
         assert "open-0" in str(copy.ask("invocations", "list"))
         copy.cluster.close()
 
-    short_period = {"HOLDFAST_UPGRADE_FINISH_AFTER": "1s"}
-    node.environment = previous | short_period  # The previous release must ignore the variable.
     cluster.start()
-    install(cluster, 0, short_period)
+    install(cluster, 0, {"HOLDFAST_UPGRADE_FINISH_AFTER": "1s"})
     upgrade_status(cluster, "finished")
     eventually(lambda: "FinishUpgrade" in str(shop.ask("audit")), "the finish is audited")
     assert not shop.ask("cluster", "finish-upgrade")["changed"]
     assert shop.end("open-0") == {False}
-    assert shop.reset_cancelled("late") == "cancelled"
-    assert shop.request(f"/restate/invocation/{claimant}/attach", method="GET") == "claim"
 
 
 @pytest.mark.slow

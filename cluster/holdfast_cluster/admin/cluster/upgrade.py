@@ -18,12 +18,16 @@ from holdfast_log.types import LogError, NotLeader, server_of
 from holdfast_partition_processor.leader.maintenance.upgrade_keeper import UpgradeKeeper, UpgradeState
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model.cluster.upgrade import UpgradePhase
+from holdfast_partition_processor.model.command import FORMAT_VERSION
 from holdfast_proto import admin_pb2 as pb
 
 logger = logging.getLogger(__name__)
 
-UPGRADE_STATUS = NodeMethod("UpgradeStatus", NOTHING, as_protobuf(pb.UpgradeStatus))
-RECORD_FINISH = NodeMethod("RecordFinish", as_protobuf(pb.FinishUpgradeRequest), as_protobuf(pb.FinishUpgradeResponse))
+# The names have the format, so that a leader of the previous release refuses them. It would answer for its own upgrade.
+UPGRADE_STATUS = NodeMethod(f"UpgradeStatus{FORMAT_VERSION}", NOTHING, as_protobuf(pb.UpgradeStatus))
+RECORD_FINISH = NodeMethod(
+    f"RecordFinish{FORMAT_VERSION}", as_protobuf(pb.FinishUpgradeRequest), as_protobuf(pb.FinishUpgradeResponse)
+)
 LOG_POLL_SECONDS = 2.0
 COMMIT_POLL_SECONDS = 0.02
 UNKNOWN_MEMBERS = "the cluster's coordinator"
@@ -142,7 +146,9 @@ class UpgradeAdmin:
         while (status := await self.status()).phase != pb.UpgradeStatus.FINISHED:
             if status.previous_release and status.summary != logged:
                 logged = status.summary
-                logger.info("%s Waiting for the finish: %s", logged, " ".join(status.waiting_changes))
+                logger.info("%s", logged)
+                for change in status.waiting_changes:
+                    logger.info("waiting for the finish: %s", change)
             await asyncio.sleep(LOG_POLL_SECONDS)
         if logged:
             logger.info("%s", status.summary)

@@ -50,7 +50,7 @@ def finish_upgrade(address: str, as_json: bool) -> None:
     elif response.changed:
         click.echo(f"the upgrade is finished; release {PREVIOUS_VERSION} can no longer open the data")
     else:
-        click.echo("the cluster already uses this release's data format")
+        click.echo("nothing to finish: the cluster already uses the newest data format of the node that was asked")
 
 
 def print_unfinished_upgrade(upgrade: pb.UpgradeStatus) -> None:

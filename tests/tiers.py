@@ -88,9 +88,10 @@ PARTS: dict[str, dict[str, tuple[str, ...]]] = {
         "system": ("tests/system",),
         "faults": ("tests/system/cluster", "tests/system/log"),
         "upgrades": tuple(
-            f"tests/system/cluster/test_{name}.py" for name in ("new_features", "tenth_features", "rolling_upgrade")
+            f"tests/system/cluster/test_{name}.py"
+            for name in ("takeover_of_jobs", "takeover_of_waits", "rolling_upgrade")
         ),
-        "rollbacks": ("tests/system/cluster/test_same_format.py",),
+        "rollbacks": ("tests/system/cluster/test_roll_during_steps.py",),
         "signatures": ("tests/system/upgrades/test_changed_tasks.py",),
         "effects": ("tests/system/backup", "tests/system/effects"),
         "network": ("tests/system/network",),

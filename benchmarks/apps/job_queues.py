@@ -19,5 +19,4 @@ if __name__ == "__main__":
     elif "worker" in sys.argv:
         serve([jobs])
     else:
-        send_each = getattr(job, "send_each", None)  # Releases before 0.9.0 lack it.
-        run_sender(job.send, lambda number: job.send(number).result(timeout=RESULT_SECONDS_MAX), send_each)
+        run_sender(job.send, lambda number: job.send(number).result(timeout=RESULT_SECONDS_MAX), job.send_each)

@@ -1,11 +1,10 @@
-"""The worker of `rollback_shop`, which runs on this release's SDK and on those from 0.6.0 on.
+"""The worker of `rollback_shop`, which runs on this release's SDK and on the previous one.
 
 Each effect appends a line to the file LEDGER. A change that stores something new adds a use of it to `order`.
 """
 
 import asyncio
 import os
-import threading
 import time
 from pathlib import Path
 
@@ -22,7 +21,11 @@ from holdfast import (
     saga,
     serve,
 )
+from holdfast.adapters import began_on_earlier_sdk
 from holdfast_proto.version import VERSION
+
+NEW_RULES = 6
+"""The SDK's rules that the previous release lacks. It runs this file too, so the number can't be imported."""
 
 jobs = Service("jobs")
 orders = Workflow("orders")
@@ -35,11 +38,6 @@ def act(effect: str, key: str) -> None:
         ledger.write(f"{effect} {key}\n")
 
 
-def label(key: str):
-    act("label", key)
-    return {"key": key, "unrecordable": threading.Lock()}
-
-
 @jobs.handler(limit=1)
 async def queued(ctx: Context, key: str) -> None:
     await ctx.run(act, "queued", key)
@@ -50,34 +48,11 @@ async def rated(ctx: Context, key: str) -> None:
     await ctx.run(act, "rated", key)
 
 
-@jobs.handler
-async def reminder(ctx: Context, key: str) -> str:
-    """Wait again after a cancellation, so that an operator can pause and reset a run that is cancelled."""
-    try:
-        await ctx.run(act, "waiting", key)
-        await ctx.signal("go", str)
-    except TerminalError:
-        await ctx.signal("end", str)
-        return "cancelled"
-    return "reminded"
-
-
-@jobs.handler
-async def with_scratch(ctx: Context, key: str) -> str:
-    """The SDK of 0.6.0 can't run it."""
-    ctx.use_scratch()
-    await ctx.call(queued, key)
-    return key
-
-
 @orders.main
 async def order(ctx: WorkflowContext) -> dict[str, bool]:
     """Sleep in the middle of a saga until a client decides, and return which of this release's features it had."""
-    try:
-        await ctx.run(label, ctx.key)
-        features = {"placeholder": True}
-    except TerminalError:
-        features = {"placeholder": False}
+    await ctx.run(act, "label", ctx.key)
+    features = {"rules": not began_on_earlier_sdk(NEW_RULES)}
     try:
         async with saga(ctx) as steps:
             steps.undo(act, "refund", ctx.key)

@@ -11,7 +11,6 @@ from concurrent.futures import ThreadPoolExecutor
 from benchmarks.harness.client import Client
 from benchmarks.harness.cluster import Cluster, Machine
 from benchmarks.harness.processes import Process
-from tests.cluster.real_node import run_cli
 from tests.system.cluster.upgrade_load import SECONDS_MAX
 from tests.system.cluster.upgrading import ask, run_release
 from tests.waiting import eventually
@@ -119,19 +118,6 @@ class Shop:
         effects = [each for each in self.effects().elements() if each.split()[1] in keys]
         assert sorted(effects) == sorted(map(last_effect, keys))
         return features
-
-    def reset_cancelled(self, key):
-        """Cancel, pause and reset a reminder, and return its result."""
-        sent = self.request("/jobs/reminder/send", key, key)["invocationId"]
-        eventually(lambda: f"waiting {key}" in self.effects(), f"{key} has begun", SECONDS_MAX / 4)
-        self.ask("invocations", "cancel", sent)
-        self.ask("invocations", "pause", sent)
-        paused = "invocations", "list", "--status", "paused"
-        eventually(lambda: sent in str(self.ask(*paused)), f"{key} is paused", SECONDS_MAX / 4)
-        self.ask("invocations", "reset", sent, "--from", "1", "--force", "--idempotency-key", key)
-        for name in ("go", "end"):  # The first one may end it.
-            run_cli("invocations", "signal", sent, name, '""', "--address", self.cluster.grpc[0])
-        return self.request(f"/restate/invocation/{sent}/attach", method="GET")
 
     def effects(self):
         return Counter(self._ledger.read_text().splitlines())

@@ -1,4 +1,4 @@
-"""A cluster of an earlier release, in which a node of this release leads for a while."""
+"""A cluster of the previous release, in which a node of this release leads for a while."""
 
 import shutil
 import sys
@@ -9,7 +9,7 @@ from benchmarks.harness.client import Client
 from benchmarks.harness.cluster import Cluster, Machine
 from benchmarks.harness.processes import Process
 from tests.system.cluster.upgrading import ask, install, run_release
-from tests.system.harness.releases import environment_of
+from tests.system.harness.releases import PREVIOUS, environment_of
 from tests.waiting import eventually
 
 SECONDS_MAX = 300
@@ -18,11 +18,11 @@ PARTITIONS = "node.partitions=1"
 
 
 class Site:
-    """A cluster of the release ``commit`` with one partition, the workers of ``module``, and their ledger."""
+    """A cluster of the previous release with one partition, the workers of ``module``, and their ledger."""
 
-    def __init__(self, stack, directory, commit, module, nodes):
+    def __init__(self, stack, directory, module, nodes):
         directory.mkdir()
-        self.earlier = environment_of(commit, directory)
+        self.earlier = environment_of(PREVIOUS, directory)
         self._backup = directory / "backup"
         backup = [f"backup.url=file://{self._backup}", "backup.snapshot_interval=10s"] if nodes > 1 else []
         self.cluster = Cluster(directory, [Machine(environment=self.earlier)] * nodes, settings=[PARTITIONS, *backup])

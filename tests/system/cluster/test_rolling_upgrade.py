@@ -1,4 +1,4 @@
-"""Real clusters are upgraded: node by node from 0.6.0 and 0.7.0, and with a full stop from older ones."""
+"""Real clusters with apps that listen on an address are upgraded node by node from the previous release."""
 
 from __future__ import annotations
 
@@ -17,24 +17,11 @@ pytest.importorskip("opentelemetry.exporter.otlp.proto.http", reason="make insta
 from benchmarks.harness.client import Client
 from benchmarks.harness.cluster import Cluster
 from benchmarks.harness.processes import Process, app_process, free_ports, register
-from holdfast_log.network.hello import outdated_release
-from holdfast_partition_processor.model.command import PEER_FORMAT_MIN
 from tests.cluster.real_node import run_cli
 from tests.system.cluster.upgrade_load import SECONDS_MAX, Load
-from tests.system.cluster.upgrading import ask, upgrade_status
 from tests.system.cluster.verification import check_replicas
-from tests.system.harness.releases import (
-    FIFTH,
-    FIRST,
-    FOURTH,
-    PREVIOUS,
-    SECOND,
-    SEVENTH,
-    THIRD,
-    environment_of,
-)
+from tests.system.harness.releases import PREVIOUS, environment_of
 from tests.system.tracing.collector import collecting
-from tests.waiting import eventually
 
 KEYS = 8
 APP = "tests.system.cluster.upgrade_app"
@@ -119,9 +106,8 @@ def stored_tally(cluster: Cluster, app: str) -> dict[str, int]:
 @pytest.mark.slow(40)
 @pytest.mark.timeout(SECONDS_MAX + 60)
 @pytest.mark.long
-@pytest.mark.parametrize("commit", [PREVIOUS, SEVENTH])
-def test_a_rolling_upgrade_loses_and_doubles_nothing(cluster: Cluster, tmp_path: Path, commit: str) -> None:
-    previous = environment_of(commit, tmp_path)
+def test_a_rolling_upgrade_loses_and_doubles_nothing(cluster: Cluster, tmp_path: Path) -> None:
+    previous = environment_of(PREVIOUS, tmp_path)
     start(cluster, [previous] * 3)
     loads = {name: Load(cluster.http, name) for name in ("old", "new")}
 
@@ -156,9 +142,8 @@ def test_a_rolling_upgrade_loses_and_doubles_nothing(cluster: Cluster, tmp_path:
 
 @pytest.mark.slow(20)
 @pytest.mark.timeout(SECONDS_MAX + 60)
-@pytest.mark.parametrize("commit", [PREVIOUS, pytest.param(SEVENTH, marks=pytest.mark.long)])
-def test_both_releases_install_each_others_snapshots(cluster: Cluster, tmp_path: Path, commit: str) -> None:
-    previous = environment_of(commit, tmp_path)
+def test_both_releases_install_each_others_snapshots(cluster: Cluster, tmp_path: Path) -> None:
+    previous = environment_of(PREVIOUS, tmp_path)
     start(cluster, [previous] * 3)
     load = Load(cluster.http, "new")
     with ExitStack() as stack:
@@ -170,39 +155,4 @@ def test_both_releases_install_each_others_snapshots(cluster: Cluster, tmp_path:
         restart_from_a_snapshot(cluster, 2, previous)
         upgrade(cluster, 2)
         load.finish()
-        check_replicas(cluster)
-
-
-@pytest.mark.slow(20)
-@pytest.mark.timeout(SECONDS_MAX + 60)
-@pytest.mark.parametrize(
-    "commit", [FIFTH, *(pytest.param(each, marks=pytest.mark.long) for each in (FIRST, SECOND, THIRD, FOURTH))]
-)
-def test_an_older_release_is_refused_and_its_data_opens_after_a_full_stop(
-    cluster: Cluster, tmp_path: Path, commit: str
-) -> None:
-    start(cluster, [environment_of(commit, tmp_path)] * 3)
-    client = Client(cluster.http, time.monotonic() + SECONDS_MAX)
-
-    def add(name: str) -> list[int]:
-        return [client.request("POST", f"/counter/{key}/add", 1, idempotency_key=name).json() for key in range(KEYS)]
-
-    with ExitStack() as stack:
-        deploy(cluster, stack, "benchmarks.apps.standard", tmp_path / "app")
-        assert add("before") == [1] * KEYS
-        middle = cluster.nodes[1]  # It dials one peer, and is dialled by the other.
-        middle.stop()
-        middle.environment = {}
-        middle.start()
-        refusals = [outdated_release(name, PEER_FORMAT_MIN) for name in cluster.names[::2]]
-        eventually(lambda: all(each in middle.log.read_text() for each in refusals), "both are refused", SECONDS_MAX)
-        cluster.close()  # Killed nodes leave entries of the old format to apply.
-        start(cluster, [{}] * 3)
-        assert (add("before"), add("after")) == ([1] * KEYS, [2] * KEYS)
-        assert upgrade_status(cluster, "reversible")["data_format"] == PEER_FORMAT_MIN
-        ask(cluster.grpc[0], "cluster", "finish-upgrade")
-        cluster.close()
-        cluster.start()
-        upgrade_status(cluster, "finished")
-        assert (add("before"), add("after"), add("finished")) == ([1] * KEYS, [2] * KEYS, [3] * KEYS)
         check_replicas(cluster)

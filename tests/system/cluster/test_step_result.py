@@ -1,4 +1,4 @@
-"""A step that was given its result never runs again, even if the leader dies and a node of 0.8.0 takes over."""
+"""A step that was given its result never runs again, even if the leader dies and the previous release takes over."""
 
 import json
 import signal
@@ -14,21 +14,21 @@ from benchmarks.harness.processes import Process
 from tests.cluster.real_node import run_cli
 from tests.system.cluster.upgrading import ask, install
 from tests.system.cluster.verification import check_replicas
-from tests.system.harness.releases import EIGHTH, environment_of
+from tests.system.harness.releases import PREVIOUS, environment_of
 from tests.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.needs("git history")]
 
 SECONDS_MAX = 240
 NEW, OLD = 0, 1
-"""The numbers of the node of this release, and of one of the two of 0.8.0."""
+"""The numbers of the node of this release, and of one of the two of the previous one."""
 
 
 class Site:
     """Three nodes with one partition, and a worker."""
 
     def __init__(self, stack, directory):
-        self.earlier = environment_of(EIGHTH, directory)
+        self.earlier = environment_of(PREVIOUS, directory)
         dying = Machine(program=(sys.executable, "-m", "tests.system.cluster.dying_node"))
         self.cluster = Cluster(
             directory, [dying, *[Machine(environment=self.earlier)] * 2], settings=["node.partitions=1"]
@@ -72,8 +72,8 @@ class Site:
         eventually(lambda: self.status(invocation) == "paused", f"{key} is paused")
         return invocation
 
-    def give(self, invocation, value, *options, at=NEW, step="charge"):
-        arguments = invocation, step, json.dumps(value), *options, "--address", self.cluster.grpc[at]
+    def give(self, invocation, value, *options, step="charge"):
+        arguments = invocation, step, json.dumps(value), *options, "--address", self.cluster.grpc[NEW]
         return run_cli("invocations", "set-result", *arguments)
 
     def result(self, invocation):
@@ -89,10 +89,6 @@ def test_the_step_never_runs_again_although_the_leader_is_killed_during_the_repa
     site.start_worker({})
     moments = ("before the commit", "between the commands", "before the answer")
     orders = {moment: site.paused_order(moment) for moment in moments}
-
-    site.lead(OLD)
-    assert "release is older" in site.give(orders[moments[0]], "ch_81", "--force", at=OLD).err
-    assert "runs an earlier release" in site.give(orders[moments[0]], "ch_81", "--force").err
 
     for moment, invocation in orders.items():
         site.lead(NEW)
@@ -110,13 +106,11 @@ def test_the_step_never_runs_again_although_the_leader_is_killed_during_the_repa
     site.lead(NEW)
     assert "has this result already" in site.give(orders["before the answer"], "before the answer").out
 
-    # A worker of 0.8.0 notices most wrong values, but its check counts as none.
     site.worker.kill()
     site.start_worker(site.earlier)
     unrepaired = orders["before the commit"]
     assert "rejected" in site.give(unrepaired, 81, "--force").err
-    assert "older than 0.9.0" in site.give(unrepaired, "ch_81").err
-    assert site.give(unrepaired, "ch_81", "--force").code == 0
+    assert site.give(unrepaired, "ch_81").code == 0
     assert site.result(unrepaired) == "ch_81"
 
     # This step kills its worker. Another attempt would end it with an unknown outcome.

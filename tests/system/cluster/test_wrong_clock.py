@@ -10,32 +10,20 @@ import pytest
 from benchmarks.harness.client import Client
 from benchmarks.harness.cluster import Machine, serving
 from tests.cluster.real_node import run_cli
-from tests.system.harness.releases import PREVIOUS, environment_of
 from tests.system.harness.wrong_clock import WrongClock
 from tests.waiting import eventually
 
 HOUR = 3_600
 CALLS = 12
-HISTORY = pytest.mark.needs("git history")
 
 
 @pytest.mark.slow(25)
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize(
-    ("others", "ahead_seconds"),
-    [
-        (None, 2 * HOUR),
-        pytest.param(PREVIOUS, 2 * HOUR, marks=HISTORY),
-        pytest.param(None, -2 * HOUR, marks=pytest.mark.long),
-        pytest.param(PREVIOUS, -2 * HOUR, marks=[HISTORY, pytest.mark.long]),
-    ],
-)
-@pytest.mark.sampled(2)
-def test_a_wrong_clock_at_boot_moves_no_timer(tmp_path: Path, others: str | None, ahead_seconds: int) -> None:
+@pytest.mark.parametrize("ahead_seconds", [2 * HOUR, pytest.param(-2 * HOUR, marks=pytest.mark.long)])
+def test_a_wrong_clock_at_boot_moves_no_timer(tmp_path: Path, ahead_seconds: int) -> None:
     clock = WrongClock(tmp_path / "clock")
-    right = Machine(environment=environment_of(others, tmp_path) if others else {})
     wrong = Machine(environment={"PYTHONPATH": str(clock.directory)})
-    with serving("tests.app", tmp_path, (right, right, wrong)) as (cluster, _):
+    with serving("tests.app", tmp_path, (Machine(), Machine(), wrong)) as (cluster, _):
         client = Client(cluster.http[2:], time.monotonic() + 360)
 
         def set_timers(batch: str) -> None:

@@ -9,14 +9,14 @@ import traceback
 from pathlib import Path
 
 from tests.system.effects import ledger
-from tests.system.harness.releases import SEVENTH, environment_of
+from tests.system.harness.releases import PREVIOUS, environment_of
 from tests.system.network import judge, lab
 from tests.system.network.scenarios import SCENARIOS
 from tests.system.network.testbed import Testbed, say
 
 
 def run(directory: Path, names: list[str], is_mixed: bool) -> None:
-    bed = Testbed(directory, {"node-2": environment_of(SEVENTH, directory)} if is_mixed else {})
+    bed = Testbed(directory, {"node-2": environment_of(PREVIOUS, directory)} if is_mixed else {})
     try:
         for name in filter(names.__contains__, SCENARIOS):
             with bed.scenario(name):
@@ -26,14 +26,14 @@ def run(directory: Path, names: list[str], is_mixed: bool) -> None:
         events = ledger.read(bed.ledger)
         findings = bed.stalls + bed.load.refusals + judge.violations(events)
         say("\n".join([f"{len(judge.reruns(events))} reruns, {len(findings)} findings", *findings]))
-    assert is_mixed or not findings  # A node of 0.7.0 is known to stall, and to rerun steps, on such networks.
+    assert not findings
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("directory", type=Path, help="a new folder for the logs, the data and the ledger")
     parser.add_argument("--only", nargs="+", choices=SCENARIOS, default=list(SCENARIOS), help="the scenarios to play")
-    parser.add_argument("--mixed", action="store_true", help="run node-2 on 0.7.0, and accept stalls and reruns")
+    parser.add_argument("--mixed", action="store_true", help="run node-2 on the previous release")
     options = parser.parse_args()
     directory = options.directory.resolve()
     if not lab.is_in_sandbox():

@@ -1,4 +1,4 @@
-"""Compares two recordings, after removing what differs between any two runs and what was changed on purpose."""
+"""Compares two recordings, after removing what differs between any two runs."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from collections import Counter, defaultdict
 from pathlib import Path
 from typing import Any
 
-from holdfast._handler.features.references.task_random import MARKER
 from tests.system.harness.releases import PREVIOUS, environment_of
 from tests.system.oracle.recording import Recording, Row, record
 
@@ -24,14 +23,8 @@ RANDOM_COLUMNS = ("partition", "partition_key", "scheduled_at", "scheduled_start
 """The last two are empty if a short delay has passed before the call reaches its partition."""
 ENCODED_COLUMNS = ("raw", "raw_length", "value", "completion_success_value")
 """Hexadecimal columns, which hide random texts, and their size. Other columns hold the same values decoded."""
-NEW_COLUMNS = ("cancelled_at", "unread_signals", "resets", "earlier_run_id", "earlier_run_of", "standing_work")
-NEW_COLUMNS += ("unconsumed", "recipient_id", "unconsumed_name", "unconsumed_value", "batch_id")
-NEW_COLUMNS += ("detailed_status", "failed_step")
-"""Columns that the previous release lacks."""
 VERSION_COLUMNS = ("created_using_restate_version", "last_attempt_server")
 """Columns that hold the number of the release."""
-NEW_WARNING = "ends without the result of its call"
-"""The previous release leaves a call running without a message."""
 PAYLOAD_FIELDS = ("payload", "parameter", "value", "Success")
 CONCURRENT = re.compile(r'"(together|in_any_order)"')
 """Matches the input of a program whose branches race for the positions in its journal."""
@@ -39,8 +32,8 @@ BEGINS_A_CALL = re.compile(r'"begin"')
 """Matches the input of a program that starts a call and awaits it only at its end."""
 POSITIONS = re.compile(r"index|completion_?id", re.IGNORECASE)
 """Matches the columns and fields that depend on the order of a journal's commands."""
-COMPLETION_ID = re.compile(r"completion_?id", re.IGNORECASE)
 AWAKEABLE_INDEXES = ("Index", "SignalIndex")
+"""A task draws the indexes of its awakeables at random."""
 DIFFERENCES_SHOWN_MAX = 5
 
 
@@ -78,24 +71,20 @@ def _documents(recording: Recording) -> Counter[str]:
                 invocations[row["id"]][table].append(row)
             else:
                 documents[f"{table} {json.dumps(_stable(row))}"] += 1
-    runs = (each for each in invocations.values() if not each["sys_invocation"][0].get("unconsumed"))  # Those are new.
-    documents.update(map(_invocation_document, runs))
+    documents.update(map(_invocation_document, invocations.values()))
     return documents
 
 
 def _invocation_document(tables: dict[str, list[Row]]) -> str:
     stable = {table: [_stable(row) for row in rows] for table, rows in tables.items()}
-    stable["sys_logs"] = [row for row in stable.get("sys_logs", ()) if NEW_WARNING not in row["text"]]
     journal = stable.pop("sys_journal")
     assert [entry.pop("index") for entry in journal] == list(range(len(journal))), tables
     title = f"{stable['sys_invocation'][0]['target']} {journal[0]['entry_json']}"
-    markers, notifications = _pop_task_markers(journal)
-    unread = markers + notifications + _pop_clock_notifications(journal)
+    unread = _pop_clock_notifications(journal)
     if BEGINS_A_CALL.search(title) and stable["sys_invocation"][0].get("completion_result") == "failure":
         unread += _pop_call_results(journal)
     for table in ("sys_invocation", "sys_invocation_status"):
         stable[table][0]["journal_size"] -= unread
-        stable[table][0]["journal_commands_size"] -= markers
     if CONCURRENT.search(title):
         journal = sorted((_without_positions(entry) for entry in journal), key=json.dumps)
     # Commands keep their order. A notification is stored when it arrives, so its place among them varies.
@@ -104,33 +93,6 @@ def _invocation_document(tables: dict[str, list[Row]]) -> str:
     for table, rows in stable.items():
         lines += sorted(f"{table}.{name} {value}" for row in rows for name, value in _without_positions(row).items())
     return "\n".join([title, *lines])
-
-
-def _pop_task_markers(journal: list[Row]) -> tuple[int, int]:
-    """An intended difference: a task that draws its own random values says so in the journal.
-
-    Remove these markers and their notifications, renumber the other completions, and return the two counts. Such a task
-    also draws the indexes of its awakeables."""
-    markers = [entry for entry in journal if f"patched {MARKER}" in (entry["name"] or "")]
-    ids = [entry["entry_json"]["Command"]["Sleep"]["completion_id"] for entry in markers]
-    notifications = [{"Notification": {"Completion": {"Sleep": {"completion_id": each}}}} for each in ids]
-    size = len(journal)
-    journal[:] = [
-        _renumbered(entry, ids)
-        for entry in journal
-        if entry not in markers and entry["entry_json"] not in notifications
-    ]
-    return len(markers), size - len(markers) - len(journal)
-
-
-def _renumbered(value: Any, removed: list[int]) -> Any:
-    if not isinstance(value, dict):
-        return value
-    return {
-        name: each - sum(gap < each for gap in removed) if COMPLETION_ID.search(name) else _renumbered(each, removed)
-        for name, each in value.items()
-        if name not in AWAKEABLE_INDEXES
-    }
 
 
 def _pop_clock_notifications(journal: list[Row]) -> int:
@@ -160,12 +122,12 @@ def _pop_call_results(journal: list[Row]) -> int:
 
 
 def _stable(row: Row) -> Row:
-    return {name: _scrubbed(name, value) for name, value in row.items() if name not in ENCODED_COLUMNS + NEW_COLUMNS}
+    return {name: _scrubbed(name, value) for name, value in row.items() if name not in ENCODED_COLUMNS}
 
 
 def _scrubbed(name: str, value: Any) -> Any:
     """Decode nested JSON and payloads, and replace ids and times by placeholders."""
-    if name in RANDOM_COLUMNS:
+    if name in RANDOM_COLUMNS + AWAKEABLE_INDEXES:
         return "RANDOM"
     if name in VERSION_COLUMNS and value:
         return re.sub(r"\d+\.\d+\.\d+", "VERSION", value)

@@ -29,6 +29,5 @@ def test_the_comparison_notices_a_change_in_each_table(tmp_path: Path) -> None:
     columns = {"sys_invocation": "invoked_by", "sys_journal": "name", "state": "value_utf8", "sys_service": "public"}
     for table, column in columns.items():
         changed = copy.deepcopy(recording)
-        unconsumed = {row["id"] for row in recording.tables["sys_invocation"] if row.get("unconsumed")}  # not compared
-        [row for row in changed.tables[table] if row.get("id") not in unconsumed][-1][column] = "changed"
+        changed.tables[table][-1][column] = "changed"
         assert "changed" in differences(recording, changed)[0], table

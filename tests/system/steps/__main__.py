@@ -1,7 +1,7 @@
 """``python -m tests.system.steps``: run random programs whose steps fail, time out, are given up or are cancelled.
 
-Each runs on `Engine`, on a worker, and on a worker of 0.7.0. Prints each broken promise, and then keeps the ledgers and
-the logs.
+Each runs on `Engine`, on a worker, and on a worker of the previous release. Prints each broken promise, and then keeps
+the ledgers and the logs.
 """
 
 from __future__ import annotations

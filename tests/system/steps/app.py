@@ -1,4 +1,4 @@
-"""Turns programs into services. It uses only the public interface of 0.7.0, whose SDK runs it too."""
+"""Turns programs into services. It uses only the public interface of the previous release, whose SDK runs it too."""
 
 from __future__ import annotations
 

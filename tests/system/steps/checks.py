@@ -1,4 +1,4 @@
-"""Holds a program's ledger against the manual's promises, and against its ledger on 0.7.0.
+"""Holds a program's ledger against the manual's promises, and against its ledger on the previous release.
 
 The checks rest on the order of events. Where a promise names a time, they leave a margin for a machine that stalls.
 """
@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.system.harness.releases import SEVENTH, environment_of
+from tests.system.harness.releases import PREVIOUS, environment_of
 from tests.system.steps.ledger import Entry, Ledger
 from tests.system.steps.programs import DEFAULTS, NEXT, PASSED, TIMEOUT_SECONDS, Program, Step
 from tests.system.steps.running import run_programs
@@ -193,7 +193,7 @@ def changes(program: Program, earlier: Ledger, ledger: Ledger) -> Faults:
         now = _summary(program, ledger)
         for what, value in _summary(program, earlier).items():
             if now.get(what) != value:
-                yield "compatibility", f"{what} is {now.get(what)}, and was {value} on 0.7.0"
+                yield "compatibility", f"{what} is {now.get(what)}, and was {value} on the previous release"
 
 
 def search(directory: Path, programs: list[Program], subject: str | None = None) -> list[Finding]:
@@ -203,7 +203,7 @@ def search(directory: Path, programs: list[Program], subject: str | None = None)
         runs = [
             pool.submit(run_programs, directory / "engine", programs, environment, on_engine=True),
             pool.submit(run_programs, directory / "worker", programs, environment),
-            pool.submit(run_programs, directory / "earlier", programs, environment_of(SEVENTH, directory)),
+            pool.submit(run_programs, directory / "earlier", programs, environment_of(PREVIOUS, directory)),
         ]
     findings = []
     for program, engine, worker, earlier in zip(programs, *(run.result() for run in runs), strict=True):

@@ -167,7 +167,7 @@ class Site:
         self.workers[release] = Worker(release, version, self._serve(version, release, "worker", code))
 
     def stop_worker(self, release):
-        """Until the version counts as vacant, even 0.8.0 lets its jobs wait, so outcomes would depend on timing."""
+        """Until the version counts as vacant, all its sends wait, so outcomes would depend on timing."""
         worker = self.workers.pop(release)
         worker.process.stop()
         eventually(lambda: self._version_of(worker)["vacant_since_ms"], f"{worker.version} is vacant", SECONDS_MAX)

@@ -1,4 +1,4 @@
-"""What the features of 0.9.0 leave in the log, 0.8.0 continues: as the next leader, and from the backup."""
+"""The previous release continues a repaired order and waiting jobs: as leader, and from a backup."""
 
 import itertools
 import signal
@@ -8,11 +8,10 @@ import pytest
 
 from holdfast import Service, SyncClient
 from tests.cluster.real_node import run_cli
-from tests.system.cluster import new_features_app
+from tests.system.cluster import takeover_jobs_app
 from tests.system.cluster.takeover_site import CURRENT, SECONDS_MAX, Site
 from tests.system.cluster.upgrading import install
 from tests.system.cluster.verification import check_replicas
-from tests.system.harness.releases import EIGHTH
 from tests.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.needs("git history"), pytest.mark.timeout(2 * SECONDS_MAX)]
@@ -21,7 +20,7 @@ BACKLOG = [f"user-{number}" for number in range(300)]
 LEFT_TO_DO = ["ship a r-81", "export Müller 2026 pdf", *(f"export {user} 2025 csv" for user in BACKLOG)]
 
 
-def use_new_features(site):
+def leave_open_work(site):
     """Leave a repaired order, a stranded job, an expiring one and a backlog. Return the effects so far."""
     shop, jobs = site.start_worker("shop", CURRENT), site.start_worker("earlier", CURRENT)
     order = site.client.request("POST", "/orders/a/order/send").json()["invocationId"]
@@ -30,7 +29,7 @@ def use_new_features(site):
     eventually(lambda: site.count("status = 'suspended'"), "the order waits for its approval", SECONDS_MAX)
 
     with SyncClient(site.cluster.grpc[0]) as client:
-        export = Service("jobs", client=client).task(new_features_app.export)
+        export = Service("jobs", client=client).task(takeover_jobs_app.export)
         export.options(priority="high").send("Ada", 2024).result()
         stranded = export.send("Müller", 2026, "pdf")
         eventually(lambda: "form" in run_cli("status", "--address", site.cluster.grpc[0]).out, "a job is stranded")
@@ -52,11 +51,11 @@ def finish_on_earlier_sdk(site):
     assert site.count("completion_result = 'failure'") == 1  # The job that has expired.
 
 
-def test_the_earlier_release_takes_over_from_a_new_leader_and_restores_its_backup(stack, tmp_path):
-    site = Site(stack, tmp_path / "site", EIGHTH, new_features_app, nodes=3)
+def test_the_previous_release_takes_over_from_a_new_leader_and_restores_its_backup(stack, tmp_path):
+    site = Site(stack, tmp_path / "site", takeover_jobs_app, nodes=3)
     site.cluster.start()
     site.let_this_release_lead()
-    done = use_new_features(site)
+    done = leave_open_work(site)
     assert site.effects() == Counter(done)
     site.back_up(tmp_path / "copy")
     check_replicas(site.cluster)
@@ -66,7 +65,7 @@ def test_the_earlier_release_takes_over_from_a_new_leader_and_restores_its_backu
     assert site.effects() == Counter([*done, *LEFT_TO_DO])
     check_replicas(site.cluster)
 
-    restored = Site(stack, tmp_path / "restored", EIGHTH, new_features_app, nodes=1)
+    restored = Site(stack, tmp_path / "restored", takeover_jobs_app, nodes=1)
     restored.restore(tmp_path / "copy")
     finish_on_earlier_sdk(restored)
     assert restored.effects() == Counter(LEFT_TO_DO)

@@ -1,4 +1,4 @@
-"""The workers of `test_tenth_features`, which run on this release's SDK and on that of 0.9.0.
+"""The workers of `test_takeover_of_waits`, which run on this release's SDK and on the previous one.
 
 The argument chooses the shop, the mails, or one of three versions of the notes. Each effect appends a line to LEDGER.
 """
@@ -8,8 +8,7 @@ import os
 import sys
 
 from holdfast import Context, RetryPolicy, Service, TerminalError, Workflow, WorkflowContext, serve
-from holdfast_proto.version import VERSION
-from tests.system.cluster.new_features_app import record
+from tests.system.cluster.takeover_jobs_app import record
 
 CART_DAYS = 60
 shop, mails, carts = Service("shop"), Service("mails"), Workflow("carts")
@@ -79,7 +78,7 @@ async def note(ctx: Context, user: str, form: str = "text") -> None:
 
 
 def notes():
-    return Service("notes", **({} if VERSION == "0.9.0" else {"on_misfit": "wait"}))
+    return Service("notes", on_misfit="wait")
 
 
 def version_of_notes(write, user_type):

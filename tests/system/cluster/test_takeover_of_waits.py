@@ -1,4 +1,4 @@
-"""What the features of 0.10.0 leave in the log, 0.9.0 continues: as the next leader, and from the backup."""
+"""The previous release continues refused orders, waiting sends and updates: as leader, and from a backup."""
 
 import itertools
 import json
@@ -12,24 +12,24 @@ import urllib.request
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 
 import pytest
 
 from holdfast import SyncClient
 from tests.cluster.real_node import run_cli
+from tests.system.cluster import takeover_waits_app as app
 from tests.system.cluster import telling_node
-from tests.system.cluster import tenth_features_app as app
 from tests.system.cluster.takeover_site import CURRENT, SECONDS_MAX, Site
 from tests.system.cluster.upgrading import install
 from tests.system.cluster.verification import check_replicas
-from tests.system.harness.releases import NINTH
 from tests.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.needs("git history"), pytest.mark.timeout(2 * SECONDS_MAX)]
 
 RESTARTED, *FAILED = USERS = [f"user-{number}" for number in range(20)]
 DONE = ["pack first", "charge resumed", "receipt resumed", "charge paused", f"invoice {RESTARTED}"]
-LEFT_TO_DO = ["ship resumed", "receipt paused", "ship paused", "note ada html", "sell ada EUR tea milk"]
+LEFT_TO_DO = ["ship resumed", "receipt paused", "ship paused", "note ada html", "sell ada EUR tea milk", "remind 7"]
 LEFT_TO_DO += [f"invoice {user}" for user in FAILED]
 STRANDED = "last_failure_error_code = 572"
 REMAINS_FAILED = "completion_result = 'failure' AND earlier_run_of IS NULL"
@@ -120,12 +120,11 @@ def leave_failed_invoices(site, client):
 
 
 def check_waiting_sends_on_previous_release(site):
-    """The option works through a leader of 0.9.0. That leader has no rule for a canary's sends, and fails the other."""
-    [note] = site.ask("sql", "SELECT id, retry_count FROM sys_invocation WHERE target_handler_name = 'note'")["rows"]
-    is_retried = f"id = '{note['id']}' AND retry_count > {note['retry_count']} AND status = 'backing-off'"
-    eventually(lambda: site.count(f"{is_retried} AND {STRANDED}"), "the note still waits", SECONDS_MAX)
-    has_failed = "target_handler_name = 'remind' AND completion_failure LIKE '[400]%'"
-    eventually(lambda: site.count(has_failed), "the reminder fails", SECONDS_MAX)
+    for handler in ("note", "remind"):
+        query = f"SELECT id, retry_count FROM sys_invocation WHERE target_handler_name = '{handler}'"
+        [send] = site.ask("sql", query)["rows"]
+        is_retried = f"id = '{send['id']}' AND retry_count > {send['retry_count']} AND status = 'backing-off'"
+        eventually(partial(site.count, f"{is_retried} AND {STRANDED}"), f"{handler} still waits", SECONDS_MAX)
 
 
 def finish(site, orders, cart, reset):
@@ -142,7 +141,7 @@ def finish(site, orders, cart, reset):
 
 @pytest.mark.slow(60)
 def test_the_previous_release_takes_over_from_a_new_leader_and_restores_its_backup(stack, tmp_path):
-    site = Site(stack, tmp_path / "site", NINTH, app, nodes=3)
+    site = Site(stack, tmp_path / "site", app, nodes=3)
     site.cluster.start()
     leader = site.cluster.nodes[0]
     command, leader.command = leader.command, [sys.executable, "-m", telling_node.__name__, *leader.command[1:]]
@@ -165,15 +164,15 @@ def test_the_previous_release_takes_over_from_a_new_leader_and_restores_its_back
     with loop_of_sends(site) as packed_in_failover:
         install(site.cluster, 0, site.earlier, signal.SIGKILL)
     check_waiting_sends_on_previous_release(site)
-    assert finish(site, orders, cart, reset) == ["invoice", "remind"]  # The invoice is the restarted original.
+    assert finish(site, orders, cart, reset) == ["invoice"]  # That is the restarted original.
     assert site.effects() == Counter([*DONE, *packed, *packed_in_failover, *LEFT_TO_DO])
     check_replicas(site.cluster)
 
-    restored = Site(stack, tmp_path / "restored", NINTH, app, nodes=1)
+    restored = Site(stack, tmp_path / "restored", app, nodes=1)
     restored.restore(tmp_path / "copy")
     (restored.cluster.directory / "ledger.printer").touch()
     for name in ("shop", "mails"):
         restored.start_worker(name, restored.earlier)
     assert finish(restored, orders, cart, reset) == ["invoice"]
-    # Here the reminder meets only code that fits. The paused order's kept step was in its worker, not in the backup.
-    assert restored.effects() == Counter([*LEFT_TO_DO, "remind 7", "charge paused"])
+    # The paused order's kept step was in its worker, not in the backup.
+    assert restored.effects() == Counter([*LEFT_TO_DO, "charge paused"])

@@ -1,4 +1,4 @@
-"""The workers of `test_new_features`, which run on this release's SDK and on that of 0.8.0.
+"""The workers of `test_takeover_of_jobs`, which run on this release's SDK and on the previous one.
 
 The argument chooses the shop, or one of two releases of a task. Each effect appends a line to the file LEDGER.
 """

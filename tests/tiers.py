@@ -34,6 +34,7 @@ SLOW_FOLDERS = (
     "tests/repository/guides",
     "tests/sdk/client",
     "tests/sdk/transactions",
+    "tests/stored_data",
     "tests/system",
     "tests/ui",
 )

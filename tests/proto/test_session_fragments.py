@@ -19,10 +19,10 @@ from holdfast_proto.sessions.session_fragments import (
 class End(Session):
     """A session that keeps what its streams receive."""
 
-    def __init__(self, fragments=True):
-        super().__init__(Limits(fragments=fragments), "end")
+    def __init__(self):
+        super().__init__(Limits(), "end")
         self.pieces, self.now = [], 0.0
-        self.clock = lambda: self.now
+        self.clock, self.is_paced = lambda: self.now, True
 
     def accept(self, stream):
         return self
@@ -46,22 +46,14 @@ def deliver_all(sender, receiver):
     return messages
 
 
-def connected(sender_announces=True, receiver_announces=True):
-    sender, receiver = End(sender_announces), End(receiver_announces)
+def connected():
+    sender, receiver = End(), End()
     deliver_all(sender, receiver)
     return sender, receiver
 
 
 def fragment(**fields):
     return ep.SessionFlush(fragment=ep.Fragment(**fields)).SerializeToString()
-
-
-@pytest.mark.parametrize("announced", [(True, False), (False, True)])
-def test_a_message_stays_whole_unless_both_ends_announce_fragments(announced):
-    sender, receiver = connected(*announced)
-    sender.put(1, bytes(MIB))
-    assert ep.SessionFlush.FromString(sender.take()).frames == [bytes(MIB)]
-    assert receiver.take() is None
 
 
 def test_pieces_of_all_sizes_arrive_in_order():

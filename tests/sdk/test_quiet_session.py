@@ -21,7 +21,13 @@ PING_INTERVAL_MS = 1_200
 PINGS = 5
 """gRPC's servers hang up at the third ping that comes sooner than they allow."""
 
-HELLO = ep.Hello(session_version=1, stream_credit_bytes=1 << 20, session_credit_bytes=1 << 20, frame_bytes_max=1 << 20)
+HELLO = ep.Hello(
+    session_version=1,
+    stream_credit_bytes=1 << 20,
+    session_credit_bytes=1 << 20,
+    frame_bytes_max=1 << 20,
+    takes_offers=True,
+)
 OPENING = b"".join(
     encode_frame(code, message.SerializeToString())
     for code, message in (

@@ -25,7 +25,13 @@ from holdfast_proto.journal.framing import MessageType as M
 from tests.steady_loop import clock_ms_of
 
 GOOD, BAD = 1, 2  # stream ids
-HELLO = ep.Hello(session_version=1, stream_credit_bytes=1 << 20, session_credit_bytes=1 << 20, frame_bytes_max=1 << 20)
+HELLO = ep.Hello(
+    session_version=1,
+    stream_credit_bytes=1 << 20,
+    session_credit_bytes=1 << 20,
+    frame_bytes_max=1 << 20,
+    takes_offers=True,
+)
 greeter = Service("greeter")
 
 
@@ -138,7 +144,7 @@ async def test_invalid_frames_reset_only_their_stream(threads: list[WorkerThread
 BAD_SESSIONS: dict[str, tuple[list[ep.SessionFlush], str]] = {
     "no hello": ([ep.SessionFlush()], "has no hello"),
     "other version": ([ep.SessionFlush(hello=ep.Hello(session_version=9))], "session version 9, holdfast-python"),
-    "no credit": ([ep.SessionFlush(hello=ep.Hello(session_version=1))], "the hello gives no credit"),
+    "no credit": ([ep.SessionFlush(hello=ep.Hello(session_version=1, takes_offers=True))], "the hello gives no credit"),
     "counts that differ": (
         [ep.SessionFlush(hello=HELLO), ep.SessionFlush(stream_ids=[1, 2], frames=[b""])],
         "2 stream ids for 1 pieces",

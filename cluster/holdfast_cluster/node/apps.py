@@ -32,7 +32,7 @@ class Apps:
                 log_level=log_level,
             )
         )
-        limits = Limits(log_level=log_level, invitations=True, takes_offers=True)
+        limits = Limits(log_level=log_level)
         self.sessions = EndpointSessions(config.node.name, SessionOptions(limits, tls=tls))
         self.capacity = AppCapacity(self.sessions)
         self.watch = EndpointWatch(self.sessions, self.http)

@@ -321,7 +321,7 @@ def attach_session(session: Session, call: GrpcCall, *, has_window: bool = False
 
     loop.call_later(HEARTBEAT_SECONDS, beat, -1)  # -1 ensures that no heartbeat precedes the hello.
     session.wake, session.flush_now = protocol.wake, flush_now if has_window else protocol.flush
-    session.clock = loop.time
+    session.clock, session.is_paced = loop.time, True
     protocol.before_flush = (*protocol.before_flush, fill)
     protocol.wake()
 

@@ -28,7 +28,7 @@ round trips. The second one allows for jitter, and leaves the node enough to rea
 FAR_BEHIND_ROUND_TRIPS = 4
 """After a report that has taken this many, the distance hardly matters, and messages count as unread at once."""
 TRACKED_MAX = 4_096
-"""The most messages whose times a worker keeps. A node of 0.6.0 never reports any."""
+"""The most messages whose times a worker keeps. It bounds memory if a node stops reporting."""
 EXTENDED_BYTES_MAX = 64 * 1024
 """A larger message of the node carries no report, since appending one copies the message."""
 

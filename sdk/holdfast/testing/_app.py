@@ -12,8 +12,6 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
-from msgspec.structs import replace
-
 from holdfast._blobs.stores import MemoryStore
 from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._handler.attempt.invocation import Invocation
@@ -128,7 +126,7 @@ class EngineApp:
 
     def _start_session(self, served: _Served) -> None:
         served.session = session = Session(served.handlers, self._environment, sdk_name(), self._wake)
-        limits = Limits(log_level=logging.INFO, takes_offers=True)
+        limits = Limits(log_level=logging.INFO)
         served.node = node = NodeSession(limits, self._process.name, self._wake)
         for one, other in ((session, node), (node, session)):
             hello = one.take()
@@ -213,7 +211,7 @@ class EngineApp:
             return False
         self._crashed_steps.add(which)
         for served in self._served.values():  # The point is to run the step again, so it is not blamed.
-            served.node.peer = replace(served.node.peer, isolates_suspects=False)
+            served.node.loss_is_crash = False
         self.crash()
         return True
 

@@ -22,7 +22,6 @@ from holdfast_partition_processor.model.invocation import Status
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.features.workers import NEWER_FIELD
-from holdfast_proto.sessions.session import Limits
 from tests.partition_processor.leader.fakes import invocation_id
 from tests.partition_processor.leader.test_mover import NEW, Moving, process, version
 from tests.programs.pairs.virtual_loop import on_virtual_time
@@ -117,14 +116,10 @@ async def test_an_idle_endpoint_is_dialled_for_the_check():
         assert await f.resume() == ("FITS", "dp_new")
 
 
-@pytest.mark.parametrize("app", ["old SDK", "HTTP"])
 @on_virtual_time
-async def test_work_moves_to_an_app_that_cannot_check(app):
+async def test_work_moves_to_an_app_that_cannot_check():
     async with resuming() as f:
-        if app == "HTTP":
-            f.catalog = Catalog.of([version("old", 1), replace(version("new", 2), http=c.HttpEndpoint())])
-        else:
-            f.processes[NEW][0].peer = Limits()
+        f.catalog = Catalog.of([version("old", 1), replace(version("new", 2), http=c.HttpEndpoint())])
         assert (await f.resume(), f.checks) == (("UNSUPPORTED", "dp_new"), 0)
 
 

@@ -99,7 +99,12 @@ async def test_an_attempt_that_waits_for_a_stream_can_be_aborted(bench: Bench) -
 async def test_flow_control_lets_a_long_journal_through_a_small_window(bench: Bench) -> None:
     """The endpoint's window is 4 KiB per stream, and the journal is a hundred times that."""
     bench.endpoint.hello = ep.Hello(
-        session_version=1, stream_credit_bytes=4_096, session_credit_bytes=8_192, frame_bytes_max=2_048, peer="small"
+        session_version=1,
+        stream_credit_bytes=4_096,
+        session_credit_bytes=8_192,
+        frame_bytes_max=2_048,
+        peer="small",
+        outlives_refusals=True,
     )
     frames = [frame(M.INPUT)] + [frame(M.SLEEP_COMPLETION, ep.Reset(message="x" * 1_000)) for _ in range(400)]
 

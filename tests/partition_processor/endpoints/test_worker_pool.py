@@ -177,7 +177,7 @@ async def test_a_worker_gets_a_heartbeat_at_each_tick_until_it_stalls(pool):
     session, app = connect(pool, "a")
     app.receive(session.take())
     sent = [tick(session) or session.take() for _ in range(5)]
-    assert (app.peer.heartbeats, sent) == (True, [b"", b"", None, None, b""])
+    assert sent == [b"", b"", None, None, b""]
 
 
 @pytest.mark.parametrize("then", ["returns", "stays away", "had drained"])

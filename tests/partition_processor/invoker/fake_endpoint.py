@@ -23,6 +23,7 @@ HELLO = ep.Hello(
     frame_bytes_max=32 * 1024 * 1024,
     peer="fake/1",
     streams_max=10_000,
+    outlives_refusals=True,
 )
 
 

@@ -27,8 +27,8 @@ class Process(Session):
     """An app process that the test plays. ``node`` is the other end of its session."""
 
     def __init__(self, **limits) -> None:
-        super().__init__(Limits(**{"invitations": True, **limits}), "app")
-        self.node = Session(Limits(invitations=True), "node")
+        super().__init__(Limits(**limits), "app")
+        self.node = Session(Limits(), "node")
         self.opened, self.waiting, self.answers = [], [], []
         self.on_waiting, self.on_invite = self.waiting.append, self.answers.append
         self.exchange()

@@ -33,7 +33,7 @@ def version(name, revision, *, is_lost=False):
 
 
 def process(*, is_draining=False):
-    peer = Limits(checks_journals=True)
+    peer = Limits()
     return SimpleNamespace(peer=peer, peer_is_draining=is_draining, is_delayed=False, streams={}, name=object())
 
 

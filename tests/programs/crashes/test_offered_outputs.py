@@ -62,20 +62,19 @@ def task_of(function: Any, **options: Any) -> tuple[Service, Any]:
 
 
 def play(service: Service, story: Callable[[CrashRig], Awaitable[Any]], *, offers: bool = True, **options: Any) -> Any:
-    """Without ``offers``, the node announces what a node of release 0.9.0 does."""
+    """Without ``offers``, the app offers no output, as in a session with many streams."""
 
     async def run() -> Any:
         with closing(CrashRig(asyncio.get_running_loop(), **options)) as rig:
             await rig.deploy([service], take_over=False)
-            for served in rig.app._served.values():
-                served.session.peer = replace(served.session.peer, takes_offers=offers)
             await asyncio.sleep(10 * SYNC_SECONDS)
             rig.cut_at(None)
             outcome = await asyncio.wait_for(story(rig), 100)
             assert not rig.failure.done(), rig.failure.exception()
             return outcome
 
-    with asyncio.Runner(loop_factory=VirtualLoop) as runner, reproducible(1, runner.get_loop()):
+    limit = mock.patch("holdfast._serving.sessions.session.OFFERING_STREAMS_MAX", OFFERING_STREAMS_MAX if offers else 0)
+    with limit, asyncio.Runner(loop_factory=VirtualLoop) as runner, reproducible(1, runner.get_loop()):
         return runner.run(run())
 
 

@@ -7,15 +7,14 @@ from types import SimpleNamespace
 import msgspec
 import pydantic
 import pytest
-from msgspec.structs import replace
 
 from holdfast import Context, Service, Workflow, WorkflowContext
 from holdfast._handler.attempt import callers
 from holdfast._handler.journal import journal
-from holdfast._serving.sessions import session
 from holdfast.serde import serde_for
 from holdfast.testing import Engine
 from holdfast_partition_processor.invoker.attempt.added_members import MemberFilter
+from holdfast_partition_processor.invoker.attempt.attempt_stream import InSession
 from holdfast_partition_processor.model.command import InvokedBy
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import MessageType, encode_frame
@@ -76,7 +75,7 @@ def edit(ctx: WorkflowContext, variables: list, patch: dict) -> list[str]:
 @pytest.mark.parametrize("replay", ["always", "never"])
 async def test_the_members_are_removed_unless_an_http_caller_has_sent_them(remover, sent, replay, monkeypatch):
     if remover == "node":
-        monkeypatch.setattr(session, "LIMITS", replace(session.LIMITS, fetches_state=False))
+        monkeypatch.setattr(InSession, "reads_added_members", False)  # As for Restate's SDKs.
         monkeypatch.setattr(callers, "has_added_members", lambda _: False)
     async with Engine([users, edits], replay=replay) as engine:
         await engine.send(run["a"])

@@ -141,7 +141,7 @@ class Node:
 
     def __init__(self, cluster: Cluster, process: Process, disk: SimulatedDisk) -> None:
         self.process, self._cluster = process, cluster
-        partitions, limits = cluster.scenario.partitions, Limits(log_level=logging.INFO, invitations=True)
+        partitions, limits = cluster.scenario.partitions, Limits(log_level=logging.INFO)
         self.sessions = EndpointSessions(process.name, SessionOptions(limits), cluster.rng)
         self._capacity, self._watch = AppCapacity(self.sessions), EndpointWatch(self.sessions, http=None)
         self._courier = SimulatedCourier(process, cluster.leader, cluster.delay)

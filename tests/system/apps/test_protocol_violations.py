@@ -189,7 +189,7 @@ def test_a_silent_stream_times_out_and_is_retried(site: Site, script: Script) ->
         (None, "did not send its hello within 5 s"),
         (b"\xff\xff\xff", "not a SessionFlush"),
         (ep.Hello(session_version=9, stream_credit_bytes=1, session_credit_bytes=1), "session version 9"),
-        (ep.Hello(session_version=1), "gives no credit"),
+        (ep.Hello(session_version=1, outlives_refusals=True), "gives no credit"),
     ],
 )
 @pytest.mark.discards_work

@@ -22,8 +22,9 @@ from holdfast_partition_processor.endpoints.address import (
 from holdfast_proto.http2.protocol import limit_unacknowledged_time
 from holdfast_proto.notation.text import one_line
 from holdfast_proto.sessions.grpc_wire import CallFailed, Code, GrpcCall, attach_session, start_call
-from holdfast_proto.sessions.session import STREAM_ID_MAX, Limits, Session, SessionViolation
+from holdfast_proto.sessions.session import STREAM_ID_MAX, Limits, OldPeer, Session, SessionViolation
 from holdfast_proto.tls import client_context
+from holdfast_proto.version import describe_old_release
 
 logger = logging.getLogger(__name__)
 
@@ -84,7 +85,7 @@ class EndpointSession:
         """Dial and exchange hellos. Raises SessionFailed."""
         protocol = None
         greeted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        mux = Session(msgspec.structs.replace(options.limits, fragments=True), node, on_capacity=on_capacity)
+        mux = Session(options.limits, node, on_capacity=on_capacity)
 
         def receive(flush: bytes) -> None:
             try:
@@ -114,6 +115,8 @@ class EndpointSession:
             if isinstance(error, TimeoutError):
                 silence = f"did not send its hello within {options.connect_timeout_s:g} s"
                 raise SessionFailed(f"endpoint {place.name} {silence}") from error
+            if isinstance(error, OldPeer):
+                raise SessionFailed(describe_old_release(f"the app at {place.name} ({error.peer_name})")) from error
             if isinstance(error, SessionViolation | CallFailed | OSError):
                 raise SessionFailed(f"no session with endpoint {place.name}: {_reason(error)}") from error
             raise

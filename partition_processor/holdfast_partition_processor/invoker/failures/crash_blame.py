@@ -13,7 +13,7 @@ from holdfast_proto.journal.framing import HANDLER_CODE
 
 UNREPORTED_MAX = 2
 """Most crashes in a row that a suspect is spared because they preceded its app's first report. Its input alone may
-exhaust the process's memory, and an HTTP app on an earlier SDK never reports."""
+exhaust the process's memory."""
 
 
 def as_crash(failed: Failed, reader: FrameReader) -> Failed:

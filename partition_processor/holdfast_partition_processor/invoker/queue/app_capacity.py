@@ -146,7 +146,7 @@ class AppCapacity:
         overflows = {owner.overflow_of(lane) for lane, owner in gate.lanes.items()}
         name = (gate.key.service, gate.key.handler)
         for address in (gate.key.address, *filter(None, overflows)):
-            able = (each for each in self._accepting(address) if each.peer.invitations and each.has_capacity)
+            able = (each for each in self._accepting(address) if each.has_capacity)
             if sessions := [each for each in able if updates or name not in each.announced]:
                 self._send_counts(sessions, address, *name)
 
@@ -225,7 +225,7 @@ class AppCapacity:
     def _check_sessions(self, gate: Gate) -> None:
         """Keep all processes informed of the gate. Remove it if invitations won't come, or not from all processes."""
         sessions = self._accepting(gate.key.address)
-        if sessions and all(each.peer.invitations and not each.exhausted for each in sessions):
+        if sessions and not any(each.exhausted for each in sessions):
             self._announce(gate, updates=True)
         else:
             self._remove(gate)

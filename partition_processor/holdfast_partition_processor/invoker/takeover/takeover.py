@@ -5,7 +5,7 @@ until the `inventory` of their app is complete::
 
     set aside ─┬─ a process lists it ─────────────────▶ it starts there at once
                ├─ the inventory is complete ──────────▶ it is *cleared*, and waits like a new attempt
-               └─ no process, or one that can't list ─▶ it goes through `step_search`
+               └─ no process, or one without a list ──▶ it goes through `step_search`
 
 Clearing is provisional, since a silent or late process may yet list the attempt. If it has started elsewhere by then,
 that process is told to cancel its steps; see `DetachedStops`. An overdue call is searched for before it expires.

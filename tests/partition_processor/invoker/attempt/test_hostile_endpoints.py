@@ -287,7 +287,7 @@ async def test_a_slow_transfer_is_not_inactivity_of_the_endpoint(bench: Bench, m
     bench.start(row, INPUT)
     await bench.until(lambda: bool(bench.endpoint.opened))
     await asyncio.sleep(0.2)
-    assert bench.invoker.attempt(row.id).session.own.fragments
+    assert bench.invoker.attempt(row.id).session.is_paced
     assert M.HALF_CLOSE not in bench.endpoint.opened[0].codes()
     now_and_then = itertools.cycle((True, False))
     monkeypatch.setattr("holdfast_proto.sessions.session.Session.is_backed_up", property(lambda _: next(now_and_then)))
@@ -405,7 +405,7 @@ async def test_ignoring_flow_control_fails_only_that_stream(bench: Bench, monkey
     ("hello", "expected"),
     [
         (ep.Hello(session_version=2, stream_credit_bytes=1, session_credit_bytes=1), "uses session version 2"),
-        (ep.Hello(session_version=1), "gives no credit"),
+        (ep.Hello(session_version=1, outlives_refusals=True), "gives no credit"),
         (b"garbage \xff\xff", "not a SessionFlush"),
         (ep.SessionFlush(stream_ids=[1], frames=[b""]).SerializeToString(), "no hello"),
     ],
@@ -529,7 +529,11 @@ async def test_an_attempt_waits_for_a_newer_catalog_before_its_handler_counts_as
 
 async def test_a_journal_frame_above_the_endpoints_limit_fails_the_attempt(bench: Bench) -> None:
     bench.endpoint.hello = ep.Hello(
-        session_version=1, stream_credit_bytes=10**6, session_credit_bytes=10**6, frame_bytes_max=1_000
+        session_version=1,
+        stream_credit_bytes=10**6,
+        session_credit_bytes=10**6,
+        frame_bytes_max=1_000,
+        outlives_refusals=True,
     )
     row = bench.row(journal=frame(M.INPUT, pb.InputCommandMessage(value=pb.Value(content=b"x" * 5_000))))
     bench.start(row)

@@ -18,6 +18,7 @@ from holdfast_partition_processor.model.limits.flow import Flow
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.sessions.session import STREAM_ID_MAX
 from tests.partition_processor.endpoints import http_bench as http
 from tests.partition_processor.invoker.conftest import INPUT, SETTINGS, deployment
 from tests.partition_processor.invoker.fake_endpoint import frame, propose, run
@@ -124,17 +125,18 @@ async def test_an_invitation_takes_no_more_than_the_free_slots(site):
     assert app.invite(5) == ids[:2]
 
 
-@pytest.mark.parametrize("change", ["older process", "new deployment"])
+@pytest.mark.parametrize("change", ["no stream ids", "new deployment"])
 async def test_a_gate_opens_for_an_app_that_will_not_invite(site, change):
     ids = site.start_many(3)
     await site.processes[0].hand_back()
-    if change == "older process":
-        site.processes.append(Process(invitations=False))
+    if change == "no stream ids":
+        site.processes.append(exhausted := Process())
+        exhausted.node.last_id = STREAM_ID_MAX
     else:
         newer = replace(deployment("new.test:9080", deployment_id="dp_2"), created_at_ms=1, revisions=(2, 2, 2))
         site.catalog = Catalog.of([deployment(ADDRESS), newer])
     await until(lambda: site.invoker.in_flight == len(ids))
-    assert site.addresses[-1] == (ADDRESS if change == "older process" else "new.test:9080")
+    assert site.addresses[-1] == (ADDRESS if change == "no stream ids" else "new.test:9080")
 
 
 async def test_each_service_has_a_slot_however_few_there_are(site):

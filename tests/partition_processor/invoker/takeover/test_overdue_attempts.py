@@ -33,9 +33,9 @@ def endings(commands):
     return [(each.failure.code, each.then) for each in commands]
 
 
-@pytest.mark.parametrize(("processes", "finds_steps"), [(1, True), (2, True), (1, False)])
-async def test_it_expires_if_no_process_has_its_steps(site, inherit, processes, finds_steps):
-    site.processes = [Process(finds_steps=finds_steps) for _ in range(processes)]
+@pytest.mark.parametrize("processes", [1, 2])
+async def test_it_expires_if_no_process_has_its_steps(site, inherit, processes):
+    site.processes = [Process() for _ in range(processes)]
     inherit(site)
     assert (await opened(site), endings(site.host.submitted)) == ([[]] * processes, EXPIRED)
     assert site.invoker.in_flight == 0

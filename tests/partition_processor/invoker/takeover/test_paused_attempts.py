@@ -22,8 +22,8 @@ site, http_bench = played_app.site, http.bench
 class Process(played_app.Process):
     """Answers every search for steps alike."""
 
-    def __init__(self, *, has_steps: bool = False, finds_steps: bool = True) -> None:
-        super().__init__(finds_steps=finds_steps)
+    def __init__(self, *, has_steps: bool = False) -> None:
+        super().__init__()
         self.has_steps = has_steps
 
     def accept(self, stream):
@@ -70,9 +70,9 @@ def inherit_paused(request, site):
     return inherit
 
 
-@pytest.mark.parametrize(("processes", "finds_steps"), [(1, True), (2, True), (1, False)])
-async def test_an_inherited_attempt_that_is_paused_does_not_start(site, inherit_paused, processes, finds_steps):
-    site.processes = [Process(finds_steps=finds_steps) for _ in range(processes)]
+@pytest.mark.parametrize("processes", [1, 2])
+async def test_an_inherited_attempt_that_is_paused_does_not_start(site, inherit_paused, processes):
+    site.processes = [Process() for _ in range(processes)]
     row = inherit_paused()
     assert await opened(site) == [[]] * processes
     assert site.host.submitted == [WithdrawAttempt(row.id, row.attempt, row.incarnation)]

@@ -11,7 +11,7 @@ from holdfast_partition_processor.invoker.attempt.leader_term import LeaderTerm
 from holdfast_partition_processor.invoker.takeover import step_search
 from holdfast_proto.journal.framing import MessageType, encode_frame
 from holdfast_proto.names.identifiers import encode_invocation_id
-from holdfast_proto.sessions.session import Limits, Session
+from holdfast_proto.sessions.session import STREAM_ID_MAX, Limits, Session
 from tests.steady_loop import stall
 from tests.waiting import until
 
@@ -21,8 +21,8 @@ ADDRESS = "app.test:9080"
 class Process(Session):
     """An app process, whose questions the test answers. ``node`` is the other end of its session."""
 
-    def __init__(self, finds_steps=True) -> None:
-        super().__init__(Limits(finds_steps=finds_steps), "app")
+    def __init__(self) -> None:
+        super().__init__(Limits(), "app")
         self.node = Session(Limits(), "node")
         self.exchange()
 
@@ -159,9 +159,8 @@ async def test_a_stopping_node_does_not_give_up_on_the_processes_that_it_no_long
     assert search.went_to == []
 
 
-async def test_the_attempt_is_not_delayed_if_there_is_no_choice_or_nobody_to_ask():
+async def test_the_attempt_is_not_delayed_if_there_is_no_choice():
     assert Search(Process()).went_to == ["any"]
-    assert Search(Process(finds_steps=False), Process(finds_steps=False)).went_to == ["any"]
 
 
 async def test_a_withdrawn_attempt_is_not_opened():
@@ -204,7 +203,9 @@ async def test_a_stall_of_the_node_does_not_use_up_the_time_of_a_process(monkeyp
 
 async def test_a_frozen_process_delays_no_further_search_until_it_has_answered(monkeypatch):
     monkeypatch.setattr(step_search, "ANSWER_SECONDS_MAX", step_search.POLL_SECONDS)
-    search = Search(Process(finds_steps=False), frozen := Process())
+    search = Search(full := Process(), frozen := Process())
+    full.answer(has_steps=False)
+    full.node.last_id = STREAM_ID_MAX  # It is asked no further question.
     await until(lambda: search.went_to)
     search.searches.open(ADDRESS, search)
     assert search.went_to == ["any", "any"]

@@ -32,8 +32,8 @@ def listing(rows) -> bytes:
 class Process(played_app.Process):
     """A full process with the steps of ``rows``. ``requests`` has the type of each stream's first frame."""
 
-    def __init__(self, *rows, lists_held=True, is_silent=False) -> None:
-        super().__init__(finds_steps=True, watches_threads=True, lists_held=lists_held, concurrency=1)
+    def __init__(self, *rows, is_silent=False) -> None:
+        super().__init__(concurrency=1)
         self.rows, self.is_silent, self.requests = rows, is_silent, []
         self.node.open(SimpleNamespace(opened=lambda stream: None))  # Another partition uses its concurrency.
 
@@ -156,11 +156,10 @@ async def test_a_late_process_gets_what_still_waits_and_cancels_what_has_started
     assert holder.requests.count(M.WATCH_THREADS) == 2
 
 
-@pytest.mark.parametrize("lists_held", [True, False])
-async def test_a_cleared_attempt_is_searched_for_if_a_newcomer_has_not_answered(site, lists_held):
+async def test_a_cleared_attempt_is_searched_for_if_a_newcomer_has_not_answered(site):
     row, other = site.row(), Process()
     await site.inherit([row], other)
-    site.connect(Process(row, lists_held=lists_held, is_silent=True))
+    site.connect(Process(row, is_silent=True))
     other.invite(1)
     assert await opened(site) == [[], [row.id]]
 
@@ -171,13 +170,12 @@ async def test_an_attempt_that_is_inherited_after_the_answers_goes_to_its_holder
     assert await site.inherit([row], *site.processes) == [[row.id], []]
 
 
-@pytest.mark.parametrize("answer", [None, frame(M.RESET, ep.Reset(code=413)), encode_frame(M.HELD, b"\xff"), b"\0"])
+@pytest.mark.parametrize("answer", [frame(M.RESET, ep.Reset(code=413)), encode_frame(M.HELD, b"\xff"), b"\0"])
 async def test_a_process_that_cannot_list_is_asked_about_each_attempt(site, answer):
     row = site.row()
-    holder = Process(row, lists_held=answer is not None, is_silent=True)
+    holder = Process(row, is_silent=True)
     await site.inherit([row], holder, Process())
-    if answer is not None:
-        holder.answer(answer)
+    holder.answer(answer)
     assert await opened(site) == [[row.id], []]
 
 
@@ -205,7 +203,7 @@ async def test_an_overdue_call_expires_only_if_no_process_holds_it(site, is_held
 async def test_a_cleared_call_is_searched_for_before_it_expires(site):
     row = replace(site.row(), flow=Flow(expires_ms=10**15))
     await site.inherit([row], Process())
-    site.connect(Process(row, lists_held=False))
+    site.connect(Process(row, is_silent=True))
     site.host.now_ms = lambda: 10**16
     await until(lambda: not site.invoker.queued)
     assert (await opened(site), site.host.submitted) == ([[], [row.id]], [])

@@ -79,7 +79,7 @@ class Release(Site):
 
     def __init__(self) -> None:
         super().__init__()
-        self.old, self.new = (Process(isolates_suspects=True, finds_steps=True) for _ in range(2))
+        self.old, self.new = (Process() for _ in range(2))
         self.workers = {"worker://1": [self.old], "worker://2": [self.new]}
         self.catalog = Catalog.of([version(1), version(2)])
 

@@ -8,7 +8,6 @@ from contextlib import asynccontextmanager
 from random import Random
 
 import pytest
-from msgspec.structs import replace
 
 from holdfast import (
     Cancelled,
@@ -21,7 +20,6 @@ from holdfast import (
     emit,
 )
 from holdfast._handler.attempt.state_fetching import StateFetcher
-from holdfast._serving.sessions import session
 from holdfast.testing import Engine
 from holdfast_partition_processor.invoker.attempt import state_selection
 from holdfast_partition_processor.invoker.attempt.attempt import Attempt
@@ -536,13 +534,6 @@ async def test_an_attempt_is_sent_no_more_pages_than_a_journal_may_hold(monkeypa
     async with filled(count, size) as engine:
         assert await engine.call(total["k"], how="listed") == count * size
         assert counts["pages"] == 1
-
-
-async def test_an_app_that_cannot_fetch_is_sent_everything(monkeypatch):
-    monkeypatch.setattr(session, "LIMITS", replace(session.LIMITS, fetches_state=False))
-    async with filled() as engine:
-        assert await engine.call(total["k"], how="listed") == COUNT
-        assert (counts["values"], counts["lazy"]) == (COUNT, 0)
 
 
 async def test_an_object_that_has_shrunk_is_sent_whole_again(monkeypatch):

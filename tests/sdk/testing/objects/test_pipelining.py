@@ -7,10 +7,8 @@ from functools import partial
 from types import SimpleNamespace
 
 import pytest
-from msgspec.structs import replace
 
 from holdfast import Interceptor, ObjectContext, TerminalError, VirtualObject
-from holdfast._serving.sessions import session
 from holdfast.testing import Engine
 from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
 from holdfast_partition_processor.invoker.invoker import Invoker
@@ -143,18 +141,6 @@ async def test_slow_handlers_do_not_hold_up_the_answers_ahead_of_them():
         await account.release()
         assert await results(calls) == ["a", "ab", "abc", "abcd"]
         assert {2, 3} <= set(iterations)
-
-
-async def test_an_app_that_does_not_offer_pipelining_gets_one_call_at_a_time(monkeypatch):
-    monkeypatch.setattr(session, "LIMITS", replace(session.LIMITS, pipelines=False))
-    account = Account()
-    async with Engine([account.service], replay="never") as engine:
-        calls = await account.queue(engine, "a wait", "b")
-        await account.release()
-        (served,) = engine._driver.app._served.values()
-        assert served.session.calls == 1
-        await account.release(calls[0])
-        assert await results(calls) == ["a", "ab"]
 
 
 @pytest.mark.parametrize("lazy_state", [False, True])

@@ -8,7 +8,6 @@ from collections import deque
 from contextlib import nullcontext
 
 import pytest
-from msgspec.structs import replace
 
 from holdfast import (
     Context,
@@ -29,6 +28,8 @@ from holdfast._handler.steps.model.step import Step
 from holdfast._handler.steps.process import detached
 from holdfast.logging import InvocationFilter
 from holdfast.testing import Engine, HandlerFailed
+from holdfast_partition_processor.invoker.attempt import attempt as node_attempt
+from holdfast_partition_processor.invoker.attempt.attempt_stream import AttemptStream, InSession
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_proto.endpoint_pb2 import LogLine
@@ -79,11 +80,6 @@ async def refused(engine: Engine, handle, times: int = 1) -> None:
         await pass_time(engine, 0.5)
         await asyncio.sleep(0.001)  # Handlers in threads need real time.
     assert "refused" in row_of(engine, handle.id).last_failure.failure.message
-
-
-def announce(engine: Engine, **abilities: bool) -> None:
-    for served in engine._driver.app._served.values():
-        served.node.peer = replace(served.node.peer, **abilities)
 
 
 def kept(engine: Engine) -> list[str]:
@@ -481,6 +477,9 @@ async def test_a_kill_or_a_cancellation_reaches_the_step(command, kind) -> None:
 async def test_a_cleanup_waits_only_if_it_would_be_repeated_without_end(monkeypatch, ending, keeps) -> None:
     shop, waited, await_command = Shop(), set(), Step.await_command
     monkeypatch.setattr(Attempt, "outlives_refusals", keeps)
+    if not keeps:
+        monkeypatch.setattr(node_attempt.Attempt, "outlives_refusal", False)
+        monkeypatch.setattr(InSession, "end_after_refusal", AttemptStream.end_after_refusal)
     monkeypatch.setattr(Step, "await_command", lambda step, index: (waited.add(step.name), await_command(step, index)))
 
     @shop.service.handler(deadline=5 if ending == "deadline" else DAY)
@@ -493,7 +492,6 @@ async def test_a_cleanup_waits_only_if_it_would_be_repeated_without_end(monkeypa
             raise
 
     async with Engine([shop.service], replay="never") as engine:
-        announce(engine, outlives_refusals=keeps)
         handle = await engine.send(checkout)
         await engine.advance(5)
         if ending == "cancel":
@@ -602,17 +600,6 @@ async def test_the_oldest_results_are_dropped_when_too_many_bytes_are_kept(monke
             handles.append(await engine.send(checkout, "x" * 1_000))
             await engine.settle()
         assert kept(engine) == [each.id for each in handles[2:]]
-
-
-async def test_an_app_that_has_not_announced_it_keeps_nothing() -> None:
-    shop, gate = Shop(), Gate()
-    checkout = shop.checkout(gate.waits, limit=Limit(1, "bank"))
-    async with Engine([shop.service], replay="never") as engine:
-        announce(engine, outlives_refusals=False)
-        handle = await engine.send(checkout)
-        await engine.advance(0.5)
-        row = row_of(engine, handle.id)
-        assert (row.retry_count, row.may_have_detached_steps, kept(engine)) == (1, False, [])
 
 
 @pytest.fixture

@@ -437,7 +437,7 @@ Global___ListWorkersResponse: _TypeAlias = ListWorkersResponse  # noqa: Y015
 
 @_typing.final
 class NodeWorkers(_message.Message):
-    """What one node tells another about its workers. Nodes up to 0.7.0 write and read it as a ListWorkersResponse."""
+    """What one node tells another about its workers."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -598,7 +598,7 @@ class Worker(_message.Message):
     stalled: _builtins.bool
     """True if its heartbeats are overdue, so that other workers are preferred."""
     capacity: _builtins.int
-    """Its concurrency, or else its threads for steps. Absent if its SDK is older."""
+    """Its concurrency, or else its threads for steps. Absent if it reports none."""
     free_capacity: _builtins.int
     """The part of that which new attempts could use."""
     @_builtins.property
@@ -1248,6 +1248,7 @@ class Invocation(_message.Message):
     RANDOM_SEED_FIELD_NUMBER: _builtins.int
     WAITING_FOR_FIELD_NUMBER: _builtins.int
     REDACTED_WAITING_FOR_FIELD_NUMBER: _builtins.int
+    WAITS_FIELD_NUMBER: _builtins.int
     ATTRIBUTES_FIELD_NUMBER: _builtins.int
     AWAKEABLES_FIELD_NUMBER: _builtins.int
     CHECKPOINTS_FIELD_NUMBER: _builtins.int
@@ -1255,6 +1256,8 @@ class Invocation(_message.Message):
     UNREAD_SIGNALS_FIELD_NUMBER: _builtins.int
     DETAILED_STATUS_FIELD_NUMBER: _builtins.int
     STANDING_WORK_FIELD_NUMBER: _builtins.int
+    HAS_FAILED_UNDO_FIELD_NUMBER: _builtins.int
+    IS_SUPERSEDED_FIELD_NUMBER: _builtins.int
     DEADLINE_AT_MS_FIELD_NUMBER: _builtins.int
     ON_FAILURE_FIELD_NUMBER: _builtins.int
     ON_FAILURE_ID_FIELD_NUMBER: _builtins.int
@@ -1308,6 +1311,10 @@ class Invocation(_message.Message):
     """failed_by_error, cancelled, killed, paused_by_error or held; otherwise empty."""
     standing_work: _builtins.str
     """Once it has failed: why some of its work was not undone; empty if none is known to stand."""
+    has_failed_undo: _builtins.bool
+    """One reason of standing_work is that an undo has failed. A reset retries that undo."""
+    is_superseded: _builtins.bool
+    """A later call has replaced it, so it can't run again."""
     deadline_at_ms: _builtins.int
     """0 if it has no deadline."""
     on_failure: _builtins.str
@@ -1330,7 +1337,11 @@ class Invocation(_message.Message):
 
     @_builtins.property
     def redacted_waiting_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """For each text of waiting_for, its wording without payloads; empty if it has none. Nodes up to 0.6.0 send no list."""
+        """For each text of waiting_for, its wording without payloads; empty if it has none."""
+
+    @_builtins.property
+    def waits(self) -> _containers.RepeatedCompositeFieldContainer[Global___Wait]:
+        """For each text of waiting_for, its fields. A node of 0.10.0 sends no list."""
 
     @_builtins.property
     def attributes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
@@ -1373,6 +1384,7 @@ class Invocation(_message.Message):
         random_seed: _builtins.int = ...,
         waiting_for: _abc.Iterable[_builtins.str] | None = ...,
         redacted_waiting_for: _abc.Iterable[_builtins.str] | None = ...,
+        waits: _abc.Iterable[Global___Wait] | None = ...,
         attributes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         awakeables: _builtins.int = ...,
         checkpoints: _builtins.int = ...,
@@ -1380,6 +1392,8 @@ class Invocation(_message.Message):
         unread_signals: _builtins.int = ...,
         detailed_status: _builtins.str = ...,
         standing_work: _builtins.str = ...,
+        has_failed_undo: _builtins.bool = ...,
+        is_superseded: _builtins.bool = ...,
         deadline_at_ms: _builtins.int = ...,
         on_failure: _builtins.str = ...,
         on_failure_id: _builtins.str = ...,
@@ -1392,13 +1406,43 @@ class Invocation(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "failure", b"failure", "key", b"key", "unconsumed", b"unconsumed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "attempt", b"attempt", "attributes", b"attributes", "awakeables", b"awakeables", "cancelled_at_ms", b"cancelled_at_ms", "checkpoints", b"checkpoints", "completed_at_ms", b"completed_at_ms", "created_at_ms", b"created_at_ms", "deadline_at_ms", b"deadline_at_ms", "deployment_id", b"deployment_id", "detailed_status", b"detailed_status", "earlier_run_of", b"earlier_run_of", "failed", b"failed", "failure", b"failure", "failure_worker", b"failure_worker", "handler", b"handler", "id", b"id", "idempotency_key", b"idempotency_key", "invoked_by", b"invoked_by", "invoked_by_id", b"invoked_by_id", "journal_size", b"journal_size", "key", b"key", "key_reused", b"key_reused", "last_failure", b"last_failure", "last_failure_code", b"last_failure_code", "modified_at_ms", b"modified_at_ms", "name_seed", b"name_seed", "next_retry_at_ms", b"next_retry_at_ms", "on_failure", b"on_failure", "on_failure_id", b"on_failure_id", "partition", b"partition", "random_seed", b"random_seed", "redacted_waiting_for", b"redacted_waiting_for", "replaced_run_id", b"replaced_run_id", "resets", b"resets", "retry_count", b"retry_count", "scheduled_for_ms", b"scheduled_for_ms", "service", b"service", "standing_work", b"standing_work", "status", b"status", "unconsumed", b"unconsumed", "unread_signals", b"unread_signals", "waiting_for", b"waiting_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "attempt", b"attempt", "attributes", b"attributes", "awakeables", b"awakeables", "cancelled_at_ms", b"cancelled_at_ms", "checkpoints", b"checkpoints", "completed_at_ms", b"completed_at_ms", "created_at_ms", b"created_at_ms", "deadline_at_ms", b"deadline_at_ms", "deployment_id", b"deployment_id", "detailed_status", b"detailed_status", "earlier_run_of", b"earlier_run_of", "failed", b"failed", "failure", b"failure", "failure_worker", b"failure_worker", "handler", b"handler", "has_failed_undo", b"has_failed_undo", "id", b"id", "idempotency_key", b"idempotency_key", "invoked_by", b"invoked_by", "invoked_by_id", b"invoked_by_id", "is_superseded", b"is_superseded", "journal_size", b"journal_size", "key", b"key", "key_reused", b"key_reused", "last_failure", b"last_failure", "last_failure_code", b"last_failure_code", "modified_at_ms", b"modified_at_ms", "name_seed", b"name_seed", "next_retry_at_ms", b"next_retry_at_ms", "on_failure", b"on_failure", "on_failure_id", b"on_failure_id", "partition", b"partition", "random_seed", b"random_seed", "redacted_waiting_for", b"redacted_waiting_for", "replaced_run_id", b"replaced_run_id", "resets", b"resets", "retry_count", b"retry_count", "scheduled_for_ms", b"scheduled_for_ms", "service", b"service", "standing_work", b"standing_work", "status", b"status", "unconsumed", b"unconsumed", "unread_signals", b"unread_signals", "waiting_for", b"waiting_for", "waits", b"waits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
     _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__key) -> _WhichOneofReturnType__key | None: ...
 
 Global___Invocation: _TypeAlias = Invocation  # noqa: Y015
+
+@_typing.final
+class Wait(_message.Message):
+    """Something that an invocation waits for. It holds no payload."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    AT_MS_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    kind: Global___Cause.Kind.ValueType
+    """COMPLETION stands for a command that was not looked up, as in a list."""
+    at_ms: _builtins.int
+    """For SLEEP, SCHEDULED and BACKING_OFF: when the wait ends, if that is known."""
+    name: _builtins.str
+    """The name of the command or the signal, if it has one."""
+    def __init__(
+        self,
+        *,
+        kind: Global___Cause.Kind.ValueType = ...,
+        at_ms: _builtins.int = ...,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_ms", b"at_ms", "kind", b"kind", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Wait: _TypeAlias = Wait  # noqa: Y015
 
 @_typing.final
 class UnconsumedMessage(_message.Message):
@@ -1620,6 +1664,35 @@ Global___GetInvocationRequest: _TypeAlias = GetInvocationRequest  # noqa: Y015
 class JournalEntry(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    class _Purpose:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _PurposeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[JournalEntry._Purpose.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        PURPOSE_UNSPECIFIED: JournalEntry._Purpose.ValueType  # 0
+        PATCH: JournalEntry._Purpose.ValueType  # 1
+        """A sleep that records ctx.patched."""
+        MARKER: JournalEntry._Purpose.ValueType  # 2
+        """A sleep that records a decision of the SDK's own."""
+        CLOCK_READING: JournalEntry._Purpose.ValueType  # 3
+        """A sleep whose wake_at_ms is the time that the handler has read."""
+        WAIT: JournalEntry._Purpose.ValueType  # 4
+        """A step that only waits, and does no work."""
+
+    class Purpose(_Purpose, metaclass=_PurposeEnumTypeWrapper):
+        """What the SDK records with a command that is neither the handler's sleep nor its step."""
+
+    PURPOSE_UNSPECIFIED: JournalEntry.Purpose.ValueType  # 0
+    PATCH: JournalEntry.Purpose.ValueType  # 1
+    """A sleep that records ctx.patched."""
+    MARKER: JournalEntry.Purpose.ValueType  # 2
+    """A sleep that records a decision of the SDK's own."""
+    CLOCK_READING: JournalEntry.Purpose.ValueType  # 3
+    """A sleep whose wake_at_ms is the time that the handler has read."""
+    WAIT: JournalEntry.Purpose.ValueType  # 4
+    """A step that only waits, and does no work."""
+
     @_typing.final
     class DetailsEntry(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
@@ -1658,6 +1731,12 @@ class JournalEntry(_message.Message):
     FAILED_FIELD_NUMBER: _builtins.int
     CANCELS_FIELD_NUMBER: _builtins.int
     SUBJECT_FIELD_NUMBER: _builtins.int
+    PURPOSE_FIELD_NUMBER: _builtins.int
+    MARKER_FIELD_NUMBER: _builtins.int
+    WAKE_AT_MS_FIELD_NUMBER: _builtins.int
+    ISSUED_LINE_FIELD_NUMBER: _builtins.int
+    FAILS_UPDATE_FIELD_NUMBER: _builtins.int
+    REJECTS_UPDATE_FIELD_NUMBER: _builtins.int
     stacktrace: _builtins.str
     """For the result of a step that gave up: the traceback of its last exception."""
     index: _builtins.int
@@ -1687,6 +1766,17 @@ class JournalEntry(_message.Message):
     """
     subject: _builtins.str
     """What a command is about, and its detail begins with: a state key, promise, event or callee."""
+    purpose: Global___JournalEntry.Purpose.ValueType
+    marker: _builtins.str
+    """For PATCH and MARKER: the name of the change."""
+    wake_at_ms: _builtins.int
+    """For a sleep: when it ends."""
+    issued_line: _builtins.str
+    """The file and line of issued_at, without the function."""
+    fails_update: _builtins.bool
+    """True for the answer to an update, if that is a failure."""
+    rejects_update: _builtins.bool
+    """True if the run has refused that update before applying any of it."""
     @_builtins.property
     def list_items(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The items of a ReadList's result. A client adds them for an offline replay."""
@@ -1716,10 +1806,16 @@ class JournalEntry(_message.Message):
         failed: _builtins.bool = ...,
         cancels: _builtins.bool = ...,
         subject: _builtins.str = ...,
+        purpose: Global___JournalEntry.Purpose.ValueType = ...,
+        marker: _builtins.str = ...,
+        wake_at_ms: _builtins.int = ...,
+        issued_line: _builtins.str = ...,
+        fails_update: _builtins.bool = ...,
+        rejects_update: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["appended_at_ms", b"appended_at_ms", "cancels", b"cancels", "completed", b"completed", "completion_id", b"completion_id", "detail", b"detail", "details", b"details", "failed", b"failed", "index", b"index", "issued_at", b"issued_at", "list_items", b"list_items", "name", b"name", "progress", b"progress", "progress_at_ms", b"progress_at_ms", "raw", b"raw", "stacktrace", b"stacktrace", "subject", b"subject", "type", b"type", "type_name", b"type_name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["appended_at_ms", b"appended_at_ms", "cancels", b"cancels", "completed", b"completed", "completion_id", b"completion_id", "detail", b"detail", "details", b"details", "failed", b"failed", "fails_update", b"fails_update", "index", b"index", "issued_at", b"issued_at", "issued_line", b"issued_line", "list_items", b"list_items", "marker", b"marker", "name", b"name", "progress", b"progress", "progress_at_ms", b"progress_at_ms", "purpose", b"purpose", "raw", b"raw", "rejects_update", b"rejects_update", "stacktrace", b"stacktrace", "subject", b"subject", "type", b"type", "type_name", b"type_name", "wake_at_ms", b"wake_at_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1926,7 +2022,6 @@ class Cause(_message.Message):
     class _KindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Cause._Kind.ValueType], _builtins.type):
         DESCRIPTOR: _descriptor.EnumDescriptor
         KIND_UNSPECIFIED: Cause._Kind.ValueType  # 0
-        """From a node of an earlier release, which sends only text."""
         NO_LEADER: Cause._Kind.ValueType  # 1
         """number: the partition."""
         CLUSTER_PAUSED: Cause._Kind.ValueType  # 2
@@ -2045,7 +2140,6 @@ class Cause(_message.Message):
 
     class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
     KIND_UNSPECIFIED: Cause.Kind.ValueType  # 0
-    """From a node of an earlier release, which sends only text."""
     NO_LEADER: Cause.Kind.ValueType  # 1
     """number: the partition."""
     CLUSTER_PAUSED: Cause.Kind.ValueType  # 2
@@ -2165,6 +2259,7 @@ class Cause(_message.Message):
     TEXT_FIELD_NUMBER: _builtins.int
     SINCE_MS_FIELD_NUMBER: _builtins.int
     REMEDY_FIELD_NUMBER: _builtins.int
+    REMEDY_FOR_PEOPLE_FIELD_NUMBER: _builtins.int
     REPAIR_FIELD_NUMBER: _builtins.int
     LEADS_TO_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
@@ -2196,6 +2291,10 @@ class Cause(_message.Message):
     since_ms: _builtins.int
     remedy: _builtins.str
     """How to unblock it. If empty, unblock the invocation in leads_to."""
+    remedy_for_people: _builtins.str
+    """If not empty, it replaces remedy for a person. It spells out a command that remedy abbreviates, because a program
+    that runs each command of a remedy must not run that one.
+    """
     leads_to: _builtins.str
     """An invocation that this one waits for, which may be explained as well."""
     kind: Global___Cause.Kind.ValueType
@@ -2230,7 +2329,7 @@ class Cause(_message.Message):
     argument: _builtins.str
     """If step_wait is RETRY, the parameter whose value may have changed."""
     is_cleanup: _builtins.bool
-    """For CALL: it belongs to an undo or a failure handler, or follows a cancellation. Nodes up to 0.7.0 leave it unset."""
+    """For CALL: it belongs to an undo or a failure handler, or follows a cancellation."""
     @_builtins.property
     def repair(self) -> Global___Remedy:
         """The action on the invocation that remedy names, if it names one."""
@@ -2243,6 +2342,7 @@ class Cause(_message.Message):
         text: _builtins.str = ...,
         since_ms: _builtins.int = ...,
         remedy: _builtins.str = ...,
+        remedy_for_people: _builtins.str = ...,
         repair: Global___Remedy | None = ...,
         leads_to: _builtins.str = ...,
         kind: Global___Cause.Kind.ValueType = ...,
@@ -2272,7 +2372,7 @@ class Cause(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_failure_code", b"_failure_code", "_is_cleanup", b"_is_cleanup", "_number", b"_number", "failure_code", b"failure_code", "is_cleanup", b"is_cleanup", "number", b"number", "repair", b"repair", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_failure_code", b"_failure_code", "_is_cleanup", b"_is_cleanup", "_number", b"_number", "address", b"address", "argument", b"argument", "at_ms", b"at_ms", "awaited", b"awaited", "count", b"count", "deployment_id", b"deployment_id", "detail", b"detail", "failure_code", b"failure_code", "handler", b"handler", "is_canary", b"is_canary", "is_cleanup", b"is_cleanup", "is_uncovered", b"is_uncovered", "key", b"key", "kind", b"kind", "lacks_worker", b"lacks_worker", "leads_to", b"leads_to", "limit", b"limit", "name", b"name", "number", b"number", "other_id", b"other_id", "remedy", b"remedy", "repair", b"repair", "service", b"service", "similar", b"similar", "since_ms", b"since_ms", "step_wait", b"step_wait", "text", b"text", "usage", b"usage", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_failure_code", b"_failure_code", "_is_cleanup", b"_is_cleanup", "_number", b"_number", "address", b"address", "argument", b"argument", "at_ms", b"at_ms", "awaited", b"awaited", "count", b"count", "deployment_id", b"deployment_id", "detail", b"detail", "failure_code", b"failure_code", "handler", b"handler", "is_canary", b"is_canary", "is_cleanup", b"is_cleanup", "is_uncovered", b"is_uncovered", "key", b"key", "kind", b"kind", "lacks_worker", b"lacks_worker", "leads_to", b"leads_to", "limit", b"limit", "name", b"name", "number", b"number", "other_id", b"other_id", "remedy", b"remedy", "remedy_for_people", b"remedy_for_people", "repair", b"repair", "service", b"service", "similar", b"similar", "since_ms", b"since_ms", "step_wait", b"step_wait", "text", b"text", "usage", b"usage", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__failure_code: _TypeAlias = _typing.Literal["failure_code"]  # noqa: Y015
     _WhichOneofArgType__failure_code: _TypeAlias = _typing.Literal["_failure_code", b"_failure_code"]  # noqa: Y015
@@ -2485,7 +2585,7 @@ class Explanation(_message.Message):
     incomplete: _builtins.bool
     """True if a partition did not answer, or there were too many waits to follow."""
     member_to_cancel: _builtins.str
-    """The member of the deadlock to cancel; empty if that would cost an undo. Nodes up to 0.7.0 leave it unset."""
+    """The member of the deadlock to cancel; empty if that would cost an undo. Absent without a deadlock."""
     @_builtins.property
     def invocations(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExplainedInvocation]:
         """The first is the requested invocation."""
@@ -2728,7 +2828,7 @@ class InvocationResponse(_message.Message):
     outcome: Global___InvocationResponse.Outcome.ValueType
     @_builtins.property
     def check(self) -> Global___CodeCheck:
-        """After resuming on "auto". A leader before 0.8.0 moves without a check, and leaves it out."""
+        """After resuming on "auto"."""
 
     def __init__(
         self,
@@ -5250,7 +5350,7 @@ class GetStatusRequest(_message.Message):
     with_usage: _builtins.bool
     """Also ask every node for its NodeUsage."""
     accepts_unknown_kinds: _builtins.bool
-    """Without this, with_all_troubles leaves out the kinds that came after 0.6.0, since that CLI fails on them."""
+    """Set it together with with_all_troubles: a node of 0.10.0 otherwise leaves out some kinds."""
     def __init__(
         self,
         *,
@@ -5285,7 +5385,7 @@ class NodeUsage(_message.Message):
     DISK_FREE_BYTES_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     clock_seconds: _builtins.float
-    """On the node's monotonic clock. 0 if it did not answer, or its release is earlier."""
+    """On the node's monotonic clock. 0 if it did not answer."""
     loop_cpu_seconds: _builtins.float
     """The time for which the thread of its event loop has run."""
     loop_delay_seconds: _builtins.float
@@ -5295,7 +5395,7 @@ class NodeUsage(_message.Message):
     sync_seconds: _builtins.float
     started_at_ms: _builtins.int
     disk_bytes: _builtins.int
-    """The size of the volume with its data. 0 if that is not known, as on a node before 0.8.0."""
+    """The size of the volume with its data. 0 if that is not known."""
     disk_free_bytes: _builtins.int
     def __init__(
         self,
@@ -5666,7 +5766,6 @@ class Trouble(_message.Message):
     class _CircumstanceEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Trouble._Circumstance.ValueType], _builtins.type):
         DESCRIPTOR: _descriptor.EnumDescriptor
         CIRCUMSTANCE_UNSPECIFIED: Trouble._Circumstance.ValueType  # 0
-        """Also in the report of a node before 0.5.0."""
         ORDINARY: Trouble._Circumstance.ValueType  # 1
         WORKERS_DRAIN: Trouble._Circumstance.ValueType  # 2
         """UNREACHABLE: the version has workers, but all are shutting down."""
@@ -5699,7 +5798,6 @@ class Trouble(_message.Message):
         """What tells apart the troubles of one kind that need different remedies."""
 
     CIRCUMSTANCE_UNSPECIFIED: Trouble.Circumstance.ValueType  # 0
-    """Also in the report of a node before 0.5.0."""
     ORDINARY: Trouble.Circumstance.ValueType  # 1
     WORKERS_DRAIN: Trouble.Circumstance.ValueType  # 2
     """UNREACHABLE: the version has workers, but all are shutting down."""
@@ -5897,7 +5995,7 @@ class GetClusterStatusRequest(_message.Message):
 
     WITH_RELEASES_FIELD_NUMBER: _builtins.int
     with_releases: _builtins.bool
-    """Also ask every node for its release. A node before 0.9.0 ignores this."""
+    """Also ask every node for its release."""
     def __init__(
         self,
         *,
@@ -5935,9 +6033,7 @@ class ClusterStatus(_message.Message):
         """Empty if the cluster is healthy."""
 
     @_builtins.property
-    def upgrade(self) -> Global___UpgradeStatus:
-        """Absent in the response of a node before 0.7.0."""
-
+    def upgrade(self) -> Global___UpgradeStatus: ...
     def __init__(
         self,
         *,
@@ -6110,17 +6206,24 @@ class Finding(_message.Message):
 
     SEVERITY_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    SUBJECT_FIELD_NUMBER: _builtins.int
     severity: Global___Finding.Severity.ValueType
     message: _builtins.str
+    kind: Global___Trouble.Kind.ValueType
+    """This and subject are those of the trouble that it stands for, if there is one."""
+    subject: _builtins.str
     def __init__(
         self,
         *,
         severity: Global___Finding.Severity.ValueType = ...,
         message: _builtins.str = ...,
+        kind: Global___Trouble.Kind.ValueType = ...,
+        subject: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["message", b"message", "severity", b"severity"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "message", b"message", "severity", b"severity", "subject", b"subject"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -6175,7 +6278,7 @@ class ClusterNode(_message.Message):
     machine: _builtins.str
     """Its cluster.machine, or else the name of its server."""
     release: _builtins.str
-    """Such as "0.9.0". Set only if the request asks for it and this node answers."""
+    """Such as "0.11.0". Set only if the request asks for it and this node answers."""
     def __init__(
         self,
         *,
@@ -7447,14 +7550,14 @@ class KafkaBookmark(_message.Message):
     generation: _builtins.int
     """Counts the starts of the partition, so that a former reader can't replace a newer bookmark."""
     leader_epoch: _builtins.int
-    """Of the last record. It is not in the digest, which release 0.6.0 compares whole."""
+    """Of the last record. Readers compare the digest whole, so it is not in there."""
     @_builtins.property
     def last(self) -> Global___KafkaRecordDigest:
         """The last record that was fetched, if there is one."""
 
     @_builtins.property
     def route(self) -> Global___KafkaRoute:
-        """Stored before a record is sent by it. Absent from the bookmarks of releases up to 0.6.0."""
+        """Stored before a record is sent by it. A stored bookmark may lack it."""
 
     def __init__(
         self,

@@ -624,7 +624,7 @@ class AdminServicer(object):
 
     def ResetFailedSteps(self, request, context):
         """Like ResetInvocation without from_step, but repeats only the failed ones of several parallel steps, and what
-        followed. It is a method and not a field, since a node that overlooked the field would make another reset.
+        followed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -645,8 +645,7 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def CreateJob(self, request, context):
-        """Starts a job, which applies an action to many invocations and continues without its client. During a rolling
-        upgrade, this fails with UNIMPLEMENTED.
+        """Starts a job, which applies an action to many invocations and continues without its client.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -79,16 +79,14 @@ class AdminStub:
     """Applies one of the above to many invocations. A failure for one does not stop the others."""
     ResetFailedSteps: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ResetInvocationRequest, _admin_pb2.ResetInvocationResponse]
     """Like ResetInvocation without from_step, but repeats only the failed ones of several parallel steps, and what
-    followed. It is a method and not a field, since a node that overlooked the field would make another reset.
+    followed.
     """
     SetStepResult: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetStepResultRequest, _admin_pb2.SetStepResultResponse]
     """Gives an unfinished step of a paused invocation its result, and resumes it. That step does not run again."""
     PreviewJob: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CreateJobRequest, _admin_pb2.JobPreview]
     """Counts the invocations that a job would select."""
     CreateJob: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CreateJobRequest, _admin_pb2.Job]
-    """Starts a job, which applies an action to many invocations and continues without its client. During a rolling
-    upgrade, this fails with UNIMPLEMENTED.
-    """
+    """Starts a job, which applies an action to many invocations and continues without its client."""
     ListJobs: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListJobsRequest, _admin_pb2.ListJobsResponse]
     GetJob: _grpc.UnaryUnaryMultiCallable[_admin_pb2.JobRequest, _admin_pb2.Job]
     CancelJob: _grpc.UnaryUnaryMultiCallable[_admin_pb2.JobRequest, _admin_pb2.Job]
@@ -238,16 +236,14 @@ class AdminAsyncStub(AdminStub):
     """Applies one of the above to many invocations. A failure for one does not stop the others."""
     ResetFailedSteps: _aio.UnaryUnaryMultiCallable[_admin_pb2.ResetInvocationRequest, _admin_pb2.ResetInvocationResponse]  # type: ignore[assignment]
     """Like ResetInvocation without from_step, but repeats only the failed ones of several parallel steps, and what
-    followed. It is a method and not a field, since a node that overlooked the field would make another reset.
+    followed.
     """
     SetStepResult: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetStepResultRequest, _admin_pb2.SetStepResultResponse]  # type: ignore[assignment]
     """Gives an unfinished step of a paused invocation its result, and resumes it. That step does not run again."""
     PreviewJob: _aio.UnaryUnaryMultiCallable[_admin_pb2.CreateJobRequest, _admin_pb2.JobPreview]  # type: ignore[assignment]
     """Counts the invocations that a job would select."""
     CreateJob: _aio.UnaryUnaryMultiCallable[_admin_pb2.CreateJobRequest, _admin_pb2.Job]  # type: ignore[assignment]
-    """Starts a job, which applies an action to many invocations and continues without its client. During a rolling
-    upgrade, this fails with UNIMPLEMENTED.
-    """
+    """Starts a job, which applies an action to many invocations and continues without its client."""
     ListJobs: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListJobsRequest, _admin_pb2.ListJobsResponse]  # type: ignore[assignment]
     GetJob: _aio.UnaryUnaryMultiCallable[_admin_pb2.JobRequest, _admin_pb2.Job]  # type: ignore[assignment]
     CancelJob: _aio.UnaryUnaryMultiCallable[_admin_pb2.JobRequest, _admin_pb2.Job]  # type: ignore[assignment]
@@ -556,7 +552,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ResetInvocationResponse, _abc.Awaitable[_admin_pb2.ResetInvocationResponse]]:
         """Like ResetInvocation without from_step, but repeats only the failed ones of several parallel steps, and what
-        followed. It is a method and not a field, since a node that overlooked the field would make another reset.
+        followed.
         """
 
     @_abc_1.abstractmethod
@@ -581,9 +577,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.CreateJobRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.Job, _abc.Awaitable[_admin_pb2.Job]]:
-        """Starts a job, which applies an action to many invocations and continues without its client. During a rolling
-        upgrade, this fails with UNIMPLEMENTED.
-        """
+        """Starts a job, which applies an action to many invocations and continues without its client."""
 
     @_abc_1.abstractmethod
     def ListJobs(

@@ -71,6 +71,8 @@ class Replayed:
     end: End
     message: str
     lines: list[Line] = field(default_factory=list[Line])
+    cause: str = ""
+    """If it differs or has failed: a short text that is equal for the invocations that the same change breaks."""
 
     @property
     def as_recorded(self) -> bool:
@@ -176,14 +178,17 @@ async def _replay(
     try:
         loop.call_soon(_feed, run, recording, codec)
         end, message = await run.outcome
+        cause = run.cause() if end in ("differs", "failed") and run.error is not None else ""
     finally:
         run.close()
         logger.disabled = disabled
         threads.close()
     if end == "waits" and (names := _abandoned_signals(recording, run.journal)):
         end, message = "differs", f'the invocation waits for signal "{min(names)}", but with this code {message}'
+        cause = "the code does not wait for a signal"
     key = f"/{invocation.key}" if invocation.key else ""
-    return Replayed(f"{invocation.service}{key}/{invocation.handler}", invocation.id, end, message, run.journal.lines)
+    target = f"{invocation.service}{key}/{invocation.handler}"
+    return Replayed(target, invocation.id, end, message, run.journal.lines, cause)
 
 
 def _abandoned_signals(recording: admin_pb2.InvocationDetail, journal: TracedJournal) -> set[str]:

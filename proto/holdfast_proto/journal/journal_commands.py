@@ -22,6 +22,10 @@ SAVE_STEP_RULES = 5
 """The SDK's rules from which that name is reserved. Nodes allow them from format 7 on."""
 PATCHED = "patched "
 """Begins the name of each sleep that serves as a patch's marker. Handlers can't choose the name of a sleep."""
+RANDOM_MARKER = "random values of task "
+"""Begins the name of a patch with which the SDK records a task's random values. Its other patches begin with "("."""
+CLOCK_READING = "now"
+"""The name of each sleep that records a reading of the clock."""
 WAIT_STEP_PREFIX = "(wait for "
 """Begins the name of each step with which the SDK only waits, and which a reset therefore does not count as work.
 

@@ -50,14 +50,15 @@ _DECLARED: Mapping[Text, str] = {
         address assume_role reset eager_state description documentation rate statement columns
         JobFilter.service since until search status attribute where caller operation ListCallsRequest.state
         StateEntry.name StateListSummary.name ReadListRequest.name EditStateRequest.version clear clear_lists
-        JournalEntry.name LogLine.text content_type cron time_zone Awaited.question answer_schema ServiceExport.to
+        JournalEntry.name marker Wait.name
+        LogLine.text content_type cron time_zone Awaited.question answer_schema ServiceExport.to
         process SourceReport.problem topic sequence KafkaSubscription.source sink calling_token
         calling_service KafkaRoute.refused KafkaGroup.source folders
     """,
     Text.SENTENCE: "Deployment.address Trouble.address",
 }
 FIELDS = {name: kind for kind, names in _DECLARED.items() for name in names.split()}
-_ADVICE = frozenset({"remedy", "notes", "warning", "warnings", "problem", "message", "waits_for"})
+_ADVICE = frozenset({"remedy", "remedy_for_people", "notes", "warning", "warnings", "problem", "message", "waits_for"})
 """The fields in which the node suggests commands. Those must name the namespace, so that they can be copied."""
 
 

@@ -80,7 +80,8 @@ def explain_founding_wait(troubles: Iterable[pb.Trouble], status: pb.ClusterStat
 
 
 def finding_of(trouble: pb.Trouble) -> pb.Finding:
-    return pb.Finding(severity=trouble.severity, message=f"{trouble.summary}; {trouble.remedy}")
+    message = f"{trouble.summary}; {trouble.remedy}"
+    return pb.Finding(severity=trouble.severity, message=message, kind=trouble.kind, subject=trouble.subject)
 
 
 def _trouble(kind: pb.Trouble.Kind.ValueType, reason: str, subject: str = CLUSTER, since_ms: int = 0) -> pb.Trouble:

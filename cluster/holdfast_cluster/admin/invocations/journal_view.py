@@ -35,7 +35,15 @@ from holdfast_proto.journal.framing import (
     is_command,
     is_notification,
 )
-from holdfast_proto.journal.journal_commands import COMMAND_MESSAGES, Visible, commands_where
+from holdfast_proto.journal.journal_commands import (
+    CLOCK_READING,
+    COMMAND_MESSAGES,
+    PATCHED,
+    RANDOM_MARKER,
+    WAIT_STEP_PREFIX,
+    Visible,
+    commands_where,
+)
 from holdfast_proto.names.identifiers import encode_awakeable_id, encode_invocation_id
 from holdfast_proto.notation.quantity import format_duration
 from holdfast_proto.notation.text import attribute_text
@@ -55,6 +63,9 @@ class FrameSummary(msgspec.Struct, frozen=True):
     """Whether the frame is a notification or the output, and its result is a failure."""
     subject: str = ""
     """What a command is about, if `detail` begins with that."""
+    wake_at_ms: int = 0
+    fails_update: bool = False
+    rejects_update: bool = False
 
 
 def type_name(code: int) -> str:
@@ -73,6 +84,8 @@ def entry(index: int, raw: bytes, appended_ms: int, is_completed: Callable[[int]
     shown = describe(code, body)
     waits = is_command(code) and shown.completion_id != 0
     step = step_details(code, body)
+    purpose, marker = _purpose(code, shown.name)
+    issued_at = _issued_at(body) if is_command(code) else ""
     return admin_pb2.JournalEntry(
         index=index,
         type=code,
@@ -84,11 +97,30 @@ def entry(index: int, raw: bytes, appended_ms: int, is_completed: Callable[[int]
         subject=shortened(shown.subject),
         raw=body,
         appended_at_ms=appended_ms,
-        issued_at=_issued_at(body) if is_command(code) else "",
+        issued_at=issued_at,
+        issued_line=issued_at.partition(", in ")[0],
+        purpose=purpose,
+        marker=marker,
+        wake_at_ms=shown.wake_at_ms,
+        fails_update=shown.fails_update,
+        rejects_update=shown.rejects_update,
         failed=shown.failed,
         details={each.name: attribute_text(getattr(each, each.WhichOneof("value") or "text")) for each in step.details},
         stacktrace=step.stacktrace,
     )
+
+
+def _purpose(code: int, name: str) -> tuple[admin_pb2.JournalEntry.Purpose.ValueType, str]:
+    """Return what a command records, which a journal tells only by its name, and the name of a patch's change."""
+    purposes = admin_pb2.JournalEntry
+    if code == M.SLEEP and name.startswith(PATCHED):
+        change = name.removeprefix(PATCHED)
+        return purposes.MARKER if change.startswith(("(", RANDOM_MARKER)) else purposes.PATCH, change
+    if code == M.SLEEP and name == CLOCK_READING:
+        return purposes.CLOCK_READING, ""
+    if code == M.RUN and name.startswith(WAIT_STEP_PREFIX):
+        return purposes.WAIT, ""
+    return purposes.PURPOSE_UNSPECIFIED, ""
 
 
 def step_details(code: int, body: bytes) -> pb.StepDetails:
@@ -132,7 +164,16 @@ def describe(code: int, body: bytes) -> FrameSummary:
     name = message.entry_name if code == M.SEND_SIGNAL else message.name
     failed = code == M.OUTPUT and message.HasField("failure")
     subject = _SUBJECTS[code](message) if code in _SUBJECTS else ""
-    return FrameSummary(name, formatter(message), completion_id, failed, subject)
+    return FrameSummary(
+        name,
+        formatter(message),
+        completion_id,
+        failed,
+        subject,
+        wake_at_ms=message.wake_up_time if code == M.SLEEP else 0,
+        fails_update=code == M.ANSWER_UPDATE and message.HasField("failure"),
+        rejects_update=code == M.ANSWER_UPDATE and message.rejected,
+    )
 
 
 def format_signal(invocation_id: bytes, index: int) -> str:

@@ -33,6 +33,7 @@ from holdfast_partition_processor.invoker.failures.failure_sites import Site, wo
 from holdfast_partition_processor.machine.ending import standing_work
 from holdfast_partition_processor.machine.ending.detailed_status import detailed_status
 from holdfast_partition_processor.machine.ending.failure_handler import callee_id
+from holdfast_partition_processor.machine.gathering.members import was_superseded
 from holdfast_partition_processor.machine.invocation.queries import events_of, result_value
 from holdfast_partition_processor.machine.invocation.references import reset_point
 from holdfast_partition_processor.machine.journal.notification import failure_message
@@ -43,6 +44,8 @@ from holdfast_partition_processor.model.tables import TableReader
 from holdfast_proto import admin_pb2
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.admin_pb2 import Cause
+from holdfast_proto.features.endings import StandingWork
 from holdfast_proto.features.workflow_messages import UPDATE_SIGNAL
 from holdfast_proto.journal.framing import (
     FRAME_BYTES_MAX,
@@ -74,14 +77,27 @@ _INVOKED_BY = {
 }
 
 _VERBS = {code: traits.awaited_as for code, traits in TRAITS.items() if traits.awaited_as}
+_KINDS: dict[int, Cause.Kind.ValueType] = {
+    MessageType.SLEEP: Cause.SLEEP,
+    MessageType.CALL: Cause.CALL,
+    MessageType.ATTACH_INVOCATION: Cause.RESULT,
+    MessageType.ACQUIRE_PERMIT: Cause.HOLD_PERMIT,
+    MessageType.GET_PROMISE: Cause.PROMISE,
+    MessageType.AWAIT_EVENT: Cause.EVENT,
+    MessageType.RUN: Cause.STEP,
+}
+"""The kind of the wait for each command. Any other command waits for the answer of a partition."""
 
 
 class Wait(NamedTuple):
-    """Something that an invocation waits for, in words."""
+    """Something that an invocation waits for, in words and as the fields of ``admin_pb2.Wait``."""
 
+    kind: Cause.Kind.ValueType
     text: str
     redacted: str = ""
     """What a token without payloads sees instead. It is empty if the text holds no payload."""
+    at_ms: int = 0
+    name: str = ""
 
 
 def _invoked_by_id(row: Invocation) -> str:
@@ -133,6 +149,7 @@ def invocation_message(
         failure=_failure(row),
         waiting_for=[each.text for each in waits],
         redacted_waiting_for=[each.redacted for each in waits],
+        waits=[admin_pb2.Wait(kind=each.kind, at_ms=t.clamp_time(each.at_ms), name=each.name) for each in waits],
         random_seed=row.random_seed or seed_of(row.id),
         attributes={name: attribute_text(value) for name, value in row.attributes} if row.attributes else None,
         awakeables=row.awakeables,
@@ -147,6 +164,8 @@ def invocation_message(
         unread_signals=row.unread_signals,
         detailed_status=detailed_status(row) or "",
         standing_work=standing_work.describe(row),
+        has_failed_undo=row.failure is not None and StandingWork.FAILED_UNDO in standing_work.of_invocation(row),
+        is_superseded=row.failure is not None and was_superseded(row, row.failure),
         deadline_at_ms=t.clamp_time(row.deadline_at_ms),
         on_failure="" if on_failure is None else f"{on_failure.service}/{on_failure.handler}",
         on_failure_id=encode_invocation_id(callee_id(row, on_failure)) if on_failure and row.failure else "",
@@ -171,7 +190,7 @@ def _reset_message(row: Invocation, reset: Reset) -> admin_pb2.InvocationReset:
 
 def summarize_wait(row: Invocation, storage: TableReader) -> list[Wait]:
     """Describe what an invocation waits for, reading at most one more row."""
-    return _waiting(row, storage, lambda waiting: [Wait(f"completion {number}") for number in waiting.completions])
+    return _waiting(row, storage, lambda waiting: [_unnamed(number) for number in waiting.completions])
 
 
 def describe_wait(row: Invocation, storage: TableReader) -> list[Wait]:
@@ -181,39 +200,54 @@ def describe_wait(row: Invocation, storage: TableReader) -> list[Wait]:
 
 def _waiting(row: Invocation, storage: TableReader, completions: Callable[[Waiting], list[Wait]]) -> list[Wait]:
     commands = completions(row.waiting) if row.status is Status.SUSPENDED and row.waiting is not None else []
-    return commands + [Wait(text) for text in _waits_without_payloads(row, storage)]
+    return commands + _waits_without_payloads(row, storage)
 
 
-def _waits_without_payloads(row: Invocation, storage: TableReader) -> list[str]:
+def _waits_without_payloads(row: Invocation, storage: TableReader) -> list[Wait]:
     """Describe the waits other than those for commands. Tokens that see only status get these texts as they are."""
     match row.status:
         case Status.SCHEDULED if row.is_gathered:
             return [_describe_gathering(row)]
         case Status.SCHEDULED:
-            return [f"its start at {format_time(row.execute_at_ms)}"]
+            return [Wait(Cause.SCHEDULED, f"its start at {format_time(row.execute_at_ms)}", at_ms=row.execute_at_ms)]
         case Status.INBOXED if row.is_waiting_update:
-            return [f"the answer of the run of {row.target.service}/{row.target.key}"]
+            return [Wait(Cause.UPDATE_ANSWER, f"the answer of the run of {row.target.service}/{row.target.key}")]
         case Status.INBOXED:
-            return [_describe_lock(row, storage)]
+            return [Wait(Cause.OBJECT, _describe_lock(row, storage))]
         case Status.LIMITED:
-            return [_describe_permit(awaited_limit(row))]
+            return [Wait(Cause.PERMIT, _describe_permit(awaited_limit(row)))]
         case Status.INVOKED:
             names = dict.fromkeys(step.name for step in row.steps if step.waits_since_ms)
             held = dict.fromkeys(hold.name for hold in row.holds if hold.is_waiting)
-            waits = [f"a step's permit of the limit {name}" for name in names]
-            return waits + [_describe_permit(name) for name in held]
+            waits = [Wait(Cause.STEP_PERMIT, f"a step's permit of the limit {name}") for name in names]
+            return waits + [Wait(Cause.HOLD_PERMIT, _describe_permit(name)) for name in held]
         case Status.BACKING_OFF if row.is_spilled:
-            return ["its next attempt, when its app can take it"]
+            return [Wait(Cause.BACKING_OFF, "its next attempt, when its app can take it")]
         case Status.BACKING_OFF:
-            return [f"its next attempt at {format_time(row.next_retry_ms)}"]
+            text = f"its next attempt at {format_time(row.next_retry_ms)}"
+            return [Wait(Cause.BACKING_OFF, text, at_ms=row.next_retry_ms)]
         case Status.PAUSED:
-            return ["an operator to resume, cancel or kill it"]
+            return [Wait(Cause.PAUSED, "an operator to resume, cancel or kill it")]
         case Status.SUSPENDED if row.waiting is not None:
-            signals = [format_signal(row.id, number) for number in row.waiting.signals if number != SIGNAL_CANCEL]
-            named = ["updates" if name == UPDATE_SIGNAL else f"signal {name!r}" for name in row.waiting.named_signals]
-            return signals + named
+            signals = [_numbered_signal(row, number) for number in row.waiting.signals if number != SIGNAL_CANCEL]
+            return signals + [_named_signal(name) for name in row.waiting.named_signals]
         case _:
             return []
+
+
+def _numbered_signal(row: Invocation, number: int) -> Wait:
+    kind = Cause.AWAKEABLE if number >= SIGNAL_FIRST_AWAKEABLE else Cause.NUMBERED_SIGNAL
+    return Wait(kind, format_signal(row.id, number))
+
+
+def _named_signal(name: str) -> Wait:
+    return (
+        Wait(Cause.UPDATES, "updates") if name == UPDATE_SIGNAL else Wait(Cause.SIGNAL, f"signal {name!r}", name=name)
+    )
+
+
+def _unnamed(completion_id: int) -> Wait:
+    return Wait(Cause.COMPLETION, f"completion {completion_id}")
 
 
 def awaited_limit(row: Invocation) -> str:
@@ -230,12 +264,14 @@ def locked_since_ms(lock: t.Lock, holder: Invocation, storage: TableReader) -> i
     return min(holder.status_ms, max(times)) if times[1:] else holder.status_ms
 
 
-def _describe_gathering(row: Invocation) -> str:
+def _describe_gathering(row: Invocation) -> Wait:
     assert row.flow is not None
     assert row.flow.gather is not None
     if row.flow.gather.batch:
-        return "its batch"
-    return "the end of its debounce" if row.flow.gather.debounce_ms else "the end of the call that it has cancelled"
+        return Wait(Cause.BATCH, "its batch")
+    if row.flow.gather.debounce_ms:
+        return Wait(Cause.DEBOUNCE, "the end of its debounce")
+    return Wait(Cause.CANCELLED_CALL, "the end of the call that it has cancelled")
 
 
 def _describe_lock(row: Invocation, storage: TableReader) -> str:
@@ -249,8 +285,10 @@ def _describe_lock(row: Invocation, storage: TableReader) -> str:
 def _describe_completions(row: Invocation, storage: TableReader, completions: tuple[int, ...]) -> list[Wait]:
     found = open_commands(row, storage, completions)
     waits = {number: _describe_command(command) for number, command in found.items()}
-    waits |= {hold.number: Wait(_describe_permit(hold.name)) for hold in row.holds if hold.is_waiting}
-    return [waits.get(number) or Wait(f"completion {number}") for number in completions]
+    waits |= {
+        hold.number: Wait(Cause.HOLD_PERMIT, _describe_permit(hold.name)) for hold in row.holds if hold.is_waiting
+    }
+    return [waits.get(number) or _unnamed(number) for number in completions]
 
 
 def _describe_permit(limit: str) -> str:
@@ -260,11 +298,12 @@ def _describe_permit(limit: str) -> str:
 
 def _describe_command(command: OpenCommand) -> Wait:
     shown = command.shown
-    text = _command_text(command, shown.detail)
+    kind = _KINDS.get(command.code, Cause.OTHER_PARTITION)
+    wait = Wait(kind, _command_text(command, shown.detail), at_ms=shown.wake_at_ms, name=shown.name)
     if command.code in WITHOUT_PAYLOAD or not shown.detail:
-        return Wait(text)
+        return wait
     has_subject = command.code in PAYLOAD_FOLLOWS_SUBJECT
-    return Wait(text, _command_text(command, f"{shown.subject} {HIDDEN}" if has_subject else HIDDEN))
+    return wait._replace(redacted=_command_text(command, f"{shown.subject} {HIDDEN}" if has_subject else HIDDEN))
 
 
 def _command_text(command: OpenCommand, detail: str) -> str:

@@ -15,11 +15,13 @@ import msgspec
 
 from holdfast_cluster.admin.blob_handles import describe_blobs
 from holdfast_cluster.admin.cluster.node_status import NodeResources
+from holdfast_cluster.admin.documents import enum_name
 from holdfast_cluster.admin.invocations.journal_view import describe
 from holdfast_cluster.admin.rest.routes import Query, Reply, RestRequest, Routes
 from holdfast_cluster.admin.servicer import AdminServicer as Admin
 from holdfast_cluster.admin.sql.query import Answer
 from holdfast_cluster.admin.sql.scan.values import time_text
+from holdfast_cluster.admin.wait_summary import wait_summary
 from holdfast_cluster.core.metrics.history import Point
 from holdfast_cluster.core.routing.admin_error import Forbidden
 from holdfast_proto import admin_pb2 as pb
@@ -43,7 +45,13 @@ class JournalEntry(TypedDict):
     detail: str
     appended_at: str | None
     issued_at: str
+    issued_line: NotRequired[str]
     subject: NotRequired[str]
+    purpose: NotRequired[str]
+    marker: NotRequired[str]
+    wake_at: NotRequired[str | None]
+    fails_update: NotRequired[bool]
+    rejects_update: NotRequired[bool]
     failed: NotRequired[bool]
     cancels: NotRequired[bool]
     details: NotRequired[dict[str, str]]
@@ -91,6 +99,8 @@ class JournalPage(TypedDict):
     calling_service: str | None
     calling_token: str | None
     failure_worker: NotRequired[str]
+    wait_summary: NotRequired[str]
+    is_superseded: NotRequired[bool]
 
 
 class HistoryPoint(TypedDict):
@@ -168,6 +178,10 @@ async def get_journal(
     )
     if detail.invocation.failure_worker:
         page["failure_worker"] = detail.invocation.failure_worker
+    if summary := wait_summary(detail.invocation):
+        page["wait_summary"] = summary
+    if detail.invocation.is_superseded:
+        page["is_superseded"] = True
     if blobs := describe_blobs(detail.output):
         page["output_blobs"] = blobs
     return Reply(page)
@@ -201,6 +215,18 @@ def _entry(entry: pb.JournalEntry) -> JournalEntry:
     }
     if shown.subject:
         document["subject"] = shown.subject[:DETAIL_CHARACTERS_MAX]
+    if entry.issued_line:
+        document["issued_line"] = entry.issued_line
+    if entry.purpose:
+        document["purpose"] = enum_name(pb.JournalEntry.Purpose.DESCRIPTOR, entry.purpose)
+    if entry.marker:
+        document["marker"] = entry.marker
+    if entry.wake_at_ms:
+        document["wake_at"] = time_text(entry.wake_at_ms)
+    if entry.fails_update:
+        document["fails_update"] = True
+    if entry.rejects_update:
+        document["rejects_update"] = True
     if entry.failed:
         document["failed"] = True
     if entry.cancels:

@@ -53,7 +53,8 @@ _KILL_AT_MISMATCH = (
 _SET_RESULT = (
     ". If its step has done its work but can't succeed, `set-result {id} {name_in_shell} VALUE` gives it its result"
 )
-"""It is no whole command, because programs run those of a remedy as they are. A terminal and the UI complete it."""
+"""It is no whole command, because programs run those of a remedy as they are. People get `_WHOLE_SET_RESULT`."""
+_WHOLE_SET_RESULT = _SET_RESULT.replace("`set-result", "`holdfast invocations set-result")
 _ON_CANARY = (
     "if the canary is at fault, `holdfast workers ramp {version} 0` keeps new calls from it. Then repair its "
     "workers, or stop them: unless it is pinned, the invocation then moves to the version in use if its journal fits, "
@@ -226,8 +227,11 @@ def put_into_words(explained: pb.ExplainedInvocation) -> None:
         if (repair := remedy_for(cause, explained.invocation.id)) is not None:
             cause.repair.CopyFrom(repair)
         if cause.kind in _TEMPLATES:
-            templates = _templates(cause, explained.invocation)
-            cause.text, cause.remedy = (_filled(each, cause, explained.invocation) for each in templates)
+            text, remedy = _templates(cause, explained.invocation)
+            for_people = remedy.replace(_SET_RESULT, _WHOLE_SET_RESULT) if _SET_RESULT in remedy else ""
+            cause.text, cause.remedy, cause.remedy_for_people = (
+                _filled(each, cause, explained.invocation) for each in (text, remedy, for_people)
+            )
         if cause.is_uncovered:
             cause.remedy = f"{cause.other_id} belongs to a service that this token does not cover"
 

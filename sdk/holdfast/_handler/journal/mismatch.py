@@ -198,6 +198,8 @@ class Mismatch(msgspec.Struct, frozen=True):
 
     difference: tuple[str, ...]
     """They name the commands and their places."""
+    cause: str
+    """The difference without what varies between invocations: ids, keys, positions and values."""
     values: tuple[str, ...] = ()
     """They show values, which a codec may have to hide."""
     advice: tuple[str, ...] = ()
@@ -222,7 +224,9 @@ def explain_mismatch(
         f"  recorded: {describe(recorded_code, recorded)}{format_place(recorded)}",
         f"  now:      {describe(code, body)}  ({where})",
     )
-    return Mismatch(difference, values=tuple(f"  {line}" for line in _differences(recorded_code, recorded, code, body)))
+    cause = f"{describe(code, b'')} instead of {describe(recorded_code, b'')}{format_place(recorded)}"
+    values = tuple(f"  {line}" for line in _differences(recorded_code, recorded, code, body))
+    return Mismatch(difference, cause=cause, values=values)
 
 
 def explain_moved_step(invocation_id: str, position: int, step: str, difference: str, where: str) -> Mismatch:
@@ -231,7 +235,9 @@ def explain_moved_step(invocation_id: str, position: int, step: str, difference:
         "If the steps are in their order and only their arguments vary, give them an identity: ctx.step(identity=...)."
     )
     return Mismatch(
-        (heading(invocation_id, position), f"  now:      {step}  ({where})", f"  {difference}"), advice=(advice,)
+        (heading(invocation_id, position), f"  now:      {step}  ({where})", f"  {difference}"),
+        cause="another call of a step",
+        advice=(advice,),
     )
 
 
@@ -242,7 +248,7 @@ def explain_other_draws(invocation_id: str, position: int, step: str, where: str
         f"  now:      {step}  ({where})",
         "  Calls of ctx.uuid() or ctx.random were added, removed or reordered before it, so their values have changed.",
     )
-    return Mismatch(difference)
+    return Mismatch(difference, cause="other random values")
 
 
 def format_place(recorded: bytes) -> str:
@@ -256,7 +262,8 @@ def format_place(recorded: bytes) -> str:
 
 def explain_missing(invocation_id: str, what: str) -> Mismatch:
     """Explain that the journal holds ``what``, but the code did not issue it."""
-    return Mismatch((f"The journal of {invocation_id} has recorded {what} that the code does not issue any more.",))
+    difference = f"The journal of {invocation_id} has recorded {what} that the code does not issue any more."
+    return Mismatch((difference,), cause=f"the code does not issue {what}")
 
 
 _ADVICE = (

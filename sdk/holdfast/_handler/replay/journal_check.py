@@ -20,7 +20,6 @@ from holdfast._handler.attempt.attempt import LOADING
 from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._handler.diagnostics.failure import summarize_error
 from holdfast._handler.diagnostics.location import raise_location
-from holdfast._handler.features.references.task_random import MARKER as TASK_MARKER
 from holdfast._handler.features.sagas.commits import OVERTAKEN_MARKER
 from holdfast._handler.journal.journal import ProtocolError
 from holdfast._handler.journal.readings import READINGS_MARKER
@@ -34,9 +33,10 @@ from holdfast.handler import HandlerDefinition
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import FRAME_BYTES_MAX, SIGNAL_CANCEL, MessageType
+from holdfast_proto.journal.journal_commands import RANDOM_MARKER
 
 DIFFERENCE_CHARACTERS_MAX = 1_000
-_SDK_MARKERS = (TASK_MARKER, OVERTAKEN_MARKER, READINGS_MARKER, "(undo ", "(threads of ", "(validator of ")
+_SDK_MARKERS = (RANDOM_MARKER, OVERTAKEN_MARKER, READINGS_MARKER, "(undo ", "(threads of ", "(validator of ")
 """How the names of the patch markers begin that the SDK records for itself."""
 
 

@@ -147,6 +147,15 @@ class Replay:
         else:
             self.finish("failed", "".join(traceback.format_exception(self.error)).rstrip())
 
+    def cause(self) -> str:
+        """Say why the outcome is "differs" or "failed", in words that are equal for invocations with the same cause."""
+        assert self.error is not None, "both outcomes have an error"
+        if self.error is not self.journal.failure:
+            places = [f"{each.filename}:{each.lineno}" for each in traceback.extract_tb(self.error.__traceback__)]
+            return ", in ".join((type(self.error).__name__, *places[-1:]))
+        difference = type(self.error).__name__ if self.journal.mismatch is None else self.journal.mismatch.cause
+        return ", in ".join((difference, *(line.where for line in self.journal.lines[-1:] if line.where)))
+
     def finish(self, end: End, message: str) -> None:
         if not self.outcome.done():
             self.outcome.set_result((end, message))

@@ -80,7 +80,7 @@ def _check(services: Iterable[ServiceBase], codec: Codec | None, interceptors: I
         line = {"id": recording.invocation.id}
         try:
             replayed = replay(services, recording, codec=codec, interceptors=interceptors)
-            line |= {"end": replayed.end, "message": _short(replayed.message)}
+            line |= {"end": replayed.end, "message": _short(replayed.message), "cause": _short(replayed.cause)}
         except HandlerGone as error:
             line |= {"end": "differs", "message": str(error)}
         except NotReplayable as error:

@@ -20,9 +20,9 @@ from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.waiter import Waiter
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.journal.journal_commands import CLOCK_READING
 from holdfast_proto.system.wall_clock import wall_clock_ms
 
-NOW = "now"
 _SLEEP = MessageType.SLEEP
 
 NEVER_MS = 253_402_128_000_000
@@ -114,7 +114,9 @@ class HandlerClock(msgspec.Struct, eq=False):
         """
         if self._read_at != self._journal.delivered:
             times, position = self.times_ms or {}, self._journal.position
-            self._now_ms = times[position] = self._issue(times.get(position) or self._node.now_ms(), None, NOW)
+            self._now_ms = times[position] = self._issue(
+                times.get(position) or self._node.now_ms(), None, CLOCK_READING
+            )
             self.times_ms = times
             self._read_at = self._journal.delivered
             self._reached(self._now_ms)

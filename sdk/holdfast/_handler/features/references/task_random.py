@@ -18,8 +18,8 @@ from holdfast._handler.journal.draws import CountingRandom
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import TASK_RULES
 from holdfast._handler.runners.tasks import DurableTask, NamedTask
+from holdfast_proto.journal.journal_commands import RANDOM_MARKER
 
-MARKER = "random values of task "
 AWAKEABLE_INDEXES = range(2**31, 2**32)
 """The upper half of the protocol's indexes. The main task counts in the lower half."""
 
@@ -57,7 +57,7 @@ class TaskGenerators:
 
     def _seed_of(self, task: DurableTask[Any] | NamedTask) -> str:
         if task.seed is None:
-            marker = self._marker(f"{MARKER}{task.path:x}")
+            marker = self._marker(f"{RANDOM_MARKER}{task.path:x}")
             if marker is None:
                 task.seed = ""
             else:
@@ -67,7 +67,7 @@ class TaskGenerators:
 
     def _marker(self, own: str) -> str | None:
         passed = self._journal.take_passed_patches()
-        self._unclaimed.update((name, None) for name in passed if name.startswith(MARKER))
+        self._unclaimed.update((name, None) for name in passed if name.startswith(RANDOM_MARKER))
         if self._unclaimed:
             recorded = own if own in self._unclaimed else next(iter(self._unclaimed))
             del self._unclaimed[recorded]

@@ -146,8 +146,8 @@ Global___InvokeRequest: _TypeAlias = InvokeRequest  # noqa: Y015
 
 @_typing.final
 class StreamedSend(_message.Message):
-    """Makes a request of InvokeStream a send. Use it only after a response of the same stream had accepts_sends: a node of
-    0.5.0 ignores it, and runs the handler at once. To get a first response, write a request without a target.
+    """Makes a request of InvokeStream a send. A send can wait behind unanswered calls, so keep their number below the
+    requests_max of the stream's responses. To get a first response, write a request without a target.
 
     The stream's token is checked again for sends. If it has expired or its rights have changed, a send is refused with
     401. Use Send, or open another stream.
@@ -193,9 +193,7 @@ class CallIdentity(_message.Message):
     AGE_MS_FIELD_NUMBER: _builtins.int
     CAN_MOVE_FIELD_NUMBER: _builtins.int
     service: _builtins.str
-    """Takes the place of target.service, which must be empty. A node that knows no identities therefore refuses the request
-    with 400, and without a partition_key.
-    """
+    """Takes the place of target.service, which must be empty."""
     token: _builtins.bytes
     """16 bytes, the same in each repetition: the milliseconds since 1970 (6), a counter (2), and random bytes (8)."""
     partition_key: _builtins.bytes
@@ -351,7 +349,7 @@ class InvokeBatchResponse(_message.Message):
     is_stopping: _builtins.bool
     """the node answers the calls that it has, and may refuse others: open another stream"""
     accepts_sends: _builtins.bool
-    """see StreamedSend"""
+    """always true; clients of 0.10.0 send on the stream only if it is"""
     requests_max: _builtins.int
     """the node stops reading the stream while so many requests are unanswered"""
     accepts_attaches: _builtins.bool

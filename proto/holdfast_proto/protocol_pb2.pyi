@@ -493,7 +493,7 @@ class AwaitingOnMessage(_message.Message):
 
     @_builtins.property
     def idle_timers(self) -> Global___IdleTimers:
-        """Holdfast extension, set alone, from Open.features 7 on"""
+        """Holdfast extension, set alone"""
 
     def __init__(
         self,
@@ -779,12 +779,12 @@ class InputCommandMessage(_message.Message):
     """
     declaration: _builtins.str
     """Holdfast extension, for a job: what its sender knew of the task's parameters. It starts with the shape that the
-    sender wrote and a semicolon; only the SDK reads the rest. It is not part of `shape`, which 0.8.0 compares whole.
+    sender wrote and a semicolon; only the SDK reads the rest.
     """
     start_shape: _builtins.str
     """Holdfast extension, for a client's or_start: the shape that the client wrote, if it has one parameter and the
     handler several, or the reverse. The worker uses it only if reading the body in `shape` fails or ignores the first
-    argument, and then records a Reading. It does not describe the input of a checkpoint. Release 0.9.0 ignores it.
+    argument, and then records a Reading. It does not describe the input of a checkpoint.
     """
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Header]: ...

@@ -15,3 +15,8 @@ def describe_old_release(who: str, remedy: str = f"upgrade its `holdfast` packag
     `who` names it, as in "the worker w1". The default remedy suits a worker or an app.
     """
     return f"{who} runs a release of Holdfast before {PEER_VERSION_MIN}, which {VERSION} does not work with; {remedy}"
+
+
+def describe_old_node(who: str) -> str:
+    """Return `describe_old_release` for a worker, an app or a client that has met such a node."""
+    return describe_old_release(who, "upgrade the nodes first")

@@ -158,8 +158,7 @@ class SharedStateList(ABC, Generic[T]):
         list still has. Raises TerminalError (413) if the reads of lists in its journal would exceed 512 MiB, with 128
         more bytes for each item.
 
-        With ``bytes_max``, return only the newest of those items that fit, and at least one. A cluster that still has
-        nodes of 0.5.0 returns the whole slice.
+        With ``bytes_max``, return only the newest of those items that fit, and at least one.
         """
 
     @abstractmethod

@@ -39,6 +39,7 @@ from holdfast_proto.journal.framing import (
     completion_of,
 )
 from holdfast_proto.names.identifiers import JOURNAL_SUFFIX, decode_invocation_id
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 _NO_CODEC = (
     "its journal was encoded by a codec, but the replay has none. Replay the program that passes the codec to serve(); "
@@ -168,6 +169,7 @@ async def _replay(
         protocol_version=PROTOCOL_VERSION,
         attempt=invocation.attempt,
         invocation_id=invocation.id,
+        node_time_ms=wall_clock_ms(),
         awakeables=invocation.awakeables,
         name_seed=invocation.name_seed,
         resets=[each.point for each in invocation.resets if each.HasField("point")],

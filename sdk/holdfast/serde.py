@@ -106,11 +106,9 @@ class Serde(Protocol[T]):
     Anthropic's ``parsed_output``.
 
     **Receivers without the model.** A pydantic model's JSON lists its unset fields in the member ``$defaulted``.
-    Holdfast removes ``$defaulted`` and ``$related`` for a parameter such as ``dict`` or ``bytes``, for a service on one
-    of Restate's SDKs, and for a worker on the SDK of 0.4.0. It never changes an HTTP caller's body. For those other
-    SDKs, the node does the removing. It can't if it runs 0.5.0, if a codec has encoded the call, or if the receiver is
-    an ASGI or Lambda app on the SDK of 0.4.0. In these cases, use ``call_by_name`` with
-    ``model.model_dump(mode="json")``.
+    Holdfast removes ``$defaulted`` and ``$related`` for a parameter such as ``dict`` or ``bytes``, and for a service on
+    one of Restate's SDKs. It never changes an HTTP caller's body. For those other SDKs, the node does the removing. It
+    can't if a codec has encoded the call. In that case, use ``call_by_name`` with ``model.model_dump(mode="json")``.
 
     **Default factories.** The values that they generate are recorded for pydantic, dataclasses, attrs and msgspec, at
     any depth. That covers inputs, signals, awakeables, promises, events, updates, results of calls, state and lists. A

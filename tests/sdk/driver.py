@@ -5,7 +5,7 @@ With ``replay`` it half-closes every attempt at once, so that a handler is suspe
 notification arrives. Both must produce the same journal. `check_every_prefix` goes further: from any prefix of a
 journal, the handler must continue as it originally did.
 
-It announces what a node of this release does, or with ``is_old_node`` no extension at all, like the first release.
+It announces what a node of this release does.
 A frame that it does not implement, such as the request for a permit, fails the invocation's test.
 """
 
@@ -136,12 +136,10 @@ class Driver:
         retries: int = 0,
         eager_state: Collection[bytes] | None = None,
         handler_threads: int = 8,
-        is_old_node: bool = False,
     ) -> None:
         self.handlers = {(s.name, h.name): h for s in services for h in s.handlers.values()}
         self.replay = replay
         self.retries = retries
-        self.is_old_node = is_old_node
         self.eager_state = eager_state
         """The names of the state that is sent with each start; None sends all."""
         self.now_ms = START_MS
@@ -160,12 +158,11 @@ class Driver:
             self._loop,
             steps,
             self.handler_threads,
-            lambda: self.now_ms,
             monotonic_ms=clock_ms_of(self._loop),
         )
         self._environments = {is_eager: environment.for_node(is_eager) for is_eager in (False, True)}
         for each in self._environments.values():  # The node's time is extrapolated with the virtual clock.
-            object.__setattr__(each, "clock", NodeClock(each.wall_ms, each.wall_ms))
+            object.__setattr__(each, "clock", NodeClock(lambda: self.now_ms))
 
     # ---------------------------------------------------------------- for tests
 
@@ -218,10 +215,7 @@ class Driver:
             attempt=record.attempts,
             invocation_id=record.id,
         )
-        if self.is_old_node:
-            return opening
         opening.features, opening.rules = FEATURES, CURRENT_RULES
-        opening.step_reports = opening.stores_increments = True
         opening.created_at_ms, opening.node_time_ms = record.created_ms, self.now_ms
         opening.cluster_id = opening.log = opening.term = 1
         opening.journal_bytes_max = JOURNAL_BYTES_DEFAULT
@@ -298,11 +292,11 @@ class Driver:
                 self._give_up(record, AttemptFailed(stream.final_error))
             else:
                 self._ended(record, code, body)
-        elif self.is_old_node or not self._on_extension(record, stream, code, body):
+        elif not self._on_extension(record, stream, code, body):
             self._give_up(record, AssertionError(f"the driver does not expect the frame {M(code).name}"))
 
     def _on_extension(self, record: Record, stream: DriverStream, code: int, body: bytes) -> bool:
-        """Handle a frame that the first release did not know. Return whether the driver implements it."""
+        """Handle a frame of Holdfast's own. Return whether the driver implements it."""
         if code == M.STEP_REPORT:
             self._on_step_report(record, stream, ep.StepReport.FromString(body))
         elif code == M.BARRIER:

@@ -82,9 +82,9 @@ class Window:
             bytes_left -= size
         return batch
 
-    def acknowledged(self, offset: int, history: str = "") -> None:
-        """Remove the sent records up to ``offset``, which are durable. Nodes of earlier releases name no history."""
-        self.history = history or self.history
+    def acknowledged(self, offset: int, history: str) -> None:
+        """Remove the sent records up to ``offset``, which are durable."""
+        self.history = history
         while self._sent and self._sent[0][1].offset <= offset:
             size, record = self._sent.popleft()
             self.bytes -= size

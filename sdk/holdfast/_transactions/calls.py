@@ -87,9 +87,10 @@ def describe_call(
     clock_readings_ms: Container[int],
     *,
     is_direct: bool,
-    may_meet_earlier_sdk: bool,
+    has_earlier_rules: bool,
 ) -> Call:
-    """An earlier SDK takes any record with more than `Record.data` for that of another call."""
+    """A journal with earlier rules may have stored calls with only `Record.data`, among which `EarlierCalls` must find
+    this one."""
     digest = digest_of(data, clock_readings_ms)
     values = {**data, "(bound)": bound_rows} if bound_rows else data
     arguments = {name: describe_argument(each, clock_readings_ms) for name, each in values.items() if is_direct}
@@ -97,7 +98,7 @@ def describe_call(
     if identity is not None:
         tables = {table for each in arguments.values() if each.has_rows for table in each.digests.kind.split()}
         return call._replace(record=Record(digest, identity=identity.digest, tables=sorted(tables)))
-    if is_direct and (call.has_rows or not may_meet_earlier_sdk):
+    if is_direct and (call.has_rows or not has_earlier_rules):
         return call._replace(record=Record(digest, {name: each.digests for name, each in arguments.items()}))
     return call
 

@@ -90,9 +90,7 @@ class Placement:
         known: tuple[list[Any], Call] | None = origin.described_calls.get(self.part)
         self._is_repeated = origin.was_recorded or bool(origin.opening.resets) or known is not None
         is_old, readings = invocation.rules < DIRECT_CALL_RULES, origin.clock_readings_ms
-        describe = partial(
-            describe_call, data, rows, identity, readings, is_direct=is_direct, may_meet_earlier_sdk=is_old
-        )
+        describe = partial(describe_call, data, rows, identity, readings, is_direct=is_direct, has_earlier_rules=is_old)
         # The step's first execution may have changed these very objects, so they count as they were then.
         if (
             known is None

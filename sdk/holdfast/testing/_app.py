@@ -87,7 +87,6 @@ class EngineApp:
             loop,
             steps=self.steps,
             handler_threads=self._threads[0],
-            wall_ms=clock.now_ms,
             on_failure=on_failure,
             codec=codec,
             telemetry=telemetry,

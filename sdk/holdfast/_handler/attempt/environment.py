@@ -23,7 +23,6 @@ from holdfast._handler.runners.time_slices import TimeSlices
 from holdfast._handler.steps.model.step import Step
 from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast.codec import Codec
-from holdfast_proto.system.wall_clock import wall_clock_ms
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +32,6 @@ class AttemptEnvironment:
     loop: asyncio.AbstractEventLoop
     steps: StepExecutor
     handler_threads: WorkerThreads
-    wall_ms: Callable[[], int] = wall_clock_ms
     on_failure: Callable[[Invocation, BaseException, Step | None], None] = lambda invocation, error, step: None
     """Called for each non-terminal failure, with the error and the step that raised it, if any."""
     codec: Codec | None = None
@@ -68,7 +66,7 @@ class AttemptEnvironment:
     def __post_init__(self) -> None:
         object.__setattr__(self, "held", HeldCommands(self.loop))
         object.__setattr__(self, "slices", TimeSlices(self.loop, self.monotonic_ms))
-        object.__setattr__(self, "clock", NodeClock(self.wall_ms, self.monotonic_ms))
+        object.__setattr__(self, "clock", NodeClock(self.monotonic_ms))
 
     def for_node(self, suspends_eagerly: bool = False) -> AttemptEnvironment:
         """Return a copy for the attempts of one node, with its own `clock` but the same time slices."""

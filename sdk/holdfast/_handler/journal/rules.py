@@ -48,8 +48,6 @@ DIRECT_CALL_RULES = 4
 """Each direct call of a transaction step stores a digest for each of its arguments; see `_transactions.calls`."""
 SIZE_RULES = 4
 """Errors about size name their guide, and a conversation reads its history in pages; see `agents._conversation`."""
-INCREMENT_RULES = 4
-"""An interrupt records what has changed in nested graphs. `agents.langgraph._nested_progress` has this number too."""
 PLACEHOLDER_RULES = 5
 """A part of a step's result that can't be recorded is replaced with a placeholder, instead of failing the step."""
 SIZE_ADVICE_RULES = 5

@@ -23,14 +23,14 @@ from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.journal.draws import may_have_shifted
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.mismatch import describe
-from holdfast._handler.journal.rules import TASK_RULES
+from holdfast._handler.journal.rules import CURRENT_RULES, TASK_RULES
 from holdfast._handler.journal.waiter import AnswerWaiter, SignalWaiter
 from holdfast._handler.steps.model.step import Step, StepDone, StepHolder
 from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast.handler import HandlerDefinition
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2
-from holdfast_proto.journal.framing import FEATURES, FRAME_BYTES_MAX, HEADER, HEADER_BYTES, MessageType, is_command
+from holdfast_proto.journal.framing import FRAME_BYTES_MAX, HEADER, HEADER_BYTES, MessageType, is_command
 from holdfast_proto.journal.journal_commands import COMMAND_MESSAGES, PATCHED
 
 RESULT_CHARACTERS_MAX = 80
@@ -84,7 +84,7 @@ class Replay:
             context=environment.context,
         )
         isolated.share_slices(environment)
-        opening.MergeFrom(ep.Open(features=FEATURES, step_reports=True, items=EMITTED))
+        opening.MergeFrom(ep.Open(rules=CURRENT_RULES, items=EMITTED))
         opening.scratch = "unused"  # No step runs, so `use_scratch` has nothing to claim.
         opening.is_batch = definition.takes_batches  # A recorded input tells by its mark whether it is one.
         self.attempt = HandlerAttempt(definition, opening, self, isolated)

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
+from math import inf
 
 import msgspec
 
@@ -21,7 +22,6 @@ from holdfast._handler.journal.waiter import Waiter
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import MessageType
 from holdfast_proto.journal.journal_commands import CLOCK_READING
-from holdfast_proto.system.wall_clock import wall_clock_ms
 
 _SLEEP = MessageType.SLEEP
 
@@ -41,29 +41,26 @@ def monotonic_ms() -> int:
 
 
 class NodeClock:
-    """Estimates one node's time. It falls back to the local wall clock for older nodes, which don't send theirs."""
+    """Estimates one node's time. Each attempt gives it a sample before it reads the time."""
 
-    __slots__ = ("_monotonic_ms", "_offset_ms", "_sample", "_sampled_ms", "_wall_ms")
+    __slots__ = ("_monotonic_ms", "_offset_ms", "_sample", "_sampled_ms")
 
-    def __init__(
-        self, wall_ms: Callable[[], int] = wall_clock_ms, monotonic_ms: Callable[[], int] = monotonic_ms
-    ) -> None:
-        self._wall_ms = wall_ms
+    def __init__(self, monotonic_ms: Callable[[], int]) -> None:
         self._monotonic_ms = monotonic_ms
-        self._offset_ms: int | None = None  # node time minus monotonic time
-        self._sampled_ms = 0
-        self._sample = 0  # The latest one. The attempts of a batch repeat it, and the first is the least delayed.
+        self._offset_ms = 0  # node time minus monotonic time
+        self._sampled_ms = -inf
+        self._sample = -1  # The latest one. The attempts of a batch repeat it, and the first is the least delayed.
 
     def observe(self, node_time_ms: int) -> None:
-        """Record a sample of the node's time; 0 means that the node sent none."""
-        if node_time_ms and node_time_ms != self._sample:
+        """Record a sample of the node's time."""
+        if node_time_ms != self._sample:
             self._sample, now_ms = node_time_ms, self._monotonic_ms()
             offset_ms = node_time_ms - now_ms
-            if self._offset_ms is None or offset_ms >= self._offset_ms or now_ms - self._sampled_ms > SAMPLE_AGE_MS_MAX:
+            if offset_ms >= self._offset_ms or now_ms - self._sampled_ms > SAMPLE_AGE_MS_MAX:
                 self._offset_ms, self._sampled_ms = offset_ms, now_ms
 
     def now_ms(self) -> int:
-        return self._wall_ms() if self._offset_ms is None else self._offset_ms + self._monotonic_ms()
+        return self._offset_ms + self._monotonic_ms()
 
 
 class HandlerClock(msgspec.Struct, eq=False):

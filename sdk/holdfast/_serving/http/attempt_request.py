@@ -29,6 +29,7 @@ from holdfast._serving.http.leader_terms import LeaderTerms
 from holdfast._serving.http.messages import (
     REQUEST_SECONDS_MAX,
     Header,
+    OldNode,
     Receive,
     Refused,
     Send,
@@ -50,6 +51,8 @@ from holdfast_proto.journal.framing import (
     encode_frame,
 )
 
+FEATURES_MIN = 7
+"""The `Open.features` of 0.10.0. Over HTTP, nothing else shows the node's release."""
 DEADLINE_MARGIN_SHARE = 0.1
 DEADLINE_MARGIN_SECONDS_MAX = 1.0
 """Steps are stopped this long before the platform's time limit, so that the response can still be delivered."""
@@ -195,6 +198,8 @@ class AttemptRequest:
             raise Refused(415, describe_other_version(opening))
         if head.signed_key not in (None, opening.key):
             raise Refused(UNAUTHORIZED, "the request was signed for another key")
+        if opening.features < FEATURES_MIN:
+            raise OldNode
         if not self._terms.observe(opening.log, opening.term):
             raise Refused(503, NOT_THE_LEADER)
         if opening.predecessor:

@@ -1,8 +1,7 @@
 """Invites the attempts that wait at the nodes, as far as the process has capacity.
 
 Services take turns, and within a service the nodes do. Each has at most one round of invitations unanswered. While a
-service's attempts differ in priority, `priority_order` divides its share instead. Nodes before 0.7.0 announce no
-priorities, and keep their turns.
+service's attempts differ in priority, `priority_order` divides its share instead.
 
 The *window* bounds one invitation. It doubles while the event loop gets through the invited attempts quickly, and
 halves otherwise. So a process learns what a handler needs from a few attempts, and takes little while its loop is busy.
@@ -179,9 +178,6 @@ class Invitations:
                 queue.turns[name, claim.priority] = next(self._turns)
             promised.update(dict.fromkeys(claim.pools, grant.attempts))
             self._send(claim.node, service, queue, _Invitation(claim.pools, claim.handlers, grant.attempts, now, grant))
-        if grants:  # These nodes have had a turn together. One that got nothing would stay ahead of older nodes.
-            for session in [session for session, queue in queues.items() if queue.counts]:
-                queues[session] = queues.pop(session)
         return True
 
     def _claims(self, session: Session, queue: _Queue, now: float) -> Iterator[Claim]:

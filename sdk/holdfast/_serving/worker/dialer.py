@@ -129,8 +129,8 @@ class Dialer:
                 )
             if error.code is Code.UNIMPLEMENTED:
                 return (
-                    f"{target} does not accept workers: a node runs an earlier release of Holdfast, or this is not a "
-                    "node's gRPC port (8081 by default); upgrade every node, or correct HOLDFAST_CONNECT"
+                    f"{target} does not accept workers ({details}); check that HOLDFAST_CONNECT names a node's gRPC "
+                    "port (8081 by default)"
                 )
             if error.code in (Code.INVALID_ARGUMENT, Code.FAILED_PRECONDITION):
                 return f"{target} refused the worker: {details}"

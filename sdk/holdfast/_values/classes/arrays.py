@@ -24,7 +24,7 @@ from holdfast.errors import InvalidValue
 PREVIEW_ITEMS_MAX = 6
 PREVIEW_CHARACTERS_MAX = 120
 ARROW_VERSION_MIN = 15
-"""Earlier releases may unpickle the extension types in a stream."""
+"""Earlier releases of PyArrow may unpickle the extension types in a stream."""
 _NEEDS_ARROW = f"a table is recorded through Arrow: run `pip install 'pyarrow>={ARROW_VERSION_MIN}'`"
 _NUMPY_SCALARS = (
     *(f"{sign}int{bits}" for sign in ("", "u") for bits in (8, 16, 32, 64)),
@@ -110,7 +110,7 @@ def _write_columns(columns: list[Any]) -> _Record:
 def storage_of(value: Any) -> dict[str, str]:
     """Return how pandas stores the columns of a table, Series or index, where Arrow's metadata does not say so.
 
-    A writer may add this to the value's record as ``storage``. Releases up to 0.7 ignore that member.
+    A writer may add this to the value's record as ``storage``.
     """
     package, _, name = library_name(value.__class__).partition(".")
     if package != "pandas" or name not in ("DataFrame", "Series", "Index"):

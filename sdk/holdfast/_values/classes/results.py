@@ -33,7 +33,7 @@ from holdfast.errors import InvalidValue
 
 logger = SdkLogger()
 CLASSES_MARK = b"classes:"
-"""The prefix of such a result. No JSON begins with it, and it is text, so that the nodes of every release show it."""
+"""The prefix of such a result. No JSON begins with it, and it is text, so that nodes show it."""
 
 
 class ClassSerde:

@@ -18,7 +18,7 @@ class Records(Flag):
     STEP = auto()
     AGENT = auto()
     BASIC = auto()
-    """An agent's record without tables, arrays and the like. Release 0.6 reads no other."""
+    """An agent's record without tables, arrays and the like. Journals before `TABLE_RULES` have no other."""
 
 
 class _Row(NamedTuple):

@@ -1,8 +1,8 @@
 """Stores the checkpoints of the graphs that a step calls: as the step's progress, and in its result after an interrupt.
 
 They have two forms. One is a `ChangeLog`. The other, the *whole* form, is one JSON value that each change replaces.
-Releases up to 0.5 know only the whole form, so their runs keep it for as long as it fits, and any worker can continue
-them. It is also used where a step can't record increments. Once a step has increments, they take precedence.
+The whole form is used where a step can't record increments, and journals of earlier releases contain it. Once a step
+has increments, they take precedence.
 """
 
 from __future__ import annotations
@@ -11,13 +11,11 @@ import json
 from collections.abc import Awaitable
 from typing import Any
 
-from holdfast import TerminalError, last_progress, record_progress
-from holdfast.adapters import began_on_earlier_sdk, increment_limits, last_increments, record_increments
+from holdfast import last_progress, record_progress
+from holdfast.adapters import increment_limits, last_increments, record_increments
 from holdfast.agents._recording.values import decode, encode
 from holdfast.agents.langgraph._change_log import ChangeLog
 
-INCREMENT_RULES = 4
-"""The first of the SDK's rules under which a journal holds a `ChangeLog`."""
 _WHOLE_STARTS = (b'[{"step:', b"[{},{")
 """How the whole form begins. Any other progress has been recorded by the node's own function."""
 
@@ -32,7 +30,6 @@ class NestedProgress:
         self.writes: dict[str, dict[str, dict[str, str]]] = {}
         """By namespace, checkpoint id and task id."""
         self._at_interrupt = at_interrupt
-        self._is_earlier_run = began_on_earlier_sdk(INCREMENT_RULES)
         self._limits = limits
         increments = last_increments()
         if not increments:
@@ -53,18 +50,14 @@ class NestedProgress:
     def record(self) -> Awaitable[None]:
         """On the event loop: record the step's progress. Raises TerminalError if it is too large."""
         self._limits = increment_limits() or self._limits
-        if self._limits is None or (self._is_earlier_run and not self._log.increments):
-            try:
-                return record_progress(self.whole())
-            except TerminalError:
-                if self._limits is None:
-                    raise
+        if self._limits is None:
+            return record_progress(self.whole())
         self._log.update(self._texts(), *self._limits)
         return record_increments(self._log.increments)
 
     def outcome(self) -> dict[str, bytes]:
         """Return the members of an outcome from which the next step continues."""
-        if self._is_earlier_run or self._limits is None or not (texts := self._texts()):
+        if self._limits is None or not (texts := self._texts()):
             return {"nested": self.whole()}
         self._log.update(texts, *self._limits)
         content = b"".join(self._log.increments)

@@ -3,8 +3,8 @@
 A step's result is a JSON object. Journals contain it, so its keys must not change: ``result`` is the operation's value,
 ``deps`` the changes to the run's dependencies, and ``usage`` what the agents that a tool has run have consumed.
 Instead of ``result``, a tool may have ``value``, which it has returned, with its types, and the ``rest`` of the result.
-An earlier SDK thus fails on such a step rather than misread it. In a model's step, ``validated`` has the keys of the
-validators that get steps of their own. An invocation that an earlier SDK began gets none of the three.
+In a model's step, ``validated`` has the keys of the validators that get steps of their own. A journal with rules before
+`AGENT_RULES` gets none of the three, because its records keep no classes and its validators have no steps.
 """
 
 from __future__ import annotations

@@ -31,7 +31,7 @@ _TABLE_MIGRATION = "0002_task_record"
 @dataclass(frozen=True)
 class Origin:
     project: str
-    """The enqueuer's `project_id`; empty if it ran an earlier release of Holdfast."""
+    """The enqueuer's `project_id`; empty in a task that an earlier release of Holdfast has stored."""
     arguments_fit: bool
     """Whether the task's function accepts the arguments in the enqueuer's code."""
 

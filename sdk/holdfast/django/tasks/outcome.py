@@ -26,7 +26,7 @@ class Outcome:
     """The error's type and message."""
     is_terminal: bool = False
     needs_other_worker: bool = False
-    """Whether the task was not called, and the error says why this worker can't. Earlier releases see a failure."""
+    """Whether the task was not called, and the error says why this worker can't."""
 
     @classmethod
     def of_error(cls, error: BaseException, *, needs_other_worker: bool = False, advice: str = "") -> Outcome:

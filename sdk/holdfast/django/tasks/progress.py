@@ -40,10 +40,7 @@ class ResetProgress(Progress):
 
 @dataclass(frozen=True)
 class _Rerun:
-    """The stored form of a `ResetProgress`. It has no ``id``, so that a worker of 0.7.0 refuses it.
-
-    That worker would ignore the seed, and commit the task's transaction steps again.
-    """
+    """The stored form of a `ResetProgress`. Its only member tells it from a `Progress`."""
 
     rerun: ResetProgress
 

@@ -6,8 +6,8 @@ A *restart* is a copy under another id. It may not reopen the record, because it
 
 A reset usually drops the journal from the failed step on. But the step that calls a task succeeds, and returns the
 task's exception as a value. So the reset keeps the whole journal. The handler replays these *kept commands* up to the
-failure, and then takes a checkpoint instead of failing. Dropping the task's step was rejected for two reasons. Its
-transactions would get new ids and commit again, and a worker of 0.7.0 would report a success without calling the task.
+failure, and then takes a checkpoint instead of failing. Dropping the task's step was rejected, because its
+transactions would get new ids and commit again.
 """
 
 from __future__ import annotations

@@ -47,9 +47,9 @@ class JobConnection:
             if digest != first_digest:
                 raise IngressError(f"this idempotency key of {task.path} was used with other arguments", OTHER_BODY)
         if self.job is new:
-            if sent.delay_ms:
+            if is_delayed := sent.delay_ms > 0 or sent.execute_at_ms > self.now_ms():
                 new.state.scheduled_for_ms = sent.execute_at_ms or self.now_ms() + sent.delay_ms
-            self.is_due = not (sent.delay_ms and task in SENDERS.get())
+            self.is_due = not (is_delayed and task in SENDERS.get())
             if not self.is_due:
                 logger.warning("eager() leaves a job of %s scheduled: the task sends itself with a delay", task.path)
         state = self.job.state

@@ -15,7 +15,7 @@ from holdfast._handler.steps.process.execution import is_result_unneeded, note_p
 from holdfast._handler.steps.reports.progress_sender import INCREMENT_BYTES_MAX
 from holdfast._handler.steps.reports.reporting import notes_of, running_step
 from holdfast._values.type_form import TypeForm
-from holdfast.errors import RetryableError, TerminalError
+from holdfast.errors import TerminalError
 from holdfast.serde import Serde, as_serde, serde_of
 from holdfast_proto.journal.framing import SIZE_ADVICE, STEP_INCREMENTS_MAX
 
@@ -64,12 +64,9 @@ def record_progress(value: Any, /, *, serde: Serde[Any] | None = None) -> Awaita
 def increment_limits() -> tuple[int, int] | None:
     """From a step: return the most bytes and the most values that `record_increments` takes.
 
-    The result is None on Lambda, until all nodes are upgraded, and while the step has lost its node."""
+    The result is None on Lambda, and while the step has lost its node."""
     attempt = running_step("increment_limits")[0].active_attempt
-    try:
-        sender = None if attempt is None else attempt.progress_sender()
-    except RetryableError:  # The node stores no progress at all.
-        return None
+    sender = None if attempt is None else attempt.progress_sender()
     return (sender.increment_bytes_max, STEP_INCREMENTS_MAX) if sender and sender.increment_bytes_max else None
 
 

@@ -14,11 +14,9 @@ from langgraph.types import interrupt
 
 from holdfast import last_progress, record_progress
 from holdfast._handler.steps.reports import progress_sender
-from holdfast.agents.langgraph import _nested_progress, durable
+from holdfast.agents.langgraph import durable
 from holdfast.agents.langgraph._change_log import SLACK_BYTES, ChangeLog
-from holdfast_partition_processor.invoker.attempt import attempt_opening
 from holdfast_partition_processor.machine.journal import step_records as machine
-from holdfast_proto.endpoint_pb2 import Open
 from tests.agents.differential.graphs import calling, line
 from tests.agents.runs import complete, started
 from tests.sdk.testing.scrambled_codec import Scrambled
@@ -175,19 +173,8 @@ async def test_beyond_the_limit_only_the_later_pages_are_repeated_with_a_warning
     assert "the limit is 250,000" in caplog.text
 
 
-@pytest.mark.parametrize("earlier", ["node", "run"])
-async def test_what_an_earlier_release_may_have_to_read_keeps_its_form(earlier, reports, monkeypatch):
-    if earlier == "node":
-        encode = attempt_opening._handler_fields
-
-        def without_increments(*fields):
-            opening = Open.FromString(encode(*fields))
-            opening.stores_increments = False
-            return opening.SerializeToString()
-
-        monkeypatch.setattr(attempt_opening, "_handler_fields", without_increments)
-    else:
-        monkeypatch.setattr(_nested_progress, "INCREMENT_RULES", 1_000)
+async def test_without_increments_the_checkpoints_are_recorded_whole(reports, monkeypatch):
+    monkeypatch.setattr(progress_sender, "INCREMENT_BYTES_MAX", 0)  # As on Lambda.
     fail = failing_once_at(1, 3)
     research = Research(3, 1_000, lambda number: interrupt("more?") if number == 2 else fail(number))
     await complete(lead(research.waits), [True])

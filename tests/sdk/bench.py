@@ -10,6 +10,7 @@ from typing import Any
 
 from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._handler.capacity.threads import WorkerThreads
+from holdfast._handler.journal.rules import CURRENT_RULES
 from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast._registration import ServiceBase
 from holdfast._serving.sessions.session import Session
@@ -17,7 +18,6 @@ from holdfast.handler import Handler
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import (
-    FEATURES,
     PROTOCOL_VERSION,
     SIGNAL_CANCEL,
     completion_of,
@@ -30,6 +30,7 @@ from holdfast_proto.journal.journal_commands import COMMAND_MESSAGES
 from holdfast_proto.names.identifiers import encode_invocation_id, seed_of
 from holdfast_proto.sessions.session import Limits, SessionStream
 from holdfast_proto.sessions.session import Session as NodeSession
+from holdfast_proto.system.wall_clock import wall_clock_ms
 from tests.steady_loop import clock_ms_of
 
 ENDS = (M.END, M.SUSPENSION, M.ERROR, M.RESET)
@@ -66,7 +67,8 @@ class BenchCall:
         opening = ep.Open(
             service=self.service, handler=self.handler, protocol_version=PROTOCOL_VERSION, invocation_id=id, attempt=1
         )
-        opening.key, opening.features, opening.traceparent = self.key, FEATURES, f"00-{TRACE}-b7ad6b7169203331-01"
+        opening.rules, opening.node_time_ms = CURRENT_RULES, wall_clock_ms()
+        opening.key, opening.traceparent = self.key, f"00-{TRACE}-b7ad6b7169203331-01"
         start = pb.StartMessage(id=self.raw_id, known_entries=1 + len(self.journal), random_seed=seed_of(self.raw_id))
         start.state_map.extend([pb.StartMessage.StateEntry(key=key, value=value) for key, value in self.state.items()])
         command = pb.InputCommandMessage(value=pb.Value(content=self.body), headers=HEADERS)

@@ -33,7 +33,6 @@ from holdfast_partition_processor.catalog.catalog import Settings
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import (
-    FEATURES,
     JOURNAL_BYTES_DEFAULT,
     PROTOCOL_VERSION,
     REQUESTED_ACK,
@@ -215,7 +214,7 @@ class Driver:
             attempt=record.attempts,
             invocation_id=record.id,
         )
-        opening.features, opening.rules = FEATURES, CURRENT_RULES
+        opening.rules = CURRENT_RULES
         opening.created_at_ms, opening.node_time_ms = record.created_ms, self.now_ms
         opening.cluster_id = opening.log = opening.term = 1
         opening.journal_bytes_max = JOURNAL_BYTES_DEFAULT

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from holdfast import Service, endpoint
+from holdfast import Service
 from holdfast._handler.steps.process import execution
 from holdfast._handler.steps.process.collector import (
     GC_THRESHOLD,
@@ -132,7 +132,3 @@ def test_a_disabled_collector_does_not_run(collector):
     finalized = leave_garbage()
     collector.after_step_in_thread()
     assert not finalized
-
-
-def test_the_released_names_of_the_thresholds_stay():
-    assert (endpoint.GC_THRESHOLD, endpoint.GC_THRESHOLDS_OF_PYTHON) == (50_000, (700, 2_000))

@@ -28,13 +28,15 @@ from holdfast import (
     saga,
     step_cancelled,
 )
+from holdfast._handler.journal.rules import CURRENT_RULES
 from holdfast._serving.http.identity import _decode_key
 from holdfast_partition_processor.endpoints.http.request_identity import RequestIdentity, base58, make_key
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features import http_binding
-from holdfast_proto.journal.framing import HEADER, PROTOCOL_VERSION, encode_frame, split_frames
+from holdfast_proto.journal.framing import FEATURES, HEADER, PROTOCOL_VERSION, encode_frame, split_frames
 from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.system.wall_clock import wall_clock_ms
 from tests.waiting import until
 
 box = VirtualObject("box")
@@ -70,7 +72,11 @@ async def hang(ctx: Context) -> None:
 def opening(key: str = "a", **fields: Any) -> bytes:
     messages = {
         M.OPEN: ep.Open(
-            key=key, protocol_version=PROTOCOL_VERSION, **{"invocation_id": "inv_1", "features": 3, **fields}
+            key=key,
+            protocol_version=PROTOCOL_VERSION,
+            rules=CURRENT_RULES,
+            node_time_ms=wall_clock_ms(),
+            **{"invocation_id": "inv_1", "features": FEATURES, **fields},
         ),
         M.START: pb.StartMessage(id=b"1" * 24, known_entries=1, key=key),
         M.INPUT: pb.InputCommandMessage(),
@@ -216,7 +222,7 @@ async def test_damaged_requests_always_get_a_response() -> None:
     for _ in range(300):
         body = bytearray(opening())
         body[rng.randrange(len(body))] = rng.randrange(256)
-        assert (await post(app, PATH, [bytes(body)])).status in (200, 400, 413, 415)
+        assert (await post(app, PATH, [bytes(body)])).status in (200, 400, 413, 415, 503)
     await app.close()
 
 
@@ -281,7 +287,7 @@ async def test_an_app_takes_work_only_while_its_server_listens() -> None:
     app = asgi.app([box], log_level=None)
 
     async def last_frame(server: Any) -> int:
-        request = Request(app, PATH, [opening(features=5)], server=server)
+        request = Request(app, PATH, [opening()], server=server)
         await request.task
         return [code for code, _, _ in split_frames(request.body)][-1]
 
@@ -324,7 +330,7 @@ async def test_a_start_that_came_with_the_request_is_withdrawn_if_the_step_canno
     app = asgi.app([bank], step_threads=1, log_level=None)
     blocking = Request(app, "/invoke/bank/block", [opening("")])
     await until(lambda: paid)
-    head = opening("", invocation_id="inv_2", features=5, step_reports=True, request_response=True, continued=True)
+    head = opening("", invocation_id="inv_2", request_response=True, continued=True)
     withdrawal = ep.StepStart(step=1).SerializeToString()  # The node's permission has the same fields.
     request = await asyncio.wait_for(post(app, "/invoke/bank/pay", [head + encode_frame(M.STEP_START, withdrawal)]), 20)
     release.set()
@@ -355,7 +361,7 @@ async def test_a_step_that_has_waited_is_left_to_a_request_that_would_know_of_a_
 
     app = asgi.app([post_office], step_threads=1 if pool == "thread" else 4, log_level=None)
     others = [Request(app, "/invoke/post/one", [opening("")]).task] if blocker == "other" else []
-    head = opening("", invocation_id="inv_2", features=5, step_reports=True, request_response=True, continued=True)
+    head = opening("", invocation_id="inv_2", request_response=True, continued=True)
     request = await asyncio.wait_for(post(app, "/invoke/post/many", [head]), 20)
     await asyncio.gather(*others)
     await app.close()
@@ -379,7 +385,7 @@ async def test_the_step_of_a_saga_waits_for_a_request_whose_journal_has_its_comm
             await ctx.run(charges.append, 1)
 
     app = asgi.app([shop], log_level=None)
-    request = await post(app, "/invoke/shop/order", [opening("", features=5, step_reports=True, request_response=True)])
+    request = await post(app, "/invoke/shop/order", [opening("", request_response=True)])
     await app.close()
     assert ([code for code, _, _ in split_frames(request.body)], charges) == ([M.RUN, M.STEP_START, M.HALF_CLOSE], [])
 
@@ -396,6 +402,6 @@ async def test_an_answer_that_came_with_the_request_does_not_start_a_later_step_
             await asyncio.gather(ctx.step(limit=one, at_most_once=True)(work, "a"), ctx.step(limit=one)(work, "b"))
 
     app, answer = asgi.app([shop], log_level=None), encode_frame(M.STEP_START, ep.StepStart(step=1).SerializeToString())
-    await post(app, "/invoke/shop/order", [opening("", features=5, step_reports=True, request_response=True) + answer])
+    await post(app, "/invoke/shop/order", [opening("", request_response=True) + answer])
     await app.close()
     assert done == ["a"]

@@ -574,13 +574,11 @@ async def test_a_sleep_may_end_at_a_point_in_time() -> None:
         assert 3 * 86_400 <= await engine.call(handler) < 3 * 86_400 + 600
 
 
-async def test_node_clock_does_not_depend_on_the_apps_wall_clock() -> None:
-    """The app's clock is an hour behind the node's, and is corrected during the test."""
-    behind_ms, node_ms, passed_ms = 3_600_000, 1_700_000_000_000, 0
-    clock = NodeClock(lambda: node_ms - behind_ms, lambda: 5_000 + passed_ms)
-    assert clock.now_ms() == node_ms - behind_ms, "a node of an older release does not send its time"
+async def test_node_clock_follows_the_least_delayed_recent_sample() -> None:
+    node_ms, passed_ms = 1_700_000_000_000, 0
+    clock = NodeClock(lambda: 5_000 + passed_ms)
     clock.observe(node_ms)
-    passed_ms, behind_ms = 800, 0
+    passed_ms = 800
     assert clock.now_ms() == node_ms + 800
     clock.observe(node_ms + 300)  # The message was delayed by half a second.
     assert clock.now_ms() == node_ms + 800

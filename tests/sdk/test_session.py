@@ -11,6 +11,7 @@ import pytest
 from holdfast import Context, ObjectContext, Service, VirtualObject
 from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._handler.capacity.threads import WorkerThreads
+from holdfast._handler.journal.rules import CURRENT_RULES
 from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast._serving.sessions.session import Session
 from holdfast_proto import endpoint_pb2 as ep
@@ -66,6 +67,7 @@ class Attempt:
             handler=self.handler,
             protocol_version=PROTOCOL_VERSION,
             invocation_id="inv_1",
+            rules=CURRENT_RULES,
         )
         entry = pb.InputCommandMessage(value=pb.Value(content=self.body))
         stream.send(

@@ -15,6 +15,7 @@ import pytest
 from holdfast import Context, Endpoint, Service
 from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._handler.capacity.threads import WorkerThreads
+from holdfast._handler.journal.rules import CURRENT_RULES
 from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast._serving.sessions.session import Session
 from holdfast_proto import endpoint_pb2 as ep
@@ -41,7 +42,9 @@ async def ask(ctx: Context, name: str) -> str:
 
 
 def opening(handler: str = "ask", version: int = PROTOCOL_VERSION) -> bytes:
-    message = ep.Open(service="greeter", handler=handler, protocol_version=version, invocation_id="inv_1")
+    message = ep.Open(
+        service="greeter", handler=handler, protocol_version=version, invocation_id="inv_1", rules=CURRENT_RULES
+    )
     return encode_frame(M.OPEN, message.SerializeToString())
 
 
@@ -171,7 +174,8 @@ async def test_session_violation_ends_the_session_and_the_next_one_works(name: s
         session = EndpointStub(channel).Session()
         for flush in flushes:
             await session.write(flush)
-        assert isinstance(await session.read(), ep.SessionFlush)  # its hello
+        if flushes[0].hello == HELLO:
+            assert (await session.read()).HasField("hello")
         with pytest.raises(grpc.aio.AioRpcError, match="INVALID_ARGUMENT") as ended:
             await session.read()
         assert expected in str(ended.value.details())

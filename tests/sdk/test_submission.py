@@ -12,15 +12,13 @@ from holdfast_proto import ingress_pb2 as pb
 
 SUGGESTED = b"proposed"
 REFUSALS = {"overloaded": 429, "without a leader": 503, "misplaced": 307}
-FAILURES = ("lost", "unreachable", "earlier release", *REFUSALS)
+FAILURES = ("lost", "unreachable", *REFUSALS)
 
 
 def failure(kind: str) -> AttemptFailed:
     if kind in REFUSALS:
         error = IngressError(kind, REFUSALS[kind])
         return AttemptFailed(error, is_refusal=True, may_have_started=False, partition_key=SUGGESTED)
-    if kind == "earlier release":
-        return AttemptFailed(IngressError(kind, 400), is_refusal=True, may_have_started=False)
     return AttemptFailed(Unavailable(kind), is_refusal=False, may_have_started=kind == "lost")
 
 
@@ -52,3 +50,13 @@ def test_a_call_that_was_only_refused_starts_afresh_where_the_node_suggests(kind
     assert identity.token != first.token
     assert (identity.partition_key, identity.age_ms) == (SUGGESTED, 0)
     assert submission.reported(refused.error) is refused.error
+
+
+def test_a_node_that_knows_no_identities_is_reported_with_the_remedy() -> None:
+    submission = new_submission()
+    submission.next_attempt()
+    refused = AttemptFailed(IngressError("the service is empty", 400), is_refusal=True, may_have_started=False)
+    assert submission.after(refused) is Next.GIVE_UP
+    error = submission.reported(refused.error)
+    assert (error.code, error.may_have_started) == (501, False)
+    assert error.message.endswith("upgrade the nodes first")

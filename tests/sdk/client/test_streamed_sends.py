@@ -131,7 +131,7 @@ async def test_a_refusal_is_the_same_as_for_a_large_send_which_is_unary(
         assert (error.invocation_id, node.unary_sends) == (encode_invocation_id(bytes(24)), unary_sends)
 
 
-@pytest.mark.parametrize("behaviour", ["is of 0.5.0", "is silent", "ends"])
+@pytest.mark.parametrize("behaviour", ["announces no room", "is silent", "ends"])
 async def test_a_later_stream_gets_no_sends_without_its_own_announcement(
     node: Node, connection: IngressConnection, monkeypatch: pytest.MonkeyPatch, behaviour: str
 ) -> None:
@@ -142,7 +142,7 @@ async def test_a_later_stream_gets_no_sends_without_its_own_announcement(
             received.extend(batch.requests)
             if behaviour == "ends":
                 return
-            if behaviour == "is of 0.5.0":
+            if behaviour == "announces no room":
                 refusal = pb.InvokeResponse(correlation_id=received[-1].correlation_id, error=pb.IngressError(code=400))
                 await context.write(pb.InvokeBatchResponse(responses=[refusal]))
 

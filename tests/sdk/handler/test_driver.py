@@ -309,12 +309,10 @@ async def test_acknowledged_result_is_decoded_once_and_equals_the_replayed_value
     assert serde.reads == 1
 
 
-@pytest.mark.parametrize(("features", "flags"), [(2, 0), (3, REQUESTED_ACK)])
-async def test_a_result_is_withheld_until_it_is_recorded_and_the_node_may_send_it_back(features, flags, monkeypatch):
+async def test_a_result_is_withheld_until_it_is_recorded_and_the_node_may_send_it_back():
     async def handler(ctx: Context) -> int:
         return await ctx.run(int, 7)
 
-    monkeypatch.setattr("tests.sdk.bench.FEATURES", features)
     made, target = service(handler)
     bench = Bench([made])
     call = bench.begin(target, answers=False)
@@ -322,7 +320,7 @@ async def test_a_result_is_withheld_until_it_is_recorded_and_the_node_may_send_i
         while not call.proposed:
             await bench.settle()
     await bench.settle()
-    assert (call.proposal_flags, call.last) == (flags, None)
+    assert (call.proposal_flags, call.last) == (REQUESTED_ACK, None)
     call.answer()
     await bench.settle(call)
     assert call.output == b"7"

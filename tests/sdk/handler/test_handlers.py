@@ -26,9 +26,6 @@ from tests.sdk import programs as p
 from tests.sdk.driver import AttemptFailed, MakeDriver
 from tests.sdk.inline_handlers import failure, service
 
-ON_OLD_NODES_TOO = pytest.mark.parametrize("is_old_node", [False, True], ids=["current node", "old node"])
-"""An old node takes no reports of steps. A step's failure ends the attempt, or the SDK retries it beside others."""
-
 # -------------------------------------------------------------------- errors
 
 
@@ -232,10 +229,7 @@ async def test_sys_exit_in_a_step_does_not_end_the_process(make_driver: MakeDriv
     assert "the step raised SystemExit" in (await failure(make_driver(made), target)).message
 
 
-@ON_OLD_NODES_TOO
-async def test_step_fails_terminally_when_its_attempts_are_exhausted(
-    make_driver: MakeDriver, is_old_node: bool
-) -> None:
+async def test_step_fails_terminally_when_its_attempts_are_exhausted(make_driver: MakeDriver) -> None:
     runs = 0
 
     async def charge() -> None:
@@ -252,7 +246,7 @@ async def test_step_fails_terminally_when_its_attempts_are_exhausted(
         return "never"
 
     made, target = service(handler)
-    driver = make_driver(made, retries=10, is_old_node=is_old_node)
+    driver = make_driver(made, retries=10)
     text = await driver.call(target)
 
     assert text == "step 'charge' failed 4 times, the last time with ConnectionError: card service is down"
@@ -264,8 +258,7 @@ async def test_step_fails_terminally_when_its_attempts_are_exhausted(
     }
 
 
-@ON_OLD_NODES_TOO
-async def test_step_fails_terminally_after_max_duration(make_driver: MakeDriver, is_old_node: bool) -> None:
+async def test_step_fails_terminally_after_max_duration(make_driver: MakeDriver) -> None:
     async def fails() -> None:
         raise ConnectionError("down")
 
@@ -273,14 +266,13 @@ async def test_step_fails_terminally_after_max_duration(make_driver: MakeDriver,
         await ctx.step(retry=RetryPolicy(initial_interval=10, max_duration=35))(fails)
 
     made, target = service(handler)
-    driver = make_driver(made, retries=10, is_old_node=is_old_node)
+    driver = make_driver(made, retries=10)
     with pytest.raises(TerminalError, match="step 'fails' failed 4 times"):
         await driver.call(target)
 
 
-@ON_OLD_NODES_TOO
 async def test_without_a_policy_the_node_decides_when_a_step_is_retried(
-    make_driver: MakeDriver, is_old_node: bool, caplog: pytest.LogCaptureFixture
+    make_driver: MakeDriver, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def fails() -> None:
         raise ConnectionError("down")
@@ -289,15 +281,14 @@ async def test_without_a_policy_the_node_decides_when_a_step_is_retried(
         await ctx.run(fails)
 
     made, target = service(handler)
-    error = await failure(make_driver(made, is_old_node=is_old_node), target)
+    error = await failure(make_driver(made), target)
     assert error.message == "ConnectionError: down"
     assert not error.HasField("next_retry_delay")
     assert "in fails" in error.stacktrace
     assert f"step fails of {target.definition.path}" in caplog.messages[0]
 
 
-@ON_OLD_NODES_TOO
-async def test_a_failing_step_does_not_disturb_its_siblings(make_driver: MakeDriver, is_old_node: bool) -> None:
+async def test_a_failing_step_does_not_disturb_its_siblings(make_driver: MakeDriver) -> None:
     runs = {"slow": 0, "flaky": 0}
 
     async def slow() -> str:
@@ -316,7 +307,7 @@ async def test_a_failing_step_does_not_disturb_its_siblings(make_driver: MakeDri
         return list(await asyncio.gather(ctx.run(slow), retried(flaky)))
 
     made, target = service(handler)
-    driver = make_driver(made, retries=0 if is_old_node else 2, is_old_node=is_old_node)
+    driver = make_driver(made, retries=2)
     assert await driver.call(target) == ["slow", "flaky"]
     assert [record.attempts for record in driver.records.values()] == [1]
     assert runs == {"slow": 1, "flaky": 3}
@@ -422,8 +413,7 @@ async def test_using_the_context_in_a_step_is_reported(make_driver: MakeDriver) 
     assert "test_handlers.py" in error.message
 
 
-@ON_OLD_NODES_TOO
-async def test_retryable_error_sets_the_retry_delay(make_driver: MakeDriver, is_old_node: bool) -> None:
+async def test_retryable_error_sets_the_retry_delay(make_driver: MakeDriver) -> None:
     """The delay overrides a step's policy, whether the step runs alone or beside another."""
     tries = {"alone": 0, "beside": 0, "handler": 0}
 
@@ -439,8 +429,8 @@ async def test_retryable_error_sets_the_retry_delay(make_driver: MakeDriver, is_
         return [*done, busy("handler")]
 
     made, target = service(handler)
-    reported = [2, 2] if is_old_node else [2, 2, 2]
-    driver = make_driver(made, retries=len(reported), is_old_node=is_old_node)
+    reported = [2, 2, 2]
+    driver = make_driver(made, retries=len(reported))
     assert await driver.call(target) == [2, 2, 7, 2]
     assert [error.next_retry_delay for error in next(iter(driver.records.values())).errors] == reported
 
@@ -457,10 +447,7 @@ async def test_retryable_error_can_pause_the_invocation(make_driver: MakeDriver)
     assert (error.message, error.behavior) == ("RetryableError: who are you?", pb.PAUSE)
 
 
-@ON_OLD_NODES_TOO
-async def test_only_a_current_node_retries_a_step_in_place_and_acknowledges_its_result(
-    make_driver: MakeDriver, is_old_node: bool
-) -> None:
+async def test_the_node_retries_a_step_in_place_and_acknowledges_its_result(make_driver: MakeDriver) -> None:
     streams = []
 
     async def flaky() -> None:
@@ -473,9 +460,9 @@ async def test_only_a_current_node_retries_a_step_in_place_and_acknowledges_its_
         raise OSError("the attempt ends")
 
     made, target = service(handler)
-    driver = make_driver(made, retries=1, is_old_node=is_old_node)
+    driver = make_driver(made, retries=1)
     record = driver.begin(target)
     with pytest.raises(AttemptFailed, match="the attempt ends"):
         await driver.result(record)
-    expected = (2, [M.RUN_COMPLETION]) if is_old_node else (1, [M.STEP_REPORT, M.PROPOSE_RUN_COMPLETION_ACK, M.BARRIER])
+    expected = (1, [M.STEP_REPORT, M.PROPOSE_RUN_COMPLETION_ACK, M.BARRIER])
     assert (record.attempts, streams[-1].received) == expected

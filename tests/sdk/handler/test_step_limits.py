@@ -183,7 +183,7 @@ def test_step_abandoned_while_waiting_for_a_permit_releases_it() -> None:
     owner, executor = Mock(node_retries_steps=False), Mock(result_bytes_max=1_000, now_ms=lambda: 0)
     executor.is_draining = owner.uses_up_attempts.return_value = False
     executor.detached.owners = {}
-    steps = AttemptSteps(owner, executor, Mock(), 1_000)
+    steps = AttemptSteps(owner, executor, Mock(), 1_000, Mock())
 
     def step(number: int, **more: Any) -> Step:
         return Step(number, Mock(), print, (), {}, copy_context(), Mock(done=lambda: is_abandoned), Mock(), **more)

@@ -1,4 +1,4 @@
-"""A handler reports its idle timers only to a node that has announced that it knows them."""
+"""A handler reports its idle timers when it blocks, or with the heartbeat if there are many."""
 
 from __future__ import annotations
 
@@ -7,15 +7,11 @@ import pytest
 from holdfast import Context, Service
 from holdfast._handler.attempt.attempt import FEW_TIMERS_MAX
 from holdfast.testing import Engine
-from holdfast_partition_processor.invoker.attempt import attempt_opening
-from holdfast_proto.journal.framing import FEATURES
 from tests.sdk.testing.step_tools import pass_time
 
 
 @pytest.mark.parametrize("timers", [1, FEW_TIMERS_MAX + 1])
-@pytest.mark.parametrize("features", [6, FEATURES], ids=["0.9.0", "current"])
-async def test_a_node_gets_idle_timers_only_if_it_has_announced_them(features, timers, monkeypatch) -> None:
-    monkeypatch.setattr(attempt_opening, "FEATURES", features)
+async def test_the_node_gets_the_idle_timers(timers) -> None:
     service = Service("loans")
 
     @service.handler
@@ -31,4 +27,4 @@ async def test_a_node_gets_idle_timers_only_if_it_has_announced_them(features, t
         served.session.send_heartbeat()
         await pass_time(engine, 0)
         [stream] = served.node.streams.values()
-        assert len(stream.user.idle_timers) == (timers if features > 6 else 0)
+        assert len(stream.user.idle_timers) == timers

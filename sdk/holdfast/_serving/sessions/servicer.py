@@ -79,7 +79,7 @@ class Servicer(SessionHost):
         call.on_message = on_request
 
     def _start_session(self, call: GrpcCall) -> None:
-        attach_session(self._run_session(call), call)
+        self._run_session(call, on_hello=lambda session: attach_session(session, call))
 
 
 def _respond_with(call: GrpcCall, message: bytes) -> None:

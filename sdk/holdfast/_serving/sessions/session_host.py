@@ -25,7 +25,8 @@ from holdfast._serving.sessions.session import Handlers, Session
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.http2 import Http2Protocol
 from holdfast_proto.sessions.grpc_wire import Code, GrpcCall
-from holdfast_proto.sessions.session import SessionViolation
+from holdfast_proto.sessions.session import OldPeer, SessionViolation
+from holdfast_proto.version import describe_old_node
 
 logger = SdkLogger()
 
@@ -34,6 +35,8 @@ EXIT_POLL_SECONDS = 0.001
 """Replaces `IDLE_POLL_SECONDS` once other processes may continue the work of this one's hung threads."""
 CLOSE_SECONDS_MAX = 1.0
 """How long nodes get to receive the last frames at shutdown before their connections are aborted."""
+OLD_NODES_MAX = 100
+"""Most nodes that are logged for their release. Their names are kept, and any peer can send one."""
 
 
 class SessionHost(ABC):
@@ -49,6 +52,7 @@ class SessionHost(ABC):
         self._calls_left: Callable[[], int] | None = None
         self._has_drained = False
         self._cleaning_up: set[str] = set()  # the invocations whose steps the drain has cancelled after a refusal
+        self._old_nodes: set[str] = set()  # Those that were refused for their release, and have had no session since.
         assert environment.capacity is not None
         self._invitations = Invitations(environment.capacity)
         self._hung_drain = HungDrain(environment.steps, self._sessions.keys())
@@ -163,10 +167,17 @@ class SessionHost(ABC):
     def _end_call(self, call: GrpcCall, code: Code, details: str) -> None:
         """End a session's call from this side."""
 
-    def _run_session(self, call: GrpcCall, on_end: Callable[[Code, str], None] | None = None) -> Session:
-        """Run a session for as long as the gRPC call is open. ``on_end`` is called once, with the call's status.
+    def _run_session(
+        self,
+        call: GrpcCall,
+        on_hello: Callable[[Session], None],
+        on_end: Callable[[Code, str], None] | None = None,
+    ) -> Session:
+        """Run a session for as long as the gRPC call is open. ``on_hello`` is called when the node's hello has been
+        accepted. ``on_end`` is called once, with the call's status.
 
-        The session sends nothing until the caller has passed it to `attach_session`."""
+        The session sends nothing until the caller has passed it to `attach_session`. That should wait for ``on_hello``:
+        a node that is refused for its release would otherwise open attempts, and count their loss as failures."""
         loop = asyncio.get_running_loop()
         session = Session(self._handlers, self._environment, self._manifest.sdk, siblings=self._sessions.keys())
         session.draining, session.may_retire = self._draining, self._may_retire
@@ -186,14 +197,25 @@ class SessionHost(ABC):
                 was_ready = session.ready
                 session.receive(flush)
                 if not was_ready and session.ready:
+                    self._old_nodes.discard(session.peer_name)
+                    on_hello(session)
                     session.report_capacity()
                     if silence_ms := self._environment.steps.stalls.announced_ms:
                         session.announce_silence(silence_ms)  # The next tick would be too late for its first attempt.
+            except OldPeer as error:
+                refusal = describe_old_node(f"the node {error.peer_name}")
+                if error.peer_name not in self._old_nodes and len(self._old_nodes) < OLD_NODES_MAX:
+                    self._old_nodes.add(error.peer_name)
+                    logger.error("%s", refusal)
+                refuse(Code.FAILED_PRECONDITION, refusal)
             except SessionViolation as error:
                 logger.warning("session with %s ended: %s", session.peer_name, error)
-                call.protocol.flush()  # Send the hello, if it is still pending.
-                self._end_call(call, Code.INVALID_ARGUMENT, str(error))
-                end(Code.INVALID_ARGUMENT, str(error))
+                refuse(Code.INVALID_ARGUMENT, str(error))
+
+        def refuse(code: Code, details: str) -> None:
+            call.protocol.flush()
+            self._end_call(call, code, details)
+            end(code, details)
 
         def end(code: Code, details: str) -> None:
             self._reports.pop(session, None)

@@ -21,7 +21,7 @@ from holdfast import (
     WorkflowSharedContext,
 )
 from holdfast.testing import Engine, HandlerFailed
-from holdfast_partition_processor.invoker.attempt import attempt_opening, list_items, state_reads
+from holdfast_partition_processor.invoker.attempt import list_items, state_reads
 from holdfast_partition_processor.leader.leadership import LeaderHost
 from holdfast_partition_processor.machine.journal import list_reads
 from holdfast_partition_processor.model import tables as t
@@ -266,13 +266,6 @@ async def test_long_ranges_are_read_in_bounded_pages_over_several_iterations(mon
         assert await asyncio.gather(*(engine.call(read["a"]) for _ in range(4))) == [texts] * 4
     assert max(pages) <= list_items.PAGE_BYTES_MAX
     assert max(iterations) <= state_reads.ITERATION_BYTES_MAX + list_items.PAGE_BYTES_MAX
-
-
-async def test_a_handler_waits_for_nodes_that_have_lists(monkeypatch):
-    monkeypatch.setattr(attempt_opening, "FEATURES", 3)
-    async with Engine([room]) as engine:
-        with pytest.raises(HandlerFailed, match="cannot use a list in state until all nodes"):
-            await engine.call(post["a"], ["x"])
 
 
 async def test_a_bounded_read_returns_the_newest_items_that_fit_once_all_replicas_agree(monkeypatch):

@@ -255,4 +255,4 @@ async def test_an_open_step_keeps_its_increments_in_a_new_run(how) -> None:
 
 
 def test_increments_do_not_fill_the_small_requests_of_lambda() -> None:
-    assert increment_bytes_max(ep.Open(stores_increments=True, request_response=True), VALUE_BYTES_MAX) == 0
+    assert increment_bytes_max(ep.Open(request_response=True), VALUE_BYTES_MAX) == 0

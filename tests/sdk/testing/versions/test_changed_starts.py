@@ -373,7 +373,7 @@ def ignore_start_shapes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(("imported", "served", "argument", "expected"), CHOSEN)
-async def test_an_earlier_sdk_replays_the_choice(imported, served, argument, expected, monkeypatch) -> None:
+async def test_a_replay_follows_the_recorded_choice(imported, served, argument, expected, monkeypatch) -> None:
     client = Carts(imported)
     async with Engine([Carts(served).workflow]) as engine:
         await client.start(engine, "signal", argument)

@@ -80,10 +80,9 @@ def reasons_for(flags: StandingWork) -> str:
 
 
 def guarded(values: Mapping[str, str], expiry_key: str) -> dict[str, str]:
-    """Return metadata or headers in a form that nodes without deadlines and failure handlers refuse.
+    """Return a handler's metadata with a prefix in its expiry, which nodes remove with `unguarded`.
 
-    They would ignore a key that they don't know, but they do check the expiry. So that gets a prefix, which they quote
-    in their error, and which later nodes remove with `unguarded`.
+    The prefix is part of registered manifests, and of the default versions that are computed from them.
     """
     return {**values, expiry_key: _GUARD + values.get(expiry_key, "")}
 

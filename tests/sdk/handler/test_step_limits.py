@@ -180,7 +180,7 @@ def test_limit_accepts_a_numeric_name_and_a_fractional_count() -> None:
 
 def test_step_abandoned_while_waiting_for_a_permit_releases_it() -> None:
     """Otherwise its compensation could wait forever for that permit."""
-    owner, executor = Mock(node_retries_steps=False), Mock(result_bytes_max=1_000, now_ms=lambda: 0)
+    owner, executor = Mock(), Mock(result_bytes_max=1_000, now_ms=lambda: 0)
     executor.is_draining = owner.uses_up_attempts.return_value = False
     executor.detached.owners = {}
     steps = AttemptSteps(owner, executor, Mock(), 1_000, Mock())

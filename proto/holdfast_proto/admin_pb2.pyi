@@ -5793,6 +5793,8 @@ class Trouble(_message.Message):
         """CLOCK_SKEW: likewise, but the timers' time is ahead of it."""
         HAS_PEERS: Trouble._Circumstance.ValueType  # 20
         """FILES_GONE: the nodes that are connected to it can give it all of its data again."""
+        OLD_RELEASE: Trouble._Circumstance.ValueType  # 21
+        """NODE_DOWN: it is refused because it runs too old a release."""
 
     class Circumstance(_Circumstance, metaclass=_CircumstanceEnumTypeWrapper):
         """What tells apart the troubles of one kind that need different remedies."""
@@ -5825,6 +5827,8 @@ class Trouble(_message.Message):
     """CLOCK_SKEW: likewise, but the timers' time is ahead of it."""
     HAS_PEERS: Trouble.Circumstance.ValueType  # 20
     """FILES_GONE: the nodes that are connected to it can give it all of its data again."""
+    OLD_RELEASE: Trouble.Circumstance.ValueType  # 21
+    """NODE_DOWN: it is refused because it runs too old a release."""
 
     KIND_FIELD_NUMBER: _builtins.int
     CIRCUMSTANCE_FIELD_NUMBER: _builtins.int

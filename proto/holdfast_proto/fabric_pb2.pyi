@@ -33,13 +33,13 @@ class Hello(_message.Message):
     ADDRESS_FIELD_NUMBER: _builtins.int
     BOOT_FIELD_NUMBER: _builtins.int
     LINKS_FIELD_NUMBER: _builtins.int
-    CHECKSUMS_FIELD_NUMBER: _builtins.int
     FORMAT_FIELD_NUMBER: _builtins.int
     REPLACES_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
-    FRAGMENTS_FIELD_NUMBER: _builtins.int
     PARTITIONS_FIELD_NUMBER: _builtins.int
     DIALLED_FIELD_NUMBER: _builtins.int
+    CHECKSUMS_FIELD_NUMBER: _builtins.int
+    FRAGMENTS_FIELD_NUMBER: _builtins.int
     SPACE_REPORTS_FIELD_NUMBER: _builtins.int
     DISK_REPORTS_FIELD_NUMBER: _builtins.int
     STANDING_FIRST_FIELD_NUMBER: _builtins.int
@@ -57,28 +57,22 @@ class Hello(_message.Message):
     """random bytes that identify the sender's process"""
     links: _builtins.bool
     """if true, the stream carries only LinkMessages; if false, all other kinds"""
-    checksums: _builtins.bool
-    """the sender supports checksums on later Batches; they are used if both Hellos set this"""
     format: _builtins.int
-    """the newest format of the partitions' entries that the sender can read; 0 means 1"""
+    """the newest format of the partitions' entries that the sender can read; 0 on a link"""
     generation: _builtins.int
     """when the sender's cluster was last restored from a backup, in ms; 0 if it never was"""
-    fragments: _builtins.bool
-    """the sender can receive Fragments"""
     partitions: _builtins.int
-    """the sender's number of partitions; 0 from earlier releases"""
+    """the sender's number of partitions"""
     dialled: _builtins.str
-    """the node that the sender means to reach; empty in a reply, and from earlier releases"""
+    """the node that the sender means to reach; empty in a reply"""
+    checksums: _builtins.bool
+    """Always set, and read only by release 0.10.0, which uses a feature only if its peer announces it."""
+    fragments: _builtins.bool
     space_reports: _builtins.bool
-    """the sender can receive a SpaceReport"""
     disk_reports: _builtins.bool
-    """the sender can receive DiskReports"""
     standing_first: _builtins.bool
-    """the sender's Standing precedes its votes and acknowledgements"""
     node_heartbeats: _builtins.bool
-    """the sender can receive NodeHeartbeats"""
     pieces: _builtins.bool
-    """the sender can receive a Batch in pieces"""
     @_builtins.property
     def replaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """the clusters that the sender's was recovered from; their members must stop"""
@@ -93,13 +87,13 @@ class Hello(_message.Message):
         address: _builtins.str = ...,
         boot: _builtins.bytes = ...,
         links: _builtins.bool = ...,
-        checksums: _builtins.bool = ...,
         format: _builtins.int = ...,
         replaces: _abc.Iterable[_builtins.str] | None = ...,
         generation: _builtins.int = ...,
-        fragments: _builtins.bool = ...,
         partitions: _builtins.int = ...,
         dialled: _builtins.str = ...,
+        checksums: _builtins.bool = ...,
+        fragments: _builtins.bool = ...,
         space_reports: _builtins.bool = ...,
         disk_reports: _builtins.bool = ...,
         standing_first: _builtins.bool = ...,
@@ -133,7 +127,7 @@ class Batch(_message.Message):
     refusal: _builtins.str
     """over plain TCP, the reason for closing the connection; gRPC uses the status instead"""
     sealed: _builtins.bytes
-    """over gRPC with checksums: a serialised Batch; only `checksum` is set besides"""
+    """over gRPC without TLS: a serialised Batch; only `checksum` is set besides"""
     checksum: _builtins.int
     """the CRC32C of `sealed`; over plain TCP the checksum is in the frame"""
     announced_bytes: _builtins.int
@@ -585,9 +579,7 @@ Global___HeartbeatReply: _TypeAlias = HeartbeatReply  # noqa: Y015
 
 @_typing.final
 class NodeHeartbeat(_message.Message):
-    """The heartbeats and replies of all resting groups. It belongs to no group, and is sent only to a peer whose Hello asks
-    for it.
-    """
+    """The heartbeats and replies of all resting groups. It belongs to no group."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -687,7 +679,7 @@ Global___LinkMessage: _TypeAlias = LinkMessage  # noqa: Y015
 class DiskReport(_message.Message):
     """---------------------------------------------------------------- disks
 
-    The state of the sender's disk. It belongs to no group, and is sent only to a peer whose Hello asks for it.
+    The state of the sender's disk. It belongs to no group.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

@@ -185,8 +185,6 @@ class Cluster:
         self.disks = {name: SimulatedDisk() for name in names}
         self.bootstrap = members or Configuration.of(names)
         self.nodes: dict[str, Member] = {}
-        self.not_upgraded: dict[str, type[LogNode]] = {}
-        """The class of each node that runs the previous release."""
         if start:
             for name in names:
                 self.start(name)
@@ -197,8 +195,6 @@ class Cluster:
         assert name not in self.nodes
         disk = self.disks.setdefault(name, SimulatedDisk())
         transport = self.network.transport("cluster", name)
-        if name in self.not_upgraded:
-            transport.hello = replace(transport.hello, node_heartbeats=False)
         for other in self.disks:
             if other != name:
                 transport.connect(other, other)
@@ -206,7 +202,7 @@ class Cluster:
             running.transport.connect(name, name)
         self.time.made.clear()
         configuration = bootstrap or self.bootstrap
-        log = self.not_upgraded.get(name, LogNode).recover(
+        log = LogNode.recover(
             "/data",
             identity=NodeIdentity("cluster", name),
             partitions=self.partitions,

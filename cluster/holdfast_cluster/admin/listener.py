@@ -16,8 +16,8 @@ import asyncio
 import json
 import logging
 import re
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, NotRequired, Protocol, TypedDict
 from urllib.parse import parse_qs
 
@@ -54,6 +54,8 @@ class NodeStatus:
     """Returns whether the node is ready, and its role in each partition or log."""
     troubles: NodeTroubles
     readings: Callable[[], list[Reading]]
+    outdated_peers: Mapping[str, str] = field(default_factory=dict)
+    """The refusal of each node that runs too old a release."""
     why_waiting: Callable[[], str] | None = None
     """Returns why the node does not start its log, or an empty string."""
     is_electing: Callable[[], bool] = lambda: False
@@ -62,6 +64,8 @@ class NodeStatus:
     def write_problems(self) -> list[str]:
         """Describe the troubles that fail ``/ready``."""
         problems = failing(Probe.READY, self.troubles.find())
+        if self.outdated_peers and not self.readiness()[0]:  # A majority stays ready beside one outdated node.
+            problems = [*self.outdated_peers.values(), *problems]
         if self.is_electing():
             problems = [*problems, "a partition is electing its leader"]
         return [reason, *problems] if self.why_waiting and (reason := self.why_waiting()) else problems

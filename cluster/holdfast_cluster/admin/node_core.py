@@ -51,6 +51,8 @@ class NodeCore:
     """Like ``remote``, None in a cluster of one node."""
     sessions: EndpointSessions
     endpoints: EndpointWatch
+    outdated_peers: Mapping[str, str] = field(default_factory=dict)
+    """The refusal of each node that runs too old a release."""
     version_health: VersionHealth = field(default_factory=VersionHealth)
     worker_streaks: Mapping[Session, Streaks] = field(default_factory=dict)
     history: History = field(default_factory=History)

@@ -190,7 +190,7 @@ def _join_generation(log: LogNode, transport: NetworkTransport, node: NodeConfig
     directory, generation = node.data_dir, theirs.generation
     replicas = [log.group(number) for number in log.hosted]
     is_empty = not any(replica.last_index for replica in replicas)
-    if is_empty and theirs.partitions not in (0, node.partitions):
+    if is_empty and theirs.partitions != node.partitions:
         what = f"the cluster has {theirs.partitions} partitions, this node is configured for {node.partitions}"
         log.fail(WrongCluster(f"{what}: set node.partitions to {theirs.partitions}, and empty {directory} again"))
     elif is_empty:

@@ -44,6 +44,7 @@ class LogServer:
             readiness=partial(_readiness, logs),
             troubles=base.troubles,
             readings=collectors.read,
+            outdated_peers=base.outdated_peers,
         )
         serve_admin = guard_http(AdminHttp(status), security.tokens, Permission.READ, *PROBES)
         self.admin = HttpServer("admin", serve_admin, within_share(ADMIN_LIMITS, Shares.of(open_files_max()).admin))

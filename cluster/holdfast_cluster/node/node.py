@@ -57,6 +57,7 @@ from holdfast_cluster.node.fabric import announcement, build_coordination
 from holdfast_cluster.node.foundation import LAST_RESPONSES_SECONDS, Foundation, clock_ms
 from holdfast_cluster.node.listeners import IDLE_CONNECTION_GRACE_SECONDS, Listeners
 from holdfast_cluster.node.partitions import PartitionHost, build_admission
+from holdfast_cluster.node.peer_releases import PeerReleases
 from holdfast_cluster.node.ports.grpc_server import GrpcServer
 from holdfast_cluster.node.processes.supervised import SupervisedProcess
 from holdfast_cluster.node.troubles.write_troubles import WriteTroubles
@@ -139,7 +140,8 @@ class Node:
         write_troubles = WriteTroubles(base.log, logs, core.processors.values())
         base.troubles.add(lambda: write_troubles.find(with_logs=not admin.founding.reason))
         base.troubles.add(partial(_stopped_partitions, core))
-        self.status = _build_status(base, core, collectors, admin.founding)
+        self._releases = None if base.fabric is None or core.others is None else PeerReleases(base.fabric, core.others)
+        self.status = _build_status(base, core, collectors, admin.founding, self._releases)
         self._listeners = Listeners(
             base, core, ingress=self.ingress, administration=admin, public_logs=logs, status=self.status, layout=layout
         )
@@ -354,6 +356,8 @@ class Node:
         await self.apps.close()
         await self.metadata.close()
         await self.base.close()
+        if self._releases is not None:
+            self._releases.close()
         await self.admin.close(0)
         self.administration.queries.close()
         self._host.close()
@@ -390,6 +394,7 @@ def _build_core(base: Foundation, metadata: Coordination, apps: Apps) -> NodeCor
         others=None if fabric is None else NodeRequests(fabric.links, methods.answer),
         sessions=apps.sessions,
         endpoints=apps.watch,
+        outdated_peers=base.outdated_peers,
         version_health=apps.capacity.health,
         worker_streaks=apps.capacity.outcomes.of_workers,
     )
@@ -422,17 +427,20 @@ def _build_backup(config: Config, core: NodeCore) -> NodeBackup | None:
     )
 
 
-def _build_status(base: Foundation, core: NodeCore, collectors: readings.Collectors, founding: Founding) -> NodeStatus:
+def _build_status(
+    base: Foundation, core: NodeCore, collectors: readings.Collectors, founding: Founding, releases: PeerReleases | None
+) -> NodeStatus:
     return NodeStatus(
         name=core.name,
         cluster=core.cluster,
         security=base.security,
         fatal=base.fatal,
         ingress_url=base.addresses.ingress_url,
-        readiness=partial(_readiness, core),
+        readiness=partial(_readiness, core, releases),
         is_electing=partial(_is_electing, core),
         troubles=base.troubles,
         readings=collectors.read,
+        outdated_peers=base.outdated_peers,
         why_waiting=lambda: founding.public_reason,
     )
 
@@ -451,7 +459,7 @@ def _is_electing(core: NodeCore) -> bool:
     return core.metadata.view.is_majority([core.name, *router.peers])
 
 
-def _readiness(core: NodeCore) -> tuple[bool, dict[str, str]]:
+def _readiness(core: NodeCore, releases: PeerReleases | None) -> tuple[bool, dict[str, str]]:
     """Return whether the node is ready, and its role in each partition.
 
     Rolling restarts rely on this, so a node that can't vote yet is not ready: stopping the next one might lose the
@@ -459,6 +467,7 @@ def _readiness(core: NodeCore) -> tuple[bool, dict[str, str]]:
     """
     recovered = {number: core.log.group(number).recovered for number in core.processors}
     serves = (core.router.wants_clients or _is_electing(core)) and not core.router.is_stopping
+    serves = serves and not (releases is not None and releases.is_in_doubt)
     return serves and all(recovered.values()), {
         str(number): str(processor.failure)
         if processor.failure

@@ -15,7 +15,7 @@ from holdfast_cluster.core.routing.links import Channel, Links
 
 
 class PeerAddresses:
-    """Implements `LinkReceiver`. Nodes before 0.6.0 ignore its channel."""
+    """Implements `LinkReceiver`."""
 
     def __init__(self, links: Links, metadata: Metadata, connect: Callable[[str, str], None]) -> None:
         """``connect`` receives a member that is not connected, and the address at which another node has found it."""

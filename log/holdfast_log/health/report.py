@@ -30,7 +30,7 @@ class DiskPhase(IntEnum):
 
 
 class DiskReport(msgspec.Struct, frozen=True):
-    """The defaults stand for a peer that has reported nothing, such as a node of an earlier release."""
+    """The defaults stand for a peer that has reported nothing yet."""
 
     phase: DiskPhase = DiskPhase.HEALTHY
     sync_ms: int = 0

@@ -8,6 +8,7 @@ from __future__ import annotations
 import msgspec
 
 from holdfast_log.types import LogError, server_of
+from holdfast_proto.version import PEER_VERSION_MIN, VERSION, describe_old_release
 
 FABRIC_PROTOCOL = 1
 
@@ -30,34 +31,18 @@ class Hello(msgspec.Struct, frozen=True):
     protocol: int = FABRIC_PROTOCOL
     links: bool = False
     """True if the connection carries LinkMessages, False if it carries the messages of Raft groups."""
-    checksums: bool = False
-    """Whether the sender supports checksums after the handshake. They are used if both sides do; earlier releases
-    don't.
-    """
     format: int = 0
     """The newest format of entries that the sender's consumers read, see `NetworkTransport.format`."""
     replaces: tuple[str, ...] = ()
     """The clusters that the sender's cluster was recovered from. Their members must stop."""
     generation: int = 0
     """When the sender's cluster was last restored from a backup, in ms; 0 if it never was. See `succession`."""
-    fragments: bool = False
-    """Whether the sender can receive large payloads in `fragments`. All peers can, but those of format 4 still ask."""
     partitions: int = 0
-    """The sender's number of partitions, which a later generation may have changed; 0 from earlier releases."""
+    """The sender's number of partitions, which a later generation may have changed."""
     dialled: str = ""
-    """The node that the sender means to reach; empty in a reply, and from earlier releases. If another node has taken
-    over that address, it must refuse, or the connection would replace the one that it already has with the sender.
+    """The node that the sender means to reach; empty in a reply. If another node has taken over that address, it must
+    refuse, or the connection would replace the one that it already has with the sender.
     """
-    space_reports: bool = False
-    """Whether the sender can receive a `SpaceReport`; earlier releases can't."""
-    disk_reports: bool = False
-    """Whether the sender can receive a `DiskMessage`; earlier releases can't."""
-    standing_first: bool = False
-    """Whether the sender's `Standing` precedes its votes and acknowledgements. All peers' do, but 0.6.0 still asks."""
-    node_heartbeats: bool = False
-    """Whether the sender can receive a `NodeHeartbeat`; earlier releases can't."""
-    pieces: bool = False
-    """Whether the sender can receive a Batch in pieces over gRPC; earlier releases can't."""
 
 
 def split_starts(boot: bytes) -> list[bytes]:
@@ -107,11 +92,12 @@ def check_generation(own: Hello, theirs: Hello) -> None:
         )
 
 
-def outdated_release(node: str, format_min: int) -> str:
-    """Return the refusal of a peer that can't read entries of ``format_min``."""
-    return (
-        f"node {node!r} runs a release from before data format {format_min}, which is too old for a rolling upgrade; "
-        "stop all nodes, install the new release on each, and start them again with their data directories"
+def outdated_release(node: str) -> str:
+    """Return the refusal of a peer whose release is too old for a rolling upgrade."""
+    return describe_old_release(
+        f"node {node!r}",
+        f"put that release back on the upgraded nodes and upgrade all nodes to {PEER_VERSION_MIN} first, or stop all "
+        f"nodes and start them on {VERSION} with their data directories",
     )
 
 

@@ -124,7 +124,7 @@ class GrpcTransport(NetworkTransport):
         async with self._channel(peer, address, await _resolved_target(address)) as channel:
             call = fabric_pb2_grpc.FabricStub(channel).Connect()
             try:
-                await self._greet(peer, _GrpcBatchStream(call))
+                await self._greet(peer, _GrpcBatchStream(call, self._options))
                 if call.done() and (code := await call.code()) is not grpc.StatusCode.OK:
                     raise ConnectionError(await call.details() or code.name)
             except grpc.aio.AioRpcError as error:
@@ -144,16 +144,16 @@ class GrpcTransport(NetworkTransport):
 
     async def _serve(self, context: Any) -> None:
         names = peer_names(context.auth_context()) if self._tls is not None else None
-        await self._accept(_GrpcBatchStream(context), names)
+        await self._accept(_GrpcBatchStream(context, self._options), names)
 
 
 class _GrpcBatchStream:
     """Implements `BatchStream` over either end of a gRPC stream."""
 
-    def __init__(self, stream: Any) -> None:
+    def __init__(self, stream: Any, options: TransportOptions) -> None:
         self.arrived = 0
         self._checked = False
-        self._joined_bytes_max = 0  # It is 0 unless both sides use pieces.
+        self._joined_bytes_max = options.queue_bytes_max + MIB
         self._stream = stream
         self._waiting: fabric_pb2.Batch | None = None
 
@@ -188,9 +188,6 @@ class _GrpcBatchStream:
     def check(self) -> None:
         self._checked = True
 
-    def use_pieces(self, bytes_max: int) -> None:
-        self._joined_bytes_max = bytes_max
-
     @property
     def ready(self) -> bool:
         return self._waiting is None
@@ -204,7 +201,7 @@ class _GrpcBatchStream:
     async def written(self) -> None:
         if (batch := self._waiting) is None:
             return
-        if self._joined_bytes_max and len(content := batch.SerializeToString()) > PIECE_BYTES:
+        if len(content := batch.SerializeToString()) > PIECE_BYTES:
             for start in range(0, len(content), PIECE_BYTES):
                 end = start + PIECE_BYTES
                 await self._stream.write(fabric_pb2.Batch(piece=content[start:end], more_pieces=end < len(content)))

@@ -222,9 +222,7 @@ class MemoryTransport:
 
     def __init__(self, network: MemoryNetwork, cluster: str, node: str) -> None:
         self.node = node
-        self.hello = Hello(
-            cluster, node, b"", space_reports=True, disk_reports=True, standing_first=True, node_heartbeats=True
-        )
+        self.hello = Hello(cluster, node, b"")
         self.peers: dict[str, str] = {}
         self.events: TransportEvents | None = None
         self.refusal = ""

@@ -245,7 +245,7 @@ class SimulatedNode:
         if settings.nodes == 1:
             return None
         inner = self._network.transport(CLUSTER, self.name)
-        inner.hello = replace(inner.hello, format=self.format, node_heartbeats=self.format == FORMAT_VERSION)
+        inner.hello = replace(inner.hello, format=self.format)
         transport = ProcessTransport(inner, process, self._on_sent)
         for number in range(settings.nodes):
             if number != self.number:

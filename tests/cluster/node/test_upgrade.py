@@ -1,20 +1,29 @@
 """Which nodes the finish of an upgrade waits for, and how they learn of it."""
 
+import asyncio
 import re
 from types import SimpleNamespace
 
+import grpc
+import httpx
 import pytest
 
+from holdfast_cluster.admin.cluster.node_status import STATUS_OF_NODE
 from holdfast_cluster.admin.cluster.upgrade import UNKNOWN_MEMBERS, other_members
 from holdfast_cluster.admin.cluster.upgrade_wording import describe, missing_members
+from holdfast_cluster.admin.node_requests import NodeRequests
 from holdfast_cluster.core.coordination.metadata import Addresses, ClusterView, NodeRow, NodeState
 from holdfast_cluster.core.routing.messages import Deployed
+from holdfast_log.network.hello import outdated_release
+from holdfast_log.network.transport_network import NetworkTransport
 from holdfast_partition_processor.leader.maintenance.upgrade_keeper import UpgradeState
 from holdfast_partition_processor.machine.deployments import read_catalog_rows
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.cluster.upgrade import Laggards, UpgradePhase, offline_format
 from holdfast_partition_processor.model.command import FORMAT_VERSION, PEER_FORMAT_MIN
 from holdfast_partition_processor.tables.memory_store import MemoryStorage
+from holdfast_proto import admin_pb2 as pb
+from holdfast_proto import admin_pb2_grpc
 from holdfast_proto.version import PREVIOUS_VERSION
 from tests.cluster.node.local_nodes import LocalNodes
 from tests.waiting import until
@@ -73,3 +82,59 @@ async def test_each_node_of_a_new_cluster_has_the_new_format_and_refuses_the_pre
         await until(lambda: all(node.core.deployments.format == FORMAT_VERSION for node in nodes))
         await until(lambda: {each.format for node in nodes for each in node.processors.values()} == {FORMAT_VERSION})
         assert {node.base.fabric.transport.peer_format_min for node in nodes} == {FORMAT_VERSION}
+
+
+class Releases:
+    """Makes nodes announce the previous format, and report a release when they are asked."""
+
+    def __init__(self, monkeypatch):
+        self.of_node = {}
+        self.may_answer = asyncio.Event()
+        start, run = NetworkTransport.start, NodeRequests._run
+
+        def start_as_earlier(transport, *arguments):
+            if transport.node in self.of_node and transport.format:
+                transport.format = PEER_FORMAT_MIN
+            start(transport, *arguments)
+
+        async def run_as_earlier(requests, question):
+            if question.method != STATUS_OF_NODE.name or not (release := self.of_node.get(requests._links.node)):
+                return await run(requests, question)
+            await self.may_answer.wait()
+            return pb.StatusResponse(version=release).SerializeToString()
+
+        monkeypatch.setattr(NetworkTransport, "start", start_as_earlier)
+        monkeypatch.setattr(NodeRequests, "_run", run_as_earlier)
+
+
+async def readiness(cluster, name):
+    async with httpx.AsyncClient(trust_env=False) as client:
+        return (await client.get(f"http://127.0.0.1:{cluster.ports[name] + 2}/ready")).json()
+
+
+async def test_a_node_among_outdated_ones_says_so_and_is_never_ready(tmp_path, monkeypatch):
+    releases = Releases(monkeypatch)
+    releases.of_node = {"node-1": "0.9.0", "node-3": "0.8.0"}
+    async with LocalNodes(tmp_path, 3) as cluster:
+        cluster.start()
+        _, new, _ = await cluster.ready()
+        await until(lambda: len(new.core.metadata.view.nodes) == 3 and new.log.group(0).recovered)
+        assert (new.router.wants_clients, new.status.readiness()[0]) == (True, False), "nobody has answered yet"
+        releases.may_answer.set()
+        await until(lambda: len(new.core.outdated_peers) == 2 and not new.router.wants_clients)
+        refusals = {name: outdated_release(name) for name in releases.of_node}
+        found = await readiness(cluster, "node-2")
+        assert (found["status"], set(refusals.values()) - set(found["problems"])) == ("not ready", set())
+        assert (list(new.log.peers()), new.base.fabric.links.connected) == ([], set())
+        async with grpc.aio.insecure_channel(cluster.grpc("node-2")) as channel:
+            request = pb.GetStatusRequest(with_findings=True, with_all_troubles=True)
+            status = await admin_pb2_grpc.AdminStub(channel).GetStatus(request)
+        down = [each for each in status.troubles if each.kind == pb.Trouble.NODE_DOWN]
+        assert {each.subject: each.summary for each in down} == refusals
+        assert {(each.severity, "cluster remove" in each.remedy) for each in down} == {(pb.Finding.ERROR, False)}
+
+        await cluster.stop("node-1")
+        releases.of_node["node-1"] = PREVIOUS_VERSION
+        cluster.start("node-1")
+        await until(lambda: new.status.readiness()[0] and not new.status.write_problems())
+        assert list(new.core.outdated_peers) == ["node-3"], "a majority is ready beside one outdated node"

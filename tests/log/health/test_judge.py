@@ -91,7 +91,7 @@ def test_an_operation_that_does_not_end_stalls_and_then_hangs(
     assert not judge.is_bad
     waiting(judge, CHECK_SECONDS, part, FAST, DiskReport())
     assert judge.should_yield_to(FAST)
-    assert judge.should_yield_to(DiskReport()), "a node of an earlier release can take over from a stalled one"
+    assert judge.should_yield_to(DiskReport()), "a node that has not reported yet can take over from a stalled one"
     assert judge.hung_parts() == []
     waiting(judge, hung - stalled, part, FAST, DiskReport())
     assert (judge.phase, judge.hung_parts()) == (HUNG, [part])

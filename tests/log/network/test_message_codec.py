@@ -128,9 +128,15 @@ def test_message_size_includes_payloads_and_bulk_messages_are_identified() -> No
 
 
 def test_a_hello_round_trips() -> None:
-    hello = Hello("cluster", "node", b"0123456789abcdef", "host:1", b"boot", 3, standing_first=True)
+    hello = Hello("cluster", "node", b"0123456789abcdef", "host:1", b"boot", 3)
     assert decode_hello(fabric_pb2.Batch(hello=encode_hello(hello))) == hello
     assert decode_hello(fabric_pb2.Batch()) == Hello("", "", b"", "", b"", 0)
+
+
+def test_a_hello_announces_each_feature_that_the_previous_release_asks_for() -> None:
+    sent = encode_hello(Hello("cluster", "node", b"disk"))
+    flags = ("checksums", "fragments", "space_reports", "disk_reports", "standing_first", "node_heartbeats", "pieces")
+    assert [flag for flag in flags if not getattr(sent, flag)] == []
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ import random
 import socket
 from collections.abc import AsyncIterator, Callable, Sequence
 
+import google_crc32c
 import grpc
 import pytest
 from msgspec.structs import replace
@@ -15,7 +16,8 @@ from msgspec.structs import replace
 from benchmarks.harness.processes import free_ports
 from holdfast_log import Entry, EntryKind
 from holdfast_log.network.arrival import STILL_POLLS_MAX
-from holdfast_log.network.hello import Hello
+from holdfast_log.network.hello import Hello, outdated_release
+from holdfast_log.network.message_codec import encode_batch
 from holdfast_log.network.messages import Parcel
 from holdfast_log.network.transport import AddressSource, Transport, TransportOptions
 from holdfast_log.network.transport_grpc import GrpcTransport
@@ -350,13 +352,18 @@ async def test_garbage_after_the_hello_closes_only_that_connection(grpc_net: Net
     _, at_m = await grpc_net.node("m")
     garbage = fabric_pb2.Batch(messages=[fabric_pb2.GroupMessage(group=3)])
     with pytest.raises(grpc.aio.AioRpcError) as refused:
-        await exchange(grpc_net, fabric_pb2.Batch(hello=HELLO), garbage)
+        await exchange(grpc_net, fabric_pb2.Batch(hello=HELLO), sealed(garbage))
     assert "a kind that this release does not know" in (refused.value.details() or "")
     await until(lambda: at_m.calls == ["connected a", "disconnected a"])
     a, at_a = await grpc_net.node("a")
     await until(connected((at_a, 1)))
     a.send("m", [beat("a", "m", 1)])
     await until(lambda: len(at_m.parcels) == 1)
+
+
+def sealed(batch: fabric_pb2.Batch) -> fabric_pb2.Batch:
+    content = batch.SerializeToString()
+    return fabric_pb2.Batch(sealed=content, checksum=google_crc32c.value(content))
 
 
 async def exchange(net: Net, *batches: fabric_pb2.Batch | None) -> None:
@@ -384,7 +391,7 @@ async def test_a_node_that_dials_again_replaces_its_old_connection(grpc_net: Net
             await call.read()
             await until(connected((at_m, number)))
         assert at_m.calls == ["connected a", "disconnected a", "connected a"]
-        await call.write(fabric_pb2.Batch(messages=[fabric_pb2.GroupMessage(heartbeat=fabric_pb2.Heartbeat())]))
+        await call.write(sealed(encode_batch([beat("a", "m", 1)])))
         await until(lambda: len(at_m.parcels) == 1)
 
 
@@ -437,15 +444,32 @@ async def test_dialling_an_address_that_another_node_has_taken_over_ends_no_conn
     assert at_b.calls == ["connected a"]
 
 
-@pytest.mark.parametrize("announced", [True, False])
-async def test_only_a_peer_that_has_announced_pieces_gets_them(grpc_net: Net, announced: bool) -> None:
+@pytest.mark.parametrize("old_name", ["a", "z"], ids=["it dials", "it is dialled"])
+async def test_a_refused_process_stays_out_until_its_node_restarts(
+    real_net: Net, old_name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    m, at_m = await real_net.node("m")
+    m.format = 1
+    old, _ = await real_net.node(old_name)
+    await until(connected((at_m, 1)))
+    m.refuse_process(first := m.peers[old_name])
+    await asyncio.sleep(3 * OPTIONS.redial_seconds_max)
+    assert (m.outdated, m.peers, len(at_m.hellos)) == ({old_name: outdated_release(old_name)}, {}, 1)
+    logged = [each for each in caplog.messages if "runs a release" in each and not each.startswith("node m at ")]
+    assert logged == [outdated_release(old_name)]
+    old._hello = replace(old._hello, boot=b"restarted")
+    await until(connected((at_m, 2)))
+    m.refuse_process(first)
+    assert (m.outdated, list(m.peers)) == ({}, [old_name])
+
+
+async def test_a_large_message_travels_in_pieces(grpc_net: Net) -> None:
     b, at_b = await grpc_net.node("b")
-    b._hello = replace(b._hello, pieces=announced)
     a, at_a = await grpc_net.node("a")
     await until(connected((at_a, 1), (at_b, 1)))
     a.send("b", [entries("a", "b", 1_000_000)])
     await until(lambda: at_b.parcels)
-    assert (b._connections["a"]._stream.arrived > 15) == announced
+    assert b._connections["a"]._stream.arrived > 15
 
 
 async def test_a_peer_is_a_slow_sender_only_while_parts_of_its_message_keep_arriving(real_net: Net) -> None:

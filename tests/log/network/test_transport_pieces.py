@@ -6,6 +6,7 @@ from collections import deque
 import pytest
 
 from holdfast_log.network.message_codec import BadMessage
+from holdfast_log.network.transport import MIB, TransportOptions
 from holdfast_log.network.transport_grpc import PIECE_BYTES, _GrpcBatchStream
 from holdfast_proto.fabric_pb2 import Batch, Fragment
 
@@ -20,9 +21,8 @@ class Loop(deque):
         return self.popleft() if self else None
 
 
-async def written(size, *, bytes_max=10 * PIECE_BYTES, checked=False):
-    stream = _GrpcBatchStream(wire := Loop())
-    stream.use_pieces(bytes_max)
+async def written(size, *, checked=False):
+    stream = _GrpcBatchStream(wire := Loop(), TransportOptions(queue_bytes_max=MIB))
     if checked:
         stream.check()
     stream.write(batch := Batch(fragment=Fragment(content=random.Random(size).randbytes(size))))
@@ -40,7 +40,7 @@ async def test_a_batch_of_any_size_arrives_whole_and_shows_its_progress(checked)
 
 
 async def test_pieces_beyond_the_limit_are_refused():
-    stream, _, _ = await written(3 * PIECE_BYTES, bytes_max=2 * PIECE_BYTES)
+    stream, _, _ = await written(2 * MIB)
     with pytest.raises(BadMessage, match="exceeds"):
         await stream.read()
 

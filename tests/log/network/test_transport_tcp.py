@@ -1,4 +1,4 @@
-"""The TCP transport's framing, with invalid input, arbitrary fragmentation, corruption and the previous release."""
+"""The TCP transport's framing, with invalid input, arbitrary fragmentation, corruption and earlier releases."""
 
 from __future__ import annotations
 
@@ -9,9 +9,11 @@ import struct
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
+import google_crc32c
 import pytest
 
 from holdfast_log import Entry, EntryKind
+from holdfast_log.network.hello import outdated_release
 from holdfast_log.network.message_codec import BadMessage, encode_batch
 from holdfast_log.network.messages import Parcel
 from holdfast_log.network.transport import TransportOptions
@@ -43,6 +45,21 @@ async def net() -> AsyncIterator[Net]:
 def frame(batch: fabric_pb2.Batch) -> bytes:
     content = batch.SerializeToString()
     return struct.pack("<I", len(content)) + content
+
+
+async def shake_hands(
+    reader: asyncio.StreamReader, hello: fabric_pb2.Hello
+) -> tuple[bytes, Callable[[fabric_pb2.Batch], bytes]]:
+    """Read the peer's Hello. Return the frame of ``hello``, and a function that frames the later Batches."""
+    own = frame(fabric_pb2.Batch(hello=hello))
+    (length,) = struct.unpack("<I", await reader.readexactly(4))
+    seed = google_crc32c.value(own[4:]) ^ google_crc32c.value(await reader.readexactly(length))
+
+    def checked(batch: fabric_pb2.Batch) -> bytes:
+        content = batch.SerializeToString()
+        return struct.pack("<II", len(content) + 4, google_crc32c.extend(seed, content)) + content
+
+    return own, checked
 
 
 async def raw_client(net: Net, *pieces: bytes) -> list[fabric_pb2.Batch]:
@@ -113,8 +130,13 @@ async def test_a_connection_without_a_hello_is_closed(net: Net) -> None:
 async def test_garbage_after_the_hello_closes_the_connection(net: Net) -> None:
     _, at_m = await net.node("m")
     unknown = fabric_pb2.Batch(messages=[fabric_pb2.GroupMessage(group=3)])
-    replies = await raw_client(net, frame(fabric_pb2.Batch(hello=HELLO)), frame(unknown))
-    assert "a kind that this release does not know" in replies[-1].refusal
+    host, _, port = net._addresses["m"].rpartition(":")
+    reader, writer = await asyncio.open_connection(host, int(port))
+    writer.write(frame(fabric_pb2.Batch(hello=HELLO)))
+    _, checked = await shake_hands(reader, HELLO)
+    writer.write(checked(unknown))
+    assert b"a kind that this release does not know" in await reader.read()
+    writer.close()
     await until(lambda: at_m.calls == ["connected a", "disconnected a"])
 
 
@@ -125,7 +147,8 @@ async def test_a_large_frame_may_arrive_together_with_the_hello(net: Net) -> Non
     async def leader(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         hello = fabric_pb2.Hello(protocol=1, cluster="c", node="b", incarnation=b"disk")
         backlog = encode_batch([entries("b", "a", 1 << 20)])
-        writer.write(frame(fabric_pb2.Batch(hello=hello)) + frame(backlog))
+        own, checked = await shake_hands(reader, hello)
+        writer.write(own + checked(backlog))
         await asyncio.sleep(60)
 
     server = await asyncio.start_server(leader, "127.0.0.1", 0)
@@ -139,11 +162,12 @@ async def test_a_node_that_dials_again_replaces_its_old_connection(net: Net) -> 
     _, at_m = await net.node("m")
     host, _, port = net._addresses["m"].rpartition(":")
     for number in (1, 2):
-        _, writer = await asyncio.open_connection(host, int(port))
+        reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(frame(fabric_pb2.Batch(hello=HELLO)))
         await until(connected((at_m, number)))
     assert at_m.calls == ["connected a", "disconnected a", "connected a"]
-    writer.write(frame(fabric_pb2.Batch(messages=[fabric_pb2.GroupMessage(heartbeat=fabric_pb2.Heartbeat())])))
+    _, checked = await shake_hands(reader, HELLO)
+    writer.write(checked(encode_batch([beat("a", "m", 1)])))
     await until(lambda: len(at_m.parcels) == 1)
 
 
@@ -151,10 +175,10 @@ async def test_a_slowly_arriving_message_does_not_count_as_silence(net: Net) -> 
     """Otherwise a large body would never get through a slow network."""
     _, at_m = await net.node("m", options=TransportOptions(silence_seconds_max=0.4))
     host, _, port = net._addresses["m"].rpartition(":")
-    _, writer = await asyncio.open_connection(host, int(port))
+    reader, writer = await asyncio.open_connection(host, int(port))
     writer.write(frame(fabric_pb2.Batch(hello=HELLO)))
-    await until(connected((at_m, 1)))
-    large = frame(encode_batch([entries("a", "m", 100_000)]))
+    _, checked = await shake_hands(reader, HELLO)
+    large = checked(encode_batch([entries("a", "m", 100_000)]))
     for start in range(0, len(large), 4_000):
         writer.write(large[start : start + 4_000])
         await asyncio.sleep(0.05)
@@ -402,57 +426,14 @@ async def test_a_corrupted_hello_is_detected_at_the_first_message(net: Net) -> N
     assert (at_m.parcels, at_m.hellos[1].incarnation) == ([], b"disk of a")
 
 
-# The exact bytes that the release without checksums sends.
-RELEASED_HELLO = b'3\0\0\0\n1\x08\x01\x12\x01c\x1a\x01a"\x100123456789abcdef*\x0b127.0.0.1:12\x088 bytes!'
-RELEASED_APPEND = (
-    b'\x1c\0\0\0\x12\x1a\x08\x03\x10\x07:\x14\x08\x04\x10\x06\x18\x04"\x06\x08\x07\x10\x01\x18\x01*\x04paid'
-)
-
-
-async def test_a_node_without_checksums_can_dial_this_release(net: Net) -> None:
-    m, at_m = await net.node("m")
-    host, _, port = net._addresses["m"].rpartition(":")
-    reader, writer = await asyncio.open_connection(host, int(port))
-    writer.write(RELEASED_HELLO + RELEASED_APPEND)
-    await until(lambda: len(at_m.parcels) == 1)
-    (append,) = at_m.parcels
-    assert append == Parcel(3, Append("a", "m", 7, 4, 6, (Entry(7, 5, EntryKind.NORMAL, b"paid"),), 4))
-    m.send("a", [beat("m", "a", 5)])
-    (length,) = struct.unpack("<I", await reader.readexactly(4))
-    assert fabric_pb2.Batch.FromString(await reader.readexactly(length)).hello.node == "m"
-    plain = frame(encode_batch([beat("m", "a", 5)]))
-    assert await reader.readexactly(len(plain)) == plain
-    writer.close()
-
-
-async def test_this_release_can_dial_a_node_without_checksums(net: Net) -> None:
-    a, at_a = await net.node("A")
-    received = bytearray()
-
-    async def released(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        (length,) = struct.unpack("<I", await reader.readexactly(4))
-        await reader.readexactly(length)
-        writer.write(RELEASED_HELLO + RELEASED_APPEND)
-        while data := await reader.read(1 << 16):
-            received.extend(data)
-
-    server = await asyncio.start_server(released, "127.0.0.1", 0)
-    a.connect("a", f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
-    await until(lambda: len(at_a.parcels) == 1)
-    a.send("a", [beat("A", "a", 5)])
-    await until(lambda: bytes(received) == frame(encode_batch([beat("A", "a", 5)])))
-    server.close()
-
-
 async def test_an_outdated_peer_and_its_link_are_refused_until_it_is_upgraded(net: Net) -> None:
     m, at_m = await net.node("m")
-    m.peer_format_min = 3
+    m.peer_format_min, m.format = 3, 4
     links, at_links = m.for_links(), RecordingEvents()
     links.start(at_links, b"disk")
 
     async def greet(**fields: Any) -> fabric_pb2.Batch:
-        hello = fabric_pb2.Hello(**fields)
-        hello.MergeFrom(HELLO)
+        hello = fabric_pb2.Hello(protocol=1, cluster="c", node="a", incarnation=b"disk", **fields)
         reader, writer = await asyncio.open_connection("127.0.0.1", int(m.address.rpartition(":")[2]))
         try:
             writer.write(frame(fabric_pb2.Batch(hello=hello)))
@@ -461,8 +442,7 @@ async def test_an_outdated_peer_and_its_link_are_refused_until_it_is_upgraded(ne
         finally:
             writer.close()
 
-    assert "stop all nodes" in (await greet(format=2)).refusal
-    assert "stop all nodes" in (await greet(links=True)).refusal
+    assert (await greet(format=2)).refusal == (await greet(links=True)).refusal == outdated_release("a")
     assert at_m.calls == at_links.calls == []
     assert (await greet(format=3)).HasField("hello")
     assert (await greet(links=True)).HasField("hello")

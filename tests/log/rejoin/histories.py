@@ -22,7 +22,6 @@ from itertools import combinations, permutations, product
 from typing import NamedTuple
 from unittest.mock import patch
 
-from holdfast_log import LogNode
 from holdfast_log.node.replica import Replica
 from holdfast_log.raft.membership import Configuration, MembershipRefused
 from holdfast_log.rejoin.trust import GRACE_TICKS
@@ -67,8 +66,6 @@ class History(NamedTuple):
     change: Change
     absence: Absence
     contacts: tuple[tuple[str, str], ...]
-    not_upgraded: tuple[str, ...]
-    """The nodes that run the previous release."""
 
     @property
     def is_possible(self) -> bool:
@@ -81,9 +78,9 @@ class History(NamedTuple):
         return self.disk is Disk.LATE_COPY
 
 
-def all_histories(not_upgraded: Iterable[tuple[str, ...]] = ((),)) -> list[History]:
+def all_histories() -> list[History]:
     joiners = ((), (VICTIM,), (LEADER,), (WITNESS,), (LEADER, VICTIM))
-    rows = product((2, 3, 5), joiners, Disk, (False, True), Change, Absence, permutations(LINKS), not_upgraded)
+    rows = product((2, 3, 5), joiners, Disk, (False, True), Change, Absence, permutations(LINKS))
     return [history for history in map(History._make, rows) if history.is_possible]
 
 
@@ -97,17 +94,17 @@ def covering(histories: list[History], dimensions: int) -> Iterator[History]:
             yield history
 
 
-def failures(histories: Iterable[History], previous: type[LogNode] | None = None) -> Iterator[tuple[History, str]]:
-    """Run the histories, and yield each that fails with the reason. ``previous`` is the previous release's node."""
+def failures(histories: Iterable[History]) -> Iterator[tuple[History, str]]:
+    """Run the histories, and yield each that fails with the reason."""
     for history in histories:
         try:
-            Run(history, previous).play()
+            Run(history).play()
         except AssertionError as error:
             yield history, str(error)
 
 
 class Run:
-    def __init__(self, history: History, previous: type[LogNode] | None) -> None:
+    def __init__(self, history: History) -> None:
         self._history = history
         self._voters = set(VOTERS[: history.voters])
         self._learners = ({WITNESS, LEARNER} if history.change is Change.WITH_LEARNER else {WITNESS}) - self._voters
@@ -116,9 +113,6 @@ class Run:
         self._sides = {LEADER: minority, VICTIM: {VICTIM}, WITNESS: members - minority - {VICTIM}}
         self._founders = {f"former-{name}" if name in history.joiners else name for name in self._voters}
         self._cluster = Cluster(sorted(self._founders), start=False)
-        for name in history.not_upgraded:
-            assert previous is not None
-            self._cluster.not_upgraded[name] = previous
         self._replacement = SimulatedDisk()
         self._acknowledged: set[bytes] = set()
         self._stale_readers: list[str] = []

@@ -29,6 +29,7 @@ def observations(
     replace_after_ms: int,
     seen_by: Mapping[str, str],
     joining: Sequence[str] = (),
+    outdated: Mapping[str, str] = {},
     is_alone: bool = False,
 ) -> list[Observation]:
     """Return what there is to say about nodes and partitions.
@@ -37,12 +38,13 @@ def observations(
         replace_after_ms: How long a node must be silent before its replicas are rebuilt on other nodes.
         seen_by: For each node that is not connected to the controller, a node that it is connected to.
         joining: The nodes that are connected but are not members yet.
+        outdated: The refusal of each node that runs too old a release.
         is_alone: Whether this is a single node, which serves requests before it has elected itself as the coordinator.
     """
     removed = {node.name for node in status.nodes if node.state == pb.ClusterNode.REMOVED}
     return [
         *_coordination(status, is_alone),
-        *(each for node in status.nodes for each in _node(status, node, now_ms, replace_after_ms)),
+        *(each for node in status.nodes for each in _node(status, node, now_ms, replace_after_ms, outdated)),
         *(_disconnected_from_controller(status, node, by) for node, by in seen_by.items() if node not in removed),
         *(
             _trouble(pb.Trouble.NODE_DISCONNECTED, f"{node} is connected but has not joined yet", node)
@@ -100,13 +102,17 @@ def _disconnected_from_controller(status: pb.ClusterStatus, node: str, seen_by: 
     return _trouble(pb.Trouble.NODE_DISCONNECTED, what, node)
 
 
-def _node(status: pb.ClusterStatus, node: pb.ClusterNode, now_ms: int, replace_after_ms: int) -> Iterator[Observation]:
+def _node(
+    status: pb.ClusterStatus, node: pb.ClusterNode, now_ms: int, replace_after_ms: int, outdated: Mapping[str, str]
+) -> Iterator[Observation]:
     hosted = [
         partition for partition in status.partitions if any(each.node == node.name for each in partition.replicas)
     ]
     if node.state == pb.ClusterNode.REMOVED:
         return
-    if is_expected(node):
+    if why := outdated.get(node.name):
+        yield pb.Trouble(kind=pb.Trouble.NODE_DOWN, circumstance=pb.Trouble.OLD_RELEASE, subject=node.name, reason=why)
+    elif is_expected(node):
         yield f"{node.name} may join: it has not been up yet"
     elif not (node.alive or node.admin_address) and _is_reached(node, hosted):
         yield f"{node.name} is starting"

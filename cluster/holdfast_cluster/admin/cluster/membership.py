@@ -113,6 +113,7 @@ class ClusterAdmin:
             replace_after_ms=self._replace_after_ms,
             seen_by=seen_by,
             joining=metadata.joining,
+            outdated=self._node.outdated_peers,
             is_alone=self._node.router.alone,
         )
         status.findings.extend(pb.Finding(message=each) for each in found if isinstance(each, str))

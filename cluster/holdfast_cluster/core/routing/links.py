@@ -31,6 +31,7 @@ class Channel(IntEnum):
     ADMINISTRATION = 3
     WORKERS = 4
     ADDRESSES = 5
+    RELEASES = 6
 
 
 class LinkReceiver(Protocol):

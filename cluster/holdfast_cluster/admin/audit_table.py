@@ -22,7 +22,7 @@ import msgspec
 
 from holdfast_cluster.admin.commands import submit_command
 from holdfast_cluster.admin.node_methods import NOTHING, NodeMethod, as_msgpack
-from holdfast_cluster.core.routing.admin_error import AdminError, Refused
+from holdfast_cluster.core.routing.admin_error import AdminError
 from holdfast_cluster.core.routing.router import Router
 from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.runtime.files import write_file
@@ -175,11 +175,10 @@ class AuditTable:
                 await asyncio.sleep(RETRY_SECONDS)
 
     def _report(self, error: Exception) -> None:
-        """Log why the table can't be written, once for each outage. During an upgrade this is expected."""
+        """Log why the table can't be written, once for each outage."""
         if not self._is_failing:
-            level = logging.INFO if isinstance(error, Refused) else logging.WARNING
             traceback = None if isinstance(error, AdminError) else error
-            logger.log(level, "audit records wait on this node until they can be stored: %s", error, exc_info=traceback)
+            logger.warning("audit records wait on this node until they can be stored: %s", error, exc_info=traceback)
 
     async def _store(self, records: tuple[AuditRecord, ...]) -> None:
         router = self._router

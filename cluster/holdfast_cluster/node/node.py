@@ -140,14 +140,16 @@ class Node:
         write_troubles = WriteTroubles(base.log, logs, core.processors.values())
         base.troubles.add(lambda: write_troubles.find(with_logs=not admin.founding.reason))
         base.troubles.add(partial(_stopped_partitions, core))
-        self._releases = None if base.fabric is None or core.others is None else PeerReleases(base.fabric, core.others)
+        self._changed = asyncio.Event()  # set when the leaders may have changed, or the node has failed
+        self._releases: PeerReleases | None = None
+        if base.fabric is not None and core.others is not None:
+            self._releases = PeerReleases(base.fabric, core.others, on_supported=self._changed.set)
         self.status = _build_status(base, core, collectors, admin.founding, self._releases)
         self._listeners = Listeners(
             base, core, ingress=self.ingress, administration=admin, public_logs=logs, status=self.status, layout=layout
         )
         self._add_metrics(collectors)
         self._watch: asyncio.Task[None] | None = None
-        self._changed = asyncio.Event()  # set when the leaders may have changed, or the node has failed
         core.router.refreshed.subscribe(self._changed.set)
         base.fatal.add_done_callback(lambda _: self._changed.set())
 
@@ -298,7 +300,7 @@ class Node:
             self._reconciler.start()
         if (sharing := self._listeners.session_sharing) is not None:
             sharing.start()
-        while not all(self.router.is_led(each) or self._has_failed(each) for each in range(self.router.partitions)):
+        while not self._has_started():
             if self.fatal.done():
                 raise self.fatal.result()
             self._changed.clear()
@@ -316,6 +318,11 @@ class Node:
                 ready = self.router.wants_clients
                 await self.grpc.set_ready(ready)
             await self._changed.wait()
+
+    def _has_started(self) -> bool:
+        if self._releases is not None and self._releases.is_in_doubt:
+            return False
+        return all(self.router.is_led(each) or self._has_failed(each) for each in range(self.router.partitions))
 
     def _has_failed(self, partition: int) -> bool:
         processor = self.processors.get(partition)

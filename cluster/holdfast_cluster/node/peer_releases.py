@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from holdfast_cluster.admin.cluster.node_status import STATUS_OF_NODE
 from holdfast_cluster.admin.node_requests import NodeRequests
@@ -21,14 +21,16 @@ from holdfast_proto.version import PEER_VERSION_MIN
 
 logger = logging.getLogger(__name__)
 
-RETRY_SECONDS = 0.05
+RETRY_SECONDS = 0.02
 """The pause while a peer has only one of its two connections, or has failed to answer."""
 
 
 class PeerReleases:
     """Implements `LinkReceiver`, only to learn of connections."""
 
-    def __init__(self, fabric: Fabric, others: NodeRequests) -> None:
+    def __init__(self, fabric: Fabric, others: NodeRequests, on_supported: Callable[[], None]) -> None:
+        """``on_supported`` is called when `is_in_doubt` may have become false."""
+        self._on_supported = on_supported
         self._transport = fabric.transport
         self._others = others
         self._checks: dict[str, asyncio.Task[None]] = {}
@@ -37,9 +39,15 @@ class PeerReleases:
 
     @property
     def is_in_doubt(self) -> bool:
-        """Whether all other servers may yet be refused. Readiness waits, so that a rolling upgrade can't go on."""
+        """Whether this node has met other servers, and knows of none that it works with.
+
+        It must not report that it is ready or has started then, or a rolling upgrade would go on to the next node.
+        """
         transport = self._transport
-        return not self._has_met_supported and any(each.format < transport.format for each in transport.peers.values())
+        if self._has_met_supported or transport.peer_format_min == transport.format:
+            return False
+        met = {*self._checks, *transport.peers, *transport.outdated}
+        return any(server_of(each) != server_of(transport.node) for each in met)
 
     def close(self) -> None:
         for check in self._checks.values():
@@ -69,6 +77,7 @@ class PeerReleases:
             transport.refuse_process(peer)
         elif server_of(node) != server_of(transport.node):
             self._has_met_supported = True
+            self._on_supported()
 
     async def _runs_supported_release(self, node: str) -> bool:
         status = await self._others.call(node, STATUS_OF_NODE, None)

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from holdfast import Context, Endpoint, Event, Limit, ObjectContext, Service, TerminalError, VirtualObject
-from holdfast_cluster.admin.erasure import deletion, rpcs, staying, steps, survey
+from holdfast_cluster.admin.erasure import deletion, rpcs, staying, survey
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.cluster.release import OWNERS_FORMAT
 from holdfast_partition_processor.model.command import FORMAT_VERSION
@@ -193,14 +193,12 @@ async def test_an_event_stays_if_a_namesake_in_another_scope_may_need_it(live):
     assert ("noted" in named, len(await live.sql("SELECT name FROM events"))) == (True, 2)
 
 
-async def test_it_names_what_it_cannot_search_until_the_format_is_raised_and_raises_that_itself(live, monkeypatch):
-    with monkeypatch.context() as mixed:
-        mixed.setattr(steps, "OWNERS_FORMAT", FORMAT_VERSION + 1)
-        assert (await live.ok("POST", "/erasures", ADA | {"dry_run": True}))["not_erased"] == [staying.OUTDATED]
+async def test_it_raises_the_format_of_old_tables_before_it_searches_them(live):
     for processor in live.node.processors.values():  # As in an idle node that was just upgraded.
         processor.storage.put(t.META, b"", t.FORMAT, OWNERS_FORMAT - 1)
         processor._machine._format = OWNERS_FORMAT - 1
     assert (await live.ok("POST", "/erasures", ADA | {"dry_run": True}))["not_erased"] == []
+    assert {each.storage.get(t.META, b"", t.FORMAT) for each in live.node.processors.values()} == {FORMAT_VERSION}
 
 
 @pytest.mark.parametrize("keys", [("ada-1", "bob-1"), ("bob-1", "ada-1")])

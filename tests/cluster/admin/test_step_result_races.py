@@ -127,7 +127,7 @@ async def test_a_repeated_request_resumes_if_only_the_result_was_committed():
         assert ((await f.give()).was_recorded, f.row.status, f.results) == (True, Status.INVOKED, [VALUE])
 
 
-@pytest.mark.parametrize("fault", ["lost", "hangs", "earlier SDK", "removed"])
+@pytest.mark.parametrize("fault", ["lost", "hangs", "not read", "removed"])
 @on_virtual_time
 async def test_an_incomplete_check_needs_force(fault):
     async def answer():

@@ -360,16 +360,6 @@ async def test_a_rule_says_paused_only_while_it_pauses(work: Work, at_once: int)
     assert response.rule.description == ("" if at_once else PAUSE_DESCRIPTION)
 
 
-@pytest.mark.parametrize("is_new", [False, True])
-async def test_an_earlier_command_line_gets_no_kind_of_trouble_that_it_fails_on(work: Work, is_new: bool) -> None:
-    waiting = pb.Trouble(kind=pb.Trouble.SAGA_WAITING, service="shop", handler="run", step="find_driver")
-    request = pb.GetStatusRequest(with_all_troubles=True, accepts_unknown_kinds=is_new)
-    work.node.processors.clear()
-    with mock.patch.object(work.admin.troubles, "reported", return_value=([waiting], [])):
-        status = await work.admin.execute(work.admin.GetStatus, request, ANYONE)
-    assert [each.step for each in status.troubles] == (["find_driver"] if is_new else [])
-
-
 async def test_a_token_without_payloads_sees_whom_a_call_waits_for_but_not_its_input(work: Work) -> None:
     waiting = work.node.invoke(1)
     frame = call(1, "shop", "two words")

@@ -88,6 +88,7 @@ def test_the_port_base_moves_all_ports_but_those_that_are_set() -> None:
 FLAGS = [
     ("node.partitons", "4", "did you mean node.partitions?"),
     ("nonsense", "4", "no such setting"),
+    ("invoker.blocks", "true", "remove it"),
     ("node.partitions", "0", "from 1 to 1024"),
     ("node.partitions", "many", "an integer"),
     ("node.partitions", 4.5, "an integer"),

@@ -14,6 +14,7 @@ from holdfast_cluster.admin.cluster.upgrade_wording import describe, missing_mem
 from holdfast_cluster.admin.node_requests import NodeRequests
 from holdfast_cluster.core.coordination.metadata import Addresses, ClusterView, NodeRow, NodeState
 from holdfast_cluster.core.routing.messages import Deployed
+from holdfast_cluster.node.node import Node
 from holdfast_log.network.hello import outdated_release
 from holdfast_log.network.transport_network import NetworkTransport
 from holdfast_partition_processor.leader.maintenance.upgrade_keeper import UpgradeState
@@ -89,8 +90,9 @@ class Releases:
 
     def __init__(self, monkeypatch):
         self.of_node = {}
+        self.built = {}
         self.may_answer = asyncio.Event()
-        start, run = NetworkTransport.start, NodeRequests._run
+        start, run, connect = NetworkTransport.start, NodeRequests._run, Node._connect
 
         def start_as_earlier(transport, *arguments):
             if transport.node in self.of_node and transport.format:
@@ -103,6 +105,11 @@ class Releases:
             await self.may_answer.wait()
             return pb.StatusResponse(version=release).SerializeToString()
 
+        def note_and_connect(node):
+            self.built[node.name] = node
+            connect(node)
+
+        monkeypatch.setattr(Node, "_connect", note_and_connect)
         monkeypatch.setattr(NetworkTransport, "start", start_as_earlier)
         monkeypatch.setattr(NodeRequests, "_run", run_as_earlier)
 
@@ -117,9 +124,11 @@ async def test_a_node_among_outdated_ones_says_so_and_is_never_ready(tmp_path, m
     releases.of_node = {"node-1": "0.9.0", "node-3": "0.8.0"}
     async with LocalNodes(tmp_path, 3) as cluster:
         cluster.start()
-        _, new, _ = await cluster.ready()
+        await until(lambda: "node-2" in releases.built)
+        new = releases.built["node-2"]
         await until(lambda: len(new.core.metadata.view.nodes) == 3 and new.log.group(0).recovered)
-        assert (new.router.wants_clients, new.status.readiness()[0]) == (True, False), "nobody has answered yet"
+        await until(lambda: new.router.wants_clients)
+        assert not new.status.readiness()[0], "nobody has answered yet"
         releases.may_answer.set()
         await until(lambda: len(new.core.outdated_peers) == 2 and not new.router.wants_clients)
         refusals = {name: outdated_release(name) for name in releases.of_node}
@@ -132,9 +141,12 @@ async def test_a_node_among_outdated_ones_says_so_and_is_never_ready(tmp_path, m
         down = [each for each in status.troubles if each.kind == pb.Trouble.NODE_DOWN]
         assert {each.subject: each.summary for each in down} == refusals
         assert {(each.severity, "cluster remove" in each.remedy) for each in down} == {(pb.Finding.ERROR, False)}
+        assert status.troubles[0] in down, "the cause comes before its effects"
+        assert not cluster.starts["node-2"].done()
 
-        await cluster.stop("node-1")
+        await cluster.stop("node-1", "node-3")
         releases.of_node["node-1"] = PREVIOUS_VERSION
         cluster.start("node-1")
         await until(lambda: new.status.readiness()[0] and not new.status.write_problems())
+        await until(cluster.starts["node-2"].done)
         assert list(new.core.outdated_peers) == ["node-3"], "a majority is ready beside one outdated node"

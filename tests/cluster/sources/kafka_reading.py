@@ -35,7 +35,6 @@ class Cluster:
         self.registered.set()
         self.accepting.set()
         self.has_started = False
-        self.has_bookmarks = True
         self.history = "first"
         processors = MemoryNode().processors
         self._store, self._storage = BookmarkStore(processors), processors[0].storage
@@ -68,7 +67,7 @@ class Cluster:
         return self.keyed
 
     async def sync_bookmarks(self, request):
-        return await self._store.sync(request) if self.has_bookmarks else None
+        return await self._store.sync(request)
 
     async def ingest(self, batches, acknowledged):
         async for batch in batches():

@@ -57,9 +57,8 @@ def cluster():
     return Cluster()
 
 
-@pytest.mark.parametrize("has_bookmarks", [True, False], ids=["current cluster", "cluster without bookmarks"])
-async def test_new_records_count_from_the_start_of_the_process(brokers, cluster, has_bookmarks):
-    broker, cluster.has_bookmarks = brokers(), has_bookmarks
+async def test_new_records_count_from_the_start_of_the_process(brokers, cluster):
+    broker = brokers()
     broker.send("old", 3)
     cluster.registered.clear()
     async with reading(broker, cluster):
@@ -442,7 +441,7 @@ async def test_no_record_is_sent_before_its_route_is_stored(brokers, cluster, mo
 async def test_a_former_reader_does_not_replace_the_bookmark_of_its_successor(cluster):
     bookmarks = kafka_bookmarks.Bookmarks("orders", cluster.sync_bookmarks)
     bookmarks.initial = ()
-    for generation, offset, expected in [(2, 5, 5), (1, 4, 5), (2, 6, 6), (0, 7, 7)]:  # Release 0.6.0 sends 0.
+    for generation, offset, expected in [(2, 5, 5), (1, 4, 5), (2, 6, 6)]:
         await bookmarks.save({(TOPIC, 0): KafkaBookmark(topic=TOPIC, offset=offset, generation=generation)})
         assert cluster.bookmarked() == [expected]
 

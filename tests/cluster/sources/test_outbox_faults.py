@@ -24,7 +24,6 @@ from tests.waiting import until
 
 psycopg = pytest.importorskip("psycopg", reason="installed by make install")
 
-EARLIER_RELEASE_LOCK = 0x686F6C64_66617374
 
 only_postgres = pytest.mark.parametrize("db", ["postgresql"], indirect=True)
 only_sqlite = pytest.mark.parametrize("db", ["sqlite"], indirect=True)
@@ -367,18 +366,6 @@ async def test_rows_that_the_earlier_release_left_in_flight_start_once(db, clust
     cluster.unregistered.clear()
     await until(db.is_empty)
     assert cluster.started == ["row-0", "row-1", "row-3", "not numbered", "row-2"]
-
-
-@only_postgres
-async def test_readers_of_both_releases_exclude_each_other(db, cluster, read):
-    db.execute(f"SELECT pg_advisory_lock({EARLIER_RELEASE_LOCK})")
-    db.add("a")
-    reader = read(db.address)
-    await until(lambda: "earlier release" in reader.progress.problem)
-    assert not cluster.started
-    db.execute("SELECT pg_advisory_unlock_all()")
-    await until(db.is_empty)
-    assert db.execute(f"SELECT pg_try_advisory_lock({EARLIER_RELEASE_LOCK})") == [(False,)]
 
 
 # ---------------------------------------------------------------- several readers

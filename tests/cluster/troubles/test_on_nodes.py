@@ -141,8 +141,8 @@ async def test_one_node_announces_for_all_and_the_last_one_needs_no_quorum(tmp_p
             last.base.troubles.add(lambda: [pb.Trouble(kind=pb.Trouble.CERTIFICATE_EXPIRING, reason="soon")])
             await until(lambda: receiver.lines("WARNING certificate_expiring"))
             assert nodes[0].core.others is not None
-            for_earlier_release = await nodes[0].core.others.call(last.name, TROUBLES_OF_NODE, b"")
-            assert not for_earlier_release.troubles
+            of_known_kinds = await nodes[0].core.others.call(last.name, TROUBLES_OF_NODE, bytes([pb.Trouble.DISK_HUNG]))
+            assert not of_known_kinds.troubles
 
             # While the two stop, either may announce for a moment, so all three need the record.
             copies = [node.base.directory / announcer.FILE_NAME for node in nodes]

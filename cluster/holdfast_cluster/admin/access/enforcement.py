@@ -5,7 +5,7 @@
     request ─▶ stored names ─▶ restriction ─▶ namespace rule ─▶ operation
     response ◀─ redaction ◀─ local names ◀────────┴──────────────────┘
 
-This happens on the node that received the request, because a leader may run a release that does not know restrictions.
+This happens on the node that received the request, so a leader needs to know nothing about the caller.
 """
 
 from __future__ import annotations

@@ -102,7 +102,9 @@ class ClusterAdmin:
             name for each in partitions if not each.leader for name in self._node.router.lost_majority(each.partition)
         }
         for node in status.nodes:
-            if node.alive and node.name in lost:
+            if node.name == self._node.name and self._node.outdated_peers:
+                node.alive = True  # The refused nodes may have recorded it as silent.
+            elif node.alive and node.name in lost:
                 node.alive, node.since_ms = False, 0
         seen_by = {row.name: row.seen_by for row in view.nodes.values() if row.seen_by}
         if unreached and not metadata.controller:

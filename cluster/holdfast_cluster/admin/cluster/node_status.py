@@ -20,7 +20,7 @@ USAGE_OF_NODE = NodeMethod("UsageOfNode", NOTHING, as_protobuf(pb.NodeUsage))
 
 
 class NodeResources(TypedDict):
-    """The sizes are those of the volume with the data directory. A node before 0.8.0 does not report them."""
+    """The sizes are those of the volume with the data directory. They are None if the node has not measured it."""
 
     name: str
     release: str

@@ -29,9 +29,9 @@ _IN_USE = "the key was used during its erasure, and is only partly erased; stop 
 
 async def find_extent(router: Router, service: str, key: str) -> Extent:
     """Raises AdminError."""
-    extent, followed, findings = await _first_search(router, service, key), set[bytes](), Findings()
+    extent, followed = await _first_search(router, service, key), set[bytes]()
     await _follow_calls(router, extent, followed)
-    while extent.is_current:
+    while True:
         findings = await _survey(router, extent.subject(), deletes=False)
         extent.topics |= findings.events
         extent.decide()
@@ -131,7 +131,6 @@ async def _search(router: Router, search: Search, extent: Extent) -> list[Found]
             found += page.found
             _check_count(len(found))
             extent.has_state |= page.has_state
-            extent.is_current &= page.is_current
             extent.schedules.update(page.schedules)
             if (earlier := page.earlier) is not None:
                 extent.earlier_ids.update(earlier.left_ids)
@@ -174,8 +173,7 @@ async def delete(router: Router, extent: Extent) -> None:
     home = router.partition_of(owner_of(extent.service, extent.key))
     if (await run_step(router, home, DeleteState(extent.service, extent.key))).is_busy:
         raise Refused(_IN_USE)
-    if extent.is_current:
-        await _survey(router, extent.subject(), deletes=True)  # After the purges, which give promises their terms.
+    await _survey(router, extent.subject(), deletes=True)  # After the purges, which give promises their terms.
     left = await _first_search(router, extent.service, extent.key)
     if left.levels or left.has_state:
         raise Refused(_IN_USE)

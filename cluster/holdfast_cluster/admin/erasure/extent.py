@@ -36,8 +36,6 @@ class Extent:
     key: str
     has_state: bool = False
     schedules: set[str] = field(default_factory=set)
-    is_current: bool = True
-    """Whether all partitions have the format that records owners."""
     found: dict[bytes, Found] = field(default_factory=dict)
     """The invocations that may be the key's."""
     topics: set[str] = field(default_factory=set)

@@ -42,7 +42,7 @@ class Search(msgspec.Struct, frozen=True, tag=True):
 
 
 class Found(msgspec.Struct, frozen=True, array_like=True):
-    """An invocation. A leader of release 0.4.0 sends only the fields without a default."""
+    """An invocation."""
 
     id: bytes
     target: c.Target

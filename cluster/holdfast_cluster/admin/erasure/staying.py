@@ -24,7 +24,6 @@ NOT_SEARCHED = (
     "work whose link to the key has expired or was purged before an erasure has seen it",
     "what the key's callers, the receivers of its signals and events, and other namespaces have passed on",
 )
-OUTDATED = "events, promises and other records, because a node runs an earlier release; repeat this after the upgrade"
 _WITHOUT_JOURNAL = (
     " (the journal is gone; the result, and any idempotency key, attributes and stream, stay until they expire or are "
     "purged without --journal-only)"
@@ -84,8 +83,7 @@ def places_of(extent: Extent) -> list[Place]:
         place.calls += take_calls(id)
     orphans = Place(_GONE, calls=[id for source in sorted(extent.followed) for id in take_calls(source)])
     unfollowed = Place(_UNFOLLOWED, sorted(extent.unfollowed & extent.staying.keys()))
-    texts = [*extent.surveyed, *_untraceable(extent), *([] if extent.is_current else [OUTDATED])]
-    texts += _scratch_folders(extent)
+    texts = [*extent.surveyed, *_untraceable(extent), *_scratch_folders(extent)]
     further = [each for each in (orphans, unfollowed) if each.invocations or each.calls]
     return [*places.values(), *further, *map(Place, dict.fromkeys(texts))]
 

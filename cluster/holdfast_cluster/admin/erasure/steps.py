@@ -25,6 +25,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.cluster.history import OUTBOX_COUNTER
 from holdfast_partition_processor.model.cluster.release import OWNERS_FORMAT
+from holdfast_partition_processor.model.cluster.upgrade import recorded_format
 from holdfast_partition_processor.model.ids import NO_CALLEE
 from holdfast_partition_processor.model.operations.erasure import EraseKey, MarkErasure
 from holdfast_proto import admin_pb2 as pb
@@ -43,7 +44,7 @@ _OF_KEY = [
 
 class Purge(msgspec.Struct, frozen=True, tag=True):
     ids: list[bytes]
-    incarnations: list[int] = []  # For each id, as in the command.
+    incarnations: list[int]  # For each id, as in the command.
 
 
 class DeleteState(msgspec.Struct, frozen=True, tag=True):
@@ -52,7 +53,7 @@ class DeleteState(msgspec.Struct, frozen=True, tag=True):
 
 
 class Survey(msgspec.Struct, frozen=True, tag=True):
-    """Apply the rules of `survey` to one page of rows. Only for partitions whose search was `Result.is_current`."""
+    """Apply the rules of `survey` to one page of rows."""
 
     subject: Subject
     position: Position
@@ -79,7 +80,7 @@ class Result(msgspec.Struct):
     next: bytes = b""  # The start of the next page; empty after the last.
     schedules: list[str] = []  # Those that call the key.
     has_state: bool = False
-    is_current: bool = False  # Whether the partition has reached OWNERS_FORMAT.
+    is_current: bool = True  # Only release 0.10.0 reads it, and skips the survey without it.
     earlier: Erasure | None = None  # The key's latest erasure.
     findings: Findings = msgspec.field(default_factory=Findings)
     position: Position | None = None  # The start of the next page.
@@ -106,14 +107,14 @@ async def serve_step(
     processor, result = processors[partition], Result()
     match step:
         case Search():
-            if not _is_current(processor.storage):  # An idle partition gets a new format only with its next entry.
+            if recorded_format(processor.storage) < OWNERS_FORMAT:  # Old tables get a format with their next entry.
                 await submit_command(processor, partial(c.Purge, NO_CALLEE))
             result = await _search(processor.storage, step)
             if result.found:  # Their last calls must have rows before the next search.
                 await _await_outbox(processor)
         case Purge():
-            seen = dict(zip(step.ids, step.incarnations, strict=False)) if _is_current(processor.storage) else {}
-            commands = [partial(c.Purge, id, erased_incarnation=seen.get(id, 0)) for id in step.ids]
+            seen = zip(step.ids, step.incarnations, strict=True)
+            commands = [partial(c.Purge, id, erased_incarnation=incarnation) for id, incarnation in seen]
             replies = await submit_commands(processor, commands)
             result.is_busy = any(reply.outcome in (Outcome.NOT_COMPLETED, Outcome.CONFLICT) for reply in replies)
         case DeleteState():
@@ -134,13 +135,9 @@ async def serve_step(
     return result
 
 
-def _is_current(storage: t.TableReader) -> bool:
-    return (storage.get(t.META, b"", t.FORMAT) or 0) >= OWNERS_FORMAT
-
-
 async def _search(storage: t.TableReader, search: Search) -> Result:
     loop, owner = asyncio.get_running_loop(), owner_of(search.service, search.key)
-    result, deadline = Result(next=search.start, is_current=_is_current(storage)), loop.time() + SEARCH_SECONDS
+    result, deadline = Result(next=search.start), loop.time() + SEARCH_SECONDS
     if not search.start and not search.is_repeated:
         _describe_key(storage, search, result)
     while rows := list(storage.scan(t.INVOCATIONS, b"", result.next, ROWS_PER_ITERATION)):

@@ -71,7 +71,7 @@ class StepResult(msgspec.Struct, frozen=True):
     usage: dict[str, tuple[int, int]] = {}  # The running attempts and the backlog of each namespace.
     sent: int = 0  # The number of the latest message.
     delivered: int = 0  # All messages up to this number have arrived.
-    has_calls: bool = True  # Whether the node that has carried it out serves calls. Release 0.4.0 does not say.
+    has_calls: bool = True  # Whether the node that has carried it out serves calls.
 
 
 NAMESPACE_STEP = NodeMethod("NamespaceStep", as_msgpack(tuple[int, Step]), as_msgpack(StepResult))

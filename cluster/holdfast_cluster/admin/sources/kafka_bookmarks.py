@@ -48,7 +48,7 @@ class BookmarkStore:
             by_place = {(each.topic, each.partition): each for each in known}
             for each in request.changed:
                 place = each.topic, each.partition
-                if not 0 < each.generation < by_place.get(place, each).generation:  # Release 0.6.0 sends none.
+                if each.generation >= by_place.get(place, each).generation:
                     by_place[place] = each
             result = pb.KafkaBookmarks(subscription=request.subscription, bookmarks=by_place.values(), history=history)
             content = result.SerializeToString()

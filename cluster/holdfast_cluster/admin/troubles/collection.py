@@ -52,8 +52,6 @@ TROUBLES_OF_NODE = NodeMethod("TroublesOfNode", BYTES, as_protobuf(pb.ListTroubl
 """The request has one byte for each kind that its sender knows. A node reports no others."""
 ACTIVITY_OF_NODE = NodeMethod("ActivityOfNode", NOTHING, as_msgpack(Activity))
 KNOWN_KINDS = bytes(KINDS)
-FIRST_KINDS = bytes(range(pb.Trouble.CLUSTER_PAUSED + 1))
-"""Those of the releases that send an empty request."""
 
 
 class Listing(NamedTuple):
@@ -196,8 +194,7 @@ class TroubleList:
                 describe(trouble)
         return Listing(troubles, silent)
 
-    async def _serve_troubles(self, known_kinds: bytes) -> pb.ListTroublesResponse:
-        kinds = known_kinds or FIRST_KINDS
+    async def _serve_troubles(self, kinds: bytes) -> pb.ListTroublesResponse:
         return pb.ListTroublesResponse(troubles=[each for each in self._attention.troubles() if each.kind in kinds])
 
     async def _serve_activity(self, _: None) -> Activity:

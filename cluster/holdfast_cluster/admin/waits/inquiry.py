@@ -8,10 +8,10 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 from typing import Any, Protocol, TypeVar, get_type_hints
 
-from holdfast_cluster.admin.leader_requests import EarlierRelease, NoLeader
+from holdfast_cluster.admin.leader_requests import NoLeader
 from holdfast_cluster.admin.node_core import NodeCore, check_started
 from holdfast_cluster.admin.node_methods import Encoding, NodeMethod, as_msgpack
-from holdfast_cluster.admin.waits.questions import AnyQuestion, AwaitedSample, OneWaitOf, Replicas
+from holdfast_cluster.admin.waits.questions import AnyQuestion, Replicas
 from holdfast_cluster.core.routing.admin_error import Unavailable
 from holdfast_cluster.core.routing.router import Router
 from holdfast_partition_processor.model.ids import partition_of_id
@@ -51,13 +51,12 @@ ASK_ABOUT_WAITS = NodeMethod("AskAboutWaits", as_msgpack(tuple[int, AnyQuestion]
 """Carries a question to a partition's leader. `_method_for` narrows its response to the type of that question's answer.
 """
 SAMPLE_WAITS = replace(ASK_ABOUT_WAITS, name="SampleWaits")
-"""The same for the questions of samples. Release 0.4.0 refuses this name, where it would fail to decode them."""
+"""The name under which release 0.10.0 sends the questions of samples."""
 
 
 def _method_for(question: Question[T]) -> NodeMethod[tuple[int, Question[T]], T]:
     request: Encoding[Any] = ASK_ABOUT_WAITS.request
-    method = SAMPLE_WAITS if isinstance(question, AwaitedSample | OneWaitOf) else ASK_ABOUT_WAITS
-    return NodeMethod(method.name, request, as_msgpack(get_type_hints(question.answer)["return"]))
+    return NodeMethod(ASK_ABOUT_WAITS.name, request, as_msgpack(get_type_hints(question.answer)["return"]))
 
 
 class Inquiry:
@@ -73,7 +72,7 @@ class Inquiry:
         return partition_of_id(key, self._replicas.count)
 
     async def ask(self, partition: int, question: Question[T]) -> T:
-        """Raises Unavailable and EarlierRelease."""
+        """Raises Unavailable."""
         router, elapsed = self._router, time.monotonic() - self._started
         if elapsed >= SECONDS_MAX:
             raise Unavailable(f"the partitions did not answer within {SECONDS_MAX:g} s")
@@ -91,7 +90,7 @@ class Inquiry:
         """Return the answers that arrive, and set ``lacks_answers`` if any does not."""
         answers = []
         for answer in await asyncio.gather(*asked, return_exceptions=True):
-            if isinstance(answer, Unavailable | EarlierRelease):
+            if isinstance(answer, Unavailable):
                 self.lacks_answers = True
             elif isinstance(answer, BaseException):
                 raise answer

@@ -174,7 +174,7 @@ def _is_misspelt(variable: str, known: Mapping[str, object]) -> bool:
 
 def _advice(name: str, known: Mapping[str, object]) -> str:
     close = get_close_matches(name, list(known), n=1)
-    return f"; did you mean {close[0]}?" if close else ""
+    return f"; did you mean {close[0]}? If not, remove it" if close else "; remove it"
 
 
 def _set(values: dict[str, dict[str, object]], key: Key, value: object, where: str, *, is_secret: bool = False) -> None:

@@ -53,7 +53,7 @@ class NodeRow(msgspec.Struct, frozen=True):
     location: str = msgspec.field(default="", name="zone")
     """The zone, followed by a slash and the machine if the node declares one.
 
-    Both share the released field because earlier releases would drop a new one, and the voters' views would diverge.
+    Both share one field, because stored metadata has them in this form.
     """
     state: NodeState = NodeState.ACTIVE
     alive: bool = True

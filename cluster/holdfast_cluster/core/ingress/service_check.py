@@ -1,8 +1,7 @@
 """Confines a client whose token is limited to services, when it names an invocation by id.
 
-An id does not reveal its service, so the ingress first asks the partition's leader for it, with an admin operation that
-leaders of all releases know. Sending the token's services along would save that round trip, but an earlier release
-would ignore them. The answer can't go stale: an id that is reused is a hash of, among other things, its service.
+An id does not reveal its service, so the ingress first asks the partition's leader for it.
+The answer can't go stale: an id that is reused is a hash of, among other things, its service.
 
 An invocation of another service is reported exactly like one that does not exist.
 """

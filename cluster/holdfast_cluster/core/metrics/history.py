@@ -29,7 +29,7 @@ class EndedCounts(msgspec.Struct, array_like=True):
     failed: int = 0
     took: dict[int, int] = {}
     cancelled: int = 0
-    """How many of the failed ones were cancelled or killed. A node before 0.8.0 omits it, and skips it."""
+    """How many of the failed ones were cancelled or killed."""
 
     def add(self, other: EndedCounts) -> None:
         self.completed += other.completed

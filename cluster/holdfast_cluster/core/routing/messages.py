@@ -199,9 +199,9 @@ class Presence(msgspec.Struct, frozen=True, array_like=True, tag=1):
     catalog: int = -1
     """Index of the entry of partition 0 as of which the sender has the catalog."""
     rates: dict[str, int] = {}
-    """The sender's `Router.rates`. Nodes of 0.5.0 send none, and ignore them."""
+    """The sender's `Router.rates`."""
     is_flapping: bool | None = None
-    """The sender's `Router.is_flapping`. Releases up to 0.7.0 neither send nor read it."""
+    """The sender's `Router.is_flapping`; None until its first message has arrived."""
 
 
 class Asked(msgspec.Struct, frozen=True, array_like=True, tag=2):

@@ -84,7 +84,7 @@ class Activity(msgspec.Struct):
     open_since_ms: dict[tuple[Handler, str], int] = {}
     """By handler and deployment id, the start of the oldest open attempt that `hanging_in` may not have judged yet."""
     read_ms: int = 0
-    """The node's wall clock when it made the report. Release 0.8.0 sends none."""
+    """The node's wall clock when it made the report. 0 stands for the reader's own clock."""
 
 
 class ActivityMeter:

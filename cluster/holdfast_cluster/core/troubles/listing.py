@@ -39,7 +39,13 @@ def listed(reports: Iterable[pb.Trouble], catalog: Catalog) -> list[pb.Trouble]:
         if known is not report:
             _add(known, report)
             describe(known)
-    return sorted(found.values(), key=lambda each: (-each.severity, each.kind, each.since_ms, each.subject))
+    return sorted(found.values(), key=_rank)
+
+
+def _rank(trouble: pb.Trouble) -> tuple[int, bool, int, int, str]:
+    """Put the most severe troubles first, and a refused release before the outage that it causes."""
+    is_cause = trouble.circumstance == pb.Trouble.OLD_RELEASE
+    return -trouble.severity, not is_cause, trouble.kind, trouble.since_ms, trouble.subject
 
 
 def _identity(trouble: pb.Trouble) -> Identity:

@@ -10,8 +10,7 @@ piece of work, for as long as the copies are stored. Only one of those runs stan
 
 A copy that was killed or cancelled before its first command has taken nothing over, and does not count.
 
-A column would be shorter, but a node of 0.9.0 would refuse a remedy that names it. The text has no < or >, which the
-webhook escapes, and no ! or $, which a shell would read.
+The text has no < or >, which the webhook escapes, and no ! or $, which a shell would read.
 """
 
 from __future__ import annotations

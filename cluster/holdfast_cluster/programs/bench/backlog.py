@@ -80,7 +80,7 @@ class _Search:
             except grpc.aio.AioRpcError as error:
                 is_purged = error.code() is grpc.StatusCode.NOT_FOUND
                 self._problems[root] = "their callers' journals are not retained" if is_purged else reason_of(error)
-                if error.code() in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNIMPLEMENTED):
+                if error.code() is grpc.StatusCode.PERMISSION_DENIED:
                     self._left.clear()  # Each further refusal would be logged by the node.
 
     async def _follow(self, root: str, *, seeks_events: bool) -> None:

@@ -115,11 +115,11 @@ class Observer:
                 without_worker = await services_without_worker(self._admin, sample.waits)
             except grpc.aio.AioRpcError as error:
                 self._sampling_problem = reason_of(error)
-                if error.code() in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNIMPLEMENTED):
+                if error.code() is grpc.StatusCode.PERMISSION_DENIED:
                     return  # Each further refusal would be logged by the node.
                 continue
             if sample.incomplete:
-                self._sampling_problem = "a partition did not answer, or its leader runs an earlier release"
+                self._sampling_problem = "a partition did not answer"
             else:
                 self._samples += 1
                 self._add(sample.waits, without_worker, outstanding, weight=pause)
@@ -152,8 +152,6 @@ class Observer:
         except grpc.aio.AioRpcError as error:
             self._not_checked[NODES] = reason_of(error)
             return []
-        if not status.usage:
-            self._not_checked[NODES] = "the node runs an earlier release"
         return list(status.usage)
 
     async def _with_partitions(self, facts: Facts) -> Facts:
@@ -168,7 +166,7 @@ class Observer:
         for after in readings:
             before = earlier.get(after.node, pb.NodeUsage())
             if not (0 < before.clock_seconds < after.clock_seconds and before.started_at_ms == after.started_at_ms):
-                reason = "it did not answer, has restarted, or runs an earlier release"
+                reason = "it did not answer, or has restarted"
                 self._not_checked[f"the CPU and disk of {after.node}"] = reason
                 continue
             seconds, syncs = after.clock_seconds - before.clock_seconds, after.syncs - before.syncs

@@ -64,8 +64,6 @@ def unserved(listed: pb.ListWorkersResponse) -> set[str]:
 
 
 def reason_of(error: grpc.aio.AioRpcError) -> str:
-    if error.code() is grpc.StatusCode.UNIMPLEMENTED:
-        return "the node runs an earlier release"
     return error.details() or error.code().name
 
 

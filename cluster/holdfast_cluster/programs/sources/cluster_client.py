@@ -101,15 +101,9 @@ class ClusterClient:
         self._plan = Plan(clusters, tuple(_parse_subscriptions(found.subscriptions)))
         return self._plan
 
-    async def sync_bookmarks(self, request: pb.SyncKafkaBookmarksRequest) -> pb.KafkaBookmarks | None:
-        """Return the stored bookmarks, or None while the cluster runs a release without them. Raises AioRpcError."""
-        try:
-            found: pb.KafkaBookmarks = await self._call_admin("SyncKafkaBookmarks", request)
-        except grpc.aio.AioRpcError as error:
-            # The second code comes from a new node when the leader of partition 0 is an old one.
-            if error.code() in (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.FAILED_PRECONDITION):
-                return None
-            raise
+    async def sync_bookmarks(self, request: pb.SyncKafkaBookmarksRequest) -> pb.KafkaBookmarks:
+        """Return the stored bookmarks. Raises AioRpcError."""
+        found: pb.KafkaBookmarks = await self._call_admin("SyncKafkaBookmarks", request)
         return found
 
     async def report(self, request: pb.ReportSourcesRequest) -> None:

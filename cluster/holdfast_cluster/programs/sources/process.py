@@ -157,7 +157,7 @@ class Subscriptions:
                 self._readers[id] = subscription, properties, reader, asyncio.ensure_future(reader.run())
 
     def _token_callback(self, subscription: Subscription) -> str:
-        """Return the callback that the file names. A node of an earlier release stores any name that it is given."""
+        """Return the callback that the file names. One that the cluster has stored must not be imported."""
         options = subscription.options if subscription in self._plan.subscriptions else {}
         return {**self._plan.clusters.get(subscription.cluster, {}), **options}.get(TOKEN_CALLBACK, "")
 

@@ -1,8 +1,6 @@
 """The table `inputs`, which has the start of each invocation's input as text that people can search.
 
-The input is the first entry of the journal, which is stored when the call is accepted. The table is separate from
-sys_invocation, because a leader of 0.8.0 would return NULL for a new column, and a negated condition would then select
-its invocations. A table that it does not know makes its partition missing, which stops a bulk action.
+The input is the first entry of the journal, which is stored when the call is accepted.
 """
 
 from __future__ import annotations

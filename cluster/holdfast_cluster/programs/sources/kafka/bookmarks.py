@@ -20,8 +20,8 @@ SAVE_INTERVAL_SECONDS = 2.0
 SAVES_PER_CHECK = 5
 """Even without a change, every so many saves reach the cluster, so that an idle reader notices a restore."""
 
-Sync = Callable[[pb.SyncKafkaBookmarksRequest], Awaitable[pb.KafkaBookmarks | None]]
-"""Sends the request. Returns None if the cluster runs a release without bookmarks; raises AioRpcError."""
+Sync = Callable[[pb.SyncKafkaBookmarksRequest], Awaitable[pb.KafkaBookmarks]]
+"""Sends the request. Raises AioRpcError."""
 
 
 class Bookmarks:
@@ -62,8 +62,6 @@ class Bookmarks:
                 self.blocker.set(f"the cluster does not store its bookmarks: {error.details()}")
                 return None
             self.blocker.clear()
-            if stored is None:
-                return {(each.topic, each.partition): each for each in (*self.initial, *own.values())}
             if self._history not in (None, stored.history):
                 self.is_restored = True
                 return None

@@ -71,7 +71,7 @@ class Cluster(Protocol):
     async def is_keyed(self, service: str, blocker: Blocker) -> bool:
         """Return whether the service's handlers need a key, waiting until the service is registered."""
 
-    async def sync_bookmarks(self, request: admin_pb2.SyncKafkaBookmarksRequest) -> admin_pb2.KafkaBookmarks | None:
+    async def sync_bookmarks(self, request: admin_pb2.SyncKafkaBookmarksRequest) -> admin_pb2.KafkaBookmarks:
         """See `bookmarks.Sync`."""
 
 

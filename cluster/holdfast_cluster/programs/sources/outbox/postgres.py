@@ -31,10 +31,7 @@ from holdfast_proto.notation.text import Unreadable
 
 POOLED_POLL_INTERVAL_SECONDS = 0.1
 """Time between two queries for new rows behind a pooler, where LISTEN does not work."""
-EARLIER_RELEASE_LOCK = 0x686F6C64_66617374
-"""Readers of earlier releases hold this advisory lock exclusively and ignore the lease. Readers of this release share
-the lock, so that the two kinds never work at the same time."""
-SETUP_LOCK = EARLIER_RELEASE_LOCK + 1
+SETUP_LOCK = 0x686F6C64_66617375
 """The advisory lock under which the tables are created."""
 
 _CONNECTION_DEFAULTS = {
@@ -50,8 +47,7 @@ _PLANNER = "SET LOCAL enable_seqscan = off; SET LOCAL enable_sort = off; SET LOC
 and sorts the whole backlog for each batch. The inflated cost of the remaining scans must not trigger compilation."""
 _BEGIN = f"""BEGIN ISOLATION LEVEL READ COMMITTED; {_TIMEOUTS} {_PLANNER}
     SET LOCAL idle_in_transaction_session_timeout = '10s'; SET LOCAL tcp_user_timeout = '10s';
-    SELECT set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off';
-    SELECT pg_try_advisory_xact_lock_shared({EARLIER_RELEASE_LOCK})"""
+    SELECT set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off'"""
 """The server frees the locks of a reader that freezes or vanishes in a transaction. Commits are synchronous, because a
 row whose position was lost in a crash of the server would be sent twice."""
 
@@ -109,7 +105,7 @@ class PostgresDatabase:
         ((backend,),) = self.query("SELECT pg_backend_pid()")
         self.session = backend if backend == self._open().info.backend_pid else UNKNOWN_HOLDER
         if self.session != UNKNOWN_HOLDER:
-            self._execute(f"LISTEN {outbox.TABLE}; SELECT pg_try_advisory_lock_shared({EARLIER_RELEASE_LOCK})")
+            self._execute(f"LISTEN {outbox.TABLE}")
         return True
 
     def is_disconnected(self, holder: int) -> bool:
@@ -120,11 +116,7 @@ class PostgresDatabase:
     def transaction(self) -> Iterator[None]:
         self._in_transaction = True
         try:
-            if self.query(_BEGIN) != [(True,)]:
-                raise DatabaseFailed(
-                    "another process reads this database: a reader of an earlier release holds its advisory lock. "
-                    "Stop that reader; if it used a pooler, also make the pooler reconnect"
-                )
+            self._execute(_BEGIN)
             yield
             self._execute("COMMIT")
         except BaseException:

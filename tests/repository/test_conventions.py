@@ -22,6 +22,13 @@ def test_the_product_has_no_todo_and_no_swallowed_exception() -> None:
     assert not found, "\n".join(found)
 
 
+def test_only_the_shared_output_code_asks_whether_a_stream_is_a_terminal() -> None:
+    """A command that could ask would soon tell other facts in a pipe."""
+    asks = re.compile(r"\b(isatty|get_terminal_size|ttyname|rich\.console|rich\.live)\b")
+    found = {module.path.parent for module in modules() if asks.search(module.path.read_text())}
+    assert found == {PACKAGES["holdfast_cluster"] / "cli/common"}
+
+
 MUTATORS = {"add", "append", "appendleft", "clear", "discard", "extend", "pop", "popleft", "remove", "update"}
 
 

@@ -17,7 +17,7 @@ import pytest
 
 from benchmarks.harness.processes import ROOT, Process, free_ports
 from holdfast import Credentials, SyncClient
-from tests.cluster.security.tenants import FOREIGN, SECRET, Tenants, http, serving_tenants
+from tests.cluster.security.tenants import FOREIGN, SECRET, Tenants, http, serving_tenants, session_cookie
 from tests.shared_nodes import shared
 from tests.tools import tool
 from tests.waiting import SECONDS_MAX, eventually
@@ -74,7 +74,7 @@ def sign_in(page: Any, url: str, token: str) -> None:
 
 
 def test_a_link_runs_no_handler_with_the_cookie(site: Tenants) -> None:
-    opened = {"cookie": f"holdfast={site.tokens['operator']}", "sec_fetch_site": "none"}
+    opened = {"cookie": session_cookie(site.node.admin, site.tokens["operator"]), "sec_fetch_site": "none"}
     for method in ("GET", "HEAD"):
         assert http(site.node.admin, method, "/ui/call/vault/linked/store", **opened).status == 405
     assert site.rows("admin", "SELECT id FROM sys_invocation WHERE target_service_key = 'linked'") == []
@@ -90,7 +90,8 @@ def test_an_expired_token_is_refused_at_sign_in_with_the_reason(site: Tenants, p
 
 
 def test_the_header_of_the_pages_does_not_help_another_origin(site: Tenants) -> None:
-    sent = {"cookie": f'other={{"a": 1}}; holdfast={site.tokens["admin"]}', "origin": "http://other.example"}
+    cookie = session_cookie(site.node.admin, site.tokens["admin"])
+    sent = {"cookie": f'other={{"a": 1}}; {cookie}', "origin": "http://other.example"}
     ask = partial(http, site.node.admin, path="/ui/api/services", **sent)
     assert ask("GET", x_holdfast_ui="1").status == 200
     assert ask("GET", x_holdfast_ui="1", sec_fetch_site="cross-site").status == 403

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from tests.cluster.real_node import RealNode
-from tests.system.upgrades.test_input_search import NOT_ADA, mixed_cluster
 from tests.ui.conftest import open_dialog, open_page, press, send, wait_for_text
 from tests.ui.hostile import hostile
 from tests.waiting import eventually
@@ -81,19 +80,3 @@ def test_inputs_share_a_column_that_shows_a_match_far_from_their_start(shop: Rea
     is_in_view = "mark => mark.getBoundingClientRect().right <= mark.closest('td').getBoundingClientRect().right"
     assert all(each.evaluate(is_in_view) for each in marks.all())
     page.screenshot(path=tmp_path / "marked.png")
-
-
-@pytest.mark.long
-@pytest.mark.needs("git history")
-def test_a_leader_without_the_table_costs_no_rows_and_stops_select_all(page: Any, tmp_path: Path):
-    with mixed_cluster(tmp_path) as (node, _, ids):
-        open_page(page, node, "invocations")
-        wait_for_text(page.locator(".rows"), "not available")
-        wait_for_text(page.locator(".rows"), '"ada"')
-        assert rows_of(page) == set(ids)
-        for query, note in ("input=ada", "has no table inputs"), (f"where={NOT_ADA.replace('%', '%25')}", "incomplete"):
-            open_page(page, node, f"invocations?{query}")
-            wait_for_text(page, note)
-            page.get_by_role("checkbox", name="Select all").click()
-            wait_for_text(page, "Nothing was selected")
-            assert not page.locator(".bulk").count()

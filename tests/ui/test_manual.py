@@ -36,8 +36,6 @@ def links_of(elements):
 def test_the_contents_list_each_page_under_a_name_of_its_own():
     names = sorted(path.name for path in manual.DIRECTORY.rglob("*.md"))
     assert sorted(links_of(json.loads(manual.encoded_page(manual.CONTENTS)))) == names
-    assert {f"{page}.md" for page in manual.FORMER_NAMES} <= set(names)
-    assert not {f"{name}.md" for former in manual.FORMER_NAMES.values() for name in former} & set(names)
 
 
 def test_only_the_links_to_other_pages_lose_their_folders():
@@ -55,7 +53,5 @@ def test_a_page_links_to_its_topic_and_the_manual_to_its_sections(shop, page):
     page.wait_for_url("**/manual/runbook#a-quorum-is-lost")
     page.locator("#manual-a-quorum-is-lost").wait_for()
     assert abs(page.locator("#manual-a-quorum-is-lost").bounding_box()["y"]) < 50
-    open_page(page, shop, "manual/web-ui")  # A page of an earlier release leads to its successor.
-    page.locator("article h1").filter(has_text="invocations").wait_for()
     open_page(page, shop, "manual/..~2Fpyproject")
     wait_for_text(page, "The manual has no such page")

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from tests.cluster.real_node import RealNode, start_node
+from tests.cluster.security.tenants import session_cookie
 from tests.shared_nodes import shared
 from tests.ui.conftest import open_page
 
@@ -64,7 +65,9 @@ def test_the_cookie_grants_the_permissions_of_its_token_only_below_ui(
     kill_path = "/ui/api/invocations/inv_1/kill"
     assert http_request(node.admin, "PATCH", kill_path, **sent)[0] == 403, "the role does not allow it"
     assert http_request(node.admin, "POST", "/ui/call/stock/a/left", **sent)[0] == 403
-    operator = {"cookie": f"holdfast={tokens['operator']}"}
+    token_as_cookie = {"cookie": f"holdfast={tokens['operator']}"}
+    assert http_request(node.admin, "GET", "/ui/api/services", **token_as_cookie)[0] == 401
+    operator = {"cookie": session_cookie(node.admin, tokens["operator"])}
     assert http_request(node.admin, "PATCH", kill_path, **operator)[0] == 400, "it may; there is no such id"
     assert http_request(node.admin, "POST", "/ui/call/stock/a/left", **operator)[1] == b"1000"
     assert http_request(node.admin, "PATCH", "/ui/api/services/stock/state", b"{}", **operator)[0] == 403
@@ -73,7 +76,7 @@ def test_the_cookie_grants_the_permissions_of_its_token_only_below_ui(
 @pytest.mark.parametrize("header", [{"origin": "http://evil.example"}, {"sec-fetch-site": "cross-site"}])
 def test_pages_of_other_origins_are_refused(guarded: tuple[RealNode, dict[str, str]], header: dict[str, str]) -> None:
     node, tokens = guarded
-    sent = {"cookie": f"holdfast={tokens['admin']}", **header}
+    sent = {"cookie": session_cookie(node.admin, tokens["admin"]), **header}
     for method, path in (("GET", "/ui/api/services"), ("POST", "/ui/call/stock/a/left"), ("POST", "/ui/session")):
         assert http_request(node.admin, method, path, **sent)[0] == 403
 

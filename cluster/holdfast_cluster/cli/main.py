@@ -18,8 +18,10 @@ from typing import Any, NamedTuple
 
 import click
 
-from holdfast_cluster.cli.common.failure import AS_JSON, USAGE, CommandFailed
+from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import refuse_empty_values
+from holdfast_cluster.cli.common.output import print_pending_remarks
+from holdfast_cluster.cli.common.remarks import REMARKS, Remarks
 from holdfast_cluster.cli.common.streams import escape_missing_characters, is_closed_pipe
 from holdfast_proto.system.platforms import refusal_of_node
 from holdfast_proto.version import VERSION
@@ -133,17 +135,18 @@ class LazyCommands(click.Group):
                 formatter.write_dl([(name.ljust(width), entry.summary) for name, entry in group.items()])
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        ctx.meta[AS_JSON] = "--json" in args
+        if "--json" in args:
+            ctx.meta[REMARKS] = Remarks()
         return super().parse_args(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:
         try:
-            return super().invoke(ctx)
+            result = super().invoke(ctx)
         except click.UsageError as error:
             if isinstance(error, click.NoSuchOption) and error.option_name[1:].isdecimal():
                 message = f"{error.format_message()} If it is a negative number, put -- before it."
                 error = click.UsageError(message, error.ctx)
-            if not ctx.meta[AS_JSON]:
+            if REMARKS not in ctx.meta:
                 raise error from None
             with error.ctx or ctx:
                 raise CommandFailed(error.format_message(), USAGE) from None
@@ -162,6 +165,8 @@ class LazyCommands(click.Group):
             frame = traceback.extract_tb(error.__traceback__)[-1]
             location = f"{os.path.basename(frame.filename)}:{frame.lineno}"
             raise CommandFailed(f"internal error in {location}; please report it: {error}") from error
+        print_pending_remarks()
+        return result
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]

@@ -155,9 +155,9 @@ async def test_why_names_the_updates_that_wait_and_its_advice_withdraws_one(live
 
     assert await listed() == (clicks[:WAITING_UPDATES_MAX], 2)
     piped = await live.cli("invocations", "why", run)
-    assert (piped.code, clicks[0] in piped.out, f"approve ({clicks[0]})" in piped.err) == (0, False, True)
+    assert (piped.code, f"approve ({clicks[0]})" in piped.out, bool(piped.err)) == (0, True, False)
     as_json = await live.cli("invocations", "why", run, "--json")
-    assert (as_json.err, "waiting_updates" in as_json.out) == ("", False)
+    assert [each["other_id"] for each in as_json.json["invocations"][0]["waiting_updates"]] == (await listed())[0]
 
     monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True)
     lines = (await live.cli("invocations", "why", run)).out.splitlines()
@@ -167,20 +167,20 @@ async def test_why_names_the_updates_that_wait_and_its_advice_withdraws_one(live
     await wakes_in_days(live, run, [30, 60])
 
 
-async def test_a_terminal_shows_a_patch_as_one_and_a_pipe_as_the_sleep_that_records_it(live, monkeypatch):
+async def test_a_patch_is_shown_as_one_and_not_as_the_sleep_that_records_it(live):
     async def entries():
         lines = (await live.cli("invocations", "describe", run)).out.splitlines()
         return [word for line in lines for word in line.split() if word in ("Patch", "Sleep")]
 
     run = (await post(live, "/plain/1/lend_in_thread/send", "updates"))["invocationId"]
     await wakes_in_days(live, run, [14])
-    assert await entries() == ["Sleep"] * 3
-    monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True)
-    monkeypatch.setenv("COLUMNS", "200")
     assert await entries() == ["Patch", "Patch", "Sleep"]
+    journal = (await live.cli("invocations", "describe", run, "--json")).json["journal"]
+    [patch] = [each for each in journal if each["purpose"] in ("patch", "marker")]
+    assert patch["name"] == f"patched {patch['marker']}"
 
 
-async def test_a_terminal_lists_what_can_be_acted_on_before_a_timeout(live, monkeypatch):
+async def test_the_list_has_what_can_be_acted_on_before_a_timeout(live):
     async def info(key):
         [line] = [each for each in (await live.cli("invocations", "list")).out.splitlines() if f"{key}/review" in each]
         return line
@@ -190,18 +190,16 @@ async def test_a_terminal_lists_what_can_be_acted_on_before_a_timeout(live, monk
         if key == "approved":
             await post(live, "/dormant/approved/accept", "ann")
         await live.poll(f"/invocations/{run}/why", is_suspended_on(kinds))
-    assert re.search(r"stage=risk, waits for completion \d+; updates\s*$", await info("open"))
-
-    monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True)
-    monkeypatch.setenv("COLUMNS", "250")
     assert re.search(r"  waits for an update; a timer at [^,]+ UTC, stage=risk", await info("open"))
     assert "  sleeps until " in await info("approved")
 
 
-async def test_a_terminal_advises_set_result_as_a_whole_command(live, monkeypatch):
+async def test_only_people_are_advised_set_result_as_a_whole_command(live, monkeypatch):
     run = (await post(live, "/desk/pay/send", None))["invocationId"]
     await live.poll(f"/invocations/{run}/why", lambda why: why["invocations"][0]["invocation"]["status"] == "paused")
-    assert f"`set-result {run} bank VALUE`" in (await live.cli("invocations", "why", run)).out
+    [cause] = (await live.cli("invocations", "why", run, "--json")).json["invocations"][0]["causes"]
+    assert f"`set-result {run} bank VALUE`" in cause["remedy"]
+    assert f"`holdfast invocations set-result {run} bank VALUE" in (await live.cli("invocations", "why", run)).out
 
     monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True)
     [line] = [each for each in (await live.cli("invocations", "why", run)).out.splitlines() if "set-result" in each]

@@ -1,7 +1,6 @@
 """How the nodes' outcomes become a worker's streaks, and who sees them."""
 
 import math
-import sys
 from unittest.mock import AsyncMock
 
 from holdfast_cluster.admin.access import restrictions
@@ -43,8 +42,6 @@ async def test_a_token_sees_only_the_streaks_of_its_services():
     assert [each.service for each in version.workers[0].failure_streaks] == ["shop"]
 
 
-def test_a_terminal_shows_the_longest_streak_in_the_table(capsys, monkeypatch):
-    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
-    monkeypatch.setenv("COLUMNS", "200")
+def test_the_table_shows_the_longest_streak(capsys):
     _print_workers([("v1", failing_worker())])
     assert "100+ in payroll/pay (and in 1 more)" in capsys.readouterr().out

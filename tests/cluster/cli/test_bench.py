@@ -253,17 +253,16 @@ def test_each_call_has_one_effect_and_errors_are_counted_by_kind(node: RealNode,
     assert (run["succeeded"], run["errors"]) == (4, {"failed 410": {"count": 3, "example": "odd numbers are sold out"}})
 
 
-@pytest.mark.parametrize(("options", "is_terminal"), [((), False), (("--json",), True)])
-def test_a_search_says_on_stderr_how_long_it_may_take(node: RealNode, monkeypatch, options, is_terminal):
+def test_a_search_says_on_stderr_how_long_it_may_take(node: RealNode):
     """Each of 40 trials may send for a minute, and wait 270 s for its queued calls."""
-    monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: is_terminal)
-    result = node.cli("bench", "shop/quick", "--p99", "30s", "--rate", "0.01", "--duration", "1m", *options)
+    result = node.cli("bench", "shop/quick", "--p99", "30s", "--rate", "0.01", "--duration", "1m")
     assert (result.code, "at most 4 hours" in result.err, "hours" in result.out) == (0, True, False), result
 
 
 def test_with_json_a_search_leaves_a_scripts_stderr_to_the_error_document(node: RealNode):
     result = node.cli("bench", "shop/quick", "--p99", "30s", "--rate", "0.01", "--duration", "1m", "--json")
     assert (result.err, len(result.json["runs"])) == ("", 1), result
+    assert "at most 4 hours" in result.json["notes"][0]
 
 
 def test_a_search_stays_below_its_ceiling_and_fails_without_an_answer(node: RealNode):

@@ -32,8 +32,8 @@ def test_the_files_are_consistent_and_each_cluster_gets_a_unique_name(tmp_path: 
     assert other.security.insecure
 
 
-@pytest.mark.parametrize(("nodes", "options", "expected"), [(3, (), 12), (5, (), 15), (3, ("--name", "shop"), 8)])
-def test_new_nodes_share_the_partitions_evenly_but_a_named_cluster_keeps_its_number(
+@pytest.mark.parametrize(("nodes", "options", "expected"), [(3, (), 12), (5, (), 15), (3, ("--name", "shop"), 12)])
+def test_new_nodes_share_the_partitions_evenly(
     tmp_path: Path, nodes: int, options: tuple[str, ...], expected: int
 ) -> None:
     assert init(tmp_path, *(f"n{each}=127.0.0.1:70{each}3" for each in range(nodes)), *options).exit_code == 0

@@ -14,16 +14,16 @@ from click.testing import CliRunner
 from holdfast_cluster.admin.cluster.findings import finding_of
 from holdfast_cluster.admin.documents import document_of, value_of
 from holdfast_cluster.cli.cluster.status import _print_status
-from holdfast_cluster.cli.cluster.tables import NODE_COLUMNS, node_rows
-from holdfast_cluster.cli.cluster.top import LiveCluster
+from holdfast_cluster.cli.cluster.tables import node_table
+from holdfast_cluster.cli.cluster.top import state_of
 from holdfast_cluster.cli.common import output
 from holdfast_cluster.cli.common.durations import format_span
 from holdfast_cluster.cli.common.failure import CommandFailed
+from holdfast_cluster.cli.common.live_view import LiveView
 from holdfast_cluster.cli.common.options import client_options
 from holdfast_cluster.cli.common.output import Progress, advice, one_line, print_fields, print_table
 from holdfast_cluster.cli.services.commands import format_payload
 from holdfast_cluster.core.troubles import kinds
-from holdfast_cluster.core.troubles.work_wording import summary
 from holdfast_proto import admin_pb2
 from holdfast_proto import endpoint_pb2 as ep
 
@@ -220,24 +220,27 @@ def test_suggested_commands_address_the_same_node(options: list[str], expected: 
     assert result.stdout == f"{expected}\n"
 
 
-def test_a_lasting_problem_is_printed_once(capsys: pytest.CaptureFixture[str]) -> None:
-    with LiveCluster(full_screen=False) as live:
-        for age_s in (0, 1, 60, 61, 86_400):
-            trouble = admin_pb2.Trouble(
-                kind=admin_pb2.Trouble.UNREACHABLE,
-                address="shop:9080",
-                since_ms=int(1_000 * (time.time() - age_s)),
-                reason="?",
-            )
-            live.show(admin_pb2.ClusterStatus(findings=[admin_pb2.Finding(message=summary(trouble))]))
-    assert capsys.readouterr().out.count("shop:9080") == 1
+def test_a_problem_that_only_gets_older_is_no_news() -> None:
+    def state(address: str, age_s: int) -> object:
+        since_ms = int(1_000 * (time.time() - age_s))
+        trouble = admin_pb2.Trouble(kind=admin_pb2.Trouble.UNREACHABLE, address=address, since_ms=since_ms, reason="?")
+        return state_of(admin_pb2.ClusterStatus(findings=[finding_of(kinds.describe(trouble))]))
+
+    assert state("shop:9080", 61) == state("shop:9080", 86_400) != state("bank:9080", 61)
+
+
+def test_a_log_gets_only_the_frames_that_are_news(capsys: pytest.CaptureFixture[str]) -> None:
+    with LiveView(full_screen=False) as view:
+        view.show(["a", "b"])
+        view.show(["c"], is_news=False)
+    assert capsys.readouterr().out == "a\nb\n\n"
 
 
 @pytest.mark.parametrize(("led", "shown"), [(2, "2"), (1, "1+"), (0, "?")])
 def test_the_replicas_of_partitions_without_a_leader_count_as_unknown(led: int, shown: str) -> None:
     partitions = [{"leader": "a", "replicas": [{"node": "a"}]} if number < led else {} for number in range(2)]
-    [row] = node_rows(admin_pb2.ClusterStatus(nodes=[{"name": "a", "keeps": led}], partitions=partitions))
-    assert row[NODE_COLUMNS.index("holds>")] == shown
+    columns, [row] = node_table(admin_pb2.ClusterStatus(nodes=[{"name": "a", "keeps": led}], partitions=partitions))
+    assert row[columns.index("holds>")] == shown
 
 
 def test_an_error_with_a_subject_suggests_the_address_once() -> None:
@@ -250,10 +253,8 @@ def test_an_error_with_a_subject_suggests_the_address_once() -> None:
     assert "inv_1: see `holdfast status --address 127.0.0.1:1`" in shown
 
 
-@pytest.mark.parametrize("lists_troubles", [True, False], ids=["current node", "earlier node"])
-def test_status_shows_a_trouble_of_a_node_once(lists_troubles: bool, capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_shows_a_trouble_of_a_node_once(capsys: pytest.CaptureFixture[str]) -> None:
     full = kinds.describe(admin_pb2.Trouble(kind=admin_pb2.Trouble.DISK_FULL, subject="node-7", reason="it is full"))
     paused = kinds.describe(admin_pb2.Trouble(kind=admin_pb2.Trouble.PAUSED, service="shop", handler="pay"))
-    troubles = [paused, full] if lists_troubles else [paused]
-    _print_status(admin_pb2.StatusResponse(findings=[finding_of(full)], troubles=troubles))
+    _print_status(admin_pb2.StatusResponse(findings=[finding_of(full)], troubles=[paused, full]))
     assert capsys.readouterr().out.count(full.summary) == 1

@@ -1,4 +1,4 @@
-"""`holdfast status` gives a terminal one line for each trouble and each command, and a pipe whole sentences."""
+"""`holdfast status` gives each trouble one line in a table, and its remedy below."""
 
 from __future__ import annotations
 
@@ -49,7 +49,8 @@ def test_only_a_failing_handler_leads_to_the_workers_of_its_namespace(screen):
 
 def test_twenty_troubles_stay_on_the_screen_and_an_error_stays_text(screen):
     lines = screen(*[trouble(pb.Trouble.PAUSED, "\x1b[2J\n名前 `holdfast cluster pause` " * 9)] * 20)
-    assert [cell_len(line) for line in lines[-22:-2] if "warning" in line and r"\x1b[2J" in line] == [80] * 20
+    assert [cell_len(line) for line in lines[-23:-3] if "warning" in line and r"\x1b[2J" in line] == [80] * 20
+    assert "cut to this window" in lines[-3]
     assert not any(line.strip().startswith("holdfast cluster") for line in lines)
 
 
@@ -59,30 +60,20 @@ def test_every_kind_has_a_few_words_and_an_unknown_one_has_its_summary():
 
 
 @pytest.mark.parametrize("is_terminal", [True, False])
-def test_only_a_terminal_gets_the_table(is_terminal, capsys, monkeypatch):
+def test_a_pipe_gets_the_table_too(is_terminal, capsys, monkeypatch):
     monkeypatch.setattr("sys.stdout.isatty", lambda: is_terminal)
     paused = trouble(pb.Trouble.SERVICE_PAUSED)
     _print_status(pb.StatusResponse(node="a", troubles=[paused, trouble(pb.Trouble.CLUSTER_PAUSED)]))
     out = capsys.readouterr().out
-    assert out.endswith(f"\nneeds attention:\n  warning: {paused.summary}\n    → {paused.remedy}\n") is not is_terminal
-    assert ("needs attention: 2 holds" in out) is is_terminal
+    assert ("needs attention: 2 holds" in out, paused.summary in out, "cut to" in out) == (True, True, False)
 
 
 @pytest.mark.parametrize(
-    ("is_terminal", "status", "failed", "is_said"),
-    [
-        (True, {}, [], True),
-        (False, {}, [], False),
-        (True, {}, ["3 calls remain failed"], False),
-        (True, {"findings": [pb.Finding(message="node b is behind")]}, [], False),
-        (True, {"troubles": [trouble(pb.Trouble.SERVICE_PAUSED)]}, [], False),
-    ],
+    ("troubles", "failed", "is_said"),
+    [([], [], True), ([], ["3 calls remain failed"], False), ([trouble(pb.Trouble.SERVICE_PAUSED)], [], False)],
 )
-def test_only_a_healthy_status_on_a_terminal_finds_no_problem(
-    is_terminal, status, failed, is_said, capsys, monkeypatch
-):
-    monkeypatch.setattr("sys.stdout.isatty", lambda: is_terminal)
-    _print_status(pb.StatusResponse(node="a", **status), failed)
+def test_only_a_healthy_status_finds_no_problem(troubles, failed, is_said, capsys):
+    _print_status(pb.StatusResponse(node="a", troubles=troubles), failed)
     assert ("no problem" in capsys.readouterr().out) is is_said
 
 

@@ -23,7 +23,7 @@ from holdfast_cluster.admin.rest.dispatch import ROUTES
 from holdfast_cluster.core.ingress import routes
 from holdfast_cluster.core.security.guards import OPERATOR_METADATA
 from holdfast_proto import admin_pb2, ingress_pb2, log_pb2, worker_pb2
-from tests.cluster.security.tenants import FOREIGN, SECONDS, Data, Tenants, http
+from tests.cluster.security.tenants import FOREIGN, SECONDS, Data, Tenants, http, session_cookie
 
 _STATUSES = {"OK": 200, "UNAUTHENTICATED": 401, "PERMISSION_DENIED": 403, "NOT_FOUND": 404, "INVALID_ARGUMENT": 400}
 _STATUSES |= {"FAILED_PRECONDITION": 409, "ALREADY_EXISTS": 409, "OUT_OF_RANGE": 400, "UNIMPLEMENTED": 501}
@@ -155,9 +155,9 @@ def _filled(template: Any, data: Data) -> Any:
 
 
 def _send_http(port: int, method: str, path: str, body: Any, token: str | None, data: Data) -> Outcome:
-    """Below /ui, the token is sent in the cookie."""
+    """Below /ui, the token signs in, and its session's cookie is sent."""
     in_cookie = path.startswith("/ui") and token is not None
-    headers = {"cookie": f"holdfast={token}"} if in_cookie else {}
+    headers = {"cookie": session_cookie(port, token)} if in_cookie and token else {}
     path, body = _filled(path, data), _filled(body, data)
     response = http(port, method, path, body, None if in_cookie else token, **headers)
     return Outcome(response.status, response.text, f"{path} {body}")

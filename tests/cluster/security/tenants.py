@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
+from functools import cache
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
@@ -35,6 +36,14 @@ class Response:
     @property
     def json(self) -> Any:
         return json.loads(self.text)
+
+
+@cache
+def session_cookie(port: int, token: str) -> str:
+    """Sign in to the web UI, and return the value of the Cookie header. A token that is refused gets a forged one."""
+    with closing(HTTPConnection("127.0.0.1", port, timeout=SECONDS)) as connection:
+        connection.request("POST", "/ui/session", token)
+        return connection.getresponse().getheader("set-cookie", f"holdfast={token}").partition(";")[0]
 
 
 def http(port: int, method: str, path: str, body: Any = None, token: str | None = None, **headers: str) -> Response:

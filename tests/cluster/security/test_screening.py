@@ -34,8 +34,8 @@ HEADS = [
     ("/s/h", {"expect": "100-continue"}, 401),
     ("/s/h", {"authorization": f"Bearer {BOB}"}, 403),
     ("/ui/api/query", {}, 401),
-    ("/ui/call/s/h", {"cookie": f"holdfast={BOB}"}, 403),
-    ("/ui/call/s/h", {"cookie": f"holdfast={ADA}", "sec_fetch_site": "cross-site"}, 413),
+    ("/ui/call/s/h", {"cookie": BOB}, 403),
+    ("/ui/call/s/h", {"cookie": ADA, "sec_fetch_site": "cross-site"}, 413),
     ("/ui/session", {}, 413),
     ("/health", {}, 413),
 ]
@@ -49,9 +49,23 @@ def tokens(tmp_path):
 
 
 @pytest.fixture
-async def server(tokens):
+def sessions(tokens):
+    return Sessions(tokens, SecurityConfig())
+
+
+@pytest.fixture
+def headers(request, sessions):
+    """The parameter, with a session in place of the token that it gives as its cookie."""
+    if "cookie" not in request.param:
+        return request.param
+    access = sessions.tokens.authenticate(f"Bearer {request.param['cookie']}")
+    return {**request.param, "cookie": f"holdfast={sessions.start(access)}"}
+
+
+@pytest.fixture
+async def server(tokens, sessions):
     guarded = guard_http(ScriptedHandler(), tokens, Permission.CALL, b"/health")
-    sign_in = SignIn(Sessions(tokens, SecurityConfig()), None, secure=False, grpc_port=lambda: 0)
+    sign_in = SignIn(sessions, None, secure=False, grpc_port=lambda: 0)
     async with serving(Pages(guarded, guarded, sign_in), HttpLimits()) as server:
         yield server
 
@@ -61,7 +75,7 @@ def head(target, **headers):
     return "\r\n".join(lines).encode() + b"\r\n\r\n"
 
 
-@pytest.mark.parametrize(("target", "headers", "status"), HEADS)
+@pytest.mark.parametrize(("target", "headers", "status"), HEADS, indirect=["headers"])
 async def test_http1_is_refused_before_the_body(server, tokens, target, headers, status):
     async with connect(server.port) as client:
         client.send(head(target, content_length=LARGE, **headers))
@@ -71,7 +85,7 @@ async def test_http1_is_refused_before_the_body(server, tokens, target, headers,
     assert tokens.refused.total() == (status != 413)
 
 
-@pytest.mark.parametrize(("target", "headers", "status"), HEADS)
+@pytest.mark.parametrize(("target", "headers", "status"), HEADS, indirect=["headers"])
 async def test_http2_is_refused_before_the_body_and_the_connection_stays_usable(server, target, headers, status):
     client = Client(*await asyncio.open_connection("127.0.0.1", server.port))
     assert (await client.answer(client.ask(target, None, content_length=str(LARGE), **headers))).status == status
@@ -88,7 +102,8 @@ async def test_a_body_of_unknown_length_is_limited_where_no_token_is_needed(serv
 
 @pytest.mark.parametrize(
     ("target", "headers"),
-    [("/s/h", {"authorization": f"Bearer {ADA}"}), ("/ui/call/s/h", {"cookie": f"holdfast={ADA}"})],
+    [("/s/h", {"authorization": f"Bearer {ADA}"}), ("/ui/call/s/h", {"cookie": ADA})],
+    indirect=["headers"],
 )
 async def test_a_valid_token_is_invited_to_send_a_large_body(server, target, headers):
     async with connect(server.port) as client:

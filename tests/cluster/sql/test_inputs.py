@@ -164,8 +164,6 @@ def test_a_text_that_cannot_be_searched_is_refused(real: RealNode, text: str):
     assert (refused.code, refused.out) == (2, "")
 
 
-@pytest.mark.parametrize("is_terminal", [True, False])
-def test_jobs_points_to_the_invocations_only_on_a_terminal(real: RealNode, monkeypatch, is_terminal):
-    monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: is_terminal)
+def test_jobs_points_to_the_invocations(real: RealNode):
     listed = real.cli("jobs", "list")
-    assert ("holdfast invocations list" in listed.out + listed.err) == is_terminal
+    assert "holdfast invocations list" in listed.err

@@ -47,19 +47,20 @@ def refuse_queries(live, monkeypatch):
     monkeypatch.setattr(live.node.administration.queries, "run", refuse)
 
 
-async def test_only_a_terminal_gets_the_count_and_the_exit_code_stays(outage, monkeypatch):
-    piped = await outage.cli("status")
-    assert (piped.code, "failed" in piped.out) == (0, False)
-    monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True)
+async def test_status_counts_the_failed_calls_and_its_exit_code_stays(outage, monkeypatch):
     shown = await outage.cli("status")
     assert (shown.code, "3 calls remain failed" in shown.out) == (0, True)
     assert len(await listed_by(outage, shown.out)) == 3
     assert "1 call remains failed" in (await outage.cli("status", who="bob")).out
-    assert (await outage.cli("status", "--json")).json["node"]
+    assert (await outage.cli("status", "--json")).json["failed_calls"]["remaining"] == 3
+    assert (await outage.cli("status", "--json", who="bob")).json["failed_calls"]["remaining"] == 1
 
     monkeypatch.setattr(stored_failures, "SCANNED_MAX", 4)
     assert "5 stored runs did not succeed" in (await outage.cli("status")).out
+    counts = (await outage.cli("status", "--json")).json["failed_calls"]
+    assert (counts["unsuccessful"], counts["remaining"]) == (5, None)
     refuse_queries(outage, monkeypatch)
+    assert (await outage.cli("status", "--json")).json["failed_calls"] is None
     uncounted = await outage.cli("status")
     assert (uncounted.code, "can't be counted" in uncounted.out) == (0, True)
 

@@ -168,15 +168,13 @@ STORIES = {  # What happens after a mail has failed, and the run that then remai
 
 
 @pytest.mark.parametrize("who", ["ada", "bob"])
-async def test_the_count_and_the_remedy_take_one_run_of_each_failed_mail(mails, monkeypatch, who):
+async def test_the_count_and_the_remedy_take_one_run_of_each_failed_mail(mails, who):
     stories = {}
     for story in STORIES:
         stories |= {each: (story, place) for place, each in enumerate(await mails.play(story, story))}
     expected = {(story, place) for story, place in STORIES.items() if place is not None}
 
-    with monkeypatch.context() as patch:
-        patch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True)
-        note = re.search(r"(?s)(\d+) calls remain failed.*", (await mails.live.cli("status", who=who)).out)
+    note = re.search(r"(?s)(\d+) calls remain failed.*", (await mails.live.cli("status", who=who)).out)
     listed = (await mails.run(*command_in(note[0], "list"), "--json", who=who)).json["invocations"]
     assert {stories[each["id"]] for each in listed} == expected
     assert int(note[1]) == len(expected)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -21,7 +20,7 @@ from holdfast_cluster.cli.common.options import (
     is_dry_run,
     request_options,
 )
-from holdfast_cluster.cli.common.output import printable
+from holdfast_cluster.cli.common.output import note, printable
 from holdfast_cluster.cli.common.target import checked_body, read_argument, request_of
 from holdfast_cluster.programs.bench.workloads import WORKLOADS
 from holdfast_proto.names.namespaces import NAMESPACE_VARIABLE
@@ -138,8 +137,8 @@ def bench(
                 not_checked = check_dry_run(node, templates[target])
             else:
                 check_target(node, templates[target])
-    if plan.goal is not None and (not as_json or sys.stderr.isatty()):  # Scripts parse stderr as one document.
-        click.echo(f"note: {duration_note(plan.goal, len(templates))}", err=True)
+    if plan.goal is not None:
+        note(duration_note(plan.goal, len(templates)))
     if is_dry_run():
         where = "" if namespace is None else ", with a worker of its own in a new namespace"
         action = f"call {', '.join(templates)} {plan.describe()}{where}"

@@ -47,18 +47,18 @@ class Report:
 
     def __init__(self, plan: Plan, namespace: str | None, as_json: bool) -> None:
         self.runs: list[Run] = []
-        self.as_json = as_json
+        self._as_json = as_json
         self._plan = plan
         self._namespace = namespace
 
     def add(self, run: Run) -> None:
-        if not self.as_json:
+        if not self._as_json:
             click.echo("\n" * bool(self.runs) + printable(f"{run.name} {self._plan.describe()}") + "\n")
             _print_run(run)
         self.runs.append(run)
 
     def finish(self, *, is_interrupted: bool) -> None:
-        if self.as_json:
+        if self._as_json:
             runs = [_document(run) for run in self.runs]
             print_json({"own_namespace": self._namespace, "interrupted": is_interrupted, "runs": runs})
 
@@ -156,6 +156,7 @@ def _busy_parts(facts: Facts) -> list[str]:
 
 def _document(run: Run) -> dict[str, Any]:
     result, pace, findings, best = run.result, run.pace, judge(run.facts), highest_passed(run.trials)
+    failed = lowest_failed(run.trials)
     return {
         "target": run.name,
         "in_flight": None if isinstance(pace, Rate) else pace.calls,
@@ -166,6 +167,7 @@ def _document(run: Run) -> dict[str, Any]:
         "unsent": result.unsent,
         "per_second": round(result.per_second, 2),
         "throughput_seconds": round(result.throughput.seconds, 3),
+        "throughput_calls": result.throughput.calls,
         "latency_ms": _latencies(result.latencies),
         "errors": {kind: {"count": each.count, "example": each.example} for kind, each in result.errors.items()},
         "series": [
@@ -178,6 +180,8 @@ def _document(run: Run) -> dict[str, Any]:
             for point in points_of(result, INTERVALS_MAX)
         ],
         "highest_rate": None if best is None else best.per_second,
+        "lowest_failed_rate": None if failed is None else failed.per_second,
+        "ended_early": (reason_to_end(run.trials) or None) if run.trials else None,
         "confirmed": None if best is None else is_confirmed(best),
         "trials": [
             {

@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import math
-import sys
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
-import click
 import grpc.aio
 
 from holdfast_cluster.cli.bench.interrupts import Interrupts
 from holdfast_cluster.cli.common.connection import Access, access_to
 from holdfast_cluster.cli.common.failure import FAILED, NOT_FOUND, CommandFailed
-from holdfast_cluster.cli.common.output import Progress, printable
+from holdfast_cluster.cli.common.output import Progress
 from holdfast_cluster.programs.bench.confirmation import Confirmation, confirm
 from holdfast_cluster.programs.bench.grpc_caller import GrpcCaller
 from holdfast_cluster.programs.bench.load import DRAIN_SECONDS_MAX, InFlight, Load, Phase, Rate
@@ -93,9 +91,6 @@ class Run:
 
 
 class Reporter(Protocol):
-    @property
-    def as_json(self) -> bool: ...
-
     def add(self, run: Run) -> None: ...
 
     def finish(self, *, is_interrupted: bool) -> None: ...
@@ -128,7 +123,6 @@ def run_all(
                         admin=AdminStub(authorized),
                         interrupts=interrupts,
                         worker_pid=worker_pid,
-                        logs_progress=not (report.as_json or sys.stderr.isatty()),
                     )
                     report.add(await runner.run())
 
@@ -145,7 +139,6 @@ class _Runner:
     admin: AdminStub
     interrupts: Interrupts
     worker_pid: int | None
-    logs_progress: bool
     _logged_at: float = field(default_factory=time.monotonic)
 
     async def run(self) -> Run:
@@ -191,9 +184,7 @@ class _Runner:
         until = time.monotonic() + seconds
         with Progress() as progress:
             while not self.interrupts.count and (left := until - time.monotonic()) > 0:
-                text = f"pausing for {left:.0f} s before the next trial"
-                progress.show(text)
-                self._log(text)
+                self._report(progress, f"pausing for {left:.0f} s before the next trial")
                 await asyncio.sleep(POLL_SECONDS)
 
     async def _measure(self, pace: InFlight | Rate, seconds: float, drain_seconds: float = DRAIN_SECONDS_MAX) -> Run:
@@ -230,14 +221,13 @@ class _Runner:
         state = "finishing" if load.phase is Phase.DRAINING else f"{result.seconds:.0f}/{load.seconds:g} s"
         p99 = f", p99 {result.latencies.percentile(99) * 1000:,.1f} ms" if result.succeeded else ""
         counts = f"{result.succeeded:,} done, {result.failed:,} failed, {load.outstanding:,} open"
-        text = f"{state}{rate}: {counts}, {result.per_second:,.0f}/s{p99}"
-        progress.show(text)
-        self._log(text)
+        self._report(progress, f"{state}{rate}: {counts}, {result.per_second:,.0f}/s{p99}")
 
-    def _log(self, text: str) -> None:
-        if self.logs_progress and time.monotonic() - self._logged_at >= LOGGED_PROGRESS_SECONDS:
+    def _report(self, progress: Progress, text: str) -> None:
+        progress.show(text)
+        if time.monotonic() - self._logged_at >= LOGGED_PROGRESS_SECONDS:
             self._logged_at = time.monotonic()
-            click.echo(printable(f"{self.name}, {text}"), err=True)
+            progress.log(f"{self.name}, {text}")
 
 
 def _check_hope(load: Load) -> None:

@@ -20,7 +20,7 @@ _list = click.argument("verb", type=click.Choice(["list"]), required=False, expo
 def nodes(address: str, as_json: bool) -> None:
     """List the nodes of the cluster.
 
-    A terminal and --json also get each node's release, which is unknown while the node does not answer.
+    A node's release is unknown while the node does not answer.
 
     \b
     Examples:

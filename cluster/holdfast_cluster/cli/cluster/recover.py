@@ -17,7 +17,7 @@ import msgspec
 from holdfast_cluster.cli.common.confirmation import confirm
 from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import dry_run_option, is_dry_run, yes_option
-from holdfast_cluster.cli.common.output import Progress, print_json, print_table, printable
+from holdfast_cluster.cli.common.output import Progress, print_json, print_table, printable, warn
 from holdfast_cluster.core.troubles.remedies import remedy_for_lost_deployment
 from holdfast_proto.names.identifiers import encode_invocation_id
 from holdfast_proto.notation.remedy import as_command
@@ -79,7 +79,7 @@ def recover(
     from tempfile import TemporaryDirectory
 
     from holdfast_cluster.cli.node.config import load_config
-    from holdfast_cluster.cli.node.restore import shown_or_logged
+    from holdfast_cluster.cli.node.restore import founding_settings, shown_or_logged
     from holdfast_cluster.core.recovery.rebuild import check_not_replaced, check_settings, rebuild, retire
     from holdfast_cluster.core.recovery.survivors import open_survivors
     from holdfast_log.node.founding import check_empty, new_directory
@@ -112,7 +112,7 @@ def recover(
             check_not_replaced(survivors, target)
         with TemporaryDirectory(prefix="holdfast-recover-") if is_dry_run() else new_directory(target) as directory:
             with Progress() as progress:
-                show = progress.show if as_json else shown_or_logged(progress, each_step=repartitions)
+                show = shown_or_logged(progress, each_step=repartitions)
                 recovered = asyncio.run(
                     rebuild(
                         survivors,
@@ -131,18 +131,19 @@ def recover(
                     confirm(question, declined="the recovery was not confirmed; the surviving data is unchanged")
                 # The directory is durable, but counts as unfinished until the survivors are marked.
                 for warning in retire(survivors, config.node.cluster):
-                    click.echo(printable(f"warning: {warning}"), err=True)
+                    warn(warning)
+    marks = [str(each.path / SUCCESSOR) for each in survivors.directories]
     if as_json:
         result = {"data_dir": config.node.data_dir, "partitions": partitions or survivors.partitions}
-        print_json(msgspec.to_builtins(recovered) | result | {"dry_run": is_dry_run()})
+        settings_and_marks = founding_settings(config) | {"marks": [] if is_dry_run() else marks}
+        print_json(msgspec.to_builtins(recovered) | result | settings_and_marks | {"dry_run": is_dry_run()})
     elif is_dry_run():
         click.echo(
             printable(f"would recover cluster {survivors.cluster} as {config.node.cluster} in {target}{divided}")
         )
     else:
         _print_next_steps(config, divided)
-        marks = ", ".join(str(each.path / SUCCESSOR) for each in survivors.directories)
-        click.echo(printable(f"to go back before you resume, stop the new cluster and delete {marks}"))
+        click.echo(printable(f"to go back before you resume, stop the new cluster and delete {', '.join(marks)}"))
 
 
 def _check_partitions(partitions: int, wanted: int) -> None:
@@ -172,7 +173,7 @@ def _print_findings(recovered: Recovered, *, repartitions: bool) -> None:
     from holdfast_cluster.admin.display import format_time
 
     for warning in recovered.warnings:
-        click.echo(printable(f"warning: {warning}"), err=True)
+        warn(warning)
     rows = [
         [
             group.name,

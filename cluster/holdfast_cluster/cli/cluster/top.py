@@ -3,30 +3,26 @@
 from __future__ import annotations
 
 import itertools
-import json
-import re
-import sys
 import time
-from collections.abc import Sequence
-from types import TracebackType
+from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.cli.cluster.tables import (
-    NODE_COLUMNS,
     PARTITION_COLUMNS,
     finding_lines,
-    node_rows,
+    node_table,
     partition_row,
     summary,
 )
 from holdfast_cluster.cli.common.connection import connect
 from holdfast_cluster.cli.common.durations import DurationType
+from holdfast_cluster.cli.common.live_view import LiveView
 from holdfast_cluster.cli.common.options import client_options
-from holdfast_cluster.cli.common.output import table_of
-from holdfast_proto.system.platforms import portable_json
+from holdfast_cluster.cli.common.output import print_json, table_lines
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2 as pb
@@ -39,28 +35,27 @@ if TYPE_CHECKING:
 def top(address: str, as_json: bool, every: float, count: int | None) -> None:
     """Watch the nodes and the busiest partitions, until Ctrl-C.
 
-    With --json, each refresh prints the state as one line of JSON.
+    A pipe gets one picture after another. With --json, each refresh prints the state as one line of JSON.
 
     \b
     Examples:
       holdfast top
       holdfast top --every 5s --json
     """
-    with connect(address) as node, LiveCluster(full_screen=True) as live:
+    rates = Rates()
+    with connect(address) as node, nullcontext() if as_json else LiveView(full_screen=True) as view:
         for refreshes in itertools.count(1):
             status = node.cluster_status()
-            if as_json:
-                click.echo(portable_json(json.dumps(document_of(status), ensure_ascii=False)))
+            if view is None:
+                print_json(_document(status, rates.of(status)), indent=None)
             else:
-                live.show(status)
+                view.show(frame(status, rates.of(status)))
             if refreshes == count:
                 break
             time.sleep(every)
 
 
 PARTITIONS_SHOWN_MAX = 24
-ELAPSED_TIME = re.compile(r" (for|in)( \d+ ?(s|m|h|d|minutes)\b)+")
-"""Matches elapsed times, which are ignored when deciding whether a line has changed."""
 
 
 class Rates:
@@ -69,7 +64,10 @@ class Rates:
     def __init__(self) -> None:
         self._previous: dict[int, tuple[float, int]] = {}
 
-    def of(self, partition: pb.Partition) -> float:
+    def of(self, status: pb.ClusterStatus) -> dict[int, float]:
+        return {partition.partition: self._of_partition(partition) for partition in status.partitions}
+
+    def _of_partition(self, partition: pb.Partition) -> float:
         now = time.monotonic()
         before, last_index = self._previous.get(partition.partition, (now, partition.last_index))
         if partition.leader:
@@ -77,56 +75,36 @@ class Rates:
         return max(0, partition.last_index - last_index) / (now - before) if now > before else 0.0
 
 
-class LiveCluster:
-    """A live view of the cluster on a terminal. Without a terminal, it prints only the lines that have changed."""
+def _document(status: pb.ClusterStatus, rates: Mapping[int, float]) -> dict[str, Any]:
+    document = document_of(status)
+    for partition in document["partitions"]:
+        partition["entries_per_second"] = round(rates[partition["partition"]], 1)
+    return document
 
-    def __init__(self, *, full_screen: bool) -> None:
-        self._live: Any = None
-        self._full_screen = full_screen
-        self._rates = Rates()
-        self._previous_lines: list[str] = []
 
-    def __enter__(self) -> LiveCluster:
-        if sys.stdout.isatty():
-            from rich.live import Live
+def frame(status: pb.ClusterStatus, rates: Mapping[int, float]) -> list[str]:
+    """Return the lines of one picture of the cluster."""
+    rows = [
+        [*partition_row(partition)[:-1], f"{rates[partition.partition]:,.0f}"]
+        for partition in sorted(status.partitions, key=lambda each: (-rates[each.partition], each.partition))
+    ]
+    columns = [*PARTITION_COLUMNS[:-1], "entries/s>"]  # The findings already include the activity.
+    hidden = len(rows) - PARTITIONS_SHOWN_MAX
+    return [
+        summary(status),
+        *finding_lines(status),
+        "",
+        *table_lines(*node_table(status, with_releases=False)),
+        "",
+        *table_lines(columns, rows[:PARTITIONS_SHOWN_MAX]),
+        *([f"and {hidden:,} more, which are less busy"] if hidden > 0 else []),
+    ]
 
-            self._live = Live(screen=self._full_screen, auto_refresh=False, vertical_overflow="crop")
-            self._live.__enter__()
-        return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        if self._live is not None:
-            self._live.__exit__(kind, error, trace)
-
-    def show(self, status: pb.ClusterStatus | None, notices: Sequence[str] = ()) -> None:
-        """Display ``notices`` and the status, which is None if no node responds."""
-        lines = [*notices, *([summary(status), *finding_lines(status)] if status else ["no node answers yet"])]
-        if self._live is None:
-            for line in lines:
-                if ELAPSED_TIME.sub("", line) not in self._previous_lines:
-                    click.echo(line)
-            self._previous_lines = [ELAPSED_TIME.sub("", line) for line in lines]
-        else:
-            self._live.update(self._render(status, lines), refresh=True)
-
-    def _render(self, status: pb.ClusterStatus | None, lines: Sequence[str]) -> Any:
-        from rich.console import Group
-        from rich.text import Text
-
-        if status is None:
-            return Group(*(Text(line) for line in lines))
-        rates = {partition.partition: self._rates.of(partition) for partition in status.partitions}
-        rows = [
-            [*partition_row(partition)[:-1], f"{rates[partition.partition]:,.0f}"]
-            for partition in sorted(status.partitions, key=lambda each: (-rates[each.partition], each.partition))
-        ]
-        columns = [*PARTITION_COLUMNS[:-1], "entries/s>"]  # The findings already include the activity.
-        return Group(
-            *(Text(line) for line in lines),
-            Text(),
-            table_of(NODE_COLUMNS, node_rows(status)),
-            Text(),
-            table_of(columns, rows[:PARTITIONS_SHOWN_MAX]),
-        )
+def state_of(status: pb.ClusterStatus) -> Sequence[object]:
+    """Return what a picture shows, apart from the counters and ages that change all the time."""
+    return [
+        [(node.name, node.state, node.alive) for node in status.nodes],
+        [(each.leader, [(one.node, one.voter, one.alive) for one in each.replicas]) for each in status.partitions],
+        [(finding.severity, finding.kind, finding.subject) for finding in status.findings],
+    ]

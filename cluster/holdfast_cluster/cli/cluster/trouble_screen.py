@@ -1,4 +1,4 @@
-"""Lays out the troubles for a terminal: a table with one line for each, and their remedies under the same numbers."""
+"""Lays out the troubles: a table with one line for each, and their remedies under the same numbers."""
 
 from __future__ import annotations
 
@@ -43,12 +43,15 @@ def _table(troubles: Sequence[pb.Trouble], columns: int, now_ms: int) -> Iterato
     rows += [[f"{number:>2}", *_cells(each, now_ms)] for number, each in enumerate(troubles, 1)]
     numbers, severities, subjects, causes, counts, ages = (max(map(cell_len, each)) for each in zip(*rows, strict=True))
     room = max(TEXT_COLUMNS_MIN, columns - numbers - severities - counts - ages - len(GAP) * (len(rows[0]) - 1))
+    is_cut = subjects + causes > room
     subjects = min(subjects, max(room // 2, room - causes))
     causes = min(causes, room - subjects)
     for number, level, subject, cause, count, age in rows:
         severity = click.style(level.ljust(severities), fg=COLOURS.get(level), bold=level == "error")
         texts = _fitted(subject, subjects), _fitted(cause, causes)
         yield GAP.join((number.rjust(numbers), severity, *texts, count.rjust(counts), age.rjust(ages)))
+    if is_cut:
+        yield "Texts with … are cut to this window; a pipe and --json have them whole."
 
 
 def _cells(trouble: pb.Trouble, now_ms: int) -> list[str]:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 def finish_upgrade(address: str, as_json: bool) -> None:
     """Let an upgraded cluster use this release's data format. This can't be undone.
 
-    Until then, nodes and workers can go back to the release that `holdfast cluster status` names, and the changes that
+    Until then, nodes and workers can go back to the release that `holdfast cluster status` names, and any changes that
     it lists wait. An upgrade also finishes by itself, after the time that upgrade.finish_after sets.
 
     Every node must be connected and on a later release; otherwise the command names the others, and changes nothing.
@@ -54,8 +54,7 @@ def finish_upgrade(address: str, as_json: bool) -> None:
 
 
 def print_unfinished_upgrade(upgrade: pb.UpgradeStatus) -> None:
-    """Print nothing for a finished upgrade, or for a node that reports none."""
-    if upgrade.summary and upgrade.phase != upgrade.FINISHED:
+    if upgrade.phase != upgrade.FINISHED:
         click.echo(printable(advice(upgrade.summary)))
         if upgrade.waiting_changes:
             click.echo("Waiting for the finish:")

@@ -6,7 +6,9 @@ import sys
 
 import click
 
-from holdfast_cluster.cli.common.failure import AS_JSON, FAILED, USAGE, CommandFailed
+from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
+from holdfast_cluster.cli.common.output import print_pending_remarks
+from holdfast_cluster.cli.common.remarks import pending_remarks
 
 
 def confirm(question: str, *, declined: str) -> None:
@@ -14,7 +16,7 @@ def confirm(question: str, *, declined: str) -> None:
 
     A script that passes ``--json`` may pipe its answer. It gets no prompt, because it parses stderr as a document.
     """
-    as_json = click.get_current_context().meta.get(AS_JSON)
+    as_json = pending_remarks() is not None
     is_confirmed = _piped_answer() if as_json and not sys.stdin.isatty() else _prompted_answer(question)
     if is_confirmed is None:
         raise CommandFailed(f"{declined}: this needs --yes, or an answer to: {question}", USAGE if as_json else FAILED)
@@ -28,6 +30,7 @@ def _piped_answer() -> bool | None:
 
 
 def _prompted_answer(question: str) -> bool | None:
+    print_pending_remarks()
     try:
         return click.confirm(question, err=True)
     except click.Abort:  # The input has ended, or the user has pressed Ctrl-C.

@@ -1,18 +1,25 @@
-"""Output helpers: tables and lines for people, and JSON documents for programs."""
+"""Output helpers: tables and lines for people, and JSON documents for programs.
+
+A command tells the same facts on a terminal, in a pipe and in JSON. A terminal changes only the presentation: colours,
+widths, line breaks and progress. Only this package asks whether a stream is one, and it does not pass the answer on.
+"""
 
 from __future__ import annotations
 
 import base64
+import os
 import re
+import shutil
 import sys
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 import click
 from click.core import ParameterSource
 
+from holdfast_cluster.cli.common.remarks import NOTES, WARNINGS, pending_remarks
 from holdfast_proto.names.namespaces import FOUND_IN_HEADER, NAMESPACE_VARIABLE
 from holdfast_proto.notation.text import escaped, printable_json, with_address_option, with_namespace_option
 from holdfast_proto.system.platforms import portable_json
@@ -22,7 +29,7 @@ if TYPE_CHECKING:
 
 UNLIMITED_COLUMNS = 10_000
 """A console width large enough that no table is wrapped."""
-GAP_COLUMNS = 3
+GAP_COLUMNS, NARROW_GAP_COLUMNS = 3, 2
 LONG_TABLE_ROWS = 200
 LAST_COLUMNS_MIN = 16
 """The last column is wrapped only if at least this much terminal width remains for it."""
@@ -46,16 +53,6 @@ def advice(text: str, address: str = "") -> str:
     return with_address_option(text, address)
 
 
-def with_whole_commands(remedy: str, invocation_id: str, *, err: bool = False) -> str:
-    """On a terminal, complete the commands that a remedy gives as ``VERB ID ...``. Call `advice` afterwards.
-
-    A node leaves a command incomplete if a program that runs each command of a remedy must not run it.
-    """
-    if not (sys.stderr if err else sys.stdout).isatty():
-        return remedy
-    return re.sub(rf"`(?=[a-z-]+ {re.escape(invocation_id)}\b)", "`holdfast invocations ", remedy)
-
-
 def commands_apart(line: str, indent: str = "", *, err: bool = False) -> str:
     """Return a line of advice, ready to print. On a terminal, each command stands alone on a line, to be copied.
 
@@ -72,42 +69,109 @@ def commands_apart(line: str, indent: str = "", *, err: bool = False) -> str:
     return "\n".join(each for each in lines if each.strip())
 
 
+def warn(text: str, *, is_advice: bool = False, **fields: Any) -> None:
+    """Print a warning on stderr. With ``--json``, add it to the document's ``warnings``, and add ``fields`` beside it.
+
+    ``is_advice`` says that the commands in the text are ours. Those that an app's error quotes are not.
+    """
+    _remark(WARNINGS, text, fields, is_advice=is_advice)
+
+
+def note(text: str, *, is_advice: bool = False, **fields: Any) -> None:
+    """Like `warn`, for the member ``notes``."""
+    _remark(NOTES, text, fields, is_advice=is_advice)
+
+
+def add_fields(**fields: Any) -> None:
+    """With ``--json``, add members to the result, or to the error if the command fails before it has one."""
+    if (remarks := pending_remarks()) is not None:
+        remarks.add_fields(fields)
+
+
+def _remark(member: str, text: str, fields: dict[str, Any], *, is_advice: bool) -> None:
+    text = advice(text) if is_advice else text
+    if (remarks := pending_remarks()) is not None:
+        remarks.add_text(member, text)
+        remarks.add_fields(fields)
+    else:
+        line = _labelled(member, text)
+        click.echo(commands_apart(line, err=True) if is_advice else printable(line), err=True)
+
+
+def _labelled(member: str, text: str) -> str:
+    return f"warning: {text}" if member == WARNINGS else text
+
+
+def warn_from_any_thread() -> Callable[[str], None]:
+    """Return a function like `warn` for threads, which have no click context, and which may interrupt `Progress`."""
+    if (remarks := pending_remarks()) is not None:
+        return lambda text: remarks.add_text(WARNINGS, text)
+    erasure = "\r\x1b[K" if sys.stderr.isatty() else ""
+    return lambda text: click.echo(erasure + printable(_labelled(WARNINGS, text)), err=True)
+
+
+def print_pending_remarks() -> None:
+    """Print the remarks that no JSON document has taken yet: before a prompt, or after a document that is a list."""
+    if (remarks := pending_remarks()) is not None:
+        for member in (WARNINGS, NOTES):
+            for text in remarks.texts(member):
+                click.echo(printable(_labelled(member, text)), err=True)
+
+
 def print_json(document: Any, *, indent: int | None = 2) -> None:
+    """Print a document. An object gains the command's remarks so far."""
+    if isinstance(document, dict) and (remarks := pending_remarks()) is not None:
+        document = remarks.move_into(document)
     click.echo(portable_json(printable_json(document, indent)))
 
 
-def print_value(value: bytes, *, newline: bool = True) -> None:
-    """Print a client's value: byte for byte into a pipe or file, and with control characters escaped on a terminal."""
+def print_value(value: bytes, *, is_optional: bool = False) -> None:
+    """Print a client's value: byte for byte into a pipe or file, and with control characters escaped on a terminal.
+
+    If it ``is_optional``, a pipe gets no final newline for an empty one.
+    """
     if sys.stdout.isatty():
-        value = escaped(value.decode("utf-8", "backslashreplace"), keep="\n\t").encode()
-    click.echo(value, nl=newline)
+        click.echo(escaped(value.decode("utf-8", "backslashreplace"), keep="\n\t").encode())
+    else:
+        click.echo(value, nl=bool(value) or not is_optional)
+
+
+def screen_size() -> os.terminal_size:
+    """Return the room for output, which has no bounds in a pipe or file."""
+    if sys.stdout.isatty():
+        return shutil.get_terminal_size()
+    return os.terminal_size((UNLIMITED_COLUMNS, sys.maxsize))
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[str]], *, empty: str) -> None:
-    """Print a table, or the message ``empty`` on stderr if there are no rows.
+    """Print a table, or the message ``empty`` on stderr if there are no rows."""
+    if rows := list(rows):
+        click.echo("\n".join(table_lines(columns, rows)))
+    else:
+        click.echo(printable(advice(empty)), err=True)
+
+
+def table_lines(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
+    """Lay out a table. A column whose name ends with ">" is right-aligned.
 
     Cells are never truncated, since users copy ids from them; the terminal wraps lines that are too long.
     """
     from rich.console import Console
 
-    rows = list(rows)
-    if not rows:
-        click.echo(printable(advice(empty)), err=True)
-        return
-    console = Console(width=None if sys.stdout.isatty() else UNLIMITED_COLUMNS, highlight=False)
-    if columns_needed(columns, rows) > console.width:
-        console.width = UNLIMITED_COLUMNS
+    width = screen_size().columns
+    gap = next((each for each in (GAP_COLUMNS, NARROW_GAP_COLUMNS) if _width(columns, rows, each) <= width), None)
+    if gap is None:
+        width, gap = UNLIMITED_COLUMNS, GAP_COLUMNS
     if len(rows) > LONG_TABLE_ROWS:
-        click.echo("\n".join(_long_table(columns, rows)))
-        return
+        return list(_long_table(columns, rows, gap))
+    console = Console(width=width, highlight=False)
     with console.capture() as printed:
-        console.print(table_of(columns, rows))
-    for line in printed.get().splitlines():
-        click.echo(line.rstrip())
+        console.print(_table_of(columns, rows, gap))
+    return [line.rstrip() for line in printed.get().splitlines()]
 
 
-def _long_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> Iterator[str]:
-    """Yield the same lines as `table_of` without wrapping, 100 times faster: a journal can have 10,000 entries."""
+def _long_table(columns: Sequence[str], rows: Sequence[Sequence[str]], gap: int) -> Iterator[str]:
+    """Yield the same lines as `_table_of` without wrapping, 100 times faster: a journal can have 10,000 entries."""
     from rich.cells import cell_len
 
     visible = [[name.removesuffix(">") for name in columns], *([printable(cell) for cell in row] for row in rows)]
@@ -118,26 +182,26 @@ def _long_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> Iterat
         for cell, width, is_right in zip(row, widths, right, strict=True):
             space = " " * (width - cell_len(cell))
             cells.append(space + cell if is_right else cell + space)
-        yield (" " * GAP_COLUMNS).join(cells).rstrip()
+        yield (" " * gap).join(cells).rstrip()
         if number == 0:
-            yield "─" * (sum(widths) + GAP_COLUMNS * (len(widths) - 1))
+            yield "─" * (sum(widths) + gap * (len(widths) - 1))
 
 
-def columns_needed(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> int:
+def _width(columns: Sequence[str], rows: Sequence[Sequence[str]], gap: int) -> int:
     """Return the least width of a terminal on which the table's lines are not broken."""
     from rich.cells import cell_len
 
     *widths, last = (max(map(cell_len, cells)) for cells in zip(columns, *rows, strict=True))
-    return sum(widths) + GAP_COLUMNS * len(widths) + min(last, LAST_COLUMNS_MIN)
+    return sum(widths) + gap * len(widths) + min(last, LAST_COLUMNS_MIN)
 
 
-def table_of(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> Table:
-    """Build a table. A column whose name ends with ">" is right-aligned."""
+def _table_of(columns: Sequence[str], rows: Iterable[Sequence[str]], gap: int) -> Table:
     from rich import box
     from rich.table import Table
     from rich.text import Text
 
-    table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False, header_style="bold")
+    padding = (0, gap - 2, 0, 1)  # The box adds one column.
+    table = Table(box=box.SIMPLE_HEAD, padding=padding, pad_edge=False, show_edge=False, header_style="bold")
     for number, name in enumerate(columns):
         last = number == len(columns) - 1
         table.add_column(
@@ -187,6 +251,7 @@ class Progress:
         self._drawn_at = 0.0
         self._width = 0
         self._visible = sys.stderr.isatty()
+        self._logs = not self._visible and pending_remarks() is None
 
     def __enter__(self) -> Progress:
         return self
@@ -202,6 +267,11 @@ class Progress:
         if self._visible and now - self._started_at > PROGRESS_DELAY_SECONDS and now - self._drawn_at > REDRAW_SECONDS:
             self._drawn_at = now
             self._write(text)
+
+    def log(self, text: str) -> None:
+        """Write a line of progress where `show` draws nothing, unless the command prints JSON."""
+        if self._logs:
+            click.echo(printable(text), err=True)
 
     def _write(self, text: str) -> None:
         sys.stderr.write(f"\r{text:<{self._width}}" + ("" if text else "\r"))

@@ -17,6 +17,7 @@ from holdfast_cluster.admin.documents import enum_name
 from holdfast_cluster.cli.common.connection import Connection
 from holdfast_cluster.cli.common.durations import DurationType
 from holdfast_cluster.cli.common.failure import NOT_FOUND, UNAVAILABLE, USAGE, CommandFailed
+from holdfast_cluster.cli.common.output import warn
 from holdfast_proto.notation.invocation_filter import DETAILED_STATUSES, STATUSES, InvalidFilter, InvocationFilter
 from holdfast_proto.system.wall_clock import wall_clock_ms
 
@@ -103,7 +104,7 @@ def check_names(node: Connection, selection: InvocationFilter) -> None:
             raise CommandFailed(message, NOT_FOUND)
     for name, value in selection.attributes:
         if value != value.strip():
-            click.echo(f"warning: the attribute {name!r} is compared with {value!r}, including its spaces", err=True)
+            warn(f"the attribute {name!r} is compared with {value!r}, including its spaces")
 
 
 def _candidates(selection: InvocationFilter) -> admin_pb2.ListInvocationsRequest:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -15,7 +14,7 @@ from holdfast_cluster.admin.documents import document_of, value_of
 from holdfast_cluster.cli.common.connection import Connection, Metadata, failure_of, has_invocation_id, retry_overloaded
 from holdfast_cluster.cli.common.durations import format_span
 from holdfast_cluster.cli.common.failure import FAILED, INVOCATION_ID_METADATA, UNAVAILABLE, CommandFailed
-from holdfast_cluster.cli.common.output import advice, one_line, print_json, print_value, printable, with_whole_commands
+from holdfast_cluster.cli.common.output import advice, one_line, print_json, print_value, printable
 from holdfast_proto.journal.stack_traces import split_trace
 from holdfast_proto.system.wall_clock import wall_clock_ms
 
@@ -125,9 +124,9 @@ class _Watcher:
 
         why = self._node.admin.ExplainInvocation(InvocationRequest(id=self._id), timeout=POLL_INTERVAL_SECONDS_MAX)
         pauses = (Cause.PAUSED, Cause.PAUSED_BY_OPERATOR, Cause.STRANDED)
-        remedies = (each.remedy for each in why.invocations[0].causes if each.kind in pauses)
+        remedies = (each.remedy_for_people or each.remedy for each in why.invocations[0].causes if each.kind in pauses)
         with self._context.scope(cleanup=False):  # Each thread has its own current context.
-            return advice(with_whole_commands(next(remedies, "it has been resumed meanwhile"), self._id, err=True))
+            return advice(next(remedies, "it has been resumed meanwhile"))
 
 
 def _failure_line(event: admin_pb2.InvocationEvent, detail: admin_pb2.InvocationDetail | None) -> str:
@@ -158,7 +157,7 @@ def print_result(response: ingress_pb2.InvokeResponse, as_json: bool) -> None:
         failure = document_of(response.failure) if failed else None
         print_json({"invocation_id": response.invocation_id, "value": value, "failure": failure})
     elif not failed:
-        print_value(response.value, newline=sys.stdout.isatty() or bool(response.value))
+        print_value(response.value, is_optional=True)
     if failed:
         message = f"failed with {response.failure.code}: {response.failure.message}"
         step = f"`holdfast invocations describe {response.invocation_id}` shows its journal"

@@ -101,7 +101,7 @@ def sweep(
         except (SweepRefused, OSError) as error:
             raise CommandFailed(str(error), FAILED) from None
     if as_json:
-        print_json(asdict(swept))
+        print_json(asdict(swept) | {"dry_run": is_dry_run()})
     else:
         _show(swept, shows_kept=not folders)
 

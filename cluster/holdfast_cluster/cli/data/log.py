@@ -17,7 +17,7 @@ from holdfast_cluster.cli.common.connection import RPC_SECONDS_MAX, connect, fai
 from holdfast_cluster.cli.common.dry_run import print_dry_run
 from holdfast_cluster.cli.common.failure import UNAVAILABLE, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import MAY_BE_EMPTY, client_options, dry_run_option, is_dry_run, yes_option
-from holdfast_cluster.cli.common.output import print_fields, print_json, print_value
+from holdfast_cluster.cli.common.output import note, print_fields, print_json, print_value
 
 if TYPE_CHECKING:
     from holdfast_proto import log_pb2
@@ -194,10 +194,10 @@ def read(number: int, from_offset: int | None, limit: int, offsets: bool, addres
                 _print_record(offset, record, offsets)
         from_offset += len(response.records)
         limit -= len(response.records)
+    if from_offset < tail:
+        note(f"the output was cut off by --limit; the log continues to offset {tail - 1}", more=True)
     if as_json:
         print_json({"log": number, "records": printed, "tail_offset": tail})
-    elif from_offset < tail:
-        click.echo(f"the output was cut off by --limit; the log continues to offset {tail - 1}", err=True)
 
 
 @log.command(short_help="Print records and follow new ones.")

@@ -12,7 +12,15 @@ from holdfast_cluster.cli.common.connection import Connection, connect
 from holdfast_cluster.cli.common.dry_run import print_dry_run
 from holdfast_cluster.cli.common.failure import FAILED, NOT_FOUND, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import MAY_BE_EMPTY, client_options, dry_run_option, is_dry_run, yes_option
-from holdfast_cluster.cli.common.output import format_value, one_line, print_json, print_table, print_value, printable
+from holdfast_cluster.cli.common.output import (
+    format_value,
+    note,
+    one_line,
+    print_json,
+    print_table,
+    print_value,
+    printable,
+)
 from holdfast_cluster.cli.common.target import body_bytes
 from holdfast_cluster.cli.data.list_items import read_list
 from holdfast_partition_processor.model.features.scope import BadScope, check, split, within
@@ -236,7 +244,7 @@ def _all_objects(node: Connection, service: str, key: str, limit: int) -> list[a
         if not token:
             break
     if token:
-        click.echo(f"the list was cut off by --limit {limit}; there is more", err=True)
+        note(f"the list was cut off by --limit {limit}; there is more", more=True)
     return found
 
 
@@ -280,7 +288,7 @@ def _show_list(node: Connection, service: str, key: str, scope: str, name: str, 
     if len(items) < head.end - start:
         raise CommandFailed(f"items of the list {name!r} were removed while it was read; try again", FAILED)
     if length > limit:
-        click.echo(f"the list has {length:,} items; --limit {limit} shows the newest", err=True)
+        note(f"the list has {length:,} items; --limit {limit} shows the newest", more=True)
     if as_json:
         values = [value_of(item) for item in items]
         print_json({"service": service, "key": key, "name": name, "length": length, "items": values})

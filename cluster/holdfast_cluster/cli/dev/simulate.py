@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import secrets
 import time
 from pathlib import Path
@@ -64,12 +65,14 @@ def simulate(
         if not verdict.ok:
             break
     assert plan is not None
+    documents = [_document(verdict) for verdict in verdicts]
     if shrink and not verdicts[-1].ok:
         plan = _shrink(plan, verdicts[-1], quiet=as_json)
+        documents[-1]["shrunk_plan"] = _plan_document(plan)
     if save_plan is not None:
         _save(plan, save_plan)
     if as_json:
-        print_json([_document(verdict) for verdict in verdicts])
+        print_json(documents)
     if not verdicts[-1].ok:
         raise click.exceptions.Exit(FAILED)
 
@@ -149,3 +152,9 @@ def _document(verdict: Verdict) -> Any:
     import msgspec
 
     return {"ok": verdict.ok, **msgspec.to_builtins(verdict)}
+
+
+def _plan_document(plan: Plan) -> Any:
+    from holdfast_partition_processor.simulation.plan import encode_plan
+
+    return json.loads(encode_plan(plan))

@@ -6,11 +6,9 @@ from collections.abc import Mapping, Sequence
 from functools import cache
 from typing import TYPE_CHECKING
 
-import click
-
 from holdfast_cluster.cli.common.connection import Connection
 from holdfast_cluster.cli.common.failure import CommandFailed
-from holdfast_cluster.cli.common.output import advice, commands_apart, printable
+from holdfast_cluster.cli.common.output import add_fields, note, warn
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
@@ -38,9 +36,7 @@ def report_resumed(
         try:
             _warn_of_unmoved(node, where, ids, is_recent=is_recent)
         except CommandFailed as error:
-            click.echo(
-                printable(f"warning: whether the invocations have moved is not known: {error.message}"), err=True
-            )
+            warn(f"whether the invocations have moved is not known: {error.message}")
 
 
 def _warn_of_unmoved(node: Connection, where: str, ids: Sequence[str], *, is_recent: bool) -> None:
@@ -65,6 +61,8 @@ def _warn_of_unmoved(node: Connection, where: str, ids: Sequence[str], *, is_rec
                 stranded.append(each.id)
             elif knows_target and each.deployment_id and each.deployment_id != wanted(each.service):
                 elsewhere.append(each.id)
+    if stranded or elsewhere:
+        add_fields(not_moved=stranded + elsewhere)
     if stranded:
         target = "DEPLOYMENT" if where in (AUTO, LATEST) else where
         _warn(
@@ -80,7 +78,7 @@ def _warn_of_unmoved(node: Connection, where: str, ids: Sequence[str], *, is_rec
 
 def _warn(ids: Sequence[str], why: str) -> None:
     others = f" and {len(ids) - 1:,} more" if len(ids) > 1 else ""
-    click.echo(commands_apart(advice(f"warning: --on could not move {ids[0]}{others}: {why}"), err=True), err=True)
+    warn(f"--on could not move {ids[0]}{others}: {why}", is_advice=True)
 
 
 def report_checks(checks: Mapping[str, admin_pb2.CodeCheck]) -> None:
@@ -100,21 +98,21 @@ def report_checks(checks: Mapping[str, admin_pb2.CodeCheck]) -> None:
         ),
         CodeCheck.UNSUPPORTED: ("moved {count} to the latest code without a check", ""),
         CodeCheck.RESULT_UNSPECIFIED: (
-            "no check of the code is known for {count}, which may or may not have moved: a node runs an earlier "
-            "release, or the leader no longer remembers the check",
+            "no check of the code is known for {count}, which may or may not have moved: the leader no longer "
+            "remembers the check",
             "",
         ),
     }
     for result, (summary, remedy) in texts.items():
         if not (ids := [each for each, check in checks.items() if check.result == result]):
             continue
-        click.echo("note: " + summary.format(count=f"{len(ids):,} invocation{'s' * (len(ids) > 1)}"), err=True)
+        note(summary.format(count=f"{len(ids):,} invocation{'s' * (len(ids) > 1)}"))
         examples = {checks[each].reason: each for each in ids if checks[each].reason}
         for reason, example in list(examples.items())[:REASONS_SHOWN_MAX]:
-            click.echo(printable(f"  {example}: {reason}"), err=True)
+            note(f"{example}: {reason}")
         if remedy:
             command = f"holdfast invocations resume {' '.join(ids[:IDS_SHOWN_MAX])}"
-            click.echo(commands_apart(advice(remedy.format(resume=command)), err=True), err=True)
+            note(remedy.format(resume=command), is_advice=True)
             if len(ids) > IDS_SHOWN_MAX:
                 rest = f"That names the first {IDS_SHOWN_MAX}. To find the others, run `{LIST_PAUSED}`"
-                click.echo(commands_apart(advice(rest), err=True), err=True)
+                note(rest, is_advice=True)

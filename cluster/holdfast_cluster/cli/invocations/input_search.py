@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-import click
-
 from holdfast_cluster.admin.sql.input_search import INPUT_BYTES_MAX, SEARCH_CHARACTERS_MAX, HiddenBy, containing, survey
 from holdfast_cluster.cli.common.connection import Connection
 from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
+from holdfast_cluster.cli.common.output import warn
 from holdfast_proto.notation.invocation_filter import InvocationFilter
 
 IDS_MAX = 1_000
@@ -37,7 +36,8 @@ def with_inputs(node: Connection, selection: InvocationFilter, texts: Sequence[s
     hidden = {HiddenBy(cause): count for match, cause, count in rows if match is None and cause is not None}
     if hidden:
         counts = ", ".join(f"{hidden[cause]:,} {wording}" for cause, wording in _CAUSES.items() if cause in hidden)
-        click.echo(f"warning: some inputs could not be searched in full: {counts}", err=True)
+        not_searched = {cause.value: count for cause, count in hidden.items()}
+        warn(f"some inputs could not be searched in full: {counts}", not_searched=not_searched)
     ids = tuple(match for match, _, _ in rows if match is not None)
     if 0 < len(ids) <= IDS_MAX:
         return replace(selection, ids=ids)

@@ -6,11 +6,9 @@ from collections.abc import Iterator, Sequence
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
-import click
-
 from holdfast_cluster.cli.common.connection import Connection
 from holdfast_cluster.cli.common.failure import CommandFailed
-from holdfast_cluster.cli.common.output import advice, commands_apart, printable
+from holdfast_cluster.cli.common.output import note, warn
 from holdfast_proto.notation.invocation_filter import OneOf
 
 IDS_MAX = 1_000
@@ -43,19 +41,20 @@ def report_open_calls(node: Connection, paused: Sequence[str]) -> None:
     try:
         calls = list(_open_calls(node, paused))
     except CommandFailed as error:
-        click.echo(printable(f"warning: open calls are not held, and could not be listed: {error.message}"), err=True)
+        warn(f"open calls are not held, and could not be listed: {error.message}", open_calls=None)
         return
     if not calls:
         return
-    click.echo(f"warning: the pause does not hold {len(calls):,} open call{'s' * (len(calls) > 1)}:", err=True)
+    documents = [{"id": each.id, "target": each.target, "state": each.state.name.lower()} for each in calls]
+    warn(f"the pause does not hold {len(calls):,} open call{'s' * (len(calls) > 1)}", open_calls=documents)
     calls.sort(key=lambda each: each.state is State.STARTED)  # The command below names the started ones anyway.
     for call in calls[:CALLS_SHOWN_MAX]:
-        click.echo(printable(f"  {call.target} ({call.id}){_REMARKS[call.state]}"), err=True)
+        note(f"{call.target} ({call.id}){_REMARKS[call.state]}")
     if len(calls) > CALLS_SHOWN_MAX:
-        click.echo(f"  and {len(calls) - CALLS_SHOWN_MAX:,} more", err=True)
+        note(f"and {len(calls) - CALLS_SHOWN_MAX:,} more")
     for ids in _portions([each.id for each in calls if each.state is State.STARTED]):
         remedy = f"To hold them too, also for any other callers, run `holdfast invocations pause {' '.join(ids)}`"
-        click.echo(commands_apart(advice(remedy), err=True), err=True)
+        note(remedy, is_advice=True)
 
 
 def _open_calls(node: Connection, callers: Sequence[str]) -> Iterator[OpenCall]:

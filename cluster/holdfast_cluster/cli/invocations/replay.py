@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 import tempfile
 from collections.abc import Iterable, Mapping
 from itertools import takewhile
@@ -17,8 +16,7 @@ import click
 from holdfast_cluster.cli.common.failure import FAILED, CommandFailed
 from holdfast_cluster.cli.common.output import print_json
 from holdfast_cluster.cli.dev.app_process import AppTarget
-from holdfast_cluster.cli.invocations.check_causes import Incompatible, paragraphs_of
-from holdfast_proto.notation.text import marked_lines
+from holdfast_cluster.cli.invocations.check_causes import Incompatible, causes_of, paragraphs_of
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
@@ -39,26 +37,26 @@ def replay_in_app(detail: admin_pb2.InvocationDetail, app: str, mode: str) -> in
         code = subprocess.run(target.command, env=environment, check=False).returncode
         if code == 0 and recording.exists():  # serve() deletes each recording that it reads.
             raise _not_served(app)
-        if recording.exists() and mode != "json" and (hint := _module_hint(app)):
+        if recording.exists() and (hint := _module_hint(app)):
             click.echo(f"holdfast: {app} exited with code {code} instead of replaying{hint}", err=True)
         return code
 
 
 class Check(NamedTuple):
     outcomes: list[dict[str, Any]]
-    """The ``id``, ``end`` and ``message`` of each invocation."""
-    keys: Mapping[str, str]
-    """By id, the key of each invocation's object or workflow."""
+    """The ``id``, ``end``, ``message`` and perhaps ``cause`` of each invocation."""
+    handlers: Mapping[str, str]
+    """By id, each invocation's ``service/handler``."""
 
 
 def check_in_app(details: Iterable[admin_pb2.InvocationDetail], app: str) -> Check:
     """Replay the invocations in one app process."""
     target = AppTarget.of(app)
     outcomes: list[dict[str, Any]] = []
-    keys: dict[str, str] = {}
+    handlers: dict[str, str] = {}
     with tempfile.TemporaryDirectory(prefix="holdfast-") as directory:
         for number, detail in enumerate(details):
-            keys[detail.invocation.id] = detail.invocation.key
+            handlers[detail.invocation.id] = f"{detail.invocation.service}/{detail.invocation.handler}"
             Path(directory, f"{number:08}").write_bytes(detail.SerializeToString())
         environment = {**os.environ, "HOLDFAST_REPLAY": directory, "HOLDFAST_REPLAY_AS": "check"}
         with subprocess.Popen(target.command, env=environment, stdout=subprocess.PIPE, text=True) as process:
@@ -73,7 +71,7 @@ def check_in_app(details: Iterable[admin_pb2.InvocationDetail], app: str) -> Che
             raise CommandFailed(f"{app} exited with code {process.returncode} instead of replaying{hint}", FAILED)
         if os.listdir(directory):  # serve() deletes each recording that it reads.
             raise _not_served(app)
-    return Check(outcomes, keys)
+    return Check(outcomes, handlers)
 
 
 def _module_hint(app: str) -> str:
@@ -106,18 +104,20 @@ def show_check(check: Check, more: bool, as_json: bool) -> None:
     """Print the results of `check_in_app`. Raise `CommandFailed` if any invocation is incompatible."""
     checked = check.outcomes
     incompatible = [
-        Incompatible(item["id"], check.keys[item["id"]], item["message"])
+        Incompatible(item["id"], check.handlers[item["id"]], item.get("cause", ""), item["message"])
         for item in checked
         if item["end"] in _INCOMPATIBLE_OUTCOMES
     ]
+    causes = causes_of(incompatible)
+    others = sum(item["end"] == "not replayable" for item in checked)
+    compatible = len(checked) - len(incompatible) - others
     if as_json:
-        print_json({"checked": checked, "more": more})
+        counts = {"compatible": compatible, "incompatible": len(incompatible), "of_other_apps": others}
+        grouped = [{"ids": [each.id for each in cause], "message": cause[0].message} for cause in causes]
+        print_json({"checked": checked, "more": more, **counts, "causes": grouped})
     else:
-        each_apart = (marked_lines(f"{each.id}: {each.message}") for each in incompatible)
-        for paragraph in paragraphs_of(incompatible) if sys.stdout.isatty() else each_apart:  # Scripts read every id.
+        for paragraph in paragraphs_of(causes):
             click.echo(paragraph + "\n")
-        others = sum(item["end"] == "not replayable" for item in checked)
-        compatible = len(checked) - len(incompatible) - others
         click.echo(f"{compatible:,} compatible, {len(incompatible):,} incompatible, {others:,} belong to other apps")
         if more:
             click.echo("more invocations match; see --limit", err=True)

@@ -13,7 +13,17 @@ from holdfast_cluster.cli.common.connection import Connection, connect
 from holdfast_cluster.cli.common.durations import local_time, with_unit
 from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import MAY_BE_EMPTY, client_options, dry_run_option, is_dry_run, yes_option
-from holdfast_cluster.cli.common.output import advice, format_value, one_line, print_fields, print_json, print_table
+from holdfast_cluster.cli.common.output import (
+    add_fields,
+    advice,
+    format_value,
+    note,
+    one_line,
+    print_fields,
+    print_json,
+    print_table,
+    warn,
+)
 from holdfast_cluster.cli.common.target import body_bytes
 
 if TYPE_CHECKING:
@@ -93,9 +103,11 @@ def create(
     with connect(address) as node:
         state = node.rpc(node.admin.PutSchedule, request)
     if "{" in (key := state.schedule.key) and DUE not in key:
-        click.echo(f"the key {key} is used literally; only {DUE} is replaced", err=True)
+        note(f"the key {key} is used literally; only {DUE} is replaced")
     if state.warning:
-        click.echo(f"warning: {state.warning}", err=True)
+        warn(state.warning)
+    if dry_run:
+        add_fields(dry_run=True)
     if as_json:
         _print_json(state)
         return
@@ -203,7 +215,7 @@ def next_times(name: str, count: int, address: str, as_json: bool) -> None:
 
     state = _get_schedule(name, address, count)
     if as_json:
-        print_json({"name": name, "next": [time_text(due) for due in state.next_ms]})
+        print_json({"name": name, "next": [time_text(due) for due in state.next_ms], "paused": state.paused})
         return
     for due in state.next_ms:
         click.echo(_format_time(state, due))
@@ -273,8 +285,11 @@ def run_now(name: str, address: str, as_json: bool) -> None:
 
     if is_dry_run():
         state = _get_schedule(name, address, 0)
-        note = f", but {state.running_invocation_id} is still running" if state.running_invocation_id else ""
-        _print_outcome(f"would run {name} now{note}", {"dry_run": True, "name": name}, as_json)
+        running = state.running_invocation_id
+        document = {"dry_run": True, "name": name, "running": running or None}
+        _print_outcome(
+            f"would run {name} now" + (f", but {running} is still running" if running else ""), document, as_json
+        )
         return
     _run_schedule(admin_pb2.RunScheduleRequest(name=name), address, as_json)
 
@@ -308,9 +323,9 @@ def backfill(name: str, start: str, end: str | None, again: bool, address: str, 
     except BadSchedule as error:
         raise CommandFailed(str(error), USAGE) from None
     request = admin_pb2.RunScheduleRequest(name=name, from_ms=first, until_ms=last, again=again, dry_run=is_dry_run())
-    _run_schedule(request, address, as_json)
     if state.paused:
-        click.echo(f"{name} is paused; queued runs start when it is resumed", err=True)
+        note(f"{name} is paused; queued runs start when it is resumed", paused=True)
+    _run_schedule(request, address, as_json)
 
 
 # ---------------------------------------------------------------- requests
@@ -339,7 +354,7 @@ def _list_schedules(node: Connection, service: str | None, limit: int) -> list[a
         token = response.next_page_token
         if not token:
             return found
-    click.echo(f"the list was cut off by --limit {limit}; there may be more", err=True)
+    note(f"the list was cut off by --limit {limit}; there may be more", more=True)
     return found
 
 
@@ -349,11 +364,12 @@ def _apply_to_each(names: tuple[str, ...], rpc: str, done: str, address: str, as
 
     dry_run = is_dry_run()
     with connect(address) as node:
-        for name in names:
+        for count, name in enumerate(names, 1):
             if dry_run:
                 node.rpc(node.admin.GetSchedule, admin_pb2.GetScheduleRequest(name=name))
             else:
                 node.rpc(getattr(node.admin, rpc), admin_pb2.ScheduleRequest(name=name))
+            add_fields(**{done: names[:count]})  # The next one may fail.
             if not as_json:
                 click.echo(f"{'would be ' if dry_run else ''}{done}: {name}")
     if as_json:
@@ -367,7 +383,7 @@ def _run_schedule(request: admin_pb2.RunScheduleRequest, address: str, as_json: 
     with connect(address) as node:
         response = node.rpc(node.admin.RunSchedule, request)
     if as_json:
-        print_json(run_document(response))
+        print_json({**run_document(response), **({"dry_run": True} if request.dry_run else {})})
         return
     for due in response.due_ms:
         click.echo(time_text(due))

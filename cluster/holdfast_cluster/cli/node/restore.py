@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -20,7 +19,7 @@ from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.cli.common.durations import NoTimeZone, WhenType
 from holdfast_cluster.cli.common.failure import NOT_FOUND, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import dry_run_option, is_dry_run
-from holdfast_cluster.cli.common.output import Progress, print_json, print_table, printable
+from holdfast_cluster.cli.common.output import Progress, print_json, print_table, printable, warn, warn_from_any_thread
 from holdfast_cluster.cli.node.config import load_config
 from holdfast_cluster.core.backup.archive import Archive, open_store
 from holdfast_cluster.core.backup.archive_names import STARTED_EMPTY, describe_archive
@@ -116,7 +115,7 @@ def restore(
       holdfast restore s3://backups/holdfast --config /etc/holdfast.toml --data-dir /var/lib/holdfast --partitions 16
     """
     until_ms = _until_ms(until)
-    with reporting_errors(), Progress() as progress, waiting_for_store(as_json):
+    with reporting_errors(), Progress() as progress, waiting_for_store():
         archive = find_archive(url)
         warn_of_fresh_start(archive)
         archived = _archived_settings(archive)
@@ -128,17 +127,22 @@ def restore(
         )
         _check_settings(config, archived, partitions)
         check_empty(Path(config.node.data_dir))
-        show = progress.show if as_json else shown_or_logged(progress, each_step=partitions is not None)
+        show = shown_or_logged(progress, each_step=partitions is not None)
         if is_dry_run():
             restored = try_out(archive, until_ms, show, allow_incomplete=allow_incomplete, partitions=partitions)
         else:
             restored = asyncio.run(restore_archive(archive, config, until_ms, show, allow_incomplete=allow_incomplete))
     if as_json:
-        target = {"data_dir": config.node.data_dir, "partitions": config.node.partitions, "dry_run": is_dry_run()}
+        target: dict[str, Any] = {
+            "data_dir": config.node.data_dir,
+            "partitions": config.node.partitions,
+            "dry_run": is_dry_run(),
+        }
+        target |= {"partitions_before": partitions_before, **founding_settings(config)}
         print_json(result_document(archive, restored) | target)
         return
     for problem in restored.damaged:
-        click.echo(printable(f"warning: {problem}; another object stood in for it"), err=True)
+        warn(f"{problem}; another object stood in for it")
     print_groups(restored)
     verb = "would restore" if is_dry_run() else "restored"
     is_divided = config.node.partitions != partitions_before
@@ -173,10 +177,9 @@ def reporting_errors() -> Iterator[None]:
         raise CommandFailed(str(error)) from error
 
 
-def waiting_for_store(as_json: bool) -> AbstractContextManager[None]:
-    """Make all requests wait while the store is busy, and say so. With --json, scripts parse stderr as one document."""
-    start = "\r\x1b[K" if sys.stderr.isatty() else ""  # This erases a progress line.
-    return (Patience() if as_json else Patience(lambda text: click.echo(f"{start}warning: {text}", err=True))).applied()
+def waiting_for_store() -> AbstractContextManager[None]:
+    """Make all requests wait while the store is busy, and say so."""
+    return Patience(warn_from_any_thread()).applied()
 
 
 def find_archive(text: str) -> Archive:
@@ -205,7 +208,7 @@ def find_archive(text: str) -> Archive:
 
 def warn_of_fresh_start(archive: Archive) -> None:
     if archive.has_unaccepted_fresh_start():
-        click.echo(printable(f"warning: {archive.url} {STARTED_EMPTY}"), err=True)
+        warn(f"{archive.url} {STARTED_EMPTY}", started_empty=True)
 
 
 def result_document(archive: Archive, restored: Restored) -> dict[str, Any]:
@@ -213,6 +216,7 @@ def result_document(archive: Archive, restored: Restored) -> dict[str, Any]:
         "archive": archive.url,
         "groups": [{"name": group_name(group.number), **asdict(group)} for group in restored.groups],
         "damaged": restored.damaged,
+        "failed_listing": restored.failed_listing or None,
         "complete_until_ms": restored.complete_until_ms,
         "missing": restored.missing,
         "running_invocations": restored.running,
@@ -220,9 +224,14 @@ def result_document(archive: Archive, restored: Restored) -> dict[str, Any]:
     }
 
 
+def founding_settings(config: Config) -> dict[str, Any]:
+    """Return the other settings with which the node of a new data directory must start, as members of a document."""
+    return {"node": config.node.name, "new_cluster": config.node.cluster, "public_logs": config.log.public_logs}
+
+
 def print_groups(restored: Restored) -> None:
     if restored.failed_listing:
-        click.echo(printable(f"warning: {restored.failed_listing}"), err=True)
+        warn(restored.failed_listing)
     rows = [
         [
             group_name(group.number),
@@ -316,15 +325,14 @@ def shown_or_logged(progress: Progress, *, each_step: bool) -> Callable[[str], N
 
     With ``each_step`` it also writes the first text of each kind, as told by the words before its first number.
     """
-    if sys.stderr.isatty():
-        return progress.show
     printed_at, printed_step = time.monotonic(), ""
 
     def show(text: str) -> None:
         nonlocal printed_at, printed_step
+        progress.show(text)
         step = re.split(r"\d", text, maxsplit=1)[0] if each_step else ""
         if step != printed_step or time.monotonic() - printed_at >= PROGRESS_LINE_SECONDS:
             printed_at, printed_step = time.monotonic(), step
-            click.echo(text, err=True)
+            progress.log(text)
 
     return show

@@ -47,13 +47,12 @@ def list_services(address: str, as_json: bool) -> None:
 
     with connect(address) as node:
         response = node.rpc(node.admin.ListServices, admin_pb2.ListServicesRequest())
-        deployments = (
-            () if as_json else node.rpc(node.admin.ListDeployments, admin_pb2.ListDeploymentsRequest()).deployments
-        )
-    if as_json:
-        print_json(document_of(response))
-        return
+        deployments = node.rpc(node.admin.ListDeployments, admin_pb2.ListDeploymentsRequest()).deployments
     down = {item.id for item in deployments if item.endpoint.state == admin_pb2.EndpointState.DOWN}
+    if as_json:
+        listed = [document_of(item) | {"is_down": item.deployment_id in down} for item in response.services]
+        print_json({"services": listed})
+        return
     print_table(
         ["service", "type", "revision>", "deployment", "state", "handlers"],
         [_row(item, item.deployment_id in down) for item in response.services],
@@ -154,7 +153,7 @@ def _change_pause(verb: str, name: str, address: str, as_json: bool) -> None:
         method = node.admin.PauseService if verb == "pause" else node.admin.ResumeService
         response = node.rpc(method, admin_pb2.ServicePauseRequest(service=name, dry_run=is_dry_run()))
     if is_dry_run():
-        print_dry_run(f"{verb} {name}" if response.changed else "change nothing", as_json)
+        print_dry_run(f"{verb} {name}" if response.changed else "change nothing", as_json, changed=response.changed)
     elif as_json:
         print_json(document_of(response))
     elif response.changed:

@@ -14,7 +14,15 @@ from holdfast_cluster.cli.common.dry_run import print_dry_run
 from holdfast_cluster.cli.common.durations import format_span, local_time
 from holdfast_cluster.cli.common.failure import FAILED, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import client_options, dry_run_option, is_dry_run, yes_option
-from holdfast_cluster.cli.common.output import advice, print_fields, print_json, print_table, printable
+from holdfast_cluster.cli.common.output import (
+    add_fields,
+    advice,
+    print_fields,
+    print_json,
+    print_table,
+    printable,
+    warn,
+)
 from holdfast_cluster.cli.common.target import parse_pair
 from holdfast_proto.features.workers import ABSENT_WORKERS_ADVICE, version_at
 from holdfast_proto.notation.text import Unreadable, file_path, read, strip_input
@@ -292,7 +300,7 @@ def _needs_force(counted: admin_pb2.Deployment) -> bool:
 def _warn_if_fallback(deployment: admin_pb2.Deployment) -> None:
     if deployment.is_fallback:
         warning = "takes the calls that a newer version can't run; without it, they fail or wait there"
-        click.echo(printable(f"warning: {deployment.address} {warning}"), err=True)
+        warn(f"{deployment.address} {warning}", is_fallback=True)
 
 
 def _remove_drained(address: str, as_json: bool) -> None:
@@ -301,8 +309,9 @@ def _remove_drained(address: str, as_json: bool) -> None:
     with connect(address) as node:
         request = admin_pb2.ListDeploymentsRequest(count_invocations=True)
         drained = [item.id for item in node.rpc(node.admin.ListDeployments, request).deployments if item.drained]
-        for deployment_id in drained:
+        for count, deployment_id in enumerate(drained, 1):
             node.rpc(node.admin.RemoveDeployment, admin_pb2.RemoveDeploymentRequest(id=deployment_id))
+            add_fields(removed=drained[:count])  # The next one may fail.
             if not as_json:
                 click.echo(f"removed {deployment_id}")
     if as_json:

@@ -9,7 +9,7 @@ import click
 from holdfast_cluster.cli.common.connection import Connection, connect
 from holdfast_cluster.cli.common.failure import NOT_FOUND, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import MAY_BE_EMPTY, client_options, dry_run_option, is_dry_run
-from holdfast_cluster.cli.common.output import print_json, print_table
+from holdfast_cluster.cli.common.output import note, print_json, print_table
 from holdfast_partition_processor.model.limits.flow import UNLIMITED, UNLIMITED_AT_ONCE
 
 USAGE_QUERY = "SELECT * FROM limits ORDER BY waiting DESC, running DESC, name LIMIT {}"
@@ -124,16 +124,17 @@ def set_limit(
         )
         response = node.rpc(node.admin.SetLimit, request)
         known = _is_known(node, pattern)
+    if existing is not None and existing["at_once"] == 0 and not existing["disabled"] and at_once:
+        note(f"{pattern} was paused; this limit lets its calls start again")
+    if not known:
+        note(f"no handler {pattern} is registered; the rule applies to any limit with that name")
+    stored = {"at_once": at_once, "rate": response.rule.rate or None, "burst": burst}
     if as_json:
-        print_json({"pattern": pattern, "version": response.rule.version})
+        print_json({"pattern": pattern, "version": response.rule.version, **stored, "dry_run": is_dry_run()})
     else:
-        values = _format_limits({"at_once": at_once, "rate": response.rule.rate, "burst": burst})
+        values = _format_limits(stored)
         parts = [f"{name} {text or 'not overridden'}" for name, text in zip(("at once", "rate"), values, strict=True)]
         click.echo(f"{'would set' if is_dry_run() else 'set'} the limit {pattern}: {', '.join(parts)}")
-    if existing is not None and existing["at_once"] == 0 and not existing["disabled"] and at_once:
-        click.echo(f"{pattern} was paused; this limit lets its calls start again", err=True)
-    if not known:
-        click.echo(f"no handler {pattern} is registered; the rule applies to any limit with that name", err=True)
 
 
 @limits.command(short_help="Remove an override.")
@@ -153,7 +154,7 @@ def reset(pattern: str, address: str, as_json: bool) -> None:
     with connect(address) as node:
         node.rpc(node.admin.SetLimit, request)
     if as_json:
-        print_json({"pattern": pattern})
+        print_json({"pattern": pattern, "dry_run": is_dry_run()})
     else:
         click.echo(f"{'would reset' if is_dry_run() else 'reset'} the limit {pattern}")
 

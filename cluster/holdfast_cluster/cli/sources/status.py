@@ -71,6 +71,6 @@ def forget(name: str, address: str, as_json: bool) -> None:
     with connect(address) as node:
         node.rpc(node.admin.ForgetSource, pb.ForgetSourceRequest(name=name, dry_run=is_dry_run()))
     if as_json:
-        print_json({"name": name})
+        print_json({"name": name, "dry_run": is_dry_run()})
     else:
         click.echo(printable(f"{'would forget' if is_dry_run() else 'forgot'} the source {name}"))

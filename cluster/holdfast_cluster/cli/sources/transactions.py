@@ -111,7 +111,7 @@ def prune(database: str, keep: float, address: str, as_json: bool) -> None:
             next_step="ask the cluster's operator to run this command on your database",
         ) from None
     if as_json:
-        print_json(asdict(pruned))
+        print_json(asdict(pruned) | {"dry_run": is_dry_run()})
         return
     click.echo(
         f"{'would delete' if is_dry_run() else 'deleted'} {pruned.deleted:,} rows; kept {pruned.needed:,} whose "

@@ -14,13 +14,11 @@ const RESUMPTIONS = { paused: "Resume it…", backing_off: "Retry it now…" };
 const capitalised = text => text.replace(/^[a-z](?=[a-z]* )/, letter => letter.toUpperCase());
 const sentence = text => richText(capitalised(text));
 export const remedySentence = text => advice(capitalised(text));
-/** Completes the commands that a remedy gives as `VERB ID ...`, which it does to keep them from programs that run each command. */
-const withWholeCommands = (remedy, id) => remedy.replace(new RegExp(`\`(?=[a-z-]+ ${id}\\b)`, "g"), "`holdfast invocations ");
 
-/** A node of an earlier release names no `member`. It is empty if no cancellation is safe. */
+/** `member` is empty if no cancellation is safe. */
 function deadlockRemedy(member) {
 	if (member === "") return "They are already cancelled or undoing their work, so no cancellation is safe. Kill one, and undo its finished steps by hand.";
-	return `Cancel ${member ?? "a pending call that is not an undo"}, and the others go on. A kill would skip undos.`;
+	return `Cancel ${member}, and the others go on. A kill would skip undos.`;
 }
 
 /** Renders the response of `api.why`. `load` is called after an action. `attempts` is the page's count for the first invocation. */
@@ -38,27 +36,28 @@ export function whySection({ invocations, deadlock, member_to_cancel, incomplete
 		incomplete && warning("Not all waits were followed: there are too many, or a partition did not answer.")
 	);
 
-	function causesOf({ invocation, causes, more_causes, waiting_updates = [] }, depth) {
+	function causesOf({ invocation, causes, more_causes, waiting_updates }, depth) {
 		unshown.delete(invocation.id);
 		const others = causes.reduce((left, cause) => left - cause.similar, more_causes);
-		const view = cause => causeView(cause, invocation.id, depth);
+		const view = cause => causeView(cause, depth);
 		return [causes.map(view), others > 0 && h("p.cause.quiet", `And ${count(others, "more cause")}.`), waiting_updates.map(view)];
 	}
 
-	function causeView(cause, id, depth) {
+	function causeView(cause, depth) {
 		const next = unshown.get(cause.leads_to);
 		// The node's sentence numbers the starts of the handler.
-		const isRenumbered = attempts && !depth && NAMING_AN_ATTEMPT.includes(cause.kind);
+		const hasOtherCount = attempts !== String(root.invocation.attempt) && !depth && NAMING_AN_ATTEMPT.includes(cause.kind);
 		return h(
 			"div.cause",
 			h(
 				"p",
-				sentence(isRenumbered ? cause.text.replace(`attempt ${root.invocation.attempt}`, `attempt ${attempts}`) : cause.text),
+				sentence(cause.text),
+				hasOtherCount && quiet(` (attempt ${attempts}, counting the retries within attempts)`),
 				cause.since_ms > 0 && quiet(" (in this state for ", ago(cause.since_ms), ")"),
 				cause.similar > 0 && h("b", `, and ${number(cause.similar)} more like it`),
 				!next && cause.leads_to && (deadlock.includes(cause.leads_to) ? h("b", ", which leads back into the cycle") : [" ", toInvocation(cause.leads_to, "Open")])
 			),
-			cause.remedy && h("p.remedy", h("span", remedySentence(withWholeCommands(cause.remedy, id))), cause.usage && link("limits", {}, "Change the limit")),
+			cause.remedy && h("p.remedy", h("span", remedySentence(cause.remedy_for_people || cause.remedy)), cause.usage && link("limits", {}, "Change the limit")),
 			next && h(depth < INDENTED_DEPTH_MAX ? "div.branch" : "div", { key: cause.leads_to }, heading(next, cause), causesOf(next, depth + 1))
 		);
 	}

@@ -15,9 +15,8 @@ export function endpointStatus({ endpoint: { state, since_ms, failure } }) {
 	return h("span", { class: `state ${shape}`, title: failure || null }, icon(shape), h("span", word, state === "down" && since_ms > 0 && [" for ", ago(since_ms)]));
 }
 
-// The node decides which deployments take calls. One of release 0.6.0 does not say, so then none is called unused.
 const isNeeded = deployment => deployment.takes_calls || deployment.pinned > 0 || deployment.stranded > 0;
-const isUnused = deployment => "takes_calls" in deployment && !isNeeded(deployment);
+const isUnused = deployment => !isNeeded(deployment);
 const sharesService = (one, other) => one.services.some(({ name }) => other.services.some(each => each.name === name));
 
 export default function deployments({ load }) {

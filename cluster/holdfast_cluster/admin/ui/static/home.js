@@ -17,9 +17,9 @@ const SPANS = [
 	[360, "6 hours"]
 ];
 
-// A cancelled or killed invocation has neither failed nor succeeded. A node before 0.8.0 does not count those.
-const errorsOf = ({ failed, cancelled = 0 }) => failed - cancelled;
-const share = counts => (errorsOf(counts) ? (100 * errorsOf(counts)) / (counts.completed - (counts.cancelled ?? 0)) : 0);
+// A cancelled or killed invocation has neither failed nor succeeded.
+const errorsOf = ({ failed, cancelled }) => failed - cancelled;
+const share = counts => (errorsOf(counts) ? (100 * errorsOf(counts)) / (counts.completed - counts.cancelled) : 0);
 
 const alwaysFails = ({ kind, circumstance }) => kind === "failing" || circumstance === "always_fails";
 

@@ -14,7 +14,7 @@ import { ago, copy, facts, grid, hiddenPayloads, icon, link, may, part, quiet, s
 import { awaited, sendSignal } from "./signals.js";
 import { ACTIONS, allows, actionLabel, perform, resetFrom, restartFrom } from "./steering.js";
 import { stepResultButton } from "./step-result.js";
-import { disguised, endIdleTimers, lanesOf, timeline } from "./timeline.js";
+import { endIdleTimers, lanesOf, timeline } from "./timeline.js";
 import { blobList, valueSection } from "./values.js";
 
 const PART = 200;
@@ -28,10 +28,7 @@ const TONES = { debug: "quiet", error: "bad", critical: "bad" };
 /** Whether the row only shows an earlier run or an unconsumed message, and so can't be run. */
 const isRecord = row => Boolean(row.earlier_run_of || row.unconsumed);
 
-/** A caller that only passes on this failure of its callee does not count as cancelled. */
-const isSuperseded = row => row.detailed_status === "cancelled" && row.completion_failure?.startsWith("[409] superseded by the later call ");
-
-const canRunAgain = row => !isRecord(row) && !row.isUpdate && !isSuperseded(row) && row.hasJournal;
+const canRunAgain = row => !isRecord(row) && !row.isUpdate && !row.isSuperseded && row.hasJournal;
 
 /** Returns whether the node would carry out an action. The list of invocations only looks at the state. */
 function offers(verb, row) {
@@ -81,7 +78,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 				if (!caller) break;
 				callers.unshift(caller);
 			}
-			Object.assign(row, { isUpdate: (isUpdate ??= await api.isUpdate(row)), hasJournal: journal.journal.length > 0 });
+			Object.assign(row, { isUpdate: (isUpdate ??= await api.isUpdate(row)), hasJournal: journal.journal.length > 0, isSuperseded: first.is_superseded });
 			row.isBatchRun = callers.at(-1)?.batch_id === id; // A batch's first item counts as the caller of its run.
 			this.title = row.target;
 			repairs.search(row);
@@ -339,7 +336,7 @@ export default function invocation({ parts: [id], draw, load, go }) {
 	}
 
 	function entries({ journal: all, size }, createdAt) {
-		const patches = new Set(all.filter(entry => disguised(entry)?.word === "patch").map(entry => entry.completion_id));
+		const patches = new Set(all.filter(entry => entry.purpose === "patch").map(entry => entry.completion_id));
 		return h(
 			"details.journal",
 			{ key: "journal", ontoggle: event => ((showsJournal = event.target.open), draw()) },
@@ -353,8 +350,8 @@ export default function invocation({ parts: [id], draw, load, go }) {
 						String(entry.index),
 						`+${duration(Date.parse(entry.appended_at) - createdAt)}`,
 						[entry.entry_type.startsWith("Notification") && quiet("↳ "), entry.cancels ? "CancelOn" : patches.has(entry.completion_id) ? "Patch" : entry.entry_type.split(": ")[1]],
-						(patches.has(entry.completion_id) && disguised(entry)?.name) || entry.name,
-						h("code", entry.issued_at.split(",")[0]),
+						entry.purpose === "patch" ? entry.marker : entry.name,
+						h("code", entry.issued_line ?? entry.issued_at),
 						[h("code.detail", { title: entry.detail }, entry.detail), blobList(entry.blobs)]
 					])
 				)

@@ -48,7 +48,7 @@ export function counts(job) {
 
 export const jobProgress = job => h("div.job-progress", h("p", jobState(job), h("span", counts(job))), progressBar(job), job.problem && warning(richText(job.problem)));
 
-export const failures = job => job.failures.slice(0, FAILURES_SHOWN).map(one => warning(richText(one.message.includes(one.id) ? one.message : `${one.id}: ${one.message}`)));
+export const failures = job => job.failures.slice(0, FAILURES_SHOWN).map(one => warning(richText(`${one.id}: ${one.message}`)));
 
 export const canCancel = job => !job.ended_at_ms && !job.cancelled_by && !job.deleted_namespace;
 

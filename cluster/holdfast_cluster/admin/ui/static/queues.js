@@ -2,7 +2,7 @@
 import { number } from "./format.js";
 import { ago, grid, link, part, quiet, url } from "./parts.js";
 
-/** Shows the free capacity of a worker or a queue. Older SDKs and HTTP endpoints report none. */
+/** Shows the free capacity of a worker or a queue. HTTP endpoints report none. */
 export const freeCapacity = ({ capacity, free_capacity }) => (capacity ? `${number(free_capacity)} of ${number(capacity)}` : quiet("unknown"));
 
 const row = queue => [

@@ -55,7 +55,7 @@ export async function perform(verb, rows, { remainder, deployment: advised, rese
 	const fit = rows.filter(row => allows(verb, row)),
 		ids = fit.map(row => row.id);
 	if (!fit.length) return toast(`Nothing was changed: no invocation is in a state that allows ${word.toLowerCase()}`) ?? null;
-	const holds = (verb === "pause" && fit.some(row => row.status === "paused")) || undefined; // An earlier node refuses the field.
+	const holds = verb === "pause" && fit.some(row => row.status === "paused");
 	if (!needsConfirmation(verb, rows.length)) return pauseAtOnce(ids, holds);
 	const choice = ["resume", "reset", "restart-as-new"].includes(verb) ? await choiceOfDeployment(fit, advised) : { fields: [] };
 	if (!choice) return null;
@@ -128,9 +128,7 @@ export async function restartFrom(row, { index, name }) {
 async function pauseAtOnce(ids, holds) {
 	try {
 		const answer = await api.act("pause", ids, { holds });
-		const isUnrecorded = holds && (await api.invocations(`id IN ${api.list(ids)}`)).some(row => row.detailed_status === "paused_by_error");
-		const held = isUnrecorded ? "It can't be held until the upgrade is finished, so a remedy still resumes it." : "It is held, so remedies leave it paused.";
-		toast(answer.failed[0]?.error ?? `${holds ? held : "Asked to pause. A running handler pauses at its next wait."} Any open calls go on.`);
+		toast(answer.failed[0]?.error ?? `${holds ? "It is held, so remedies leave it paused." : "Asked to pause. A running handler pauses at its next wait."} Any open calls go on.`);
 		return answer;
 	} catch (error) {
 		toast(failureText(error));

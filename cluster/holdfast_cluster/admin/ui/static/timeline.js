@@ -20,16 +20,10 @@ const KINDS = {
 	WithdrawEventWait: ["suspended", "stops waiting for"],
 	Awakeable: ["suspended", "awakeable"]
 };
-/** The SDK records a patch, a marker of its own and a reading of the clock as sleeps. Handlers can't choose a sleep's name. */
-const SLEEP_NAMES = [
-	[/^patched (?=\(|random values of task )/, "marker"],
-	[/^patched /, "patch"],
-	[/^now$/, "reads the time"]
-];
+/** The words for what the SDK records as sleeps, by the entry's `purpose`. */
+const DISGUISED = { marker: "marker", patch: "patch", clock_reading: "reads the time" };
 const STEPS = [1, 10, 100, 1000, 1e4, 6e4, 6e5, 36e5, 864e5, 864e6].flatMap(one => [one, 2 * one, 5 * one]);
 const WAITS_OF_HANDLER = ["sleep", "call", "result", "step", "promise", "event", "private_event", "awakeable", "signal", "updates", "hold_permit"];
-/** The start of the detail of a run's answer to an update. A token without payloads does not get it. */
-const UPDATE_ANSWER = /^\w+( is rejected)?: (failed with \d+: )?/;
 const INSTANT_COMMAND = /^(OneWayCall|Set|Clear|Append|Trim|GetEager|Complete|Send|Withdraw|Output|Input)/;
 
 /** Summarises a step's details in one line. Texts, such as a model's name, come first and need no label. */
@@ -37,12 +31,6 @@ function factsOf(details, stepName) {
 	const all = Object.entries(details).filter(([, value]) => value !== stepName),
 		isText = ([, value]) => !/^(-?[\d.]+|true|false)$/.test(value);
 	return [...all.filter(isText).map(([, value]) => value), ...all.filter(one => !isText(one)).map(one => one.join(" "))].join(" · ");
-}
-
-/** Returns what a sleep really records, as { word, name }, or nothing for a real sleep and for any other entry. */
-export function disguised(entry) {
-	const [pattern, word] = (entry.entry_type === "Command: Sleep" && SLEEP_NAMES.find(([pattern]) => pattern.test(entry.name))) || [];
-	return pattern && { word, name: entry.name.replace(pattern, "") };
 }
 
 /**
@@ -55,8 +43,7 @@ export function endIdleTimers(lanes, { invocation, causes, more_causes }) {
 	const awaited = new Set(causes.filter(cause => cause.kind === "sleep").map(cause => cause.at_ms));
 	for (const lane of lanes) {
 		if (lane.kind !== "Sleep" || lane.depth || lane.end !== null || lane.index >= invocation.journal_size) continue;
-		const dueAt = Date.parse(lane.argument.replace(/^until (\S+) (\S+) UTC$/, "$1T$2Z"));
-		if (dueAt && !awaited.has(dueAt)) Object.assign(lane, { end: lane.start, what: "timer", isIdle: true });
+		if (lane.wakeAt && !awaited.has(lane.wakeAt)) Object.assign(lane, { end: lane.start, what: "timer", isIdle: true });
 	}
 }
 
@@ -117,6 +104,9 @@ export function lanesOf(row, { journal, size, events, awaiting }, known, inner, 
 			icon: shape,
 			what: word,
 			line: entry.issued_at,
+			shortLine: entry.issued_line ?? entry.issued_at,
+			wakeAt: Date.parse(entry.wake_at),
+			onlyWaits: entry.purpose === "wait",
 			name: called ?? (entry.name || (kind === "Run" ? "step" : (entry.subject ?? ""))),
 			start: at(entry),
 			end: result ? at(result) : (calleeEnd ?? (entry.cancels || INSTANT_COMMAND.test(kind) || entry.completed ? at(entry) : null)),
@@ -132,12 +122,8 @@ export function lanesOf(row, { journal, size, events, awaiting }, known, inner, 
 			facts: entry.progress ?? factsOf(result?.details ?? {}, entry.name),
 			of
 		};
-		if (kind === "AnswerUpdate") {
-			const [, isRejected, hasFailed] = UPDATE_ANSWER.exec(entry.detail) ?? [];
-			Object.assign(lane, { argument: entry.detail, failed: Boolean(isRejected || hasFailed), isRejected });
-		}
-		const disguise = disguised(entry);
-		if (disguise) Object.assign(lane, { icon: "state", what: disguise.word, name: disguise.name, argument: lane.argument.replace("until ", "") });
+		if (kind === "AnswerUpdate") Object.assign(lane, { argument: entry.detail, failed: Boolean(entry.rejects_update || entry.fails_update), isRejected: entry.rejects_update });
+		if (entry.purpose in DISGUISED) Object.assign(lane, { icon: "state", what: DISGUISED[entry.purpose], name: entry.marker ?? "", argument: entry.wake_at ?? "" });
 		lanes.push(lane);
 		const unfolded = callee && inner?.get(callee);
 		if (unfolded) lanes.push(...lanesOf(unfolded.row, unfolded.journal, unfolded.known, inner, now, depth + 1));
@@ -279,7 +265,7 @@ export function timeline({ lanes, createdAt, now, row, scale: mode, gap, rescale
 					lane.unfinished && !lane.failed && h("span.word", "no result"),
 					lane.isIdle && h("span.word", "not awaited"),
 					lane.of && !lane.of.completed_at && state(stateOf(lane.of), ""),
-					lane.line && h("code.line", lane.line.split(",")[0].split("/").slice(-2).join("/"))
+					lane.line && h("code.line", lane.shortLine.split("/").slice(-2).join("/"))
 				),
 				bar(lane),
 				lane.facts && h("span.step-facts", { title: lane.facts, style: { "--depth": lane.depth } }, lane.facts)

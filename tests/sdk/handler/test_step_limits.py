@@ -180,8 +180,10 @@ def test_limit_accepts_a_numeric_name_and_a_fractional_count() -> None:
 
 def test_step_abandoned_while_waiting_for_a_permit_releases_it() -> None:
     """Otherwise its compensation could wait forever for that permit."""
-    owner, executor = Mock(), Mock(result_bytes_max=1_000, now_ms=lambda: 0)
+    owner, executor = Mock(max_attempts=0), Mock(result_bytes_max=1_000, now_ms=lambda: 0)
     executor.is_draining = owner.uses_up_attempts.return_value = False
+    owner.is_last_failure.return_value = False
+    owner.describe_failure.return_value.SerializeToString.return_value = b"failure"
     executor.detached.owners = {}
     steps = AttemptSteps(owner, executor, Mock(), 1_000, Mock())
 
@@ -195,8 +197,7 @@ def test_step_abandoned_while_waiting_for_a_permit_releases_it() -> None:
     steps.start([limited, beside])
     steps.gate.admitted(1)
     limited.finish(None, OSError("busy"))
-    _, again = executor.call_later.call_args.args
-    again()
+    steps.retries.release(1)
     assert [call.kwargs["acquire"] for call in owner.send_limit_request.call_args_list] == [True, False, True]
     is_abandoned, undo = True, step(3, after=frozenset({1}))
     steps.start([undo])

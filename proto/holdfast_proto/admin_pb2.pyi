@@ -5769,6 +5769,8 @@ class Trouble(_message.Message):
         ORDINARY: Trouble._Circumstance.ValueType  # 1
         WORKERS_DRAIN: Trouble._Circumstance.ValueType  # 2
         """UNREACHABLE: the version has workers, but all are shutting down."""
+        OLD_WORKERS: Trouble._Circumstance.ValueType  # 30
+        """UNREACHABLE: a worker of the version was refused, because its release is too old."""
         BY_OPERATOR: Trouble._Circumstance.ValueType  # 3
         """PAUSED: a person has paused them."""
         AT_QUOTA: Trouble._Circumstance.ValueType  # 4
@@ -5803,6 +5805,8 @@ class Trouble(_message.Message):
     ORDINARY: Trouble.Circumstance.ValueType  # 1
     WORKERS_DRAIN: Trouble.Circumstance.ValueType  # 2
     """UNREACHABLE: the version has workers, but all are shutting down."""
+    OLD_WORKERS: Trouble.Circumstance.ValueType  # 30
+    """UNREACHABLE: a worker of the version was refused, because its release is too old."""
     BY_OPERATOR: Trouble.Circumstance.ValueType  # 3
     """PAUSED: a person has paused them."""
     AT_QUOTA: Trouble.Circumstance.ValueType  # 4

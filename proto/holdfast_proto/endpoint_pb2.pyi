@@ -142,7 +142,7 @@ class DiscoverResponse(_message.Message):
     """of holdfast.protocol: 6"""
     max_protocol_version: _builtins.int
     sdk: _builtins.str
-    """e.g. "holdfast-python/0.1.0" """
+    """e.g. "holdfast-python/0.11.0"; a node refuses that SDK before 0.10.0"""
     @_builtins.property
     def services(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceManifest]: ...
     def __init__(
@@ -611,7 +611,7 @@ class SessionFlush(_message.Message):
     RECEIPTS_FIELD_NUMBER: _builtins.int
     silence_ms: _builtins.int
     """Endpoint only: from now on, it may send nothing for this long after any message, because a step with that much of
-    its timeout left may keep the process from running anything else. 0 ends that. Earlier releases ignore it.
+    its timeout left may keep the process from running anything else. 0 ends that.
     """
     messages_read: _builtins.int
     """To a worker that has asked for it, from the node that has received its call: how many of the worker's messages that
@@ -619,7 +619,7 @@ class SessionFlush(_message.Message):
     """
     authorization: _builtins.str
     """From a worker, after its hello and as the only field of a message: its new value for the call's `authorization`
-    metadata. The node that has received the call neither relays nor counts that message. Earlier releases ignore it.
+    metadata. The node that has received the call neither relays nor counts that message.
     """
     receipts: _builtins.int
     """how many fragments with wants_receipt have arrived since the sender last set this field"""
@@ -633,17 +633,17 @@ class SessionFlush(_message.Message):
 
     @_builtins.property
     def call_times(self) -> _containers.RepeatedCompositeFieldContainer[Global___CallTime]:
-        """worker only, optional; earlier releases ignore it"""
+        """worker only, optional"""
 
     @_builtins.property
     def affinity(self) -> _containers.ScalarMap[_builtins.str, _builtins.bool]:
         """App only, by invocation id: whether the node should from now on prefer this process for that invocation's attempts,
-        because it keeps something for them. Each session starts without any. Earlier releases ignore it.
+        because it keeps something for them. Each session starts without any.
         """
 
     @_builtins.property
     def fragment(self) -> Global___Fragment:
-        """The next two are sent only if both Hellos have `fragments`, and in messages without frames."""
+        """The next two are sent only in messages without frames."""
 
     def __init__(
         self,
@@ -737,7 +737,7 @@ Global___CallTime: _TypeAlias = CallTime  # noqa: Y015
 
 @_typing.final
 class Hello(_message.Message):
-    """Limits that the sender of this message imposes on what it receives."""
+    """Limits that the sender of this message imposes on what it receives. Each end understands all frames of this file."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -747,24 +747,23 @@ class Hello(_message.Message):
     FRAME_BYTES_MAX_FIELD_NUMBER: _builtins.int
     PEER_FIELD_NUMBER: _builtins.int
     STREAMS_MAX_FIELD_NUMBER: _builtins.int
-    BLOCKS_FIELD_NUMBER: _builtins.int
     LOG_LEVEL_FIELD_NUMBER: _builtins.int
+    RULES_FIELD_NUMBER: _builtins.int
+    SESSION_ID_FIELD_NUMBER: _builtins.int
+    CONCURRENCY_FIELD_NUMBER: _builtins.int
     WATCHES_THREADS_FIELD_NUMBER: _builtins.int
     PIPELINES_FIELD_NUMBER: _builtins.int
     FINDS_STEPS_FIELD_NUMBER: _builtins.int
     CHECKS_JOURNALS_FIELD_NUMBER: _builtins.int
+    INVITATIONS_FIELD_NUMBER: _builtins.int
     ISOLATES_SUSPECTS_FIELD_NUMBER: _builtins.int
     FETCHES_STATE_FIELD_NUMBER: _builtins.int
     LISTS_HELD_FIELD_NUMBER: _builtins.int
     HEARTBEATS_FIELD_NUMBER: _builtins.int
     READS_OUTCOMES_FIELD_NUMBER: _builtins.int
-    RULES_FIELD_NUMBER: _builtins.int
     FRAGMENTS_FIELD_NUMBER: _builtins.int
-    SESSION_ID_FIELD_NUMBER: _builtins.int
     OUTLIVES_REFUSALS_FIELD_NUMBER: _builtins.int
     TAKES_OFFERS_FIELD_NUMBER: _builtins.int
-    INVITATIONS_FIELD_NUMBER: _builtins.int
-    CONCURRENCY_FIELD_NUMBER: _builtins.int
     session_version: _builtins.int
     """1"""
     stream_credit_bytes: _builtins.int
@@ -776,44 +775,32 @@ class Hello(_message.Message):
     """the sender's node name or SDK version, for log messages"""
     streams_max: _builtins.int
     """concurrent streams that the endpoint accepts; 0 when a node sends it"""
-    blocks: _builtins.int
-    """unused: earlier releases offer batched calls with it, and this one leaves it 0"""
     log_level: _builtins.int
     """node only: it stores handlers' log lines from this level on; 0 means none"""
-    watches_threads: _builtins.bool
-    """endpoint only: it answers WatchThreads"""
-    pipelines: _builtins.bool
-    """endpoint only: it understands Open.predecessor"""
-    finds_steps: _builtins.bool
-    """endpoint only: it answers FindSteps"""
-    checks_journals: _builtins.bool
-    """endpoint only: it answers CheckJournal"""
-    isolates_suspects: _builtins.bool
-    """endpoint only: it sends Running"""
-    fetches_state: _builtins.bool
-    """endpoint only: it understands Open.state_fetching"""
-    lists_held: _builtins.bool
-    """endpoint only: it answers ListHeld"""
-    heartbeats: _builtins.bool
-    """node to worker: it sends a message every 2 s, for as long as it hears the worker"""
-    reads_outcomes: _builtins.bool
-    """worker only: it understands OutcomeReport"""
     rules: _builtins.int
     """endpoint only: the newest rules that it can replay; see Open.rules"""
-    fragments: _builtins.bool
-    """it understands SessionFlush.fragment and SessionFlush.receipts"""
     session_id: _builtins.int
-    """endpoint only: a random number for SessionEnded; 0 if it does not understand that"""
-    outlives_refusals: _builtins.bool
-    """endpoint only: it understands Reset.is_refusal"""
-    takes_offers: _builtins.bool
-    """node only: it understands OFFERED_OUTPUT"""
-    invitations: _builtins.bool
-    """it understands Waiting, Invite and Capacity"""
+    """endpoint only: a random number for SessionEnded"""
     concurrency: _builtins.int
     """Endpoint only: the most handlers that it runs at once; 0 if it sets no number. A node that has this many streams
     open waits for an Invite before it opens another.
     """
+    watches_threads: _builtins.bool
+    """Both ends set all of these flags, because a peer of 0.10.0 uses only the features that they announce. A Hello with
+    neither outlives_refusals nor takes_offers comes from an earlier release, and the receiver ends the session.
+    """
+    pipelines: _builtins.bool
+    finds_steps: _builtins.bool
+    checks_journals: _builtins.bool
+    invitations: _builtins.bool
+    isolates_suspects: _builtins.bool
+    fetches_state: _builtins.bool
+    lists_held: _builtins.bool
+    heartbeats: _builtins.bool
+    reads_outcomes: _builtins.bool
+    fragments: _builtins.bool
+    outlives_refusals: _builtins.bool
+    takes_offers: _builtins.bool
     def __init__(
         self,
         *,
@@ -823,28 +810,27 @@ class Hello(_message.Message):
         frame_bytes_max: _builtins.int = ...,
         peer: _builtins.str = ...,
         streams_max: _builtins.int = ...,
-        blocks: _builtins.int = ...,
         log_level: _builtins.int = ...,
+        rules: _builtins.int = ...,
+        session_id: _builtins.int = ...,
+        concurrency: _builtins.int = ...,
         watches_threads: _builtins.bool = ...,
         pipelines: _builtins.bool = ...,
         finds_steps: _builtins.bool = ...,
         checks_journals: _builtins.bool = ...,
+        invitations: _builtins.bool = ...,
         isolates_suspects: _builtins.bool = ...,
         fetches_state: _builtins.bool = ...,
         lists_held: _builtins.bool = ...,
         heartbeats: _builtins.bool = ...,
         reads_outcomes: _builtins.bool = ...,
-        rules: _builtins.int = ...,
         fragments: _builtins.bool = ...,
-        session_id: _builtins.int = ...,
         outlives_refusals: _builtins.bool = ...,
         takes_offers: _builtins.bool = ...,
-        invitations: _builtins.bool = ...,
-        concurrency: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "checks_journals", b"checks_journals", "concurrency", b"concurrency", "fetches_state", b"fetches_state", "finds_steps", b"finds_steps", "fragments", b"fragments", "frame_bytes_max", b"frame_bytes_max", "heartbeats", b"heartbeats", "invitations", b"invitations", "isolates_suspects", b"isolates_suspects", "lists_held", b"lists_held", "log_level", b"log_level", "outlives_refusals", b"outlives_refusals", "peer", b"peer", "pipelines", b"pipelines", "reads_outcomes", b"reads_outcomes", "rules", b"rules", "session_credit_bytes", b"session_credit_bytes", "session_id", b"session_id", "session_version", b"session_version", "stream_credit_bytes", b"stream_credit_bytes", "streams_max", b"streams_max", "takes_offers", b"takes_offers", "watches_threads", b"watches_threads"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks_journals", b"checks_journals", "concurrency", b"concurrency", "fetches_state", b"fetches_state", "finds_steps", b"finds_steps", "fragments", b"fragments", "frame_bytes_max", b"frame_bytes_max", "heartbeats", b"heartbeats", "invitations", b"invitations", "isolates_suspects", b"isolates_suspects", "lists_held", b"lists_held", "log_level", b"log_level", "outlives_refusals", b"outlives_refusals", "peer", b"peer", "pipelines", b"pipelines", "reads_outcomes", b"reads_outcomes", "rules", b"rules", "session_credit_bytes", b"session_credit_bytes", "session_id", b"session_id", "session_version", b"session_version", "stream_credit_bytes", b"stream_credit_bytes", "streams_max", b"streams_max", "takes_offers", b"takes_offers", "watches_threads", b"watches_threads"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -869,15 +855,15 @@ class Open(_message.Message):
     TRACESTATE_FIELD_NUMBER: _builtins.int
     UNTRACED_FIELD_NUMBER: _builtins.int
     FEATURES_FIELD_NUMBER: _builtins.int
+    STEP_REPORTS_FIELD_NUMBER: _builtins.int
+    STORES_INCREMENTS_FIELD_NUMBER: _builtins.int
     ITEMS_FIELD_NUMBER: _builtins.int
     STEP_ITEMS_FIELD_NUMBER: _builtins.int
     AWAKEABLES_FIELD_NUMBER: _builtins.int
     EXPIRING_STATE_FIELD_NUMBER: _builtins.int
     STATE_FETCHING_FIELD_NUMBER: _builtins.int
-    STEP_REPORTS_FIELD_NUMBER: _builtins.int
     FAILED_STEPS_FIELD_NUMBER: _builtins.int
     STEP_PROGRESS_FIELD_NUMBER: _builtins.int
-    STORES_INCREMENTS_FIELD_NUMBER: _builtins.int
     STEP_INCREMENTS_FIELD_NUMBER: _builtins.int
     CRASHES_FIELD_NUMBER: _builtins.int
     CULPRITS_FIELD_NUMBER: _builtins.int
@@ -918,7 +904,6 @@ class Open(_message.Message):
     """The node's clock when this was sent, in ms since the epoch. Absolute times in commands (Sleep.wake_up_time,
     OneWayCall.invoke_time) refer to this clock: for a duration, send node_time_ms, plus the time that your monotonic
     clock has measured since this message arrived, plus the duration. Then no two clocks have to agree.
-    0 identifies an older node, which expects times of your wall clock.
     """
     traceparent: _builtins.str
     """If the node traces: the attempt's span as W3C traceparent and tracestate. It is the parent of the spans of the
@@ -928,29 +913,20 @@ class Open(_message.Message):
     untraced: _builtins.bool
     """the node traces, but did not sample this invocation; the endpoint should not either"""
     features: _builtins.int
-    """The protocol extensions that the node can store. 0: none, as in an older release. From 1 on: Items, Checkpoint, and
-    state with a time to live. From 2 on: StepLimit.thread_runs. From 3 on: a ProposeRunCompletion with the flag
-    REQUESTED_ACK is answered with ProposeRunCompletionAck in place of the step's outcome.
-    From 4 on: the commands for lists; and if step_reports is set, StepStart, StepProgress, StepSettlement, and a
-    step's weight and details.
-    From 5 on: HandBack, and the header x-holdfast-deadline of calls.
-    From 7 on: AwaitingOn.idle_timers.
-    """
+    """These three are constant: 7, true and true. An SDK of 0.10.0 uses only the extensions that they announce."""
+    step_reports: _builtins.bool
+    stores_increments: _builtins.bool
     items: _builtins.int
     """the number of the handler's own items that are stored; it must not send them again"""
     step_items: _builtins.bool
     """steps have emitted items, so a step that runs again must retract its earlier ones"""
     awakeables: _builtins.int
     """the number of awakeables created before the last checkpoint; numbering continues there"""
-    step_reports: _builtins.bool
-    """the node accepts StepReport; false until all nodes can store it"""
-    stores_increments: _builtins.bool
-    """the node accepts StepProgress.increments; false until all nodes have data format 6"""
     crashes: _builtins.int
     """If not 0, the invocation is a suspect: this many of its attempts were lost while it may have run. See Running."""
     max_attempts: _builtins.int
     """The handler's retry policy; on_max_attempts is left out if it pauses. Under FAIL, a step without limits of its own
-    must propose its failure after this many executions. Before 0.5.0, a policy that pauses sent no max_attempts above 1.
+    must propose its failure after this many executions.
     """
     on_max_attempts: Global___OnMaxAttempts.ValueType
     counted_failures: _builtins.int
@@ -979,29 +955,28 @@ class Open(_message.Message):
     name_seed: _builtins.int
     """the seed of references that checkpoints keep; if 0, the random seed"""
     cluster_id: _builtins.int
-    """Random, below 2^63, and kept by a restore. It is 0 until all nodes have data format 5."""
+    """Random, below 2^63, and kept by a restore. It is 0 until the node has learnt it."""
     history_start_ms: _builtins.int
     """when the cluster was last restored or recovered; 0 if it never was"""
     journal_bytes_max: _builtins.int
-    """the size of the journal at which the invocation is paused; 0 before 0.6.0"""
+    """the size of the journal at which the invocation is paused"""
     rules: _builtins.int
     """The newest rules of the SDK under which a journal may begin; see IssuedAt.rules. Until an upgrade is finished, they
     are those of the previous release, so that apps can go back. All connected workers of the version can replay them.
-    Releases before 0.7.0 send 0, which stands for 4.
     """
     scratch: _builtins.str
     """the folder that the invocation has claimed or inherited; see UseScratchCommandMessage"""
     namespace: _builtins.str
     """empty for the default one"""
     holds_permits: _builtins.bool
-    """the invocation runs under limits; false before 0.8.0"""
+    """the invocation runs under limits"""
     deadline_at_ms: _builtins.int
-    """on the node's clock; 0 if it has no deadline, and before 0.8.0"""
+    """on the node's clock; 0 if it has no deadline"""
     is_unattended: _builtins.bool
-    """no client and no handler waits for the result; false before 0.9.0"""
+    """no client and no handler waits for the result"""
     follows_failure: _builtins.bool
     """An attempt has failed since the last stored command, so the node may refuse this one's first commands again. The
-    endpoint then begins no step until they are durable. Nodes up to 0.9.0 never set it.
+    endpoint then begins no step until they are durable.
     """
     @_builtins.property
     def absent_state(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
@@ -1059,15 +1034,15 @@ class Open(_message.Message):
         tracestate: _builtins.str = ...,
         untraced: _builtins.bool = ...,
         features: _builtins.int = ...,
+        step_reports: _builtins.bool = ...,
+        stores_increments: _builtins.bool = ...,
         items: _builtins.int = ...,
         step_items: _builtins.bool = ...,
         awakeables: _builtins.int = ...,
         expiring_state: _abc.Iterable[Global___ExpiringState] | None = ...,
         state_fetching: Global___StateFetching | None = ...,
-        step_reports: _builtins.bool = ...,
         failed_steps: _abc.Iterable[Global___StepReport] | None = ...,
         step_progress: _abc.Iterable[Global___StepProgress] | None = ...,
-        stores_increments: _builtins.bool = ...,
         step_increments: _abc.Iterable[Global___StepProgress] | None = ...,
         crashes: _builtins.int = ...,
         culprits: _abc.Iterable[_builtins.int] | None = ...,
@@ -1347,9 +1322,7 @@ Global___StatePage: _TypeAlias = StatePage  # noqa: Y015
 
 @_typing.final
 class HalfClose(_message.Message):
-    """0xFC02 HALF_CLOSE, node to endpoint: suspend when you must wait. Until then notifications still come.
-    Releases before 0.8.0 send an empty body, and ignore it.
-    """
+    """0xFC02 HALF_CLOSE, node to endpoint: suspend when you must wait. Until then notifications still come."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1374,7 +1347,7 @@ Global___HalfClose: _TypeAlias = HalfClose  # noqa: Y015
 @_typing.final
 class Drain(_message.Message):
     """0xFC02 on stream 0, worker to node: open no more attempts. The node sends the frame back after its last Open, and ends
-    the session when it has no streams. Earlier releases send an empty body, and ignore it.
+    the session when it has no streams.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1549,7 +1522,7 @@ class Checkpoint(_message.Message):
     standing_work: _builtins.int
     """as in OutputCommandMessage"""
     reports_answers: _builtins.bool
-    """For the list of unconsumed messages. Earlier SDKs don't set these."""
+    """For the list of unconsumed messages, if reports_answers is set."""
     shape: _builtins.str
     """of `input`, as in InputCommandMessage"""
     @_builtins.property
@@ -1748,11 +1721,11 @@ class StepStart(_message.Message):
     refused: _builtins.bool
     """in the answer: the step has started before, and must not run"""
     withdrawn: _builtins.bool
-    """From Open.features 5 on: the function was not called under `token`, and will not be. The node forgets that token,
+    """The function was not called under `token`, and will not be. The node forgets that token,
     but no other, so this may be sent before the answer has arrived. There is no answer.
     """
     revocable: _builtins.bool
-    """in the answer: all nodes can store `withdrawn`, so the step may still be left to another process"""
+    """in an answer with a token: `withdrawn` may follow, so the step may be left to another process"""
     def __init__(
         self,
         *,
@@ -1772,14 +1745,14 @@ Global___StepStart: _TypeAlias = StepStart  # noqa: Y015
 
 @_typing.final
 class Running(_message.Message):
-    """0xFC56 OFFERED_OUTPUT, endpoint to node, in a session with Hello.takes_offers. Its body is that of the Output which
+    """0xFC56 OFFERED_OUTPUT, endpoint to node, only in a session. Its body is that of the Output which
     the handler will issue if the result that it has just proposed is the next notification. It must be in the same
     piece as that proposal, and the session must have at most 16 streams. The node either ignores it, or stores that
     Output and an End behind the result.
     0xFC57 OUTPUT_STORED, node to endpoint, empty, the last frame of its stream: the offered output is durable. It stands
     for the acknowledgement of the result. The endpoint sends no further frame.
 
-    0xFC40, endpoint to node, from Open.features 5 on: what would be to blame if the process ended now. It is sent for the
+    0xFC40, endpoint to node: what would be to blame if the process ended now. It is sent for the
     replay and the steps of a suspect, and for a step's last permitted execution. It is not stored.
     """
 
@@ -1852,9 +1825,7 @@ class StepProgress(_message.Message):
     """its completion id"""
     value: _builtins.bytes
     @_builtins.property
-    def increments(self) -> Global___Increments:
-        """only if Open.stores_increments is set"""
-
+    def increments(self) -> Global___Increments: ...
     def __init__(
         self,
         *,
@@ -1924,9 +1895,7 @@ class WatchThreads(_message.Message):
     stop_created_at_ms: _builtins.int
     """If set, the invocation that was accepted at this time was killed or runs elsewhere: first cancel its detached steps."""
     log: _builtins.int
-    """As in FindSteps, if the invocation runs elsewhere: a replaced leader must not stop the steps of its successor.
-    Releases before 0.8.0 neither send nor read them.
-    """
+    """As in FindSteps, if the invocation runs elsewhere: a replaced leader must not stop the steps of its successor."""
     term: _builtins.int
     def __init__(
         self,
@@ -2076,9 +2045,7 @@ class CheckJournal(_message.Message):
     is_rollback: _builtins.bool
     """this code is older than the version that the invocation is on"""
     given_step: _builtins.int
-    """The completion id of a step whose result, the last entry that is sent, is an operator's and is not stored yet.
-    SDKs up to 0.8.0 ignore it, so their answer has no given_result.
-    """
+    """The completion id of a step whose result, the last entry that is sent, is an operator's and is not stored yet."""
     @_builtins.property
     def open(self) -> Global___Open: ...
     @_builtins.property
@@ -2152,7 +2119,7 @@ class JournalChecked(_message.Message):
     """otherwise why not, for operators; without the invocation's id"""
     mismatched_command: _builtins.int
     """The recorded command that the code does not match, counted from the input as 0. It is 0 if the difference is of
-    another kind. SDKs up to 0.6.0 don't set it.
+    another kind.
     """
     @_builtins.property
     def given_result(self) -> Global___JournalChecked.GivenResult:
@@ -2235,7 +2202,7 @@ Global___StepReport: _TypeAlias = StepReport  # noqa: Y015
 
 @_typing.final
 class HandBack(_message.Message):
-    """0xFC50, endpoint to node, the last frame of a stream, from Open.features 5 on: the endpoint can't continue the attempt
+    """0xFC50, endpoint to node, the last frame of a stream: the endpoint can't continue the attempt
     now. None of its steps may be running, hold or request a permit, or have asked to start. The node stores the frames
     that came before, and queues the attempt again under the same number and at the same place. That is no failure.
     """
@@ -2283,7 +2250,7 @@ class Waiting(_message.Message):
     @_builtins.property
     def counts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """By priority, how many wait, up to 1,024. Priority 0 is that of invocations that have run before, and goes first.
-        If all have the default priority, the count is always 1,024, so that it needs no updates. Empty before 0.7.0.
+        If all have the default priority, the count is always 1,024, so that it needs no updates.
         """
 
     def __init__(
@@ -2320,7 +2287,7 @@ class Invite(_message.Message):
     def handlers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def priorities(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Only to a node that sends Waiting.counts: open only attempts of these priorities, strictly in this order. The
+        """Open only attempts of these priorities, strictly in this order. The
         endpoint then has to keep the others from starving. If it is empty, the node chooses.
         """
 

@@ -63,7 +63,7 @@ class RegisterRequest(_message.Message):
     `default` of a NewerField by the name of each field.
     """
     reads_declarations: _builtins.bool
-    """it knows InputCommandMessage.declaration; false before 0.9.0"""
+    """Always set, because a node of 0.10.0 would otherwise withhold the shapes of jobs."""
     @_builtins.property
     def manifest(self) -> _endpoint_pb2.DiscoverResponse: ...
     @_builtins.property
@@ -133,7 +133,7 @@ class RegisterResponse(_message.Message):
     created: _builtins.bool
     """True if this request has created the deployment."""
     share: _builtins.int
-    """The version's share, in percent. Absent if the node does not know ramps."""
+    """The version's share, in percent."""
     @_builtins.property
     def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """What the new deployment changes, for the worker's log."""
@@ -182,7 +182,7 @@ class ListNodesRequest(_message.Message):
     deployment_id: _builtins.str
     @_builtins.property
     def known_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """If set, the response waits for up to 5 s while the nodes are exactly these. See ListNodesResponse.can_wait."""
+        """If set, the response waits for up to 5 s while the nodes are exactly these."""
 
     def __init__(
         self,
@@ -226,7 +226,7 @@ class ListNodesResponse(_message.Message):
     REACHABLE_FIELD_NUMBER: _builtins.int
     CAN_WAIT_FIELD_NUMBER: _builtins.int
     can_wait: _builtins.bool
-    """The answering node understands known_nodes."""
+    """Always set, because a worker of 0.10.0 would otherwise not send known_nodes."""
     @_builtins.property
     def nodes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The gRPC address of each node, by name; empty if it is not known."""

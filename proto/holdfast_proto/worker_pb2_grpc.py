@@ -57,8 +57,8 @@ class WorkersServicer(object):
 
     def Register(self, request, context):
         """Creates the deployment of a version, unless it exists. Only a new version becomes the newest. INVALID_ARGUMENT,
-        FAILED_PRECONDITION and PERMISSION_DENIED are final. UNAVAILABLE may be retried, and so may UNIMPLEMENTED, which
-        means that some node runs an earlier release.
+        FAILED_PRECONDITION and PERMISSION_DENIED are final; the second also refuses an SDK before 0.10.0. UNAVAILABLE may
+        be retried, and so may UNIMPLEMENTED, which means that the request waits for an upgrade to be finished.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -82,12 +82,13 @@ class WorkersServicer(object):
 
         FAILED_PRECONDITION means that the receiving node can't reach the wanted one. The worker sends a message, which may
         be empty, at least every four seconds. To drain, it sends HALF_CLOSE on stream 0. The node then opens no more
-        attempts, sends the frame back, and ends the call when no stream is left.
+        attempts, sends the frame back, and ends the call when no stream is left. The node sends a message every 2 s, for
+        as long as it hears the worker.
 
         A node that relays the call sets holdfast-relayed in the response's metadata. After the hello it sends a message,
         which may be empty, every second. A worker that opens another session with the same node drains the relayed one.
 
-        A node that knows holdfast-window reports its reads with its messages, and at once when two are unreported. From the
+        Under holdfast-window, a node reports its reads with its messages, and at once when two are unreported. From the
         first report on, the worker may let its frames gather while two of its messages are unread.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

@@ -36,8 +36,8 @@ class WorkersStub:
     def __new__(cls, channel: _aio.Channel) -> WorkersAsyncStub: ...
     Register: _grpc.UnaryUnaryMultiCallable[_worker_pb2.RegisterRequest, _worker_pb2.RegisterResponse]
     """Creates the deployment of a version, unless it exists. Only a new version becomes the newest. INVALID_ARGUMENT,
-    FAILED_PRECONDITION and PERMISSION_DENIED are final. UNAVAILABLE may be retried, and so may UNIMPLEMENTED, which
-    means that some node runs an earlier release.
+    FAILED_PRECONDITION and PERMISSION_DENIED are final; the second also refuses an SDK before 0.10.0. UNAVAILABLE may
+    be retried, and so may UNIMPLEMENTED, which means that the request waits for an upgrade to be finished.
     """
     ListNodes: _grpc.UnaryUnaryMultiCallable[_worker_pb2.ListNodesRequest, _worker_pb2.ListNodesResponse]
     """Lists the nodes with which a worker needs a session. NOT_FOUND means that the worker must register again."""
@@ -52,12 +52,13 @@ class WorkersStub:
 
     FAILED_PRECONDITION means that the receiving node can't reach the wanted one. The worker sends a message, which may
     be empty, at least every four seconds. To drain, it sends HALF_CLOSE on stream 0. The node then opens no more
-    attempts, sends the frame back, and ends the call when no stream is left.
+    attempts, sends the frame back, and ends the call when no stream is left. The node sends a message every 2 s, for
+    as long as it hears the worker.
 
     A node that relays the call sets holdfast-relayed in the response's metadata. After the hello it sends a message,
     which may be empty, every second. A worker that opens another session with the same node drains the relayed one.
 
-    A node that knows holdfast-window reports its reads with its messages, and at once when two are unreported. From the
+    Under holdfast-window, a node reports its reads with its messages, and at once when two are unreported. From the
     first report on, the worker may let its frames gather while two of its messages are unread.
     """
 
@@ -66,8 +67,8 @@ class WorkersAsyncStub(WorkersStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     Register: _aio.UnaryUnaryMultiCallable[_worker_pb2.RegisterRequest, _worker_pb2.RegisterResponse]  # type: ignore[assignment]
     """Creates the deployment of a version, unless it exists. Only a new version becomes the newest. INVALID_ARGUMENT,
-    FAILED_PRECONDITION and PERMISSION_DENIED are final. UNAVAILABLE may be retried, and so may UNIMPLEMENTED, which
-    means that some node runs an earlier release.
+    FAILED_PRECONDITION and PERMISSION_DENIED are final; the second also refuses an SDK before 0.10.0. UNAVAILABLE may
+    be retried, and so may UNIMPLEMENTED, which means that the request waits for an upgrade to be finished.
     """
     ListNodes: _aio.UnaryUnaryMultiCallable[_worker_pb2.ListNodesRequest, _worker_pb2.ListNodesResponse]  # type: ignore[assignment]
     """Lists the nodes with which a worker needs a session. NOT_FOUND means that the worker must register again."""
@@ -82,12 +83,13 @@ class WorkersAsyncStub(WorkersStub):
 
     FAILED_PRECONDITION means that the receiving node can't reach the wanted one. The worker sends a message, which may
     be empty, at least every four seconds. To drain, it sends HALF_CLOSE on stream 0. The node then opens no more
-    attempts, sends the frame back, and ends the call when no stream is left.
+    attempts, sends the frame back, and ends the call when no stream is left. The node sends a message every 2 s, for
+    as long as it hears the worker.
 
     A node that relays the call sets holdfast-relayed in the response's metadata. After the hello it sends a message,
     which may be empty, every second. A worker that opens another session with the same node drains the relayed one.
 
-    A node that knows holdfast-window reports its reads with its messages, and at once when two are unreported. From the
+    Under holdfast-window, a node reports its reads with its messages, and at once when two are unreported. From the
     first report on, the worker may let its frames gather while two of its messages are unread.
     """
 
@@ -99,8 +101,8 @@ class WorkersServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_worker_pb2.RegisterResponse, _abc.Awaitable[_worker_pb2.RegisterResponse]]:
         """Creates the deployment of a version, unless it exists. Only a new version becomes the newest. INVALID_ARGUMENT,
-        FAILED_PRECONDITION and PERMISSION_DENIED are final. UNAVAILABLE may be retried, and so may UNIMPLEMENTED, which
-        means that some node runs an earlier release.
+        FAILED_PRECONDITION and PERMISSION_DENIED are final; the second also refuses an SDK before 0.10.0. UNAVAILABLE may
+        be retried, and so may UNIMPLEMENTED, which means that the request waits for an upgrade to be finished.
         """
 
     @_abc_1.abstractmethod
@@ -127,12 +129,13 @@ class WorkersServicer(metaclass=_abc_1.ABCMeta):
 
         FAILED_PRECONDITION means that the receiving node can't reach the wanted one. The worker sends a message, which may
         be empty, at least every four seconds. To drain, it sends HALF_CLOSE on stream 0. The node then opens no more
-        attempts, sends the frame back, and ends the call when no stream is left.
+        attempts, sends the frame back, and ends the call when no stream is left. The node sends a message every 2 s, for
+        as long as it hears the worker.
 
         A node that relays the call sets holdfast-relayed in the response's metadata. After the hello it sends a message,
         which may be empty, every second. A worker that opens another session with the same node drains the relayed one.
 
-        A node that knows holdfast-window reports its reads with its messages, and at once when two are unreported. From the
+        Under holdfast-window, a node reports its reads with its messages, and at once when two are unreported. From the
         first report on, the worker may let its frames gather while two of its messages are unread.
         """
 

@@ -75,6 +75,7 @@ async def connected(one_way_seconds=0.1 * MS, reports=True):
     call = start_call(pair.connection, "/s", "node")
     call.on_message = pair.worker.receive
     attach_session(pair.worker, call, has_window=True)
+    pair.worker.is_paced = False  # The tests count messages, so a full one stays whole.
     await pair.read(answer=Session(Limits(), "node").take())
     await asyncio.sleep(1)
     return pair

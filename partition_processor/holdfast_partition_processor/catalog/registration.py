@@ -245,7 +245,7 @@ def _is_same(known: Deployment, services: tuple[Service, ...], http: HttpEndpoin
 
 
 def _comparable(service: Service) -> Service:
-    """Earlier SDKs and nodes leave out the name of an only parameter, and what a handler enforces."""
+    """Registrations of earlier releases lack the name of an only parameter, and what a handler enforces."""
     handlers = (replace(each, input=replace(each.input, parameter="", enforces=0)) for each in service.handlers)
     return replace(service, handlers=tuple(handlers))
 

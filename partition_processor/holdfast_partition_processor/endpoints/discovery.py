@@ -30,6 +30,7 @@ from holdfast_partition_processor.endpoints.address import (
     literal_address,
     parse_address,
 )
+from holdfast_partition_processor.endpoints.sdk_release import old_sdk_refusal
 from holdfast_partition_processor.model.command import (
     Handler,
     HandlerOptions,
@@ -138,13 +139,22 @@ async def discover(
     if len(response) > MANIFEST_BYTES_MAX:
         raise DiscoveryError(f"the manifest of {target} has {len(response)} bytes, the limit is {MANIFEST_BYTES_MAX}")
     try:
-        return validate(ep.DiscoverResponse.FromString(response))
+        manifest = ep.DiscoverResponse.FromString(response)
     except DecodeError as error:
         raise DiscoveryError(
             f"{target} answered {len(response)} bytes that are not a DiscoverResponse: {error}"
         ) from error
+    check_release(target, manifest)
+    try:
+        return validate(manifest)
     except DiscoveryError as error:
         raise DiscoveryError(f"the manifest of {target} is refused: {error}") from error
+
+
+def check_release(address: str, manifest: ep.DiscoverResponse) -> None:
+    """Raise DiscoveryError if the app runs a release of Holdfast's SDK that nodes no longer talk to."""
+    if (refusal := old_sdk_refusal(f"the app at {address}", manifest.sdk)) is not None:
+        raise DiscoveryError(refusal, UNFIT)
 
 
 def _describe_failure(target: str, error: CallFailed | OSError, timeout_s: float) -> str:

@@ -8,7 +8,7 @@ from holdfast_proto.system.wall_clock import wall_clock_ms
 class EndpointHealth:
     """Whether an endpoint is reachable, since when, and why not, according to this node's connection attempts."""
 
-    __slots__ = ("failure", "is_draining", "lost_ms", "since_ms", "up")
+    __slots__ = ("failure", "has_old_workers", "is_draining", "lost_ms", "since_ms", "up")
 
     def __init__(self) -> None:
         self.up: bool | None = None
@@ -19,6 +19,8 @@ class EndpointHealth:
         self.failure = ""
         self.is_draining = False
         """While it is not up: whether it has workers, which are all shutting down."""
+        self.has_old_workers = False
+        """While it is not up: whether a worker was refused for its release. `failure` then says so."""
 
     def reached(self) -> None:
         if self.up is not True:
@@ -29,8 +31,8 @@ class EndpointHealth:
         self.up, self.since_ms = None, wall_clock_ms()
         self.lost_ms = self.since_ms
 
-    def unreachable(self, why: str, *, is_draining: bool = False) -> None:
+    def unreachable(self, why: str, *, is_draining: bool = False, has_old_workers: bool = False) -> None:
         if self.up is not False:
             # If a session was lost just before, the outage dates from that loss.
             self.up, self.since_ms = False, self.since_ms if self.up is None and self.since_ms else wall_clock_ms()
-        self.failure, self.is_draining = why, is_draining
+        self.failure, self.is_draining, self.has_old_workers = why, is_draining, has_old_workers

@@ -9,8 +9,8 @@ from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSession
 from holdfast_partition_processor.endpoints.health import EndpointHealth
 from holdfast_partition_processor.endpoints.http.client import Link
 from holdfast_partition_processor.endpoints.http.endpoints import HttpEndpoints
-from holdfast_partition_processor.endpoints.http.uri import is_arn, parse_uri
-from holdfast_partition_processor.model.command import Deployment, HttpEndpoint
+from holdfast_partition_processor.endpoints.http.uri import is_arn
+from holdfast_partition_processor.model.command import Deployment
 
 RETRY_SECONDS = 0.1
 """Delay between probes. It is short because `Origin` adds its own back-off."""
@@ -28,7 +28,7 @@ class EndpointWatch:
     def health(self, deployment: Deployment) -> EndpointHealth:
         if deployment.http is None:
             return self._sessions.health(deployment.address)
-        return self._probe(deployment, deployment.http).health
+        return self._probe(deployment).health
 
     def probe(self, deployment: Deployment) -> None:
         """Attempt a connection. `health` shows the outcome shortly afterwards."""
@@ -37,7 +37,7 @@ class EndpointWatch:
         if deployment.http is None:
             self._sessions.probe(deployment.address)
         else:
-            self._probe(deployment, deployment.http).probe_now()
+            self._probe(deployment).probe_now()
 
     def when_up(self, deployment: Deployment, call: Callable[[], None]) -> None:
         """Call ``call`` once when the endpoint is reachable, and keep connecting until then."""
@@ -46,7 +46,7 @@ class EndpointWatch:
         if deployment.http is None:
             self._sessions.when_up(deployment.address, call)
         else:
-            self._probe(deployment, deployment.http).when_up(call)
+            self._probe(deployment).when_up(call)
 
     def close(self) -> None:
         """Stop probing. Call this before the connections are closed."""
@@ -54,28 +54,28 @@ class EndpointWatch:
         for probe in self._probes.values():
             probe.up_callbacks.clear()
 
-    def _probe(self, deployment: Deployment, http: HttpEndpoint) -> _HttpProbe:
+    def _probe(self, deployment: Deployment) -> _HttpProbe:
         probe = self._probes.get(deployment.address)
         if probe is None:
-            probe = self._probes[deployment.address] = _HttpProbe(self._http, deployment.address, http.http_1)
+            probe = self._probes[deployment.address] = _HttpProbe(self._http, deployment)
+        probe.deployment = deployment  # The address may have been registered again, with other settings.
         return probe
 
 
 class _HttpProbe:
     """A `client.LinkUser` that requests a connection only to test reachability."""
 
-    def __init__(self, http: HttpEndpoints, address: str, http_1: bool) -> None:
+    def __init__(self, http: HttpEndpoints, deployment: Deployment) -> None:
+        self.deployment = deployment
         self.health = EndpointHealth()
         self.up_callbacks: list[Callable[[], None]] = []
         self._http = http
-        self._address = address
-        self._http_1 = http_1
         self._trying = False
 
     def probe_now(self) -> None:
-        if not self._trying and not is_arn(self._address):  # A Lambda function has no connection to test.
+        if not self._trying and not is_arn(self.deployment.address):  # A Lambda function has no connection to test.
             self._trying = True
-            self._http.origin(parse_uri(self._address), self._http_1).connect(self)
+            self._http.target(self.deployment).connect(self)
 
     def when_up(self, call: Callable[[], None]) -> None:
         self.up_callbacks.append(call)

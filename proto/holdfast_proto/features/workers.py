@@ -36,6 +36,8 @@ an invocation whose own deployment can't be reached moves to the latest one.
 """
 PINNED_METADATA = "holdfast.pinned"
 """Metadata of a service or handler: "true" if its invocations move to another version only on an operator's request."""
+LIKE_WORKERS = ("holdfast.like_workers", "true")
+"""Metadata of the test engine's deployments, which have addresses, but take jobs as a version of workers does."""
 
 NEWER_FIELD = 572
 """The error code of an attempt that got a value for another version; see ``Open`` in endpoint.proto."""

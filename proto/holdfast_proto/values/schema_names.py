@@ -69,7 +69,7 @@ class DefinitionNames:
 def with_merged_namesakes(schema: str) -> str:
     """Return a schema in which the first of several models of one name stands for all of them.
 
-    SDKs before 0.7.0 merged some such models, and their workers share versions with later ones.
+    SDKs before 0.7.0 merged some such models, and later workers join the versions that those have registered.
     """
     try:
         document = json.loads(schema)

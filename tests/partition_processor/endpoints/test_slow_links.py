@@ -35,7 +35,7 @@ class Worker(Session):
     def __init__(self, up, down):
         self._loop = asyncio.get_running_loop()
         super().__init__(LIMITS, "worker", lambda: self._loop.call_soon(self._flush))
-        self.clock, self._up, self._down = self._loop.time, up, down
+        self.clock, self.is_paced, self._up, self._down = self._loop.time, True, up, down
         self.pool = WorkerPool("v1", "node", Limits())
         self.node = self.pool.accept("worker", "", self.wake)
         self.node.mux.accept = self.accept

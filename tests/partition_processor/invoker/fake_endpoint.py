@@ -15,6 +15,7 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import MessageType as M
 from holdfast_proto.journal.framing import decode_frames, encode_frame
+from holdfast_proto.sessions.session_fragments import Reassembler
 
 HELLO = ep.Hello(
     session_version=1,
@@ -53,6 +54,16 @@ def error(message: str, **fields: Any) -> bytes:
     return frame(M.ERROR, pb.ErrorMessage(code=500, message=message, **fields))
 
 
+QUESTIONS = (M.LIST_HELD, M.FIND_STEPS, M.WATCH_THREADS)
+"""The frames with which a node asks about steps, each on a stream of its own."""
+
+
+def answer_to(question: int, *, has_steps: bool = False) -> bytes:
+    if question == M.LIST_HELD:
+        return frame(M.RESET, ep.Reset(code=413)) if has_steps else frame(M.HELD)
+    return end() if has_steps or question == M.WATCH_THREADS else frame(M.RESET, ep.Reset(code=404))
+
+
 @dataclass
 class Seen:
     """The frames that the endpoint has received on one stream."""
@@ -74,6 +85,8 @@ class Connection:
         self.streams: dict[int, Seen] = {}
         self.session_credit = 0  # Granted to the endpoint on stream 0 since the Hello.
         self.unknown_streams_reset: list[int] = []
+        self.answers: list[tuple[int, bytes]] = []  # To questions, with their stream ids, until they are sent.
+        self._reassembler = Reassembler()
         self._write = write
         self._writing = asyncio.Lock()
 
@@ -87,6 +100,16 @@ class Connection:
             ep.SessionFlush(stream_ids=[p[0] for p in pairs], frames=[p[1] for p in pairs]).SerializeToString()
         )
 
+    async def read(self, message: bytes) -> ep.SessionFlush:
+        """Return the flush that a message is or completes. It is empty while fragments are missing."""
+        flush = ep.SessionFlush.FromString(message)
+        if not flush.HasField("fragment"):
+            return flush
+        whole = self._reassembler.add(flush.fragment, now=0)
+        if flush.fragment.wants_receipt:
+            await self.write_raw(ep.SessionFlush(receipts=1).SerializeToString())
+        return ep.SessionFlush.FromString(whole or b"")
+
     def take(self, stream_id: int, data: bytes) -> Seen | None:
         """Record received frames. Return the stream if they open it."""
         opened = None
@@ -95,6 +118,8 @@ class Connection:
             if stream_id == 0:
                 assert code == M.CREDIT
                 self.session_credit += ep.Credit.FromString(body).bytes
+            elif code in QUESTIONS:
+                self.answers.append((stream_id, answer_to(code)))
             elif code == M.OPEN:
                 opened = self.streams[stream_id] = Seen(stream_id, ep.Open.FromString(body))
                 self.endpoint.opened.append(opened)
@@ -180,7 +205,7 @@ class FakeEndpoint:
 
     async def _read(self, requests: AsyncIterator[bytes], connection: Connection, crash: asyncio.Future[str]) -> None:
         async for request in requests:
-            flush = ep.SessionFlush.FromString(request)
+            flush = await connection.read(request)
             for stream_id, data in zip(flush.stream_ids, flush.frames, strict=True):
                 opened = connection.take(stream_id, data)
                 if opened is not None:
@@ -188,6 +213,9 @@ class FakeEndpoint:
                     task = asyncio.ensure_future(self._run(script, connection, opened, crash))
                     self.tasks.add(task)
                     task.add_done_callback(self.tasks.discard)
+            if answers := connection.answers:
+                connection.answers = []
+                await connection.send(*answers)
 
     async def _run(self, script: Script, connection: Connection, seen: Seen, crash: asyncio.Future[str]) -> None:
         try:

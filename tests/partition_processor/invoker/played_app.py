@@ -17,17 +17,21 @@ from holdfast_proto.journal.framing import MessageType as M
 from holdfast_proto.journal.framing import split_frames
 from holdfast_proto.sessions.session import Limits, Session
 from tests.partition_processor.invoker.conftest import INPUT, Bench
-from tests.partition_processor.invoker.fake_endpoint import frame
+from tests.partition_processor.invoker.fake_endpoint import QUESTIONS, answer_to, frame
 
 ADDRESS = "app.test:9080"
 HAND_BACK = frame(M.HAND_BACK, ep.HandBack(reason="busy"))
 
 
 class Process(Session):
-    """An app process that the test plays. ``node`` is the other end of its session."""
+    """An app process that the test plays. ``node`` is the other end of its session.
 
-    def __init__(self, **limits) -> None:
+    With ``has_steps``, it has steps of every invocation, and so too many to list them.
+    """
+
+    def __init__(self, *, has_steps: bool = False, **limits) -> None:
         super().__init__(Limits(**limits), "app")
+        self.has_steps = has_steps
         self.node = Session(Limits(), "node")
         self.opened, self.waiting, self.answers = [], [], []
         self.on_waiting, self.on_invite = self.waiting.append, self.answers.append
@@ -38,6 +42,8 @@ class Process(Session):
             for code, _, body in split_frames(data):
                 if code == M.START:
                     self.opened.append((pb.StartMessage.FromString(body), stream))
+                elif code in QUESTIONS:
+                    stream.finish(b"", answer_to(code, has_steps=self.has_steps))
 
         return SimpleNamespace(received=received)
 

@@ -16,7 +16,6 @@ from holdfast_partition_processor.model import command as c
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import MessageType
-from holdfast_proto.sessions.session import Limits
 from tests.partition_processor.leader.fakes import FakeInvoker, invocation_id, invoke
 from tests.partition_processor.leader.fixture import Fixture
 from tests.waiting import until
@@ -33,8 +32,7 @@ def version(name, revision, *, is_lost=False):
 
 
 def process(*, is_draining=False):
-    peer = Limits()
-    return SimpleNamespace(peer=peer, peer_is_draining=is_draining, is_delayed=False, streams={}, name=object())
+    return SimpleNamespace(peer_is_draining=is_draining, is_delayed=False, streams={}, name=object())
 
 
 class Moving(Fixture):
@@ -223,9 +221,8 @@ async def test_a_scan_finds_all_idle_invocations_and_those_that_want_to_run_go_f
     [
         (ep.JournalChecked(difference="in any words", mismatched_command=3), 3),
         (ep.JournalChecked(difference="ValueError: The journal has recorded command 2", mismatched_command=0), 0),
-        (ep.JournalChecked(difference="The code does not match the journal at command 2."), 2),
     ],
-    ids=["the field", "no mismatch", "a worker of 0.6.0"],
+    ids=["the field", "no mismatch"],
 )
 async def test_a_stranded_invocation_has_the_command_that_its_check_named(f, checked, command):
     async def differs():

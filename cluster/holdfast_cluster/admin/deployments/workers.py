@@ -120,7 +120,7 @@ def _merged(sessions: Iterable[pb.Worker]) -> list[pb.Worker]:
             worker.attempts += session.attempts
             worker.draining |= session.draining
             worker.stalled |= session.stalled
-            if session.capacity > worker.capacity:  # An older node receives no reports.
+            if session.capacity > worker.capacity:  # A new session has no report yet.
                 worker.capacity, worker.free_capacity = session.capacity, session.free_capacity
             worker.nodes.extend(session.nodes)
             worker.relayed_nodes.extend(session.relayed_nodes)

@@ -66,6 +66,7 @@ class Circumstances:
     is_queued: bool = False  # It waits for a slot or for its app's capacity, in memory or in a stored queue.
     app_lacks: str = ""  # If it is queued: what its app has run out of; empty if it waits for a slot.
     lacks_worker: bool = False  # Its attempts have found no worker, and none takes calls now.
+    absence_reason: str = ""  # If it is spilled: why its app can't be reached now.
     version: str = ""  # The version of workers that it is on; empty if it is on none.
     is_canary: bool = False  # Whether that version is a canary.
     stay: Stay | None = None  # Set if it is stranded: why it can't move to the version in use.
@@ -163,7 +164,9 @@ def _status_causes(row: Invocation, storage: TableReader, known: Circumstances) 
             mismatched_entry = entry_of_failure(row, storage)
             retry = Cause(kind=Cause.BACKING_OFF, since_ms=since, at_ms=row.next_retry_ms, number=mismatched_entry)
             retry.lacks_worker = known.lacks_worker
-            yield _with_failure(retry, row)
+            retry = _with_failure(retry, row)
+            retry.detail = known.absence_reason or retry.detail
+            yield retry
         case Status.PAUSED:
             yield _pause(row, storage)
         case Status.SUSPENDED:

@@ -93,6 +93,7 @@ class Replicas:
             is_queued=lacks is not None,
             app_lacks=lacks or "",
             lacks_worker=invoker is not None and invoker.lacks_worker(row),
+            absence_reason=invoker.absence_reason(row) if invoker is not None and row.is_spilled else "",
             version=version,
             is_canary=is_on_canary,
             stay=None if mover is None else mover.stay_of(row.id),

@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Callable, Iterable
 
 FIRST_ROSTER_SECONDS_MAX = 2.5
-"""How long a roster may take. Nodes up to 0.7.0 send one each second, and none if they have no workers."""
+"""How long the first roster of a linked node may take. A node that stalls must not delay searches any longer."""
 
 
 class RosterWait:

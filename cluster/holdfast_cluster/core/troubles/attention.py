@@ -17,6 +17,7 @@ from holdfast_cluster.core.troubles.future_times import is_from_future
 from holdfast_cluster.core.troubles.kinds import advise_in, has_settled
 from holdfast_cluster.core.troubles.listing import TroubleLog, listed
 from holdfast_partition_processor.catalog.catalog import Catalog
+from holdfast_partition_processor.endpoints.health import EndpointHealth
 from holdfast_partition_processor.endpoints.watch import EndpointWatch
 from holdfast_partition_processor.invoker.invoker import Invoker
 from holdfast_partition_processor.invoker.queue.attempt_queue import QueueReading
@@ -150,7 +151,7 @@ class Attention:
                     waiting_since_ms=self._waiting_since_ms.get(deployment.id, 0),
                     since_ms=min(health.since_ms, deployment.use.vacant_since_ms or health.since_ms),
                     reason=health.failure,
-                    circumstance=pb.Trouble.WORKERS_DRAIN if health.is_draining else pb.Trouble.ORDINARY,
+                    circumstance=_circumstance_of(health),
                     is_latest=any(each.deployment.id == deployment.id for each in self._catalog().services.values()),
                 )
 
@@ -276,3 +277,9 @@ def _queued_behind(processor: PartitionProcessor, holder: bytes) -> int:
         return 0
     lock = processor.storage.get(t.LOCKS, b"", t.object_group(row.target.service, row.target.key))
     return lock.waiting if lock is not None and lock.holder == holder else 0
+
+
+def _circumstance_of(unreachable: EndpointHealth) -> pb.Trouble.Circumstance.ValueType:
+    if unreachable.has_old_workers:
+        return pb.Trouble.OLD_WORKERS
+    return pb.Trouble.WORKERS_DRAIN if unreachable.is_draining else pb.Trouble.ORDINARY

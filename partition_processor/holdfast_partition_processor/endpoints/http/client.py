@@ -393,6 +393,11 @@ class FetchedResponse(msgspec.Struct, frozen=True):
     half_duplex: bool = False
     """Whether it came over a connection that can't stream in both directions at once."""
 
+    @property
+    def content_type(self) -> bytes:
+        """The media type, without its parameters."""
+        return self.head.headers.get(b"content-type", b"").partition(b";")[0].strip().lower()
+
 
 class _ResponseCollector(Receiver):
     """Sends one request and buffers its response."""

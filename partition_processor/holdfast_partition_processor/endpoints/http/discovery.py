@@ -23,11 +23,12 @@ from holdfast_partition_processor.endpoints.discovery import (
     UNREADABLE,
     DiscoveryError,
     Manifest,
+    check_release,
     validate,
 )
 from holdfast_partition_processor.endpoints.http.client import FetchedResponse, HttpFailed, fetch
-from holdfast_partition_processor.endpoints.http.endpoints import HttpEndpoints, common_fields
-from holdfast_partition_processor.endpoints.http.manifest import ACCEPT, ManifestError, MisplacedField, read_manifest
+from holdfast_partition_processor.endpoints.http.endpoints import HttpEndpoints
+from holdfast_partition_processor.endpoints.http.manifest import ManifestError, MisplacedField, read_manifest
 from holdfast_partition_processor.endpoints.http.uri import is_arn
 from holdfast_partition_processor.model.command import HttpEndpoint, Service
 from holdfast_proto import endpoint_pb2 as ep
@@ -62,17 +63,14 @@ async def discover_http(
         connections, prefix = endpoints.place(address, wanted)
     except MalformedAddress as error:
         raise DiscoveryError(str(error)) from error
-    shared = endpoints.environment
-    fields = [(b"accept", ACCEPT), *common_fields(shared.cluster, wanted.headers)]
-    if shared.identity is not None:
-        fields += shared.identity.fields("/discover")
+    fields = endpoints.discovery_fields(wanted)
     path = f"{prefix}/discover".encode()
     inputs = schedule_inputs(registered)
     try:
         response = await fetch(
             connections, b"GET", path, fields, timeout_s=timeout_s, body_bytes_max=MANIFEST_BYTES_MAX
         )
-        if inputs and _content_type(response) == http_binding.MANIFEST_TYPE:
+        if inputs and response.content_type == http_binding.MANIFEST_TYPE:
             request = ep.DiscoverRequest(schedule_inputs=inputs).SerializeToString()
             response = await fetch(
                 connections, b"POST", path, fields, request, timeout_s=timeout_s, body_bytes_max=MANIFEST_BYTES_MAX
@@ -93,7 +91,7 @@ def manifest_of(address: str, response: FetchedResponse, wanted: HttpEndpoint) -
         if response.head.status == 415:  # gRPC servers respond with this, including our own SDK.
             advice = f"an app that calls holdfast.serve is registered as {address.partition('://')[2].rstrip('/')}"
         raise DiscoveryError(f"{detail}; {advice}", UNREACHABLE)
-    kind = _content_type(response)
+    kind = response.content_type
     if kind == http_binding.MANIFEST_TYPE:
         return _native_manifest(address, response, wanted)
     if not _MANIFEST_TYPE.fullmatch(kind):
@@ -123,15 +121,14 @@ def _native_manifest(address: str, response: FetchedResponse, wanted: HttpEndpoi
     is_offered = response.head.headers.get(http_binding.MODE_HEADER) == http_binding.BIDIRECTIONAL
     http = replace(wanted, bidirectional=is_offered and not response.half_duplex, compression="", native=True)
     try:
-        return validate(ep.DiscoverResponse.FromString(response.body), http)
+        manifest = ep.DiscoverResponse.FromString(response.body)
     except DecodeError as error:
         raise DiscoveryError(f"the manifest of {address} is not a DiscoverResponse: {error}") from error
+    check_release(address, manifest)
+    try:
+        return validate(manifest, http)
     except DiscoveryError as error:
         raise DiscoveryError(f"the manifest of {address} is refused: {error}", error.code) from error
-
-
-def _content_type(response: FetchedResponse) -> bytes:
-    return response.head.headers.get(b"content-type", b"").partition(b";")[0].strip().lower()
 
 
 def _unreachable_error(address: str, error: HttpFailed, wanted: HttpEndpoint) -> DiscoveryError:

@@ -9,12 +9,24 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Iterable
+from functools import partial
 
 import msgspec
 from msgspec.structs import replace
 
+from holdfast_partition_processor.endpoints.discovery import MANIFEST_BYTES_MAX
 from holdfast_partition_processor.endpoints.http.aws_lambda import Aws
-from holdfast_partition_processor.endpoints.http.client import Connections, HttpOptions, LinkUser, Origin, Tls
+from holdfast_partition_processor.endpoints.http.client import (
+    Connections,
+    FetchedResponse,
+    HttpOptions,
+    LinkUser,
+    Origin,
+    Tls,
+    fetch,
+)
+from holdfast_partition_processor.endpoints.http.manifest import ACCEPT
+from holdfast_partition_processor.endpoints.http.release_check import ReleaseCheck
 from holdfast_partition_processor.endpoints.http.request_identity import RequestIdentity
 from holdfast_partition_processor.endpoints.http.stream import (
     HttpStream,
@@ -23,6 +35,7 @@ from holdfast_partition_processor.endpoints.http.stream import (
     key_field,
 )
 from holdfast_partition_processor.endpoints.http.uri import Uri, is_arn, parse_arn, parse_uri
+from holdfast_partition_processor.endpoints.sdk_release import is_old_sdk
 from holdfast_partition_processor.model.command import Deployment, HttpEndpoint
 from holdfast_proto.features import http_binding
 from holdfast_proto.http2 import Settings
@@ -36,6 +49,8 @@ ATTEMPT_MEMORY_BYTES = 512 * 1024
 FRAME_MEMORY_BYTES = 256 * 1024 * 1024
 """Memory that all attempts share for frames that exceed their own allowance."""
 CONNECTION_WINDOW_BYTES = 16 * 1024 * 1024
+RELEASE_CHECK_SECONDS_MAX = 30.0
+"""How long an app may take to send its manifest to a `ReleaseCheck`. That includes a cold start."""
 
 
 class HttpEnvironment(msgspec.Struct, frozen=True):
@@ -61,6 +76,10 @@ class HttpTarget:
         self.large_frames = owner.large_frames
         self._identity = owner.environment.identity
         self._connections, self._prefix = owner.place(deployment.address, http)
+        self.release_check: ReleaseCheck | None = None
+        if http.native and is_old_sdk(deployment.sdk):
+            discover = partial(self._discover, owner, self._connections, http)
+            self._connections = self.release_check = ReleaseCheck(deployment.address, self._connections, discover)
         self._common = common_fields(owner.environment.cluster, http.headers)
         self._shared = list(self._common)  # by the requests of all attempts
         if http.native:
@@ -71,6 +90,12 @@ class HttpTarget:
         self.dequeued = owner.dequeued
         self.linger = owner.linger
         self.ended = owner.ended
+
+    async def _discover(self, owner: HttpEndpoints, connections: Connections, http: HttpEndpoint) -> FetchedResponse:
+        path, fields = f"{self._prefix}/discover".encode(), owner.discovery_fields(http)
+        return await fetch(
+            connections, b"GET", path, fields, timeout_s=RELEASE_CHECK_SECONDS_MAX, body_bytes_max=MANIFEST_BYTES_MAX
+        )
 
     def connect(self, user: LinkUser) -> None:
         self._connections.connect(user)
@@ -123,11 +148,11 @@ class HttpEndpoints:
     def open(self, deployment: Deployment, user: HttpUser) -> None:
         """Request a stream. ``user.opened`` or ``user.lost`` is called, possibly before this returns."""
         assert not self._closed, "attempts end before their connections are closed"
-        target = self._target(deployment)
+        target = self.target(deployment)
         stream = self._opening[user] = HttpStream(target, user)
         target.connect(stream)
 
-    def _target(self, deployment: Deployment) -> HttpTarget:
+    def target(self, deployment: Deployment) -> HttpTarget:
         target = self._targets.get(deployment.id)
         if target is None or target.deployment is not deployment:
             assert deployment.http is not None, "other deployments use sessions"
@@ -151,6 +176,12 @@ class HttpEndpoints:
         uri = parse_uri(address)
         return self.origin(uri, http.http_1), uri.prefix
 
+    def discovery_fields(self, http: HttpEndpoint) -> list[tuple[bytes, bytes]]:
+        """Return the headers of a request for an app's manifest."""
+        fields = [(b"accept", ACCEPT), *common_fields(self.environment.cluster, http.headers)]
+        identity = self.environment.identity
+        return fields if identity is None else [*fields, *identity.fields("/discover")]
+
     def origin(self, uri: Uri, http_1: bool) -> Origin:
         place = uri.scheme, uri.host, uri.port, http_1
         found = self._origins.get(place)
@@ -163,6 +194,9 @@ class HttpEndpoints:
         self._closed = True
         if self._sweeper is not None:
             self._sweeper.cancel()
+        for target in self._targets.values():
+            if target.release_check is not None:
+                target.release_check.close()
         for origin in self._origins.values():
             origin.close("this node is stopping")
 

@@ -84,6 +84,13 @@ class Absence:
         found = self.destination(row, follows_loss=False)
         return not found.is_up and found.deployment is not None and version_at(found.deployment.address) is not None
 
+    def reason_for(self, row: Invocation) -> str:
+        """Return why the app of a spilled call is absent now, or nothing. The call has only stored its first reason."""
+        found = self.destination(row, follows_loss=row.may_have_detached_steps)
+        if self._endpoints is None or found.deployment is None or found.is_up is not False:
+            return ""
+        return self._endpoints.health(found.deployment).failure
+
     def watch(self, deployment: Deployment, call: Callable[[], None]) -> None:
         """Call ``call`` when an app that is not up may have returned, unless that app is watched already."""
         assert self._endpoints is not None, "otherwise every app is up"

@@ -1,8 +1,7 @@
 """Retries invocations as soon as the endpoint that they could not reach is back.
 
 Most calls to an absent app are spilled and have no timer; see `invoker.queue.absence`. This module serves the others:
-those that failed before the absence was known, those that keep permits for detached steps, and all before
-`SPILL_FORMAT`.
+those that failed before the absence was known or before `SPILL_FORMAT`, and those that keep permits for detached steps.
 
 Back-offs grow, so an invocation that waited through an outage would wait about as long again after it. Its retry timer
 is therefore fired early. Only the part of the back-off that the outage caused is skipped. The part caused by the

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from holdfast._handler.journal.rules import CURRENT_RULES
 from holdfast_partition_processor.catalog.catalog import SPREAD_MS, Catalog
 from holdfast_partition_processor.model.command import Effects, HandlerOptions, HandlerType, Retry
 from holdfast_proto import endpoint_pb2 as ep
@@ -58,7 +59,7 @@ async def test_open_and_start_describe_the_attempt(bench: Bench) -> None:
         features=FEATURES,
         step_reports=True,
         stores_increments=True,
-        rules=5,
+        rules=CURRENT_RULES,
         max_attempts=5,
         counted_failures=2,
     )

@@ -112,7 +112,7 @@ async def test_a_node_sends_no_more_than_the_concurrency_without_an_invitation(s
 async def test_an_attempt_whose_steps_may_still_run_passes_the_gate(site):
     (app,), _ = site.processes, site.start_many(2)
     await app.hand_back()
-    row = site.row()
+    row, app.has_steps = site.row(), True
     site.invoker.start(StartAttempt(row, is_inherited=True))
     app.exchange()
     assert [start.id for start, _ in app.opened] == [row.id]
@@ -130,7 +130,7 @@ async def test_a_gate_opens_for_an_app_that_will_not_invite(site, change):
     ids = site.start_many(3)
     await site.processes[0].hand_back()
     if change == "no stream ids":
-        site.processes.append(exhausted := Process())
+        site.processes.insert(0, exhausted := Process())
         exhausted.node.last_id = STREAM_ID_MAX
     else:
         newer = replace(deployment("new.test:9080", deployment_id="dp_2"), created_at_ms=1, revisions=(2, 2, 2))

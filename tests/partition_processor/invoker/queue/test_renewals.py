@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 import pytest
 
 from holdfast_partition_processor.invoker.queue import grant_holders, renewals
@@ -18,7 +16,6 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import MessageType as M
 from tests.partition_processor.invoker.fake_endpoint import frame, propose, run
 from tests.partition_processor.invoker.queue.test_stored_queues import Site
-from tests.partition_processor.leader import fixture
 
 HOURLY = (Use("api", Limit(rate=3, period_ms=3_600_000)),)
 SPACED = (Use("api", Limit(rate=20, period_ms=200_000, burst=1)),)
@@ -198,18 +195,6 @@ async def test_a_resumed_call_does_not_count_even_if_it_has_waited_for_its_app(s
     await site.submit(c.NotifySignal(resumed, pb.Notification(signal_name="go", void=pb.Void()).SerializeToString()))
     await site.come_back()
     assert (await site.run(), site.rate_used) == ([resumed], 1)
-
-
-async def test_until_the_upgrade_is_finished_a_grant_is_final(monkeypatch):
-    held = partial(fixture.PartitionProcessor, format_min=RESERVED_STARTS_FORMAT - 1)
-    monkeypatch.setattr(fixture, "PartitionProcessor", held)
-    site = RatedSite()
-    ids = await site.send(1) + await site.send(3, uses=SPACED)
-    await site.wait_spacings(3)
-    assert [site.processor.invocation(each).extras for each in ids] == [None] * 4
-    assert await site.run() == ids
-    assert {batch.version for batch in site.log.batches()} == {RESERVED_STARTS_FORMAT - 1}
-    site.log.depose()
 
 
 def test_the_new_fields_of_messages_need_their_format():

@@ -12,7 +12,8 @@ from holdfast_partition_processor.model.command import GiveUp, HttpEndpoint
 from holdfast_partition_processor.model.limits.flow import Flow
 from tests.partition_processor.endpoints import http_bench as http
 from tests.partition_processor.invoker import played_app
-from tests.partition_processor.invoker.takeover.test_paused_attempts import Process, opened
+from tests.partition_processor.invoker.played_app import Process
+from tests.partition_processor.invoker.takeover.test_paused_attempts import opened
 from tests.waiting import until
 
 site, http_bench = played_app.site, http.bench

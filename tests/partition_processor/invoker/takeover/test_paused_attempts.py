@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
@@ -11,33 +10,11 @@ from msgspec.structs import replace
 from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
 from holdfast_partition_processor.model.action import StartAttempt, SuspendAttempt
 from holdfast_partition_processor.model.command import HttpEndpoint, WithdrawAttempt
-from holdfast_proto.journal.framing import MessageType as M
-from holdfast_proto.journal.framing import encode_frame, split_frames
 from tests.partition_processor.endpoints import http_bench as http
 from tests.partition_processor.invoker import played_app
+from tests.partition_processor.invoker.played_app import Process
 
 site, http_bench = played_app.site, http.bench
-
-
-class Process(played_app.Process):
-    """Answers every search for steps alike."""
-
-    def __init__(self, *, has_steps: bool = False) -> None:
-        super().__init__()
-        self.has_steps = has_steps
-
-    def accept(self, stream):
-        attempt = super().accept(stream)
-
-        def received(data):
-            if M.FIND_STEPS not in [code for code, _, _ in split_frames(data)]:
-                attempt.received(data)
-            elif self.has_steps:
-                stream.finish(b"", encode_frame(M.END, b""))
-            else:
-                stream.reset(404, "no steps")
-
-        return SimpleNamespace(received=received)
 
 
 async def opened(site) -> list[list[bytes]]:

@@ -271,11 +271,8 @@ async def test_work_does_not_wait_for_a_version_whose_only_worker_has_crashed(re
 
 @pytest.mark.parametrize("has_steps", [True, False])
 async def test_a_new_leader_looks_for_the_steps_of_an_attempt_that_may_have_fallen_back(release, has_steps):
-    row = release.row()
+    row, release.old.has_steps = release.row(), has_steps
     release.invoker.start(StartAttempt(row, INPUT, is_inherited=True))
-    release.old.exchange()
-    (question,) = release.old.streams.values()
-    question.finish(b"", end()) if has_steps else question.reset(404, "no steps")
     await until(lambda: (release.old.exchange(), release.new.exchange(), release.old.opened or release.new.opened)[2])
     release.finish(release.old if has_steps else release.new, output() + end())
     assert [command.deployment for command in release.host.submitted] == ["1" if has_steps else "2"]

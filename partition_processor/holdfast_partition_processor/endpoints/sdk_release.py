@@ -1,0 +1,24 @@
+"""Recognises a release of Holdfast's SDK that nodes no longer talk to, by the name in its manifest."""
+
+from __future__ import annotations
+
+import re
+
+from holdfast_partition_processor.catalog.catalog import OWN_SDK
+from holdfast_proto.notation.text import one_line
+from holdfast_proto.version import PEER_VERSION_MIN, describe_old_release
+
+SHOWN_CHARACTERS_MAX = 80
+_RELEASE = re.compile(re.escape(OWN_SDK) + r"(\d{1,9})\.(\d{1,9})\.(\d{1,9})")
+_RELEASE_MIN = tuple(map(int, PEER_VERSION_MIN.split(".")))
+
+
+def is_old_sdk(sdk: str) -> bool:
+    """Return whether a `DiscoverResponse.sdk` names such a release. No other SDK is ever too old."""
+    found = _RELEASE.match(sdk)
+    return found is not None and tuple(map(int, found.groups())) < _RELEASE_MIN
+
+
+def old_sdk_refusal(who: str, sdk: str) -> str | None:
+    """Return the message that refuses a worker or app with this SDK, or None if it is welcome."""
+    return describe_old_release(f"{who} ({one_line(sdk, SHOWN_CHARACTERS_MAX)})") if is_old_sdk(sdk) else None

@@ -85,4 +85,7 @@ async def test_its_session_ends_with_the_message(node):
     async with grpc.aio.insecure_channel(node.address) as channel:
         session = worker_pb2_grpc.WorkersStub(channel).Session(metadata=metadata, timeout=60)
         await session.write(ep.SessionFlush(hello=hello))
-        assert await session.details() == describe_old_release(f"worker w ({OLD})")
+        with pytest.raises(grpc.aio.AioRpcError) as ended:
+            async for _ in session:
+                pass
+        assert ended.value.details() == describe_old_release(f"worker w ({OLD})")

@@ -94,6 +94,9 @@ class RecordingHost:
         rows = self.state.get((service, key), [])
         return [row for row in rows if (row[0] >= start if names is None else row[0] in names)]
 
+    def read_inbox(self, holder: Invocation, count: int) -> None:
+        """No call is queued behind a holder."""
+
     def has_state(self, service: str, key: str) -> bool:
         return bool(self.state.get((service, key)))
 

@@ -300,7 +300,8 @@ async def test_large_states_are_read_over_many_iterations_of_the_event_loop(benc
         await bench.commands(bench.start(bench.row(), INPUT))
     bench.endpoint.scripts["add"] = hangs
     values = ITERATION_BYTES_MAX // VALUE_BYTES // 10
-    rows = [bench.row("add", "counter", str(number), HandlerType.EXCLUSIVE) for number in range(300)]
+    # Retries get all of their state, while first attempts would get a selection.
+    rows = [bench.row("add", "counter", str(number), HandlerType.EXCLUSIVE, retry_count=1) for number in range(300)]
     for row in rows:
         bench.host.state["counter", row.target.key] = [(b"%d" % number, b"") for number in range(values)]
         bench.start(row, INPUT)

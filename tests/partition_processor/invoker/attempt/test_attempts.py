@@ -118,7 +118,8 @@ async def test_random_seed_is_the_same_for_every_attempt_and_differs_between_inv
 async def test_state_beyond_the_limit_is_omitted_and_marked_as_partial(bench: Bench) -> None:
     half = b"x" * 600 * 1024
     bench.host.state["counter", "k"] = [(b"a", half), (b"b", half), (b"small", b"1")]
-    bench.start(bench.row("add", "counter", "k", HandlerType.EXCLUSIVE), INPUT)
+    retry = bench.row("add", "counter", "k", HandlerType.EXCLUSIVE, retry_count=1)  # A first attempt gets a selection.
+    bench.start(retry, INPUT)
     await bench.until(lambda: bool(bench.endpoint.opened and bench.endpoint.opened[0].frames))
     start = bench.endpoint.opened[0].start
     assert [entry.key for entry in start.state_map] == [b"a", b"small"]

@@ -27,6 +27,7 @@ from holdfast._values.classes.blob_types import KeepsType, Typed, alias, become_
 from holdfast._values.json import format_type
 from holdfast.codec import CodecFailed, decode, encode
 from holdfast.errors import NotDurable, RetryableError, TerminalError, UsageError
+from holdfast_proto.notation.text import Unreadable
 
 if TYPE_CHECKING:
     import typing_extensions
@@ -153,7 +154,8 @@ class Blob(Typed, Generic[T]):
         except (MemoryError, ImportError):
             raise
         except Exception as error:  # Each library has errors of its own for a malformed file.
-            problem = f"the blob {self.name} can't be read as {format_type(hint)}: {error}"
+            reason = f"it {error}" if isinstance(error, Unreadable) else error
+            problem = f"the blob {self.name} can't be read as {format_type(hint)}: {reason}"
             raise (UsageError(problem) if is_temporary(self.name) else TerminalError(problem, code=422)) from error
 
     @contextmanager

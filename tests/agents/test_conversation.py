@@ -317,13 +317,18 @@ def test_the_content_of_a_file_decides_its_type(file, media_type):
     [
         ("utf-8", ""),
         ("utf-8-sig", "application/vnd.ms-excel"),
-        ("utf-16", "text/csv"),
+        ("utf-16", "text/csv; charset=utf-16"),
         ("cp1252", 'text/csv; Charset="windows-1252"'),
     ],
 )
 def test_a_text_file_becomes_text(encoding, media_type):
-    file = File("thé,3 €".encode(encoding), media_type, "a.csv")
-    assert for_model(["Add up:", file]) == 'Add up:\n<file name="a.csv">\nthé,3 €\n</file>'
+    file = File("thé\r\n3 €".encode(encoding), media_type, "a.csv")
+    assert for_model(["Add up:", file]) == 'Add up:\n<file name="a.csv">\nthé\n3 €\n</file>'
+
+
+def test_a_turn_that_began_under_earlier_rules_reads_its_file_as_before(monkeypatch):
+    monkeypatch.setattr("holdfast.agents._files.began_on_earlier_sdk", lambda rules: rules > 5)
+    assert for_model([File("a\r\nb".encode("utf-16"), name="a")]) == '<file name="a">\na\r\nb\n</file>'
 
 
 async def test_a_message_that_the_agent_cannot_take_is_refused_before_its_turn():
@@ -332,6 +337,7 @@ async def test_a_message_that_the_agent_cannot_take_is_refused_before_its_turn()
         ([File(b"", name="a.png")], "'a.png' is empty"),
         ([File(b"PK\3\4\0\0", "application/zip")], "not a picture"),
         ([File(b"th\xe9", "text/plain")], "charset"),
+        ([File("tea".encode("utf-16"), "text/plain")], "save it as UTF-8"),
         ([File(b"tea", "text/plain; charset=unknown")], "charset"),
         ([File(b"tea-", "text/plain; charset=punycode")], "charset"),
         ([File(PNG)], "takes_files"),

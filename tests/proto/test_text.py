@@ -5,9 +5,11 @@ from __future__ import annotations
 import json
 import random
 import re
+from contextlib import suppress
 
 import pytest
 
+from holdfast_proto.network.token_file import TokenFile
 from holdfast_proto.notation import text
 
 VALUE = {"name": "Zoë", "price": "5 €"}
@@ -50,24 +52,56 @@ def test_body_that_the_encoding_cannot_represent_is_unchanged(how):
     assert text.restore_encoding(body, how) == body
 
 
-def test_byte_order_mark_overrides_the_declared_charset():
-    assert text.decode("Zoë".encode("latin-1"), "ISO-8859-1") == "Zoë"
+def test_a_declared_charset_is_obeyed_unless_the_mark_of_utf_8_contradicts_it():
+    assert text.decode("Zoë".encode("latin-1"), text.charset_of('text/csv; Charset="ISO-8859-1"')) == "Zoë"
+    assert text.decode("\ufeffZoë".encode("utf-16-be"), "utf-16be") == "Zoë"
     assert text.decode("Zoë".encode("utf-8-sig"), "ISO-8859-1") == "Zoë"
 
 
 @pytest.mark.parametrize(
     ("data", "charset", "expected"),
     [
-        ("[1,\n Zoë]".encode("latin-1"), "", "is not UTF-8: line 2 has the byte 0xeb; save it as UTF-8"),
-        (b"\x1f\x8b\x08\x00\xff\xff", "", "is compressed (gzip): unpack it first"),
-        (b"PK\x03\x04\xff", "", "is compressed (zip)"),
-        (b"\xff\xfea", "", "is not UTF-16"),
-        (b"x", "klingon", "unknown character set 'klingon'"),
+        ("[1,\n Zoë]".encode("latin-1"), "", "is not UTF-8 in line 2: save it as UTF-8"),
+        (b"\x1f\x8b\x08\x00\xff\xff", "", "is not UTF-8: save it as UTF-8"),
+        ("tea".encode("utf-16"), "", "save it as UTF-8 (Windows PowerShell's `>` writes UTF-16"),
+        ("tea".encode("utf-16-le"), "", "save it as UTF-8 (Windows PowerShell's `>` writes UTF-16"),
+        ("tea".encode("utf-16"), "latin-1", "is not ISO8859-1"),
+        (b"\xff\xfea", "utf-16", "is not UTF-16"),
+        *((b"x", name, "unknown character set") for name in ("klingon", "base64", "punycode", "undefined", "a\0")),
     ],
 )
 def test_undecodable_data_is_refused_with_the_cause(data, charset, expected):
     with pytest.raises(text.Unreadable, match=re.escape(expected)):
         text.decode(data, charset)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_file_is_read_as_it_was_written_or_refused(seed, tmp_path):
+    rng, path = random.Random(seed), tmp_path / "file"
+    for _ in range(200):
+        written = "".join(rng.choices("ab= \n\në€", k=rng.randint(1, 12)))
+        encoding = rng.choice(("utf-8", "utf-8-sig", "cp1252", "utf-16", "utf-16-le", "utf-16-be", "utf-32"))
+        path.write_text(f"{written}\n", encoding, newline=rng.choice(("\n", "\r\n", "\r")))
+        if encoding.startswith("utf-8") or (encoding == "cp1252" and written.isascii()):
+            assert text.read(path) == f"{written}\n"
+        elif encoding != "cp1252" or "ë€€" not in written:  # Those three bytes are a character of UTF-8.
+            with pytest.raises(text.Unreadable, match="save it as UTF-8"):
+                text.read(path)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_any_body_is_refused_or_can_be_restored(seed):
+    rng, converted = random.Random(seed), 0
+    for _ in range(1_000):
+        mark, content = rng.choice(("", "\ufeff")), "".join(rng.choices("a \në€😀\0", k=rng.randint(0, 4)))
+        written = f'{mark}"{content}"'
+        encodings = ("utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be", "cp1252")
+        sent, charset = written.encode(rng.choice(encodings), "ignore"), rng.choice(("", "utf-16", *encodings))
+        with suppress(text.Unreadable):
+            plain = text.json_bytes(sent, charset)
+            assert text.restore_encoding(plain, text.original_encoding(sent, plain, charset)) == sent, (sent, charset)
+            converted += plain != sent
+    assert converted > 300
 
 
 @pytest.mark.parametrize(
@@ -76,6 +110,7 @@ def test_undecodable_data_is_refused_with_the_cause(data, charset, expected):
         (b"[NaN]", "NaN is not a JSON value"),
         (b"[" * 100_000, "nested too deeply"),
         (b"{", "Expecting"),
+        (b'"Zo\xeb"', "it is not UTF-8"),
         (rb'{"tea \ud83d": 1}', r"\\ud83d is half of a character"),
     ],
 )
@@ -152,12 +187,26 @@ def test_an_ambiguous_list_of_addresses_is_refused(typed, expected):
 
 def test_the_file_of_a_token_may_come_from_windows_but_holds_one_word(tmp_path):
     path = tmp_path / "token"
-    path.write_bytes("hf_ada_secret\r\n".encode("utf-16"))
+    path.write_bytes("hf_ada_secret\r\n".encode("utf-8-sig"))
     assert text.read_secret(path) == "hf_ada_secret"
     path.write_text('[ada]\nrole = "admin"\n')
     with pytest.raises(text.Unreadable, match="one word") as caught:
         text.read_secret(path)
     assert "ada" not in str(caught.value)
+
+
+def test_a_token_file_that_is_replaced_with_utf_16_is_reported_once(tmp_path, caplog):
+    path = tmp_path / "token"
+    path.write_text("first")
+    file = TokenFile(str(path))
+    for content in (b"", "second".encode("utf-16")):
+        path.write_bytes(content)
+        assert [file.token(), file.token()] == ["first", "first"]
+    assert [f"{path} is not UTF-8" in each for each in caplog.messages] == [True]
+    with pytest.raises(text.Unreadable, match=re.escape(f"{path} is not UTF-8")):
+        TokenFile(str(path))
+    path.write_text("third")
+    assert file.token() == "third"
 
 
 def test_one_line_escapes_control_characters_and_truncates():

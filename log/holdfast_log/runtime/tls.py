@@ -14,7 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from holdfast_proto.system.followed_files import FollowedFiles
-from holdfast_proto.tls import client_context
+from holdfast_proto.tls import client_context, load_authorities, load_identity
 
 logger = logging.getLogger(__name__)
 
@@ -87,29 +87,23 @@ class Tls:
 
     def _read(self) -> TlsMaterial:
         files = self.files
-        contents = {path: _content(path) for path in self._paths()} | {"": b""}
         server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         server.minimum_version = ssl.TLSVersion.TLSv1_2
         client = client_context(or_system=False)
         client.check_hostname = False  # the node's name is checked instead, see `connections.dial`
         if self._protocols:
             server.set_alpn_protocols(list(self._protocols))
-        for context in (server, client):
-            try:
+        certificate = key = ca = b""
+        try:
+            for context in (server, client):
                 if files.certificate:
-                    context.load_cert_chain(files.certificate, files.key, _no_password)
-            except (ssl.SSLError, ValueError) as error:
-                raise TlsError(
-                    f"{files.certificate} and {files.key} are not a certificate and its key: {error}"
-                ) from error
-            if files.ca:
-                try:
-                    context.load_verify_locations(files.ca)
-                except ssl.SSLError as error:
-                    raise TlsError(f"{files.ca} holds no certificate: {error}") from error
+                    certificate, key = load_identity(context, files.certificate, files.key)
+                if files.ca:
+                    ca = load_authorities(context, files.ca)
+        except OSError as error:
+            raise TlsError(str(error)) from error
         if files.ca:
             server.verify_mode = ssl.CERT_REQUIRED
-        certificate = contents[files.certificate]
         try:
             expires = expires_at(certificate) if certificate else 0.0
         except ValueError as error:  # OpenSSL also accepts some obsolete formats
@@ -119,22 +113,7 @@ class Tls:
             logger.warning(
                 "certificate %s expires at %s; no one can connect to this node after that", files.certificate, when
             )
-        return TlsMaterial(
-            certificate, key=contents[files.key], ca=contents[files.ca], expires_at=expires, server=server, dials=client
-        )
-
-
-def _content(path: str) -> bytes:
-    try:
-        with open(path, "rb") as file:
-            return file.read()
-    except OSError as error:
-        raise TlsError(f"{path} can't be read: {error.strerror}") from error
-
-
-def _no_password() -> str:
-    """Refuse an encrypted key, for which OpenSSL would otherwise prompt on the terminal."""
-    raise ValueError("the key is encrypted")
+        return TlsMaterial(certificate, key=key, ca=ca, expires_at=expires, server=server, dials=client)
 
 
 _NOT_TLS = (

@@ -7,7 +7,6 @@ import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 from typing import Any
 
 import botocore.exceptions
@@ -18,6 +17,7 @@ from obstore.store import ObjectStore as Client
 from obstore.store import from_url
 
 from holdfast_proto.notation.text import one_line
+from holdfast_proto.tls import read_pem
 
 REQUEST_TIMEOUT = timedelta(seconds=60)
 CONNECT_TIMEOUT = timedelta(seconds=30)
@@ -33,7 +33,6 @@ MESSAGE_CHARACTERS_MAX = 400
 
 NOT_FOUND = (FileNotFoundError, NotFoundError)
 ERRORS: tuple[type[Exception], ...] = (BaseError, OSError, ValueError, botocore.exceptions.BotoCoreError)
-_CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
 _CERTIFICATE_REFUSED = re.compile(r"InvalidCertificate\(\s*(\w+)")
 _ENDPOINT_VARIABLES = {
     "s3": ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"),
@@ -85,15 +84,12 @@ def new_client(
 
 
 def _read_authorities(path: str) -> bytes:
-    """Return the certificates in a PEM file, without the text around them. Raises ValueError."""
-    name = f"the CA bundle {path} (AWS_CA_BUNDLE, ca_bundle in the profile, or REQUESTS_CA_BUNDLE)"
+    """Raises ValueError."""
     try:
-        certificates = _CERTIFICATE.findall(Path(path).expanduser().read_bytes())
+        return read_pem(os.path.expanduser(path))
     except OSError as error:
-        raise ValueError(f"{name} can't be read: {error.strerror}") from error
-    if not certificates:
-        raise ValueError(f"{name} has no certificate in PEM format")
-    return b"\n".join(certificates)
+        source = "AWS_CA_BUNDLE, ca_bundle in the profile, or REQUESTS_CA_BUNDLE"
+        raise ValueError(f"the CA bundle ({source}): {error}") from error
 
 
 def _s3_options(session: botocore.session.Session, endpoint: str, *, checksums: bool) -> dict[str, Any]:

@@ -2,24 +2,40 @@
 
 from __future__ import annotations
 
-import contextlib
+import logging
 import os
 import stat
+from contextlib import suppress
+from pathlib import Path
 
 from holdfast_proto.notation import text
+
+logger = logging.getLogger(__name__)
 
 
 class TokenFile:
     def __init__(self, path: str) -> None:
-        """Raises OSError or Unreadable."""
+        """Raises OSError, or Unreadable with a message that names the file."""
         self._path = os.path.abspath(path)  # Links are not resolved, because Kubernetes replaces a secret's link.
-        self._last = _stamp(path), text.read_secret(path)
+        try:
+            self._last = _stamp(path), text.read_secret(path)
+        except text.Unreadable as error:
+            raise text.Unreadable(f"{path} {error}") from None
 
     def token(self) -> str:
-        """Return the file's token, or the previous one while the file is missing or empty."""
-        with contextlib.suppress(OSError, text.Unreadable):  # It is being replaced; the next call reads it again.
+        """Return the file's token, or the previous one while the file is missing or holds none."""
+        with suppress(OSError):  # It is being replaced; the next call reads it again.
             if (stamp := _stamp(self._path)) not in (None, self._last[0]):
-                self._last = stamp, text.read_secret(self._path)
+                self._last = stamp, self._read_again()
+        return self._last[1]
+
+    def _read_again(self) -> str:
+        content = Path(self._path).read_bytes()
+        if content:  # A writer empties the file first.
+            try:
+                return text.secret(text.decode(content))
+            except text.Unreadable as error:
+                logger.warning("%s %s; the earlier token stays in use", self._path, error)
         return self._last[1]
 
 

@@ -9,7 +9,6 @@ file omits of a temporary table, such as a Decimal's scale, goes into a suppleme
 
 from __future__ import annotations
 
-from codecs import BOM_UTF8
 from contextlib import suppress
 from functools import reduce
 from importlib import import_module
@@ -38,9 +37,11 @@ from holdfast._values.classes.objects import is_data_class
 from holdfast._values.classes.results import CLASSES_MARK, ClassSerde, ResultWriter
 from holdfast._values.classes.table import TAGS
 from holdfast._values.classes.tags import Records, library_name
+from holdfast._values.json import JSON
 from holdfast._values.parts import PLAIN, parts_of
 from holdfast.errors import InvalidValue
 from holdfast.serde import serde_for
+from holdfast_proto.notation.text import decode, json_bytes
 
 logger = SdkLogger()
 
@@ -144,18 +145,19 @@ def earlier_copy(data: bytes) -> bytes | None:
 
 
 def read_value(data: bytes, hint: Any, *, is_trusted: bool, supplement: bytes = b"") -> Any:
-    """``is_trusted`` says that a step has written the file. Raises InvalidValue, or any error of a table's library."""
+    """``is_trusted`` says that a step has written the file. Raises ValueError, or any error of a table's library."""
     if get_origin(hint) in (Union, UnionType) and NoneType in get_args(hint):
         if data == _NONE:
             return None
         hint = reduce(lambda one, other: one | other, (each for each in get_args(hint) if each is not NoneType))
     if hint is str:
-        return data.decode()
+        return data.decode() if is_trusted else decode(data, may_hold_nul=True)  # A step's own text returns unchanged.
     if isinstance(hint, type) and library_name(hint) in (_ARROW, _PANDAS, _POLARS):
         return _read_table(data, library_name(hint), is_trusted, supplement)
     if data.startswith(CLASSES_MARK):
         return _read_classes(supplement or data, hint, is_trusted)
-    return serde_for(hint).deserialize(data.removeprefix(BOM_UTF8))
+    serde = serde_for(hint)
+    return serde.deserialize(json_bytes(data) if serde.content_type == JSON and not is_trusted else data)
 
 
 def _read_table(data: bytes, kind: str, is_trusted: bool, supplement: bytes) -> Any:

@@ -210,15 +210,15 @@ def test_a_private_authority_is_named_as_for_the_aws_cli(setting, tmp_path, monk
     variables = {"AWS_CONFIG_FILE": profile} if setting == "profile" else {setting: bundle}
     with fake_cloud(tls) as cloud:
         isolate(monkeypatch, AWS_ENDPOINT_URL=cloud.url, **KEYS, **variables)
-        with pytest.raises(StoreUnavailable, match=r"ca\.pem .* can't be read"):
+        with pytest.raises(StoreUnavailable, match=r"AWS_CA_BUNDLE.*ca\.pem can't be read"):
             CloudStore(URL)
         bundle.write_bytes(b"\x30\x82 not PEM")
-        with pytest.raises(StoreUnavailable, match=r"ca\.pem .* has no certificate"):
+        with pytest.raises(StoreUnavailable, match=r"ca\.pem holds no certificate"):
             CloudStore(URL)
         bundle.write_bytes(other.cert_pem.bytes())
         store = CloudStore(URL)
         with pytest.raises(StoreUnavailable, match=r"certificate is refused.*AWS_CA_BUNDLE"):
             store.create("key", b"")
-        both = authority.cert_pem.bytes() + b"# Another authority\n" + other.cert_pem.bytes()
+        both = authority.cert_pem.bytes() + b"# Autorit\xe9, Autorit\xc3\xa9\n" + other.cert_pem.bytes()
         bundle.write_bytes(b"\xef\xbb\xbf" + both.replace(b"\n", b"\r\n"))
         assert store.create("key", b"")

@@ -40,7 +40,7 @@ def environment() -> Iterator[None]:
         yield
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("line_end", ["\n", "\r\n"])
 def test_variables_are_added_and_the_real_environment_wins(tmp_path: Path, encoding: str, line_end: str) -> None:
     (tmp_path / ".env").write_bytes(TEXT.replace("\n", line_end).encode(encoding))
@@ -59,6 +59,13 @@ def test_a_malformed_line_is_reported_by_number_without_its_text(tmp_path: Path,
     assert "GOOD" not in os.environ
 
 
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "cp1252"])
+def test_a_file_that_is_not_utf_8_is_refused(tmp_path: Path, encoding: str) -> None:
+    (tmp_path / ".env").write_text("CITY=Zürich\n", encoding)
+    with pytest.raises(CommandFailed, match=r"\.env is not UTF-8: save it as UTF-8"):
+        load_env_file(tmp_path / ".env")
+
+
 def test_a_missing_file_and_a_directory_are_ignored(tmp_path: Path) -> None:
     before = dict(os.environ)
     load_env_file(tmp_path / ".env")
@@ -68,15 +75,21 @@ def test_a_missing_file_and_a_directory_are_ignored(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_an_accent_reaches_the_app_in_an_ascii_locale(tmp_path: Path) -> None:
+def test_an_accent_reaches_the_app_in_an_ascii_locale_with_the_advised_variable(tmp_path: Path) -> None:
     (tmp_path / ".env").write_text("CITY=Zürich\nPLACE=${CITY} €\n", encoding="utf-8")
     app = "import os; print(ascii(os.environ['PLACE']))"
     program = (
         f"import pathlib, subprocess, sys; from {load_env_file.__module__} import load_env_file; "
         f"load_env_file(pathlib.Path('.env')); subprocess.run([sys.executable, '-c', {app!r}])"
     )
-    locale = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
-    ended = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, env=locale, capture_output=True, check=False)
+
+    def run(utf_8: str) -> subprocess.CompletedProcess[bytes]:
+        locale = {"LC_ALL": "C", "PYTHONUTF8": utf_8, "PYTHONCOERCECLOCALE": "0"}
+        command = [sys.executable, "-c", program]
+        return subprocess.run(command, cwd=tmp_path, env=locale, capture_output=True, check=False)
+
+    refused, ended = run("0"), run("1")
+    assert (refused.stdout, b"set PYTHONUTF8=1" in refused.stderr) == (b"", True)
     assert (ended.stdout.decode().strip(), ended.stderr) == (ascii("Zürich €"), b"")
 
 
@@ -150,19 +163,6 @@ def test_the_app_names_the_variable_instead_of_its_value(name: str, value: str) 
     with pytest.raises(DefinitionError, match=f"HOLDFAST_{name}") as raised:
         process_options(concurrency_option(None, variables), None, None, variables)
     assert value not in "".join(traceback.format_exception(raised.value))
-
-
-@pytest.mark.slow
-def test_the_node_can_use_an_accent_in_an_ascii_locale(tmp_path: Path) -> None:
-    (tmp_path / ".env").write_text("HOLDFAST_NODE_DATA_DIR=sauvé\n", encoding="utf-8")
-    program = (
-        f"import os, pathlib; from {load_env_file.__module__} import load_env_file; from {load.__module__} import load;"
-        "added = load_env_file(pathlib.Path('.env')); folder = load().node.data_dir; os.mkdir(folder);"
-        "print(ascii(folder), 'HOLDFAST_NODE_DATA_DIR' in added)"
-    )
-    locale = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
-    ended = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, env=locale, capture_output=True, check=False)
-    assert (ended.stdout.decode().strip(), ended.stderr) == (f"{'sauvé'!a} True", b"")
 
 
 async def test_a_folder_whose_name_the_locale_lacks_is_scanned_instead_of_watched(

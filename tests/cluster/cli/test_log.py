@@ -41,6 +41,32 @@ def test_lines_of_stdin_are_records(real: RealNode, tail: int, monkeypatch: pyte
     assert real.done("log", "append", input="") == "appended 0"
 
 
+@pytest.mark.parametrize("read_bytes", [1, 1_000])
+def test_a_mark_and_crlf_are_not_part_of_the_records(
+    real: RealNode, tail: int, monkeypatch: pytest.MonkeyPatch, read_bytes: int
+) -> None:
+    monkeypatch.setattr("holdfast_cluster.cli.data.log.READ_BYTES", read_bytes)
+    real.done("log", "append", input="\ufeffZoë\r\n\r\n\ufeff10%\r20%\r\nlast\r".encode())
+    assert real.done("log", "append", input="\ufeff".encode()) == "appended 0"
+    records = real.json("log", "read", "--from", str(tail))["records"]
+    assert [each["value"] or "" for each in records] == ["Zoë", "", "10%\r20%", "last"]
+
+
+def test_lines_that_end_with_cr_alone_do_not_become_one_record(real: RealNode) -> None:
+    done = real.cli("log", "append", input=b"Ada\rBob\r")
+    assert (done.code, "LF or CRLF" in done.err) == (2, True), done.err
+
+
+@pytest.mark.parametrize(("encoding", "line"), [("cp1252", 3), ("utf-16", 1), ("utf-16-le", 1)])
+def test_nothing_is_appended_of_a_file_that_is_not_utf_8(
+    real: RealNode, tail: int, monkeypatch: pytest.MonkeyPatch, encoding: str, line: int
+) -> None:
+    monkeypatch.setattr("holdfast_cluster.cli.data.log.READ_BYTES", 4)
+    done = real.cli("log", "append", input="Ada\nBob\nZoë\n".encode(encoding))
+    assert (done.code, f"line {line} of the input is not UTF-8: save it as UTF-8" in done.err) == (2, True), done.err
+    assert real.json("log", "read", "--from", str(tail))["records"] == []
+
+
 def test_truncated_output_is_reported(real: RealNode, tail: int) -> None:
     real.done("log", "append", "a", "b", "c")
     result = real.cli("log", "read", "--from", str(tail), "--limit", "2")

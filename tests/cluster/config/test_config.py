@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gzip
 import re
 from pathlib import Path
 
@@ -158,7 +157,7 @@ FILES = [
     ("[ingress]\nrequest_timeout = 5", "ingress.request_timeout", "a unit is missing"),
     ("[node", "holdfast.toml", "is not TOML"),
     ("[node]\nname = shop", "holdfast.toml", "strings need quotes"),
-    ("\x00", "holdfast.toml", "is not TOML"),
+    ("\x00", "holdfast.toml", "is not UTF-8"),
 ]
 
 
@@ -218,7 +217,7 @@ def test_an_ambiguous_value_is_refused_with_the_remedy(key: str, value: object, 
     assert f"{key} = {value!r}" in str(caught.value)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-32"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
 def test_a_file_may_be_saved_as_other_systems_do(tmp_path: Path, encoding: str, line_end: str) -> None:
     path = tmp_path / "holdfast.toml"
@@ -235,8 +234,9 @@ def test_several_processes_need_linux(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_an_unreadable_file_is_refused_with_the_reason(tmp_path: Path) -> None:
     path = tmp_path / "holdfast.toml"
     for content, expected_text in (
-        ("[node]\nname = 'caf\xe9'".encode("latin-1"), "is not UTF-8: line 2 has the byte 0xe9; save it as UTF-8"),
-        (gzip.compress(FILE.encode(), mtime=0), "is compressed (gzip): unpack it first"),
+        ("[node]\nname = 'caf\xe9'".encode("latin-1"), "is not UTF-8 in line 2: save it as UTF-8"),
+        (FILE.encode("utf-16"), "PowerShell"),
+        (FILE.encode("utf-16-le"), "PowerShell"),
         ("[node]\nname = \u201cn7\u201d".encode(), "line 2 has '\u201c' (U+201C), which only looks like what is meant"),
     ):
         path.write_bytes(content)

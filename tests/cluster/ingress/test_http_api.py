@@ -209,6 +209,9 @@ async def test_an_unquoted_string_is_refused(site: Site, to: str, content_type: 
         ("application/octet-stream", b"go ahead", b"go ahead"),
         ("text/plain", b'"go ahead"', b'"go ahead"'),
         ("application/json; charset=utf-16", '"ja"'.encode("utf-16"), b'"ja"'),
+        ("text/plain", '"ja"'.encode("utf-16-le"), b'"ja"'),
+        ("text/plain; charset=latin1", b'"Zo\xeb"', '"Zoë"'.encode()),
+        ("application/x-www-form-urlencoded", b"\x89PNG\xff", b"\x89PNG\xff"),
     ],
 )
 async def test_a_value_is_json_unless_it_declares_another_type(

@@ -21,7 +21,9 @@ from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES
 from holdfast_partition_processor.model.limits.flow import Limit, LimitRule
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto import protocol_pb2 as protocol
+from holdfast_proto.features.events import CODED_HEADER
 from holdfast_proto.ingress_pb2_grpc import IngressStub, add_IngressServicer_to_server
+from holdfast_proto.notation.text import restore_encoding
 from tests.cluster.ingress.fakes import CATALOG, FakePartition
 from tests.cluster.real_node import RealNode
 from tests.waiting import until
@@ -113,6 +115,33 @@ async def test_records_are_acknowledged_when_all_before_them_are_durable_too() -
         assert repeated.message.id[:PARTITION_KEY_BYTES] == last.message.id[:PARTITION_KEY_BYTES], (
             "a repeat goes to the same partition"
         )
+
+
+@pytest.mark.parametrize(
+    ("sent", "headers", "is_converted"),
+    [
+        ('"Zoë"'.encode("utf-8-sig"), {}, True),
+        ('"Zoë"'.encode("utf-16"), {}, True),
+        ('"Zoë"'.encode("latin-1"), {"Content-Type": "application/json; charset=latin1"}, True),
+        ('"Zoë"'.encode("latin-1"), {"content-type": "application/json; charset=latin1", CODED_HEADER: "1"}, False),
+        ('"Zoë"'.encode("latin-1"), {}, False),
+        (b"\0\0\0\0\7\6Ada", {}, False),
+    ],
+)
+async def test_a_record_becomes_plain_json_if_it_is_text(
+    sent: bytes, headers: dict[str, str], is_converted: bool
+) -> None:
+    partition, records = Partition(), batch(0)
+    records.records[0].MergeFrom(pb.IngestRecord(body=sent, headers=headers))
+    async with served(partition) as (stub, _):
+        await stub.Ingest().write(records)
+        await partition.delivered(1)
+    invoke = partition.deliveries[0][0].message
+    assert isinstance(invoke, Invoke)
+    message = protocol.InputCommandMessage.FromString(invoke.input)
+    assert message.value.content == ('"Zoë"'.encode() if is_converted else sent)
+    how = {header.key: header.value for header in message.headers}.get("x-holdfast-body", "")
+    assert restore_encoding(message.value.content, how) == sent
 
 
 async def test_a_record_maps_to_the_same_partition_after_limits_change() -> None:

@@ -5,6 +5,8 @@ import zlib
 
 import pytest
 
+from holdfast_cluster.core.ingress.payloads import signal_value
+from holdfast_cluster.core.routing.ingress_error import IngressError
 from tests.cluster.ingress.raw_http import ask
 
 JSON = "application/json"
@@ -59,12 +61,33 @@ async def test_a_handler_that_takes_bytes_receives_them_unchanged(real):
             "unpacked, the body has more",
         ),
         (b'"\xeb"', {"content_type": f"{JSON}; charset=utf-8"}, 400, "the body is not UTF-8"),
+        (b'"\xeb"', {}, 400, "the body is not UTF-8: save it as UTF-8"),
         (b'"\xeb"', {"content_type": f"{JSON}; charset=klingon"}, 400, "unknown character set 'klingon'"),
     ],
 )
 async def test_an_undecodable_body_is_refused_with_the_reason(real, body, headers, status, expected_text):
     answer = await ask(real.http, "POST", "/greeter/greet", body, **{"content_type": JSON} | headers)
     assert (answer.status, expected_text in answer.json["message"]) == (status, True), answer
+
+
+def test_a_signal_in_an_undeclared_charset_is_refused():
+    with pytest.raises(IngressError, match="save it as UTF-8"):
+        signal_value({}, b'"Zo\xeb"', MIB)
+
+
+@pytest.mark.parametrize(
+    ("encoding", "declared", "status", "expected_text"),
+    [
+        ("utf-8-sig", "", 200, "Zoë"),
+        ("utf-16", "", 200, "Zoë"),
+        ("latin-1", "; charset=latin1", 200, "Zoë"),
+        ("latin-1", "", 400, "save it as UTF-8"),
+    ],
+)
+async def test_the_admin_api_reads_bodies_like_the_ingress(real, encoding, declared, status, expected_text):
+    body = """{"query": "SELECT 'Zoë' AS name"}""".encode(encoding)
+    answer = await ask(real.admin, "POST", "/query", body, content_type=JSON + declared, accept=JSON)
+    assert (answer.status, expected_text in str(answer.json)) == (status, True), answer
 
 
 async def test_a_target_nested_too_deeply_is_a_bad_request(real):

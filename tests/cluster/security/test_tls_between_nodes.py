@@ -182,6 +182,6 @@ def test_unusable_files_are_reported(tmp_path: Path) -> None:
     with pytest.raises(TlsError, match="absent can't be read: No such file"):
         Tls(replace(good, key=str(tmp_path / "absent")))
     with pytest.raises(TlsError, match="are not a certificate and its key"):
-        Tls(replace(good, certificate=good.key))
+        Tls(replace(good, certificate=good.ca))
     with pytest.raises(TlsError, match="holds no certificate"):
         Tls(replace(good, ca=good.key))

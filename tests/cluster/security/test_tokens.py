@@ -27,11 +27,14 @@ def file(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("remains", ["", textwrap.indent(entry(BOB), "# ")], ids=["deleted", "commented out"])
-def test_a_removed_token_is_revoked_even_if_the_file_is_invalid(file, remains):
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16", "utf-16-be", "cp1252"])
+def test_a_removed_token_is_revoked_even_if_the_file_is_invalid(file, remains, encoding):
     tokens = Tokens(str(file))
-    file.write_text("# The team\n" + entry(ADA).rstrip() + " # hers\n" + remains + "[carl\n")
+    file.write_text("# L'équipe\n" + entry(ADA).rstrip() + " # hers\n" + remains + "[carl\n", encoding)
     assert refusal(tokens, ADA) is None, "no outage because of a typing error"
     assert refusal(tokens, BOB) is Refusal.UNKNOWN
+    file.write_text(entry(ADA) + entry(BOB), "utf-16")
+    assert refusal(tokens, BOB) is Refusal.UNKNOWN, "a file that can't be decoded grants nothing"
 
 
 @pytest.mark.parametrize(

@@ -34,7 +34,7 @@ holdfast.refused = "service://shop/refused"
 """
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_a_file_means_the_same_however_it_was_saved(tmp_path: Path, encoding: str) -> None:
     file = tmp_path / "kafka.toml"
     file.write_bytes(HAND_WRITTEN.replace("\n", "\r\n").encode(encoding))

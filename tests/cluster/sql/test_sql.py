@@ -243,7 +243,7 @@ def test_an_invalid_condition_kills_no_invocation(real, paused):
     assert rows(real, f"select status from sys_invocation where id = '{paused}'") == [{"status": "paused"}]
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_the_command_reads_its_statement_from_a_file(real, tmp_path, encoding):
     path = tmp_path / "query.sql"
     path.write_bytes("-- a comment\r\nSELECT 'é\r\n' AS text;\r\n".encode(encoding))
@@ -252,7 +252,12 @@ def test_the_command_reads_its_statement_from_a_file(real, tmp_path, encoding):
 
 def test_the_command_names_a_file_that_it_cannot_read(real, tmp_path):
     (tmp_path / "latin.sql").write_bytes("SELECT 'é'".encode("latin-1"))
-    for name, reason in (("latin.sql", "save it as UTF-8"), ("missing.sql", "No such file")):
+    (tmp_path / "wide.sql").write_bytes("SELECT 1".encode("utf-16-le"))
+    for name, reason in (
+        ("latin.sql", "save it as UTF-8"),
+        ("wide.sql", "PowerShell"),
+        ("missing.sql", "No such file"),
+    ):
         done = real.cli("sql", f"@{tmp_path / name}")
         assert (done.code, reason in done.err) == (2, True), done.err
 

@@ -131,6 +131,42 @@ async def test_handler_code_cannot_transfer_bytes(use):
         await outcome(lambda ctx: use(Blob("a")))
 
 
+@pytest.mark.parametrize("text", ["\ufeffa\r\nb", "a\0b\0"])
+async def test_a_temporary_text_comes_back_unchanged(text):
+    async def body(ctx):
+        ctx.use_scratch()
+        return await ctx.run(lambda: Blob.put(text).read())
+
+    assert await outcome(body) == text
+
+
+@pytest.mark.parametrize(
+    ("content", "kind", "expected"),
+    [
+        ("\ufeffmail,name\r\n\ufeffZoë\r".encode(), str, "mail,name\r\n\ufeffZoë\r"),
+        ("a\0text from a PDF", str, "a\0text from a PDF"),
+        ('["Zoë"]'.encode("utf-8-sig"), list[str], ["Zoë"]),
+        ('["Zoë"]'.encode("utf-16"), list[str], ["Zoë"]),
+        ("\ufeffa".encode(), bytes | None, "\ufeffa".encode()),
+    ],
+)
+async def test_a_named_file_loses_only_its_byte_order_mark(content, kind, expected):
+    assert await outcome(lambda ctx: ctx.run(lambda: Blob.put(content, "upload").read(kind) == expected))
+
+
+@pytest.mark.parametrize(
+    ("encoding", "kind"),
+    [("cp1252", str), ("cp1252", list[str]), ("utf-16", str), ("utf-16-le", str), ("utf-32-be", str)],
+)
+async def test_a_named_file_that_is_not_utf_8_is_refused(encoding, kind):
+    content = ('["Zoë"]' if encoding == "cp1252" else '["Ada"]').encode(encoding)
+    with pytest.raises(
+        TerminalError, match=r"upload can't be read as .*: it is not UTF-8: save it as UTF-8"
+    ) as refused:
+        await outcome(lambda ctx: ctx.run(lambda: Blob.put(content, "upload").read(kind)))
+    assert refused.value.code == 422
+
+
 async def test_the_type_comes_from_the_nearest_annotation(caplog):
     def report() -> Report:
         return Report(lines=Blob.put([Line("tea")]), other=Blob.put("text"))

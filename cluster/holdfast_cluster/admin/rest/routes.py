@@ -37,6 +37,7 @@ from holdfast_cluster.core.routing.admin_error import InvalidRequest, WrongShape
 from holdfast_cluster.core.security.caller import Caller
 from holdfast_cluster.core.security.permissions import Permission, strictest
 from holdfast_proto.notation.invocation_filter import InvalidFilter, single_values
+from holdfast_proto.notation.text import Unreadable, charset_of, json_bytes
 
 T = TypeVar("T")
 
@@ -156,12 +157,15 @@ class RestRequest(msgspec.Struct, kw_only=True):
     def decode_body(self, type: type[T]) -> T:
         """Decode the JSON body; an empty one counts as ``{}``. Raises InvalidRequest."""
         try:
-            body = msgspec.json.decode(self.body or b"{}", type=type)
-            _check_spelling(type, self.body)
+            plain = json_bytes(self.body, charset_of(self.headers.get(b"content-type", b"").decode("latin-1")))
+            body = msgspec.json.decode(plain or b"{}", type=type)
+            _check_spelling(type, plain)
             return body
+        except Unreadable as error:
+            raise InvalidRequest(f"the body {error}") from None
         except msgspec.ValidationError as error:
             raise WrongShape(f"the body does not have the expected shape: {error}") from None
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        except (msgspec.DecodeError, RecursionError) as error:
             raise InvalidRequest(f"the body is not valid JSON: {error}") from None
 
 

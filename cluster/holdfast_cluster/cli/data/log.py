@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import codecs
+import os
 import secrets
 import sys
 import time
@@ -18,6 +20,7 @@ from holdfast_cluster.cli.common.dry_run import print_dry_run
 from holdfast_cluster.cli.common.failure import UNAVAILABLE, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import MAY_BE_EMPTY, client_options, dry_run_option, is_dry_run, yes_option
 from holdfast_cluster.cli.common.output import note, print_fields, print_json, print_value
+from holdfast_proto.notation.text import Unreadable, decode
 
 if TYPE_CHECKING:
     from holdfast_proto import log_pb2
@@ -62,6 +65,8 @@ def append(
 ) -> None:
     """Append RECORDS, or each line of stdin when there are none. Returns when they are durable.
 
+    The input must be UTF-8. Its line ends, also CRLF, and a byte-order mark are not part of the records.
+
     Records that had to be resent, for example after a leader change, are in the log once. With --producer and
     --sequence the whole command is idempotent: running it again appends nothing.
 
@@ -75,11 +80,13 @@ def append(
         raise CommandFailed("--producer and --sequence must be used together", USAGE)
     if is_dry_run():
         tail = _find_tail(LogConnection(address), number, local=False).tail_offset
-        count = len(records) or sum(map(len, _lines(sys.stdin.buffer)))
+        count = len(records) or _count_lines(sys.stdin.buffer)
         print_dry_run(
             f"append {count:,} records to log {number}, from offset {tail} on", as_json, log=number, count=count
         )
         return
+    if not records:
+        _check_file(sys.stdin.buffer)
     appender = _Appender(LogConnection(address), number, producer or secrets.token_urlsafe(16), sequence or 0)
     try:
         for batch in [[record.encode() for record in records]] if records else _batches(_lines(sys.stdin.buffer)):
@@ -134,15 +141,38 @@ def _format_ranges(ranges: Iterable[list[int]]) -> str:
     return ", ".join(f"offset {first}" if first == last else f"offsets {first} to {last}" for first, last in ranges)
 
 
+def _check_file(stream: BinaryIO) -> None:
+    """Refuse a file that is not text before any of it is appended. A pipe can't be read ahead. Raises CommandFailed."""
+    if stream.seekable() and (sys.platform != "win32" or os.path.isfile(stream.fileno())):  # There, pipes claim it too.
+        start = stream.tell()
+        _count_lines(stream)
+        stream.seek(start)
+
+
+def _count_lines(stream: BinaryIO) -> int:
+    return sum(map(len, _lines(stream)))
+
+
 def _lines(stream: BinaryIO) -> Iterator[list[bytes]]:
-    """Yield lines as they arrive, grouping those that are available at the same time."""
-    rest = b""
+    """Yield lines as they arrive, grouping those that are available at the same time. Raises CommandFailed."""
+    rest, count = b"", 0
     while data := stream.read1(READ_BYTES):  # type: ignore[attr-defined]  # stdin is buffered
         *lines, rest = (rest + data).split(b"\n")
         if lines:
-            yield lines
-    if rest:
-        yield [rest]
+            yield [_record(line, number) for number, line in enumerate(lines, count + 1)]
+            count += len(lines)
+    if count == 0 and b"\r" in rest.rstrip(b"\r"):  # Elsewhere a CR stays in its line, as in a progress bar.
+        raise CommandFailed("the lines of the input end with CR alone: save it with LF or CRLF", USAGE)
+    if rest.removeprefix(codecs.BOM_UTF8):
+        yield [_record(rest, count + 1)]
+
+
+def _record(line: bytes, number: int) -> bytes:
+    """Any line may have a byte-order mark, since `cat` joins files."""
+    try:
+        return decode(line).removesuffix("\r").encode()
+    except Unreadable as error:
+        raise CommandFailed(f"line {number:,} of the input {error}", USAGE) from None
 
 
 def _batches(chunks: Iterable[list[bytes]]) -> Iterator[list[bytes]]:

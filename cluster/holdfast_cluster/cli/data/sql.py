@@ -15,7 +15,7 @@ from holdfast_cluster.cli.common.failure import USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import client_options
 from holdfast_cluster.cli.common.output import print_json, print_table
 from holdfast_cluster.cli.common.target import read_argument
-from holdfast_proto.notation.text import Unreadable, decode
+from holdfast_proto.notation.text import Unreadable, decode, with_plain_line_ends
 
 _FORMULA_PREFIXES = tuple("=+-@\t\r＝＋－＠")
 """A spreadsheet evaluates a cell that starts with one of these characters as a formula."""
@@ -56,7 +56,7 @@ def _read_statement(argument: str) -> str:
     except Unreadable as error:
         raise CommandFailed(f"STATEMENT {error}", USAGE) from None
     is_from_file = argument == "-" or argument.startswith("@")
-    return text.replace("\r\n", "\n").replace("\r", "\n") if is_from_file else text
+    return with_plain_line_ends(text) if is_from_file else text
 
 
 def _format_cell(value: Any) -> str:

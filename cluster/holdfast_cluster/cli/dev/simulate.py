@@ -100,9 +100,12 @@ def _load(path: Path) -> Plan:
     import msgspec
 
     from holdfast_partition_processor.simulation.plan import decode_plan
+    from holdfast_proto.notation.text import Unreadable, json_bytes
 
     try:
-        return decode_plan(path.read_bytes())
+        return decode_plan(json_bytes(path.read_bytes()))
+    except Unreadable as error:
+        raise CommandFailed(f"{path} {error}", USAGE) from None
     except (OSError, msgspec.DecodeError) as error:
         raise CommandFailed(f"{path} can't be read as a plan: {error}", USAGE) from error
 

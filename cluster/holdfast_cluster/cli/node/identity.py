@@ -27,7 +27,8 @@ def identity(path: str) -> None:
     from pathlib import Path
 
     from holdfast_cluster.cli.common.failure import FAILED, CommandFailed
-    from holdfast_partition_processor.endpoints.http.request_identity import IdentityError, make_key, public_key
+    from holdfast_partition_processor.endpoints.http.request_identity import make_key, public_key
+    from holdfast_proto.tls import read_pem
 
     if is_dry_run() and not Path(path).exists():
         print_dry_run(f"create a key in {path}", as_json=False)
@@ -40,8 +41,6 @@ def identity(path: str) -> None:
     except OSError as error:
         raise CommandFailed(f"{path} can't be written: {error.strerror}", FAILED) from error
     try:
-        click.echo(public_key(Path(path).read_bytes(), path))
-    except IdentityError as error:
-        raise CommandFailed(str(error), FAILED) from error
+        click.echo(public_key(read_pem(path, "private key"), path))
     except OSError as error:
-        raise CommandFailed(f"{path} can't be read: {error.strerror}", FAILED) from error
+        raise CommandFailed(str(error), FAILED) from error

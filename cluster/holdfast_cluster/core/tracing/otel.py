@@ -15,7 +15,7 @@ from urllib.parse import unquote, urlsplit
 import msgspec
 
 from holdfast_proto.notation.text import strip_input
-from holdfast_proto.tls import client_context
+from holdfast_proto.tls import client_context, load_identity
 from holdfast_proto.version import VERSION
 
 logger = logging.getLogger(__name__)
@@ -138,8 +138,8 @@ def _tls(given: _Variables) -> ssl.SSLContext | None:
     try:
         context = client_context(authority)
         if certificate:
-            context.load_cert_chain(certificate, key or None)
-    except OSError as error:  # includes ssl.SSLError
+            load_identity(context, certificate, key or certificate)
+    except OSError as error:
         given.ignore("OTEL_EXPORTER_OTLP_CERTIFICATE", str(error))
         return None
     return context

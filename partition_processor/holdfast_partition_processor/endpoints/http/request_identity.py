@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from holdfast_proto.features.http_binding import BASE58_ALPHABET, PUBLIC_KEY_PREFIX, TOKEN_HEADER
 from holdfast_proto.system.followed_files import FollowedFiles
+from holdfast_proto.tls import read_pem
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -87,10 +88,9 @@ class RequestIdentity:
 
     def _load(self) -> Ed25519PrivateKey:
         try:
-            with open(self._path, "rb") as file:
-                pem = file.read()
+            pem = read_pem(self._path, "private key")
         except OSError as error:
-            raise IdentityError(f"identity key {self._path} can't be read: {error.strerror}") from error
+            raise IdentityError(f"identity key {error}") from error
         return _read(pem, self._path)
 
     def _use(self, key: Ed25519PrivateKey) -> None:

@@ -63,6 +63,8 @@ DETAIL_RULES = 5
 """The OpenAI Agents SDK gets a tool's usage, a session's window, and all events; see `agents.openai_agents._run`."""
 SCRATCH_RULES = 5
 """A node that allows these rules records claims on scratch folders, also in journals with earlier rules."""
+TEXT_RULES = 6
+"""A text file for an agent gets plain line ends, and UTF-16 must be declared. `agents._files` has this number too."""
 CURRENT_RULES = 6
 
 

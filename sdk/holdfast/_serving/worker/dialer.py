@@ -75,7 +75,7 @@ class Dialer:
             if self._ca is not None:
                 self._tls = follow_authorities(None if self._ca == SYSTEM else text.file_path(self._ca), logger)
         except OSError as error:
-            raise DefinitionError(f"can't read the CA file {self._ca} (HOLDFAST_CA): {error}") from None
+            raise DefinitionError(f"can't read the CA file (HOLDFAST_CA): {error}") from None
 
     @property
     def has_tls(self) -> bool:

@@ -214,8 +214,10 @@ class ProviderApi:
         """Return the header with the token of ``token_file``. It is read each time, because Kubernetes replaces it."""
         try:
             return {} if self.token_file is None else {"authorization": f"Bearer {read_secret(str(self.token_file))}"}
-        except (OSError, Unreadable) as error:
+        except OSError as error:
             raise SignOnFailed("token_file must be a readable file with one word") from error
+        except Unreadable as error:
+            raise SignOnFailed(f"token_file {error}") from error
 
     def redeem(self, endpoints: Endpoints, client: Client, grant: Mapping[str, str], secret: str = "") -> Issued:
         """Exchange a code or a refresh token for tokens."""

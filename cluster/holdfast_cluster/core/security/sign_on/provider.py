@@ -195,8 +195,10 @@ class Provider:
         name = self.settings.client_secret_file
         try:
             return "" if name is None else read_secret(self._beside(name))
-        except (OSError, Unreadable) as error:
+        except OSError as error:
             raise SignOnFailed("client_secret_file must be a readable file with one word") from error
+        except Unreadable as error:
+            raise SignOnFailed(f"client_secret_file {error}") from error
 
     def _beside(self, name: str) -> str:
         return str(Path(self._path).parent / name)

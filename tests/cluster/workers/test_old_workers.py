@@ -15,6 +15,7 @@ from holdfast_proto import worker_pb2_grpc
 from holdfast_proto.version import describe_old_release
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import command, labelled, soon, worker
+from tests.shared_nodes import shared
 
 OLD = "holdfast-python/0.9.0"
 REFUSAL = describe_old_release(f"the worker ({OLD})")
@@ -23,7 +24,7 @@ REFUSAL = describe_old_release(f"the worker ({OLD})")
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
     started = start_node(tmp_path_factory.mktemp("node"))
-    yield started
+    yield shared(started, started.address)
     started.process.kill()
     assert "Traceback" not in started.process.log.read_text()
 
@@ -65,12 +66,14 @@ async def test_status_and_why_name_it_until_a_new_worker_continues_the_work(node
     async with worker(node, "bank-1", service):
         pass
     sent = json.loads(await command(node, "send", "bank/who", "--json"))["invocation_id"]
-    await soon(lambda: "no worker of version bank-1" in node.cli("why", sent).out, "its first failure is stored")
+    await soon(
+        lambda: "no worker of version bank-1" in node.cli("invocations", "why", sent).out, "its first failure is stored"
+    )
     await register_old(node, "bank-1", service)
-    await soon(lambda: REFUSAL in " ".join(node.cli("why", sent).out.split()), "why names the cause")
+    await soon(lambda: REFUSAL in " ".join(node.cli("invocations", "why", sent).out.split()), "why names the cause")
     await soon(lambda: "OLD_WORKERS" in node.cli("status", "--json").out.upper(), "status names the cause")
     async with worker(node, "bank-1", service):
-        assert json.loads(await command(node, "attach", sent)) == "new"
+        assert json.loads(await command(node, "invocations", "attach", sent)) == "new"
 
 
 async def test_its_session_ends_with_the_message(node):

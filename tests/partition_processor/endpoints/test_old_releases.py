@@ -6,6 +6,7 @@ import logging
 import pytest
 
 from holdfast_partition_processor.endpoints.discovery import DiscoveryError, discover
+from holdfast_partition_processor.endpoints.grpc import workers
 from holdfast_partition_processor.endpoints.http import release_check
 from holdfast_partition_processor.endpoints.http.discovery import discover_http
 from holdfast_partition_processor.endpoints.sdk_release import is_old_sdk
@@ -83,15 +84,21 @@ def test_a_hello_has_every_flag_that_0_10_reads():
     assert [getattr(hello, name) for name in flags] == [True] * 13
 
 
-async def test_an_old_worker_gets_no_attempt_and_is_named_as_the_cause_until_a_new_one_connects(pool, caplog):
+async def test_an_old_worker_gets_no_attempt_and_is_named_as_the_cause_until_a_new_one_connects(
+    pool, caplog, monkeypatch
+):
+    monkeypatch.setattr(workers, "HEARTBEAT_SECONDS", 0.001)
     refusal = describe_old_release(f"worker w ({OLD})")
     pool._expected.clear()
     with caplog.at_level(logging.WARNING):
         for _ in range(3):
             session = pool.accept("w", "", lambda: None)
             session.receive(ep.SessionFlush(hello=OLD_HELLO).SerializeToString())
-            session.end("its connection was lost")
-    assert (session.ended, pool.sessions, pool.connected()) == (refusal, [], ([], False))
+            session.receive(b"")
+    assert (session.ended, pool.connected()) == (None, ([], False))
+    await until(lambda: not pool.sessions)
+    assert (session.ended, pool.connected()) == (refusal, ([], False))
+    monkeypatch.undo()
     assert caplog.text.count(refusal) == 1
     user = opened(pool)
     await until(lambda: user.failure)

@@ -34,7 +34,8 @@ from holdfast_partition_processor.endpoints.http.request_identity import Request
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features import http_binding
-from holdfast_proto.journal.framing import FEATURES, HEADER, PROTOCOL_VERSION, encode_frame, split_frames
+from holdfast_proto.features.flags_for_0_10 import OPEN_FLAGS
+from holdfast_proto.journal.framing import HEADER, PROTOCOL_VERSION, encode_frame, split_frames
 from holdfast_proto.journal.framing import MessageType as M
 from holdfast_proto.system.wall_clock import wall_clock_ms
 from tests.waiting import until
@@ -76,7 +77,7 @@ def opening(key: str = "a", **fields: Any) -> bytes:
             protocol_version=PROTOCOL_VERSION,
             rules=CURRENT_RULES,
             node_time_ms=wall_clock_ms(),
-            **{"invocation_id": "inv_1", "features": FEATURES, **fields},
+            **{"invocation_id": "inv_1", "features": OPEN_FLAGS.features, **fields},
         ),
         M.START: pb.StartMessage(id=b"1" * 24, known_entries=1, key=key),
         M.INPUT: pb.InputCommandMessage(),

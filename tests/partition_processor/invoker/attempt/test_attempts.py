@@ -9,8 +9,8 @@ from holdfast_partition_processor.catalog.catalog import SPREAD_MS, Catalog
 from holdfast_partition_processor.model.command import Effects, HandlerOptions, HandlerType, Retry
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.journal.framing import FEATURES, encode_frame
 from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.journal.framing import encode_frame
 from holdfast_proto.names.identifiers import encode_invocation_id
 from tests.partition_processor.invoker.conftest import INPUT, NOW_MS, Bench, deployment
 from tests.partition_processor.invoker.fake_endpoint import Connection, Seen, end, error, frame, output, run
@@ -56,7 +56,7 @@ async def test_open_and_start_describe_the_attempt(bench: Bench) -> None:
         invocation_id=encode_invocation_id(row.id),
         created_at_ms=row.created_ms,
         node_time_ms=bench.host.now_ms(),
-        features=FEATURES,
+        features=7,
         step_reports=True,
         stores_increments=True,
         rules=CURRENT_RULES,

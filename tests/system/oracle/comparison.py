@@ -25,6 +25,8 @@ ENCODED_COLUMNS = ("raw", "raw_length", "value", "completion_success_value")
 """Hexadecimal columns, which hide random texts, and their size. Other columns hold the same values decoded."""
 VERSION_COLUMNS = ("created_using_restate_version", "last_attempt_server")
 """Columns that hold the number of the release."""
+RACING_WARNING = "ends without the result of its call"
+"""Whether it is logged depends on whether the call ends before its caller."""
 PAYLOAD_FIELDS = ("payload", "parameter", "value", "Success")
 CONCURRENT = re.compile(r'"(together|in_any_order)"')
 """Matches the input of a program whose branches race for the positions in its journal."""
@@ -77,6 +79,7 @@ def _documents(recording: Recording) -> Counter[str]:
 
 def _invocation_document(tables: dict[str, list[Row]]) -> str:
     stable = {table: [_stable(row) for row in rows] for table, rows in tables.items()}
+    stable["sys_logs"] = [row for row in stable.get("sys_logs", ()) if RACING_WARNING not in row["text"]]
     journal = stable.pop("sys_journal")
     assert [entry.pop("index") for entry in journal] == list(range(len(journal))), tables
     title = f"{stable['sys_invocation'][0]['target']} {journal[0]['entry_json']}"

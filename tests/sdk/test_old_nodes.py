@@ -66,11 +66,16 @@ class Cluster(WorkersServicer):
     async def Session(self, flushes: AsyncIterator[ep.SessionFlush], context: Any) -> None:
         node = dict(context.invocation_metadata())[NODE_METADATA]
         self.calls[node] += 1
-        await asyncio.sleep(0.01)  # A worker that did not wait for the hello would have sent its own by now.
-        await context.write(greeting(node, is_old=self.is_old[node]))
-        async for flush in flushes:
-            if flush.HasField("hello"):
-                self.greeted_by_worker.append(node)
+
+        async def read() -> None:
+            async for flush in flushes:
+                if flush.HasField("hello"):
+                    self.greeted_by_worker.append(node)
+
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(read())
+            await asyncio.sleep(0.05)  # A worker that did not wait for the hello would have sent its own by now.
+            await context.write(greeting(node, is_old=self.is_old[node]))
 
 
 async def test_a_worker_uses_only_the_upgraded_nodes(caplog: pytest.LogCaptureFixture, monkeypatch) -> None:

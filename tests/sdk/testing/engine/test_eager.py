@@ -6,7 +6,7 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, closing
-from datetime import date
+from datetime import UTC, date, datetime, timedelta
 from threading import get_ident
 
 import pytest
@@ -144,7 +144,8 @@ def test_an_idempotency_key_starts_one_job(jobs):
     assert raised.value.code == 422
 
 
-def test_only_a_delayed_send_to_a_running_task_stays_scheduled(jobs):
+@pytest.mark.parametrize("delay", ["1h", datetime.now(UTC) + timedelta(days=7)], ids=["duration", "time"])
+def test_only_a_delayed_send_to_a_running_task_stays_scheduled(jobs, delay):
     pages, later = [], []
 
     @jobs.task
@@ -154,7 +155,7 @@ def test_only_a_delayed_send_to_a_running_task_stays_scheduled(jobs):
 
     @jobs.task
     async def plan() -> None:
-        later.append(poll.options(delay="1h").send(0))
+        later.append(poll.options(delay=delay).send(0))
 
     first = poll.options(delay="1h").send(0)
     [waiting] = later

@@ -218,7 +218,7 @@ def _hint_or_any(function: Any) -> Any:
 def _holds_chat_message(value: Any) -> bool:
     """Return whether a value, or one of its members, is a message of LangChain, whose runnables all return a ``T``.
 
-    Other objects under a ``T`` become dicts, because programs of 0.4.0 read them so. No release accepted a message.
+    Other objects under a ``T`` become dicts, because journals contain them so. None contains such a message.
     """
     if (messages := sys.modules.get("langchain_core.messages.base")) is None:
         return False

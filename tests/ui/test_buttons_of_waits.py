@@ -384,7 +384,8 @@ def test_the_list_names_what_can_be_acted_on_before_a_timer(site, page, tmp_path
     for wakes_early in (True, False):
         start(site, "waits/nap", wakes_early).becomes(status="suspended")
     open_page(page, site, "invocations?target=waits/nap")
-    page.locator("td.c-info").nth(1).wait_for()
+    for summary in ("sleeps", "a timer"):
+        page.locator("td.c-info", has_text=summary).wait_for()
     page.screenshot(path=tmp_path / "list.png")
     sleeps, waits = page.locator("td.c-info").all_text_contents()
     assert sleeps.startswith(("sleeps for another 23h", "sleeps for another 1d"))

@@ -36,7 +36,7 @@ def test_a_tasks_attempts_are_those_of_its_retry_policy_on_every_page(own, page)
         open_page(page, own, f"invocations/{jobs[name]}")
         assert page.locator("dt:text-is('Attempts') + dd").inner_text() == str(attempts)
         if status == "paused":
-            wait_for_text(page, f"because attempt {attempts} failed")
+            wait_for_text(page, f"(attempt {attempts}, counting the retries within attempts)")
             assert re.search(rf"attempts? (\d+ to )?{attempts},", page.locator("details.failure").first.inner_text())
         else:
             wait_for_text(page, f"failed {attempts} times")

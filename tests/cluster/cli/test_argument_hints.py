@@ -1,5 +1,6 @@
 """A key where an id belongs, and a file of a package where its module belongs: the error says what to pass instead."""
 
+import json
 import re
 import shlex
 
@@ -21,7 +22,8 @@ def test_commands_refuse_a_key_and_name_the_command_that_finds_the_id(real: Real
         [advised] = re.findall("`holdfast (invocations list [^`]+)`", result.err)
         assert [each["id"] for each in real.json(*shlex.split(advised))["invocations"]] == [sent]
     assert "invocations list" not in real.cli("invocations", "why", sent[:-1]).err
-    assert "shows the id" not in real.cli("invocations", "why", form.format(key), "--json").err
+    error = json.loads(real.cli("invocations", "why", form.format(key), "--json").err)["error"]
+    assert ("shows the id" in error["message"], "shows the id" in error["next_step"]) == (False, True)
     real.done("invocations", "kill", sent, bystander)
 
 

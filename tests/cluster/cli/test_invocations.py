@@ -134,7 +134,7 @@ def test_the_list_shows_why_invocations_are_stalled(real: RealNode, key: str, wa
     assert "bad luck" in shown[failing]
     assert shown[paused].startswith("paused")
     assert "worse luck" in shown[paused]
-    assert "waits for completion 1" in shown[sleeping]
+    assert "sleeps until " in shown[sleeping]
     real.done("invocations", "kill", behind, failing, paused, sleeping)
 
 

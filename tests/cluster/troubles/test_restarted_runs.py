@@ -280,7 +280,7 @@ async def test_an_explicit_selection_acts_and_warns(mails, verb, form):
     }[form]
     result = await mails.run("invocations", verb, *selection, who="bob")
     await until(lambda: mails.sent["ann"] == 2)
-    assert (WARNING in result.err, WARNING in result.out) == (form != "json", False)
+    assert (WARNING in result.err, WARNING in result.out) == (form != "json", form == "json")
 
 
 async def test_the_warning_names_a_filter_that_skips_the_restarted_runs(mails):

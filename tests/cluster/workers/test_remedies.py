@@ -266,7 +266,8 @@ async def paused(bank):
     async with bank.paying_only([("other cause", bank.on(2))]):
         await bank.paste((await bank.trouble("paused", handler="pay", circumstance="by_operator"))["remedy"])
         for order in ("held after the advice", "other cause"):
-            await bank.paste(await command(bank.node, "invocations", "why", bank.ids[order]))
+            why = await asyncio.to_thread(bank.node.json, "invocations", "why", bank.ids[order])
+            await bank.paste(" ".join(cause["remedy"] for cause in why["invocations"][0]["causes"]))
 
 
 async def backing_off(bank):

@@ -104,8 +104,7 @@ async def test_a_streak_adds_up_over_the_nodes_and_one_success_ends_it(node):
         [found] = await asyncio.to_thread(listed, tenant, "streak")
         assert found["failure_streaks"] == [{"service": "bank", "handler": "terminal", "failures": 12}]
         piped = await asyncio.to_thread(tenant.cli, "workers", "list")
-        assert f"{name}: 12 in bank/terminal" in piped.err
-        assert piped.out.endswith("node-3\n")
+        assert any(name in line and line.endswith("12 in bank/terminal") for line in piped.out.splitlines())
         assert name not in await command(node, "workers", "list", "--json")
 
         await call(tenant, "bank/terminal", "0")

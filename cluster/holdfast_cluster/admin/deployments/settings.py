@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from holdfast_cluster.admin.documents import enum_name
 from holdfast_proto.notation.quantity import BadQuantity, format_duration
@@ -51,7 +51,16 @@ def parse(settings: Iterable[str], duration_ms: Callable[[str], int]) -> tuple[e
     return given, reset
 
 
-def rows(service: admin_pb2.Service, handler: str) -> Iterator[list[str]]:
+class EffectiveSetting(NamedTuple):
+    handler: str
+    name: str
+    value: str
+    set_by: str
+    is_overridden: bool
+    """Whether an operator has asked for a value, even one that the node's limit has replaced."""
+
+
+def effective(service: admin_pb2.Service, handler: str) -> Iterator[EffectiveSetting]:
     """Yield each effective setting with its source, for one handler or for all."""
     by_code = {item.name: item.options for item in service.manifest.handlers}
     for settings in service.settings:
@@ -68,7 +77,8 @@ def rows(service: admin_pb2.Service, handler: str) -> Iterator[list[str]]:
             source, requested = next(given, ("the node", value))
             if requested != value:
                 source = f"the node's limit; {source} asks for {_format_value(field, requested)}"
-            yield [settings.handler, _name(field), _format_value(field, value), source]
+            is_overridden = _is_set(settings.overrides, field) or _is_set(service.overrides, field)
+            yield EffectiveSetting(settings.handler, _name(field), _format_value(field, value), source, is_overridden)
 
 
 def changes(

@@ -28,6 +28,7 @@ class Setting(TypedDict):
     name: str
     value: str
     set_by: str
+    is_overridden: bool
 
 
 class Settings(TypedDict):
@@ -81,6 +82,6 @@ async def override_settings(
 
 def _effective(service: pb.Service, handler: str) -> list[Setting]:
     return [
-        Setting(handler=each, name=name, value=value, set_by=source)
-        for each, name, value, source in settings.rows(service, handler)
+        Setting(handler=each, name=name, value=value, set_by=source, is_overridden=is_overridden)
+        for each, name, value, source, is_overridden in settings.effective(service, handler)
     ]

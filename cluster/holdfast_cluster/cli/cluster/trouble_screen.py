@@ -20,6 +20,8 @@ COLOURS = {"error": "red", "warning": "yellow", "hold": "blue", "note": None}
 GAP, INDENT = "  ", "    "
 TEXT_COLUMNS_MIN = 30
 """The subject and the cause together get this much, even if a narrow terminal must then wrap the line."""
+PADDED_COLUMNS_MAX = 100
+"""A longer text only moves the rest of its own line, since in a pipe it may have thousands of characters."""
 TRAILING_ROWS = 4
 """Room for the command's error and the shell's prompt."""
 
@@ -66,7 +68,9 @@ def _cells(trouble: pb.Trouble, now_ms: int) -> list[str]:
 
 
 def _fitted(text: str, columns: int) -> str:
-    return set_cell_size(text, columns) if cell_len(text) <= columns else set_cell_size(text, columns - 1) + "…"
+    if cell_len(text) > columns:
+        return set_cell_size(text, columns - 1) + "…"
+    return set_cell_size(text, max(cell_len(text), min(columns, PADDED_COLUMNS_MAX)))
 
 
 def _remedies(troubles: Sequence[pb.Trouble]) -> Iterator[str]:

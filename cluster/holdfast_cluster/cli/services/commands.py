@@ -203,10 +203,12 @@ def configure(target: str, settings: tuple[str, ...], address: str, as_json: boo
         ]
         print_dry_run(f"set {', '.join(changes)}", as_json, target=target, changes=changes)
         return
+    effective = list(service_options.effective(found, handler))
     if as_json:
-        print_json(document_of(found))
+        print_json(document_of(found) | {"effective": [each._asdict() for each in effective]})
         return
-    print_table(["handler", "setting", "value", "set by"], service_options.rows(found, handler), empty="no handlers")
+    rows = [[each.handler, each.name, each.value, each.set_by] for each in effective]
+    print_table(["handler", "setting", "value", "set by"], rows, empty="no handlers")
 
 
 def _format_service_type(number: int) -> str:

@@ -10,7 +10,7 @@ export function settingsSection(service, handler, settings, load) {
 	return h(
 		"details.journal",
 		{ key: "settings" },
-		h("summary", h("h2", "Effective settings"), own.some(one => one.set_by.includes("operator")) && quiet("with overrides")),
+		h("summary", h("h2", "Effective settings"), own.some(one => one.is_overridden) && quiet("with overrides")),
 		grid(
 			["Setting", "Value", "Set by"],
 			own.map(one => [one.name, h("code", one.name), one.value, quiet(one.set_by)])

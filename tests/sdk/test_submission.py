@@ -52,11 +52,10 @@ def test_a_call_that_was_only_refused_starts_afresh_where_the_node_suggests(kind
     assert submission.reported(refused.error) is refused.error
 
 
-def test_a_node_that_knows_no_identities_is_reported_with_the_remedy() -> None:
-    submission = new_submission()
+def test_a_refusal_without_a_suggested_key_is_reported_as_it_is() -> None:
+    """A node's guards refuse a request before it has chosen a key."""
+    submission, error = new_submission(), IngressError("the namespace is malformed", 400)
     submission.next_attempt()
-    refused = AttemptFailed(IngressError("the service is empty", 400), is_refusal=True, may_have_started=False)
+    refused = AttemptFailed(error, is_refusal=True, may_have_started=False)
     assert submission.after(refused) is Next.GIVE_UP
-    error = submission.reported(refused.error)
-    assert (error.code, error.may_have_started) == (501, False)
-    assert error.message.endswith("upgrade the nodes first")
+    assert submission.reported(refused.error) is error

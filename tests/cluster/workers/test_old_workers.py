@@ -17,6 +17,8 @@ from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import command, labelled, soon, worker
 from tests.shared_nodes import shared
 
+pytestmark = pytest.mark.discards_work
+
 OLD = "holdfast-python/0.9.0"
 REFUSAL = describe_old_release(f"the worker ({OLD})")
 

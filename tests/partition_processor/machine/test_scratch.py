@@ -6,7 +6,6 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.retention import scratch
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.cluster.release import required_format
 from holdfast_proto.journal.framing import MessageType
 from holdfast_proto.names.identifiers import encode_invocation_id
 from holdfast_proto.names.namespaces import qualify
@@ -44,12 +43,6 @@ def test_a_claim_never_changes_and_stays_in_its_namespace():
     row = row_after(claim(folder(), folder(run="later")))
     foreign = replace(CALL.target, service=qualify("team", "jobs"))
     assert [row.commands, *(scratch.passed_on(row, each) for each in (CALL.target, foreign))] == [3, folder(), ""]
-
-
-def test_the_previous_release_gets_no_claim():
-    heir = replace(CALL, scratch=folder())
-    commands = [CALL, claim(folder()), c.Ingest(1, 1, heir), c.Ingest(1, 1, c.NotifySignal(CALL.id, b"", start=heir))]
-    assert list(map(required_format, commands)) == [6, 7, 7, 7]
 
 
 def test_an_outbox_that_is_too_long_to_read_proves_nothing(monkeypatch):

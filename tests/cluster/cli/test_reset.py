@@ -59,7 +59,7 @@ def test_failed_workflows_are_reset_by_id_by_filter_and_by_restart(real: RealNod
         for each in ids[:2]:
             assert real.done("invocations", "attach", each) == '"shipped"'
         refused = real.cli("invocations", "reset", *ids[:2], "--from", "ship", "--rate", "100/s")
-        assert [refused.err.count(each) for each in ids[:2]] == [1, 1], refused.err
+        assert [refused.err.count(f"holdfast: {each}: ") for each in ids[:2]] == [1, 1], refused.err
 
         assert real.json("invocations", "reset", "--service", name, "--dry-run")["ids"] == [ids[2]]
         report = real.json("invocations", "reset", "--service", name, "--yes")

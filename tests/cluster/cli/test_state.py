@@ -53,7 +53,7 @@ def test_truncated_output_is_reported(real: RealNode, key: str) -> None:
     real.done("call", f"counter/{key}/pair", "1")
     result = real.cli("state", "get", "counter", key, "--limit", "1", "--json")
     assert result.json["state"] == {"left": 1}
-    assert "cut off by --limit 1" in result.err
+    assert (result.json["more"], "cut off by --limit 1" in result.json["notes"][0]) == (True, True)
 
 
 def test_more_than_a_page_is_shown(real: RealNode, key: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,9 +12,8 @@ import pytest
 from holdfast_cluster.admin.cluster import founding
 from holdfast_cluster.core.backup.archive_names import new_archive_name, newest_archives
 from holdfast_cluster.core.coordination.metadata import Addresses, NodeRow
-from holdfast_cluster.core.routing.admin_error import InvalidRequest, Unavailable
+from holdfast_cluster.core.routing.admin_error import Unavailable
 from holdfast_partition_processor.model import tables as t
-from holdfast_proto.features.refusals import Reason
 from tests.cluster.backup.site import Site, flush, shorten_retries, write
 from tests.cluster.node.local_nodes import LocalNodes
 from tests.waiting import SECONDS_MAX, until
@@ -230,7 +229,6 @@ def test_only_archives_with_data_and_with_exactly_this_name_count(tmp_path):
     [
         pytest.param("b", False, "abc", False, True, id="the other founder is empty"),
         pytest.param("b", True, "abc", False, False, id="it has data"),
-        pytest.param("b", InvalidRequest("", reason=Reason.UNKNOWN_METHOD), "ab", False, False, id="it is older"),
         pytest.param("b", Unavailable(""), "abc", False, True, id="it is down"),
         pytest.param("b", Unavailable(""), "abc", True, False, id="it is down and others lead"),
         pytest.param("b", Unavailable(""), "ac", False, False, id="it was removed"),

@@ -34,7 +34,7 @@ def paused(code=None, step=None, handler="pay", **fields):
         ([(500, f"{number} packs") for number in range(CAUSES_MAX + 1)], [(CAUSES_MAX + 1, 1)]),
         ([(500, "a"), (None, None)], [(2, 0)]),
     ],
-    ids=["apart", "a step that can't be named", "many steps", "a report of the previous release"],
+    ids=["apart", "a step that can't be named", "many steps", "a report without a code"],
 )
 def test_each_count_has_a_selection_of_its_own(causes, expected):
     *by_error, held = troubles = listed(

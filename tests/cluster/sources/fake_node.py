@@ -6,6 +6,14 @@ from collections.abc import AsyncIterator, Callable, Iterable
 
 from holdfast.ingress_errors import IngressError, Unavailable
 from holdfast_proto import ingress_pb2 as pb
+from holdfast_proto.features.refusals import Reason
+
+
+def refusal(record: pb.IngestRecord, why: str, code: int, reason: str = "") -> IngressError:
+    """Return the error with which a client reports that a node has refused this record."""
+    error = IngressError(f"record at offset {record.offset}: {why}", code)
+    error.offset, error.reason = record.offset, reason
+    return error
 
 
 class Node:
@@ -35,11 +43,11 @@ class Node:
                     raise Unavailable("gone")
                 remaining = None if remaining is None else remaining - 1
                 if record.target.service in self.missing:
-                    raise IngressError(f"record at offset {record.offset}: not registered", 404)
+                    raise refusal(record, "not registered", 404)
                 if record.target.handler in self.missing_handlers:
                     message = f"service {record.target.service!r} has no handler {record.target.handler!r}"
-                    raise IngressError(f"record at offset {record.offset}: {message}", 404)
+                    raise refusal(record, message, 404, Reason.UNKNOWN_HANDLER)
                 if record.offset in self.refused and record.body != b"instead":
-                    raise IngressError(f"record at offset {record.offset}: not like this", 400)
+                    raise refusal(record, "not like this", 400)
                 self.accepted.append(record)
                 acknowledged(record.offset, "")

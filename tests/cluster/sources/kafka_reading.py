@@ -15,6 +15,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.cluster.history import start_new_history
 from holdfast_proto.admin_pb2 import KafkaBookmarks
 from tests.cluster.admin.conftest import MemoryNode
+from tests.cluster.sources.fake_node import refusal
 from tests.cluster.sources.kafka_mock import TOPIC
 
 EARLIEST = {"auto.offset.reset": "earliest"}
@@ -76,10 +77,10 @@ class Cluster:
                 raise IngressError("the cluster was restored", 412)
             for record in batch.records:
                 if record.target.handler == "place" and not record.body:
-                    raise IngressError(f"record at offset {record.offset}: it needs a body", 400)
+                    raise refusal(record, "it needs a body", 400)
                 if record.target.service in self.removed:
                     self.refusals += 1
-                    raise IngressError(f"record at offset {record.offset}: it is not registered", 404)
+                    raise refusal(record, "it is not registered", 404)
                 # Each object may be in a partition of its own.
                 place = (batch.producer, record.target.service, record.target.key) if self.keyed else batch.producer
                 if record.offset > self.highest.get(place, -1):

@@ -50,4 +50,6 @@ def test_the_value_is_kept_while_the_handler_is_to_blame():
 def test_a_handler_without_input_gets_the_letter_without_its_value():
     with pytest.raises(NodeError) as refused:
         check_input(PayloadRule(content_type=None), "letters/dead", None, b"1")
-    assert reduced(letter_of(b"1", {}), IngressError(refused.value.message, refused.value.code)).body == b""
+    error = IngressError(refused.value.message, refused.value.code)
+    error.reason = refused.value.reason
+    assert reduced(letter_of(b"1", {}), error).body == b""

@@ -19,6 +19,7 @@ from holdfast_cluster.programs.sources.outbox import reader as reader_module
 from holdfast_cluster.programs.sources.outbox import table as outbox_table
 from holdfast_cluster.programs.sources.outbox.reader import OutboxReader
 from holdfast_cluster.programs.sources.outbox.table import table_of
+from tests.cluster.sources.fake_node import refusal
 from tests.system.sources import postgres
 from tests.waiting import until
 
@@ -50,7 +51,7 @@ class Cluster:
                 raise IngressError("the cluster was restored", 412)
             for record in batch.records:
                 if record.target.service in self.unregistered:
-                    raise IngressError(f"record at offset {record.offset}: not registered", 404)
+                    raise refusal(record, "not registered", 404)
                 if record.offset > self.highest[batch.producer]:
                     self.highest[batch.producer] = record.offset
                     self.started.append(record.body.decode())

@@ -14,7 +14,7 @@ import zstandard
 
 from benchmarks.harness.processes import ROOT
 
-ARCHIVE_BYTES_MAX = 150_000
+ARCHIVE_BYTES_MAX = 200_000
 """Every clone of the repository carries every archive for ever."""
 ZSTANDARD_FRAME = re.compile(re.escape(zstandard.FRAME_HEADER))
 

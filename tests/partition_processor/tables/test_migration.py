@@ -1,9 +1,8 @@
-"""Tables that earlier releases wrote, each in a process of its own, are read and migrated by this one."""
+"""The recorded tables of formats 1 and 2 are read, and are migrated into chunks."""
 
 from __future__ import annotations
 
 import logging
-import os
 import signal
 import subprocess
 import sys
@@ -14,99 +13,60 @@ from holdfast_partition_processor.legacy import unchunked_rows
 from holdfast_partition_processor.machine.invocation.queries import result_of
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.tables.store import LmdbStore
-from tests.system.harness.releases import code_of
+from tests.stored_data.archives import unpack
+from tests.stored_data.contents import archive_of
 
-CALLS = 200
-OPEN = """
-import asyncio, os, pathlib, signal, sys
-try:
-    from holdfast_partition_processor.model import command as c, tables as t
-    from holdfast_partition_processor.machine.state_machine import StateMachine
-    from holdfast_partition_processor.tables.store import LmdbStore
-except ImportError:  # The first release has no folders.
-    from holdfast_partition_processor import command as c, tables as t
-    from holdfast_partition_processor.state_machine import StateMachine
-    from holdfast_partition_processor.store import LmdbStore
-store = LmdbStore.open(pathlib.Path(sys.argv[1]), partition=0)
-"""
-WRITE = f"""
-from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.framing import MessageType as M  # This program runs on the earlier release.
-commands = []
-for number in range({CALLS}):
-    id, value = bytes((number,)) * 24, b"%d" % number
-    frames = [
-        (M.RUN, pb.RunCommandMessage(result_completion_id=1)),
-        (M.PROPOSE_RUN_COMPLETION, pb.ProposeRunCompletionMessage(result_completion_id=1, value=value)),
-        (M.OUTPUT, pb.OutputCommandMessage(value=pb.Value(content=value))),
-        (M.END, pb.EndMessage()),
-    ][: 4 if number % 2 else 2]
-    target = c.Target("greeter", "greet", None, c.HandlerType.SERVICE)
-    commands.append(c.Invoke(id, target, b"", journal_retention_ms=1000))
-    commands.append(c.Effects(id, 1, tuple(c.StoredFrame(int(code), m.SerializeToString()) for code, m in frames)))
-StateMachine(store, 0, 1).apply(1, c.Batch(c.FORMAT_VERSION, 1000, tuple(commands)))
-asyncio.run(store.flush(1))
-"""
 MIGRATE_AND_DIE = """
+import asyncio, os, pathlib, signal, sys
 from holdfast_partition_processor.legacy import unchunked_rows
+from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.tables.chunked_table import ChunkedTable
-unchunked_rows.MOVED_ROWS_MAX = 50
+from holdfast_partition_processor.tables.store import LmdbStore
+store = LmdbStore.open(pathlib.Path(sys.argv[1]), partition=0)
+unchunked_rows.MOVED_ROWS_MAX = 5
 async def main():
     store.put(t.META, b"", t.FORMAT, 3)
-    await store.flush(2)
+    await store.flush(store.durable_index + 1)
     # The next write-back is killed after it has deleted rows of the earlier layout, and before it writes their chunks.
     ChunkedTable.write = lambda *_, **__: os.kill(os.getpid(), signal.SIGKILL)
-    await store.flush(3)
+    await store.flush(store.durable_index + 1)
 asyncio.run(main())
 """
-READ = """
-print(sum(len(list(store.scan(t.JOURNAL, group))) for group in store.scan_groups(t.JOURNAL, b"")))
-"""
 
 
-def run(program, directory, code=()):
-    environment = os.environ | ({"PYTHONPATH": os.pathsep.join(code)} if code else {})
-    command = [sys.executable, "-c", OPEN + program, str(directory)]
-    return subprocess.run(command, env=environment, capture_output=True, text=True, check=False, timeout=60)
+def read_rows(store):
+    """Return the journal, the completions and the result of each invocation."""
+    rows = {}
+    for id, row in store.scan(t.INVOCATIONS, b""):
+        journal = [frame.raw for _, frame in store.scan(t.JOURNAL, id)]
+        assert row.journal_purged or len(journal) == row.journal_length
+        rows[id] = journal, dict(store.scan(t.COMPLETED_COMMANDS, id)), result_of(store, row)
+    return rows
 
 
-def check_rows(store):
-    for number in range(CALLS):
-        id = bytes((number,)) * 24
-        frames = [frame.raw for _, frame in store.scan(t.JOURNAL, id)]
-        assert len(frames) == 3 + number % 2
-        assert frames[store.get(t.COMPLETED_COMMANDS, id, (1).to_bytes(4, "big"))].endswith(b"%d" % number)
-        result = result_of(store, store.get(t.INVOCATIONS, b"", id))
-        assert (result and result.value) == (b"%d" % number if number % 2 else None)
-
-
-@pytest.mark.needs("git history")
-@pytest.mark.parametrize("release", ["bf1521d", "f877f6e"])
-async def test_tables_of_an_earlier_release_migrate_across_a_kill(tmp_path, release, caplog, monkeypatch):
-    code, directory = code_of(release, tmp_path), tmp_path / "tables"
-    written = run(WRITE, directory, code)
-    assert written.returncode == 0, written.stderr
-
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["format-1", "format-2"])
+async def test_tables_of_an_earlier_release_migrate_across_a_kill(tmp_path, name, caplog, monkeypatch):
+    unpack(archive_of(name), tmp_path)
+    directory = tmp_path / "data" / "partitions" / "0"
     store = LmdbStore.open(directory, partition=0)
-    check_rows(store)
-    store.put(t.JOURNAL, bytes(24), bytes(4), store.get(t.JOURNAL, bytes(24), bytes(4)))
-    await store.flush(1)
+    index, rows = store.durable_index, read_rows(store)
+    assert all(any(each[column] for each in rows.values()) for column in range(3)), "all three tables have rows"
+    assert not store.is_migrating, "the layout stays until a later format is recorded"
     await store.close()
-    assert run(READ, directory, code).stdout == "700\n", "until format 3 is recorded, the node can be rolled back"
 
-    assert run(MIGRATE_AND_DIE, directory).returncode == -signal.SIGKILL
-    assert "has format 3" in run(READ, directory, code).stderr
+    command = [sys.executable, "-c", MIGRATE_AND_DIE, str(directory)]
+    assert subprocess.run(command, check=False, timeout=60).returncode == -signal.SIGKILL  # noqa: ASYNC221
 
     caplog.set_level(logging.INFO)
-    monkeypatch.setattr(unchunked_rows, "MOVED_ROWS_MAX", 200)
+    monkeypatch.setattr(unchunked_rows, "MOVED_ROWS_MAX", 10)
     store = LmdbStore.open(directory, partition=0)
-    index, before = store.durable_index, await store.digest()
-    assert index == 2
+    assert (store.durable_index, store.is_migrating) == (index + 1, True)
+    before = await store.digest()
     while store.is_dirty:
-        check_rows(store)
-        index += 1
-        await store.flush(index)
-    check_rows(store)
+        assert read_rows(store) == rows
+        await store.flush(store.durable_index + 1)
+    assert read_rows(store) == rows
     assert (await store.digest()).digest == before.digest
     assert "rows left" in caplog.messages[0]
     assert "are migrated" in caplog.messages[-1]

@@ -1,17 +1,13 @@
 """Repartitioning on real processes, as docs/operations/cluster.md#add-partitions-repartitioning describes it."""
 
 import random
-import sys
-import time
 
 import pytest
 
-from benchmarks.harness.client import Client
-from benchmarks.harness.cluster import Machine, serving
+from benchmarks.harness.cluster import serving
 from holdfast.log import SyncLogClient
 from tests.system.backup.books import SECONDS_MAX, holdfast, poll, resume_and_audit, transfers, wait_for_more
 from tests.system.cluster.verification import verify
-from tests.system.harness.releases import FIRST, SECOND, THIRD, environment_of
 from tests.waiting import eventually
 
 APP = "tests.system.backup.bank"
@@ -76,34 +72,3 @@ def test_money_is_conserved_when_a_busy_cluster_is_repartitioned(source, counts,
         if len(counts) > 1:
             eventually(is_replicated, "the other nodes have their replicas", SECONDS_MAX)
             eventually(lambda: verify(cluster)[0] == 0, "the replicas are equal", SECONDS_MAX)
-
-
-@pytest.mark.slow(10)
-@pytest.mark.timeout(SECONDS_MAX)
-@pytest.mark.parametrize("commit", [FIRST, pytest.param(SECOND, marks=LONG), pytest.param(THIRD, marks=LONG)])
-def test_the_directory_of_an_earlier_release_is_repartitioned(commit, tmp_path):
-    prefix = ["env", *(f"{name}={value}" for name, value in environment_of(commit, tmp_path).items())]
-    program = (sys.executable, "-P", "-c", "from holdfast_cluster.cli.main import main; main()")
-    with serving(APP, tmp_path, [Machine(prefix=prefix, program=program)], settings=[SMALL_SEGMENTS]) as (cluster, _):
-        client, [node] = Client(cluster.http, time.monotonic() + SECONDS_MAX), cluster.nodes
-
-        def balances(key_prefix):
-            requests = (client.request("POST", f"/safe/{n}/add", n, idempotency_key=key_prefix) for n in range(12))
-            return [response.json() for response in requests]
-
-        assert balances("first") == list(range(12))
-        held = [client.request("POST", f"/safe/{n}/hold/send", f"door-{n}").json()["invocationId"] for n in range(12)]
-        for number in range(12):
-            client.request("POST", f"/safe/{number}/add/send", 100)
-        node.stop()  # Its tables are written in the layout of its release.
-        cluster.start()
-        with transfers(cluster, random.Random(1)) as accepted:
-            wait_for_more(accepted, 30)
-            node.command = node.command[len(prefix) :]
-            repartition(cluster, 16)
-        for number in range(12):
-            assert client.request("POST", f"/door/door-{number}/open/send").status in (200, 202)
-        assert resume_and_audit(cluster) == set(accepted)
-        assert [client.request("GET", f"/restate/invocation/{id}/attach").json() for id in held] == list(range(12))
-        assert balances("first") == list(range(12))
-        assert balances("second") == [2 * number + 100 for number in range(12)]

@@ -28,7 +28,6 @@ class Round:
     app: str
     stage: str
     ledger: Path
-    has_sdk_0_4: bool
     ids: dict[str, str] = field(default_factory=dict)
 
     @property
@@ -58,18 +57,16 @@ class Round:
             _post(cluster, f"/holdfast/events/opened/{self.name}", key="once")
             rerun, service = client.options(rerun_failed=True), f"{self.app}orders"
             rerun.call_by_name(service, "place", "rerun", key=f"{self.name}.rerun")
-            if not self.has_sdk_0_4:  # That SDK records no commit.
-                with pytest.raises(IngressError, match="a saga has committed"):
-                    rerun.call_by_name(service, "place", "committed", key=f"{self.name}.committed")
+            with pytest.raises(IngressError, match="a saga has committed"):
+                rerun.call_by_name(service, "place", "committed", key=f"{self.name}.committed")
             for plan in ("reset", "committed"):
                 client.invocation(self.ids[plan]).reset()
         assert [self._add(cluster, item) for item in ("tea", "bad", "last")] == [200, 422, 200]
         assert self._attach(cluster, "cart").json() == ["tea", "last"]
         expected = {
             **dict.fromkeys(("draws", "unread", "committed"), SHIPPED),
-            **dict.fromkeys(("fails", "undoing", "withdrawn", "leaves"), REFUNDED),
+            **dict.fromkeys(("fails", "undoing", "withdrawn", "leaves", "swallows"), REFUNDED),
             **dict.fromkeys(("reset", "rerun"), SHIPPED_AT_SECOND_TRY),
-            "swallows": SHIPPED if self.has_sdk_0_4 else REFUNDED,
             "stays": SHIPPED,
         }
         has_succeeded = {plan: self._attach(cluster, plan).status == 200 for plan in expected}
@@ -78,8 +75,7 @@ class Round:
         assert has_succeeded == {plan: counts != REFUNDED for plan, counts in expected.items()}, has_succeeded
         drawn = self._booked("draws")
         assert [len(each) for each in (self._booked("quote")["charge"], drawn["first"], drawn["second"])] == [1, 1, 1]
-        if self.stage == "before":  # It was replayed. The rules of 0.4.0 then give the first value out again.
-            assert (drawn["first"] == drawn["second"]) == self.has_sdk_0_4, drawn
+        assert drawn["first"] != drawn["second"], drawn
 
     def _counts(self, plan: str) -> tuple[int, ...]:
         booked = self._booked(plan)

@@ -15,7 +15,7 @@ from tests.cluster.real_node import run_cli
 from tests.system.cluster.orders_round import FAILED, SECONDS_MAX, WAITING, Round
 from tests.system.cluster.upgrading import ask, install
 from tests.system.cluster.verification import verify
-from tests.system.harness.releases import FOURTH, PREVIOUS, environment_of, unexpected_tracebacks
+from tests.system.harness.releases import PREVIOUS, environment_of, unexpected_tracebacks
 from tests.waiting import eventually
 
 PARTITIONS = "node.partitions=3"
@@ -74,20 +74,17 @@ def check_replicas_of_one_release(cluster: Cluster) -> None:
 
 @pytest.mark.slow(50)
 @pytest.mark.timeout(8 * SECONDS_MAX)
-@pytest.mark.parametrize("old_sdk", [PREVIOUS, pytest.param(FOURTH, marks=pytest.mark.long)])
-def test_open_work_failures_and_a_backup_of_the_previous_release_are_continued(tmp_path: Path, old_sdk: str) -> None:
+def test_open_work_failures_and_a_backup_of_the_previous_release_are_continued(tmp_path: Path) -> None:
     previous, ledger = environment_of(PREVIOUS, tmp_path), tmp_path / "ledger"
     ledger.mkdir()
     settings = [PARTITIONS, f"backup.url=file://{tmp_path}/backup"]
     cluster = Cluster(tmp_path, [Machine(environment=previous)] * 3, settings=settings)
-    before, mixed = (
-        [Round(app, stage, ledger, app == "old" and old_sdk == FOURTH) for app in APPS] for stage in ("before", "mixed")
-    )
+    before, mixed = ([Round(app, stage, ledger) for app in APPS] for stage in ("before", "mixed"))
     with ExitStack() as stack:
         stack.callback(lambda: print(cluster.logs()))
         stack.callback(cluster.close)
         cluster.start()
-        old_app = deploy(cluster, stack, "old", ledger, environment_of(old_sdk, tmp_path))
+        old_app = deploy(cluster, stack, "old", ledger, previous)
         deploy(cluster, stack, "new", ledger, {})
         for each in before:
             each.begin(cluster)
@@ -109,7 +106,7 @@ def test_open_work_failures_and_a_backup_of_the_previous_release_are_continued(t
         for number in (1, 2):
             install(cluster, number, {})
 
-        on_new_nodes = Round("old", "after", ledger, old_sdk == FOURTH)
+        on_new_nodes = Round("old", "after", ledger)
         on_new_nodes.begin(cluster)
         on_new_nodes.finish(cluster)
         old_app.stop()

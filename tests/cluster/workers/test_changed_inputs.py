@@ -202,7 +202,7 @@ async def test_calls_with_a_new_parameter_run_on_the_ramp_or_are_stranded_by_a_r
                 resumed = await asyncio.to_thread(node.cli, "invocations", "resume", sent[1].id, "--on", wanted)
                 assert (resumed.code, f"reset {sent[1].id} --from 1 --on {wanted}" in resumed.err) == (0, True), resumed
             await soon(lambda: node.cli("deployments", "remove", deployment_of(node, "tills-2")).code == 0, "removed")
-            await command(node, "invocations", "resume", sent[0].id)
+            await soon(lambda: node.cli("invocations", "resume", sent[0].id).code == 0, "it is between two attempts")
         async with worker(node, "tills-3", billing("tills", is_new=True)):
             assert [await each.result() for each in sent] == [8, 8]
 

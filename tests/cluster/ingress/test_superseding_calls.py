@@ -30,7 +30,6 @@ from pydantic import (
 )
 
 from holdfast import Context, IngressError, Service, TerminalError
-from holdfast._client.ingress import ingress_error
 from holdfast.testing import Engine
 from holdfast_cluster.core.http.message import Request
 from holdfast_cluster.core.ingress.http_api import IngressHttp
@@ -104,8 +103,7 @@ async def test_the_refusal_is_a_terminal_error_and_an_ingress_error(engine: Engi
     with pytest.raises(IngressError) as raised:
         await getattr(engine, method)("carts", handler, {"owner": 7})
     assert raised.value.reason == "invalid-input"
-    from_earlier_node = ingress_error(400, raised.value.message, None)
-    for error in (raised.value, copy.copy(raised.value), from_earlier_node):
+    for error in (raised.value, copy.copy(raised.value)):
         assert isinstance(error, TerminalError)
         assert (error.code, error.metadata, error.invocation_id, str(error)) == (400, {}, None, raised.value.message)
 

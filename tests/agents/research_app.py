@@ -14,6 +14,7 @@ from holdfast import Context, Service, last_progress, record_progress, serve
 from holdfast.agents.langgraph import durable
 
 DIRECTORY = Path(os.environ["RESEARCH_DIRECTORY"])
+MIB = 1024 * 1024
 
 
 class Research(TypedDict):
@@ -24,7 +25,10 @@ class Research(TypedDict):
 
 
 def page_of(number, action):
-    return random.Random(number).randbytes(action // 2).hex() if isinstance(action, int) else ""
+    if not isinstance(action, int):
+        return ""
+    drawn = random.Random(number).randbytes(action // 2).hex()
+    return drawn if action >= MIB else (drawn[:100] * action)[:action]  # Checked-in recordings hold the smaller ones.
 
 
 async def work(state):
@@ -68,5 +72,7 @@ async def run(ctx: Context, order: dict) -> list[str]:
     return (await lead.ainvoke(order | {"pages": []}))["pages"]
 
 
+SERVICES = [service]
+
 if __name__ == "__main__":
-    serve([service])
+    serve(SERVICES)

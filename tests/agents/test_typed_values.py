@@ -3,10 +3,6 @@
 import asyncio
 import itertools
 import json
-import os
-import subprocess
-import sys
-from base64 import b64decode
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
@@ -27,15 +23,12 @@ from holdfast.agents import openai_agents as openai_adapter
 from holdfast.agents import pydantic_ai as pydantic_adapter
 from holdfast.agents.scripted import Reply, ScriptedModel
 from holdfast.replaying import replay
-from holdfast_proto import admin_pb2
 from holdfast_proto.protocol_pb2 import IssuedAt
 from tests.agents.differential.typed import PROGRAMS, Order
 from tests.agents.differential.typed_runs import run_durably, service_of, serving
-from tests.agents.offline import OFFLINE
 from tests.agents.providers.clients import access_to, openai_client
 from tests.agents.runs import complete
-from tests.repository.sources import ROOT
-from tests.system.harness.releases import FIFTH, FOURTH, code_of
+from tests.stored_data.journals import journals_of
 
 T = TypeVar("T")
 each_framework = pytest.mark.parametrize("framework", ["pydantic_ai", "openai_agents"])
@@ -50,17 +43,12 @@ async def test_values_effects_and_requests_are_those_of_the_agent_without_the_ad
     assert (await run_durably(name, replay="always"))[0] == expected
 
 
-@pytest.mark.slow(20)
-@pytest.mark.parametrize("release", [FOURTH, FIFTH])
-@pytest.mark.sampled(2)
-async def test_the_runs_that_an_earlier_release_began_replay(tmp_path, release):
-    environment = os.environ | OFFLINE | {"PYTHONPATH": os.pathsep.join(code_of(release, tmp_path))}
-    command = [sys.executable, "-m", "tests.agents.differential.typed_runs"]
-    done = await asyncio.to_thread(subprocess.run, command, cwd=ROOT, env=environment, capture_output=True, timeout=900)
-    assert done.returncode == 0, done.stderr.decode()
-    for name, content in json.loads(done.stdout).items():
-        recording = admin_pb2.InvocationDetail.FromString(b64decode(content))
-        assert release == FIFTH or "validation" not in [entry.name for entry in recording.journal]
+@pytest.mark.parametrize("version", ["0.4.0", "0.5.0", "0.10.0"])
+async def test_the_runs_that_an_earlier_release_began_replay(version):
+    journals = journals_of(f"typed-{version}")
+    steps = {entry.name for recording in journals.values() for entry in recording.journal}
+    assert ("model" in steps, "validation" in steps) == (True, version != "0.4.0")
+    for name, recording in journals.items():
         async with serving(name, is_durable=True) as (run, _):
             replayed = await asyncio.to_thread(replay, [service_of(run)], recording)
         assert replayed.end == "ended", (name, replayed.message)

@@ -1,9 +1,14 @@
-"""Records the journals of chats, and replays them. As a script, it does both on an earlier release's code."""
+"""Records the journals of chats in a directory, or replays them, with the code of any release from 0.6.0 on::
+
+python -m tests.agents.differential.chat_journals [--check] DIRECTORY
+"""
 
 import asyncio
 import sys
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from holdfast import Context, Service, TerminalError
 from holdfast.replaying import replay
@@ -43,34 +48,47 @@ def service_of(program):
     return service
 
 
-async def record(chat, folder):
+@asynccontextmanager
+async def staged_apart(chat):
+    with TemporaryDirectory() as folder:
+        async with staged(chat, Path(folder, "stage"), is_durable=True) as provided:
+            yield provided
+
+
+async def record(chat, directory):
     async def start(prompt):
         handles.append(handle := await engine.send_by_name("agent", "ask", prompt))
         return asyncio.ensure_future(handle.result()), lambda: engine.cancel(handle.id)
 
     handles = []
     async with (
-        staged(chat, folder, is_durable=True) as (stage, program),
+        staged_apart(chat) as (stage, program),
         Engine([service_of(program)], replay="never", timeout=SECONDS_MAX) as engine,
     ):
         await stage.play(program, start)
         for number, handle in enumerate(handles):
-            (folder / f"{number}.journal").write_bytes(recording_of(engine, handle.id).SerializeToString())
+            (directory / f"{chat} {number}.journal").write_bytes(recording_of(engine, handle.id).SerializeToString())
 
 
-async def check(chat, folder):
-    async with staged(chat, folder / "replay", is_durable=True) as (_, program):
+async def record_all(directory):
+    for chat in CHATS:
+        await record(chat, directory)
+
+
+async def check(chat, journals):
+    """``journals`` are by the names of their files, without the suffix."""
+    async with staged_apart(chat) as (_, program):
         for number, end in enumerate(chat.ends):
-            recording = admin_pb2.InvocationDetail.FromString((folder / f"{number}.journal").read_bytes())
-            replayed = await asyncio.to_thread(replay, [service_of(program)], recording)
+            replayed = await asyncio.to_thread(replay, [service_of(program)], journals[f"{chat} {number}"])
             assert replayed.end == "ended", (str(chat), end, replayed.message)
 
 
-async def main(folder):
+async def check_all(directory):
+    files = await asyncio.to_thread(sorted, directory.glob("*.journal"))
+    journals = {file.stem: admin_pb2.InvocationDetail.FromString(file.read_bytes()) for file in files}
     for chat in CHATS:
-        await check(chat, folder / f"new {chat}")
-        await record(chat, folder / f"old {chat}")
+        await check(chat, journals)
 
 
 if __name__ == "__main__":
-    asyncio.run(main(Path(sys.argv[1])))
+    asyncio.run((check_all if "--check" in sys.argv else record_all)(Path(sys.argv[-1])))

@@ -1,13 +1,12 @@
-"""Runs a program with and without an adapter. As a script, it prints journals, which may be an earlier release's."""
+"""Runs a program with and without an adapter. As a script, it writes the agents' journals into a directory."""
 
 import asyncio
 import importlib
-import json
 import sys
-from base64 import b64encode
 from collections import Counter
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from openai import AsyncOpenAI
 
@@ -16,10 +15,12 @@ from holdfast.agents import AgentItem, ApprovalPending
 from holdfast.agents.scripted import ScriptedModel
 from holdfast.testing import Engine
 from holdfast_proto import admin_pb2
-from tests.agents.differential.programs import Books, World, comparable, decide, script_of
+from tests.agents.differential.programs import EVERYTHING, Books, World, comparable, decide, script_of
 from tests.agents.journals import journal
 
 FRAMEWORKS = ("pydantic_ai", "openai_agents", "langgraph")
+RECORDED_OPTIONS = {"langgraph": {"delegates_in_step": True}}
+"""The options of the agents whose journals are checked in."""
 
 
 @dataclass
@@ -87,13 +88,11 @@ def recording_of(engine, invocation_id):
     return admin_pb2.InvocationDetail(invocation=invocation, journal=journal(engine, invocation_id))
 
 
-async def main(program, options):
-    recordings = {}
+async def main(directory):
     for framework in FRAMEWORKS:
-        _, recording = await run_durably(framework, program, **options.get(framework, {}))
-        recordings[framework] = b64encode(recording.SerializeToString()).decode()
-    print(json.dumps(recordings))
+        _, recording = await run_durably(framework, EVERYTHING, **RECORDED_OPTIONS.get(framework, {}))
+        (directory / f"{framework}.journal").write_bytes(recording.SerializeToString())
 
 
 if __name__ == "__main__":
-    asyncio.run(main(*json.loads(sys.argv[1])))
+    asyncio.run(main(Path(sys.argv[1])))

@@ -1,11 +1,11 @@
-"""Runs the typed programs. As a script, it prints their journals, which may be an earlier release's."""
+"""Runs the typed programs. As a script, it writes their journals into a directory."""
 
 import asyncio
 import importlib
-import json
 import sqlite3
-from base64 import b64encode
+import sys
 from contextlib import asynccontextmanager, closing
+from pathlib import Path
 
 from openai import AsyncOpenAI
 
@@ -53,10 +53,11 @@ async def run_durably(name, **options):
         return observed(), recording_of(engine, handle.id)
 
 
-async def main():
-    recordings = {name: (await run_durably(name, replay="never"))[1] for name in PROGRAMS}
-    print(json.dumps({name: b64encode(each.SerializeToString()).decode() for name, each in recordings.items()}))
+async def main(directory):
+    for name in PROGRAMS:
+        _, recording = await run_durably(name, replay="never")
+        (directory / f"{name}.journal").write_bytes(recording.SerializeToString())
 
 
 if __name__ == "__main__":
-    asyncio.run(main())
+    asyncio.run(main(Path(sys.argv[1])))

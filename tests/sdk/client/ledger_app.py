@@ -46,11 +46,6 @@ async def book(ctx: ObjectContext, name: str) -> str:
     return name
 
 
-@accounts.handler
-async def payees(ctx: ObjectContext, amounts: dict[str, int]) -> list[str]:
-    return list(amounts)
-
-
 @orders.main
 async def place(ctx: WorkflowContext, name: str, fails: bool = False) -> str:
     await ctx.run(note, name)

@@ -14,20 +14,17 @@ import grpc
 import pytest
 
 from holdfast import Client, IngressError, TerminalError, Unavailable
-from holdfast._client import ingress, submission
-from holdfast._values.order import sorting_dicts
+from holdfast._client import submission
 from holdfast_cluster.core.ingress.identity import identity_of
 from holdfast_partition_processor.model.command import HandlerType, Target
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto.ingress_pb2_grpc import IngressStub
 from holdfast_proto.names.identifiers import decode_invocation_id
 from holdfast_proto.names.namespaces import qualify
-from tests.sdk.client.ledger_app import book, job, limited, payees, place
+from tests.sdk.client.ledger_app import book, job, limited, place
 from tests.sdk.client.relay import Relay, Route, relaying
 from tests.shared_nodes import shared
-from tests.system.harness.releases import FOURTH, environment_of
 from tests.system.harness.site import Site, create
-from tests.waiting import until
 
 APP = "tests.sdk.client.ledger_app"
 Start = Callable[..., Awaitable[Any]]
@@ -41,9 +38,8 @@ def ledger(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @contextmanager
-def serving(directory: Path, ledger: Path, **environment: str) -> Iterator[Site]:
+def serving(directory: Path, ledger: Path) -> Iterator[Site]:
     with create(directory) as site:
-        site.node.environment = environment
         site.start_node()
         site.start_endpoint(APP, LEDGER=str(ledger))
         yield site
@@ -51,16 +47,8 @@ def serving(directory: Path, ledger: Path, **environment: str) -> Iterator[Site]
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory, ledger: Path) -> Iterator[Site]:
-    with serving(tmp_path_factory.mktemp("new"), ledger) as site:
+    with serving(tmp_path_factory.mktemp("site"), ledger) as site:
         yield shared(site, site.address)
-
-
-@pytest.fixture(scope="module")
-def old(tmp_path_factory: pytest.TempPathFactory, ledger: Path) -> Iterator[str]:
-    """The address of a node that knows no identities, and writes to the same ledger."""
-    directory = tmp_path_factory.mktemp("old")
-    with serving(directory, ledger, **environment_of(FOURTH, directory)) as site:
-        yield f"127.0.0.1:{site.port + 1}"
 
 
 @pytest.fixture
@@ -236,59 +224,3 @@ def test_a_malformed_identity_is_refused(address: str, service: str, token: byte
     request = pb.InvokeRequest(target=pb.Target(service=service, handler="chatty"), body=b"0", identity=identity)
     with grpc.insecure_channel(address) as channel, pytest.raises(grpc.RpcError, match="an identity"):
         IngressStub(channel).Invoke(request)
-
-
-@pytest.mark.needs("git history")
-class TestWithAnEarlierRelease:
-    async def test_its_nodes_serve_calls_and_refuse_bad_ones(
-        self, start: Start, relay: Relay, old: str, ledger: Path, unique: str
-    ) -> None:
-        relay.default = old
-        assert await start(place[unique], f"{unique}-run") == f"{unique}-run"
-        assert runs(ledger, f"{unique}-run") == 1
-        with pytest.raises(IngressError) as error:
-            await start(place[""], unique)
-        assert error.value.code == 400
-
-    async def test_what_one_of_its_nodes_has_started_is_not_repeated(
-        self, start: Start, relay: Relay, old: str, ledger: Path, unique: str
-    ) -> None:
-        relay.routes += [Route(old), Route(old, True, finished)]  # The first attempt is refused for its identity.
-        with pytest.raises(Unavailable, match="may have been started"):
-            await start(job, unique)
-        await until(lambda: runs(ledger, unique))
-        assert runs(ledger, unique) == 1
-
-    async def test_a_repetition_passes_over_its_nodes(
-        self, start: Start, relay: Relay, old: str, ledger: Path, unique: str
-    ) -> None:
-        relay.routes += [Route(relay.default, True), Route(old), Route(old)]
-        assert await start(job, unique) == unique
-        assert runs(ledger, unique) == 1
-
-    async def test_a_repetition_fails_if_only_its_nodes_are_left(
-        self, start: Start, relay: Relay, old: str, ledger: Path, unique: str, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        monkeypatch.setattr(ingress, "RETRY_SECONDS_MAX", 1.0)
-        relay.routes.append(Route(None))
-        relay.default = old
-        with pytest.raises(Unavailable, match="may have been started"):
-            await start(job, unique)
-        assert runs(ledger, unique) == 0
-
-    async def test_a_call_with_a_key_is_still_repeated_there(
-        self, client: Client, relay: Relay, old: str, ledger: Path, unique: str
-    ) -> None:
-        relay.default = old
-        relay.routes += [Route(old), Route(old, True)]
-        assert await client.call(book[unique], unique, idempotency_key=unique) == unique
-        assert runs(ledger, unique) == 1
-
-    async def test_a_key_that_an_earlier_client_has_used_matches_there(self, old: str, unique: str) -> None:
-        async with Client(old) as client:
-            keyed = client.options(idempotency_key=unique)
-            with sorting_dicts():
-                await keyed.call(payees[unique], {"zoe": 1, "al": 2})
-            assert await keyed.call(payees[unique], {"zoe": 1, "al": 2}) == ["al", "zoe"]
-            with pytest.raises(IngressError, match="another body"):
-                await keyed.call(payees[unique], {"zoe": 2, "al": 1})

@@ -1,6 +1,6 @@
 """Records the journals of random programs with sagas and repeated cancellations, for another release to replay::
 
-python -m tests.sdk.differential.recording COUNT DIRECTORY
+python -m tests.sdk.differential.recording DIRECTORY
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ class WithSagas(Interpreter):
             return await asyncio.gather(self._world.step(name, fails=False), *map(self._start, parts))
 
 
-COUNT_MAX = 1_000
-SERVICE: Service = service_for([Trace(int) for _ in range(COUNT_MAX)], {}, WithSagas)
+COUNT = 100
+SERVICE: Service = service_for([Trace(int) for _ in range(COUNT)], {}, WithSagas)
 
 
 def draw(seed: int) -> Case:
@@ -40,9 +40,9 @@ def draw(seed: int) -> Case:
     return case
 
 
-async def record(count: int, directory: Path) -> None:
+async def record(directory: Path) -> None:
     async with Engine([SERVICE], replay="never") as engine:
-        for seed, id in enumerate(await play(engine, SERVICE, [draw(seed) for seed in range(count)])):
+        for seed, id in enumerate(await play(engine, SERVICE, [draw(seed) for seed in range(COUNT)])):
             storage = engine._driver.node.storage
             row = storage.get(t.INVOCATIONS, b"", t.sortable_id(identifiers.decode_invocation_id(id)))
             detail = invocation_detail(storage, 0, row, admin_pb2.GetInvocationRequest(whole=True))
@@ -51,4 +51,4 @@ async def record(count: int, directory: Path) -> None:
 
 if __name__ == "__main__":
     logging.disable(logging.ERROR)
-    asyncio.run(record(int(sys.argv[1]), Path(sys.argv[2])))
+    asyncio.run(record(Path(sys.argv[1])))

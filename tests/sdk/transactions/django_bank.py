@@ -3,6 +3,7 @@
 import asyncio
 import sys
 from contextlib import suppress
+from datetime import UTC, datetime
 from uuid import uuid4
 
 import django
@@ -124,7 +125,7 @@ def add_bonus(pk: int) -> int:
     return Account.objects.filter(pk=pk).update(balance=models.F("balance") + 10)
 
 
-def pay(count: int) -> str:
+def pay(count: int, day: int) -> str:
     """Each engine has the same id, so that a later one stands for a cluster that was restored to before the work."""
     _driver.secrets.randbits = lambda bits: 7
     bank = Service("bank")
@@ -139,25 +140,26 @@ def pay(count: int) -> str:
         await ctx.run(add_bonus, 1)
         await ctx.run(loop)
 
-    with SyncEngine([bank]) as engine:
+    with SyncEngine([bank], start=datetime(2026, 5, day, tzinfo=UTC)) as engine:
         run = engine.send(monthly, idempotency_key="May")
         engine.advance("1m")
         return run.status().status
 
 
 def first_half() -> None:
+    """Print the database as SQL. `tests.stored_data.journals` runs this on release 0.5.0."""
     create_accounts()
-    assert (pay(2), balances()) == ("succeeded", [21, 11, 0, 0])
-    print(holdfast.__file__)
+    assert (pay(2, day=1), balances()) == ("succeeded", [21, 11, 0, 0])
+    print(*connection.connection.iterdump(), sep="\n")
 
 
 def second_half() -> None:
     global add_bonus
-    assert (pay(3), balances()) == ("succeeded", [21, 11, 11, 0])
+    assert (pay(3, day=2), balances()) == ("succeeded", [21, 11, 11, 0])
     add_bonus = transaction_step(identity=lambda pk: pk)(add_bonus.__wrapped__)
-    assert (pay(4), balances()) == ("succeeded", [21, 11, 11, 11])
-    add_identity()  # The previous release has not recorded which accounts it has credited.
-    assert (pay(4), balances()) == ("paused", [21, 11, 11, 11])
+    assert (pay(4, day=3), balances()) == ("succeeded", [21, 11, 11, 11])
+    add_identity()  # Release 0.5.0 has not recorded which accounts it has credited.
+    assert (pay(4, day=4), balances()) == ("paused", [21, 11, 11, 11])
 
 
 def deposit(account: Account, cents: int, mistake: str):

@@ -5,8 +5,7 @@ from __future__ import annotations
 import sqlite3
 import subprocess
 import sys
-from contextlib import asynccontextmanager, suppress
-from os import environ
+from contextlib import asynccontextmanager, closing, suppress
 from types import SimpleNamespace
 from uuid import uuid4
 
@@ -20,7 +19,7 @@ from holdfast._transactions.arguments import describe_argument
 from holdfast.testing import Engine
 from tests.sdk.transactions.shops import ON_POSTGRES, TAKE, Db, service_of
 from tests.sdk.transactions.test_fences import execution, in_a_step, outcome
-from tests.system.harness.releases import FIFTH, environment_of
+from tests.stored_data.sdk_releases import SDK_RECORDINGS
 
 
 class Base(DeclarativeBase): ...
@@ -282,11 +281,10 @@ def test_rows_are_told_apart_in_every_form():
     )  # As stored.
 
 
-def run_bank(*arguments, **environment):
+def run_bank(*arguments):
     command = [sys.executable, "-m", "tests.sdk.transactions.django_bank", *map(str, arguments)]
-    done = subprocess.run(command, env=environ | environment, capture_output=True, text=True, timeout=300)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, done.stderr[-4_000:]
-    return done.stdout.strip()
 
 
 @pytest.mark.slow
@@ -300,9 +298,9 @@ def test_a_django_task_pauses_and_then_pays_each_account_once(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.needs("git history")
-def test_the_rows_of_the_previous_release_are_found(tmp_path):
-    assert FIFTH in run_bank(tmp_path / "bank.db", "first_half", **environment_of(FIFTH, tmp_path))
+def test_the_rows_of_release_0_5_are_found(tmp_path):
+    with closing(sqlite3.connect(tmp_path / "bank.db")) as database:
+        database.executescript((SDK_RECORDINGS / "bank-0.5.0.sql").read_text())
     run_bank(tmp_path / "bank.db", "second_half")
 
 

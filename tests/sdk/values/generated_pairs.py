@@ -1,5 +1,5 @@
 """Sends generated pairs of annotation and value through a step, an argument, a result and state, and prints as JSON
-what arrives. It uses only the public API, so that every release can run it: ``python -m MODULE SEED COUNT``.
+what arrives. It uses only the public API, so that the previous release can run it: ``python -m MODULE SEED COUNT``.
 """
 
 import asyncio
@@ -145,10 +145,10 @@ def draw_class(draw, kind, member):
 
 
 def shape(value, ignored_key=None):
-    """Return a text in which equal values differ if their types do. Release 0.4 sorted dicts, so order is ignored."""
+    """Return a text in which equal values differ if their types do."""
     inner = partial(shape, ignored_key=ignored_key)
     if isinstance(value, dict):
-        parts = sorted(f"{shape(key)}: {inner(member)}" for key, member in value.items() if key != ignored_key)
+        parts = [f"{shape(key)}: {inner(member)}" for key, member in value.items() if key != ignored_key]
     elif isinstance(value, list | tuple | deque | set | frozenset):
         parts = map(inner, value)
     elif isinstance(value, pydantic.BaseModel):

@@ -1,6 +1,6 @@
-"""Serves a graph that refunds and then asks, with its threads in the SQLite file that THREADS names."""
+"""A graph that refunds and then asks, with its threads in the SQLite file ``threads.db``."""
 
-import os
+import sqlite3
 
 from langchain_core.messages import AIMessage
 from langgraph.checkpoint.sqlite import SqliteSaver
@@ -8,7 +8,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, tools_condition
 from langgraph.types import interrupt
 
-from holdfast import Context, Service, serve
+from holdfast import Context, Service
 from holdfast.agents.langgraph import durable
 
 service = Service("desk")
@@ -35,9 +35,7 @@ async def say(ctx: Context, thread: str, text: str) -> list[str]:
     return [str(each.text) for each in state["messages"] if each.text]
 
 
-if __name__ == "__main__":
-    graph = StateGraph(MessagesState).add_node(model).add_node("tools", ToolNode([refund, close]))
-    graph.add_edge(START, "model").add_conditional_edges("model", tools_condition).add_edge("tools", "model")
-    with SqliteSaver.from_conn_string(os.environ["THREADS"]) as saver:
-        agent = durable(graph.compile(saver))
-        serve([service])
+graph = StateGraph(MessagesState).add_node(model).add_node("tools", ToolNode([refund, close]))
+graph.add_edge(START, "model").add_conditional_edges("model", tools_condition).add_edge("tools", "model")
+agent = durable(graph.compile(SqliteSaver(sqlite3.connect("threads.db", check_same_thread=False))))
+SERVICES = [service]

@@ -1,6 +1,5 @@
-"""Serves graphs that ask halfway, for the test in which one release begins their runs and another finishes them."""
+"""Graphs that ask halfway, and write their effects into the file ``graphs``."""
 
-import os
 from collections import defaultdict
 from pathlib import Path
 from typing import Any
@@ -9,7 +8,7 @@ from langgraph.graph import MessagesState
 from langgraph.types import interrupt
 from pydantic import BaseModel
 
-from holdfast import Context, Service, serve
+from holdfast import Context, Service
 from holdfast.agents.langgraph import durable
 from tests.agents.differential.graphs import SPLIT, WHOLE, calling, line, tools_of
 
@@ -21,7 +20,7 @@ class Ledger:
         self.run = run
 
     def append(self, effect):
-        with Path(os.environ["LEDGER"]).open("a") as ledger:
+        with Path("graphs").open("a") as ledger:
             ledger.write(f"{self.run}: {effect}\n")
 
 
@@ -63,5 +62,4 @@ async def run(ctx: Context, name: str) -> None:
     await AGENTS[name].ainvoke({"log": []} if name == "values" else {"messages": []})
 
 
-if __name__ == "__main__":
-    serve([service])
+SERVICES = [service]

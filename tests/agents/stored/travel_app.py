@@ -1,8 +1,8 @@
-"""Serves a conversation and a plain run for the travel agent of each framework, on this SDK or the previous one."""
+"""A conversation and a plain run for the travel agent of each framework."""
 
 from importlib import import_module
 
-from holdfast import Context, Service, serve
+from holdfast import Context, Service
 from holdfast.agents import Conversation
 from tests.agents.travel.app import FRAMEWORKS
 
@@ -15,5 +15,4 @@ async def ask(ctx: Context, framework: str, prompt: str) -> str:
     return await MODULES[framework].answer(prompt)
 
 
-if __name__ == "__main__":
-    serve([runs, *(Conversation(name, module.assistant) for name, module in MODULES.items())])
+SERVICES = [runs, *(Conversation(name, module.assistant) for name, module in MODULES.items())]

@@ -1,4 +1,4 @@
-"""Serves agents that use `mcp_shop`. It runs on release 0.6.0 too."""
+"""Agents that use `mcp_shop`, whose files are in the folder ``shop``."""
 
 import os
 from pathlib import Path
@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import agents
 import pydantic_ai
 
-from holdfast import Context, Service, serve
+from holdfast import Context, Service
 from holdfast.agents.openai_agents import durable as durable_openai
 from holdfast.agents.pydantic_ai import durable as durable_pydantic
 from tests.agents.providers.clients import model_of
@@ -27,12 +27,12 @@ async def buy(ctx: Context, framework: str) -> None:
 
 def build_buyers(shop, provider):
     tools = [agents.function_tool(confirm, needs_approval=True)]
-    first = agents.Agent("buyer", model=model_of("openai_agents", provider), tools=tools, mcp_servers=[shop.server()])
+    server = shop.server(name="shop")  # The default name holds the interpreter's path, and journals store it.
+    first = agents.Agent("buyer", model=model_of("openai_agents", provider), tools=tools, mcp_servers=[server])
     tools = [pydantic_ai.Tool(confirm, requires_approval=True)]
     second = pydantic_ai.Agent(model_of("pydantic_ai", provider), tools=tools, toolsets=[shop.toolset()])
     return {"openai_agents": durable_openai(first), "pydantic_ai": durable_pydantic(second)}
 
 
-if __name__ == "__main__":
-    buyers = build_buyers(StdioShop(Path(os.environ["SHOP"])), SimpleNamespace(api="chat", url=os.environ["PROVIDER"]))
-    serve([service])
+buyers = build_buyers(StdioShop(Path("shop")), SimpleNamespace(api="chat", url=os.environ["PROVIDER"]))
+SERVICES = [service]

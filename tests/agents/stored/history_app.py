@@ -1,4 +1,4 @@
-"""Serves a graph with a thread and a conversation that summarises, for the test of an upgrade and its rollback."""
+"""A graph that forgets all but its last message, with a thread and in a conversation."""
 
 from contextlib import suppress
 
@@ -7,7 +7,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
 
-from holdfast import Context, Service, TerminalError, serve
+from holdfast import Context, Service, TerminalError
 from holdfast.agents import Conversation
 from holdfast.agents.langgraph import durable
 
@@ -34,7 +34,7 @@ class State(MessagesState):
 
 builder = StateGraph(State).add_sequence([count, forget, answer]).add_edge(START, "count")
 agent = durable(builder.compile(checkpointer=InMemorySaver()))
-service = Service("graphs")
+service = Service("history")
 
 
 @service.handler
@@ -45,5 +45,4 @@ async def run(ctx: Context) -> str:
     return str((await agent.ainvoke({"messages": [HumanMessage("ask")]}, thread))["messages"][-1].text)
 
 
-if __name__ == "__main__":
-    serve([service, Conversation("chat", agent)])
+SERVICES = [service, Conversation("chat", agent)]

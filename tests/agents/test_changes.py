@@ -218,7 +218,7 @@ async def test_parallel_steps_record_only_the_keys_that_each_has_moved():
     assert sorted(decode(record)[1][2] for record in journal if b"move" in record) == [["a"], ["b"]]
 
 
-async def test_a_run_of_an_earlier_release_records_no_order_because_that_release_could_not_read_it(monkeypatch):
+async def test_a_run_under_earlier_rules_records_no_order(monkeypatch):
     monkeypatch.setattr(_working_copy, "began_on_earlier_sdk", lambda _: True)
     await step(Shared(OrderedDict(a=1, b=2), ()), lambda recent: recent.move_to_end("a"), journal := [])
     assert journal == [b"[]"]

@@ -209,7 +209,7 @@ def test_recorded_data_does_not_run_the_validators_of_a_class_without_serialiser
         Document(id="a"),
     ],
 )
-def test_under_earlier_rules_nothing_is_written_that_release_0_6_could_not_read(value, monkeypatch):
+def test_a_run_under_earlier_rules_refuses_the_values_that_it_always_has(value, monkeypatch):
     assert decode(encode(value)) == value
     monkeypatch.setattr("holdfast.agents._recording.values.began_on_earlier_sdk", lambda rules: rules > 4)
     with pytest.raises(InvalidValue, match="can't be recorded"):

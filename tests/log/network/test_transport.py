@@ -450,10 +450,10 @@ async def test_a_refused_process_stays_out_until_its_node_restarts(
 ) -> None:
     m, at_m = await real_net.node("m")
     m.format = 1
-    old, _ = await real_net.node(old_name)
+    old, at_old = await real_net.node(old_name)
     await until(connected((at_m, 1)))
     m.refuse_process(first := m.peers[old_name])
-    await asyncio.sleep(3 * OPTIONS.redial_seconds_max)
+    await until(lambda: len(at_old.hellos) > 2 or outdated_release(old_name) in old.dial_failures(), 20)
     assert (m.outdated, m.peers, len(at_m.hellos)) == ({old_name: outdated_release(old_name)}, {}, 1)
     logged = [each for each in caplog.messages if "runs a release" in each and not each.startswith("node m at ")]
     assert logged == [outdated_release(old_name)]

@@ -81,10 +81,10 @@ class Round:
 
     def status(self, name: str) -> int:
         """Wait for an invocation to end, and return the HTTP status of its outcome."""
-        return self._request("GET", f"/restate/invocation/{self.ids[name]}/attach")[0]
+        return self._attach(name)[0]
 
     def result(self, name: str) -> Any:
-        status, content = self._request("GET", f"/restate/invocation/{self.ids[name]}/attach")
+        status, content = self._attach(name)
         assert status == 200, (self.name, name, status, content)
         return json.loads(content or "null")
 
@@ -97,6 +97,12 @@ class Round:
 
     def sql(self, query: str) -> list[dict[str, Any]]:
         return json.loads(self.holdfast("sql", query, "--json"))["rows"]
+
+    def _attach(self, name: str) -> tuple[int, str]:
+        try:
+            return self._request("GET", f"/restate/invocation/{self.ids[name]}/attach")
+        except TimeoutError:
+            raise AssertionError(self.holdfast("invocations", "why", self.ids[name])) from None
 
     def _request(self, method: str, path: str, body: object = None, key: str = "") -> tuple[int, str]:
         headers = {

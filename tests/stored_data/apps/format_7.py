@@ -90,6 +90,8 @@ def begin(work: Round) -> None:
 
 
 def finish(work: Round) -> None:
+    # The grant of this hour is lost if it comes before the worker has connected.
+    work.holdfast("limits", "set", f"press-{work.name}", "--rate", "10/s")
     results = [work.result(name) for name in ("scratch", "placeholder", "press", "task", "delayed-task")]
     assert results == ["Decimal('1.50')", [7, "raises"], None, "Decimal('1.50')", "Decimal('2.50')"]
     work.expect("tries-scratch", "tries-placeholder", "presses", "tries-task", "tries-task")

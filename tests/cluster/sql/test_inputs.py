@@ -155,7 +155,8 @@ def test_the_inputs_that_may_hide_a_match_are_counted(real: RealNode, key: str):
     real.done("invocations", "kill", *ids)
     assert [causes[each] for each in ids] == ["length", "codec", "binary", "binary"]
     assert [each["id"] for each in listed.json["invocations"]] == [ids[-1]]
-    assert all(each in listed.err for each in ("longer than 4 KiB", "encoded by a codec", "binary"))
+    assert all(each in listed.json["warnings"][0] for each in ("longer than 4 KiB", "encoded by a codec", "binary"))
+    assert listed.json["not_searched"].keys() >= {"length", "codec", "binary"}
 
 
 @pytest.mark.parametrize("text", ["", "x" * 201], ids=["empty", "long"])

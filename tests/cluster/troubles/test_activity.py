@@ -36,7 +36,7 @@ from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.sessions.session import Limits
 from holdfast_proto.system.wall_clock import wall_clock_ms
 from tests.cluster.admin.conftest import service
-from tests.partition_processor.endpoints.test_worker_pool import connect
+from tests.partition_processor.endpoints.played_workers import connect
 
 NOW_MS = 10**12
 PLACE, REFUND = ("orders", "place"), ("orders", "refund")

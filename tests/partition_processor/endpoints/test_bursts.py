@@ -10,7 +10,7 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.journal.framing import MessageType, encode_frame
 from holdfast_proto.names.namespaces import qualify
 from holdfast_proto.sessions.session import Limits
-from tests.partition_processor.endpoints.test_worker_pool import connect
+from tests.partition_processor.endpoints.played_workers import connect
 
 OPEN = encode_frame(MessageType.OPEN, b"")
 

@@ -18,8 +18,8 @@ from holdfast_proto.sessions.session import Limits, OldPeer, Session
 from holdfast_proto.version import describe_old_release
 from tests.partition_processor.endpoints import http_bench as http
 from tests.partition_processor.endpoints.http_bench import bench as http_bench  # noqa: F401
+from tests.partition_processor.endpoints.played_workers import connect, opened, pool  # noqa: F401
 from tests.partition_processor.endpoints.test_discovery import manifest
-from tests.partition_processor.endpoints.test_worker_pool import connect, opened, pool  # noqa: F401
 from tests.partition_processor.invoker.conftest import INPUT
 from tests.partition_processor.invoker.fake_endpoint import HELLO, end, output
 from tests.waiting import until

@@ -12,7 +12,7 @@ from holdfast_proto.features.workers import HEARTBEAT_SECONDS
 from holdfast_proto.journal.framing import MessageType, encode_frame
 from holdfast_proto.sessions.session import MIB, Limits, Session
 from holdfast_proto.sessions.session_fragments import BURST_BYTES
-from tests.partition_processor.endpoints.test_worker_pool import connect, opened
+from tests.partition_processor.endpoints.played_workers import connect, opened
 from tests.programs.pairs.virtual_loop import on_virtual_time
 
 BYTES_PER_SECOND = 125_000

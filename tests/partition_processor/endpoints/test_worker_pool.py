@@ -5,39 +5,12 @@ import pytest
 from holdfast_partition_processor.endpoints.grpc import workers
 from holdfast_partition_processor.endpoints.grpc.sessions import EndpointSessions
 from holdfast_partition_processor.endpoints.grpc.workers import WorkerPool
-from holdfast_proto.sessions.session import PROTOCOL_VIOLATION, Limits, Session
+from holdfast_proto.sessions.session import PROTOCOL_VIOLATION, Limits
+from tests.partition_processor.endpoints import played_workers
+from tests.partition_processor.endpoints.played_workers import connect, opened
 from tests.waiting import until
 
-
-class User:
-    stream = failure = None
-    handler = ("jobs", "job")
-
-    def opened(self, stream):
-        self.stream = stream
-
-    def lost(self, code, message):
-        self.failure = code
-
-
-def connect(pool, name, limits=None):
-    """Return a session that has received its worker's hello, and the worker's end of it."""
-    session, app = pool.accept(name, "", lambda: None), Session(limits or Limits(), name)
-    session.receive(app.take())
-    return session, app
-
-
-def opened(pool):
-    user = User()
-    pool.open(user)
-    return user
-
-
-@pytest.fixture
-async def pool():
-    pool = WorkerPool("v1", "node-1", Limits())
-    yield pool
-    pool.close("the test is over")
+pool = played_workers.pool
 
 
 async def test_a_silent_worker_is_avoided_and_then_loses_its_session(pool, monkeypatch):

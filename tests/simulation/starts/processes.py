@@ -246,7 +246,7 @@ class Connection:
 
     def _dial(self, worker: Worker) -> None:
         call = SimpleNamespace(protocol=self._to_node)
-        session = worker._run_session(call)
+        session = worker._run_session(call, on_hello=lambda _: None)
         session.on_drain, session.wake, session.flush_now = lambda: None, self._to_node.wake, self._to_node.flush
         self._to_node.take, self._to_worker.receive = session.take, call.on_message
         self._to_worker.on_close = partial(call.on_end, Code.UNAVAILABLE, "the connection is lost")

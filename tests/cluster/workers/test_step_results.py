@@ -252,7 +252,7 @@ async def test_a_task_under_a_limit_gets_the_result_that_why_advises(shop):
             each for each in (await command(shop.node, "invocations", "why", shop.id)).split("`") if "set-" in each
         ]
         assert "result type" in await shop.refused("order", '"1"')
-        await command(shop.node, "invocations", *shlex.split(advised.replace("VALUE", "1")))
+        await command(shop.node, *shlex.split(advised.removeprefix("holdfast ").replace("VALUE", "1")))
         assert await shop.result() == 1
         await shop.start("completed")
         assert (await shop.result(), shop.ledger) == (2, {"order": 1})

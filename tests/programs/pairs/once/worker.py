@@ -121,7 +121,7 @@ class _PipedConnector(Connector):
         """Do nothing, because the rig registers the worker, and there is only one node."""
 
     def run_on(self, pipe: _Pipe) -> None:
-        session = self._run_session(pipe)
+        session = self._run_session(pipe, on_hello=lambda _: None)
         session.on_drain = lambda: None
         session.report_call_times()
         self._start()

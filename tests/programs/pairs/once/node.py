@@ -164,6 +164,7 @@ class WholeNode(InMemoryNode):
             fail=self._failed,
             files=mock.Mock(),
             fabric=None,
+            outdated_peers={},
             log=self._log,
             troubles=NodeTroubles(NAME),
         )

@@ -280,6 +280,7 @@ async def test_a_bulk_command_reports_its_job_as_it_reports_single_requests(live
     again = await live.cli("invocations", "kill", *orders, "--rate", "1000/s", "--json")
     assert (again.code, again.out) == (1, (await live.cli("invocations", "kill", *orders, "--json")).out)
     purged = (await live.cli("invocations", "purge", "--service", "orders", "--yes", "--json")).json
+    assert "includes 3 killed" in purged.pop("warnings")[0]
     assert (set(purged.pop("done")), purged) == (orders, {"appended": [], "failed": []})
     assert [job["action"] for job in (await live.ok("GET", "/jobs"))["jobs"]] == ["purge", "kill", "kill", "kill"]
 

@@ -9,7 +9,7 @@ PEER_VERSION_MIN = "0.10.0"
 """The oldest release whose nodes, workers and apps this one talks to. Stored data of every release still opens."""
 
 
-def describe_old_release(who: str, remedy: str = f"upgrade its `holdfast` package to {VERSION}") -> str:
+def describe_old_release(who: str, remedy: str = f"upgrade its SDK to {VERSION}") -> str:
     """Return the message that refuses a node, worker or app of a release before `PEER_VERSION_MIN`.
 
     `who` names it, as in "the worker w1". The default remedy suits a worker or an app.

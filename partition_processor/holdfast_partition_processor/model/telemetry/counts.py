@@ -52,7 +52,7 @@ class FailureCause(NamedTuple):
 
 
 def task_of(row: Invocation | None) -> str:
-    """Return the function if it is a Django task. `FailureCause` can't hold it: 0.7.0 decodes only three fields."""
+    """Return the function if it is a Django task."""
     return task_path(row.target.handler, row.idempotency_key, dict(row.attributes)) if row else ""
 
 

@@ -54,6 +54,13 @@ async def charge(ctx: Context, who: str) -> str:
     return reference
 
 
+@shop.handler(journal_retention=0)
+async def greet(ctx: Context, who: str) -> str:
+    """Its result outlives its journal, so it is read from a row of its own."""
+    await ctx.run(effect, who, "greets")
+    return f"hello {who}"
+
+
 @shop.handler
 async def buy(ctx: Context, who: str, number: int) -> list[str]:
     """A node that gave the callee another id would run it again, and so would charge again."""
@@ -153,6 +160,7 @@ async def close(ctx: WorkflowSharedContext) -> None:
 def begin(work: Round) -> None:
     who = work.name
     work.call("/shop/charge", who, key="paid")
+    work.call("/shop/greet", who, key="greet")
     for number in range(ORDERS):
         work.send(f"buy-{number}", "/shop/buy", {"who": who, "number": number})
     work.send("hour", "/shop/nap", {"who": who, "seconds": HOUR})
@@ -177,6 +185,7 @@ def finish(work: Round) -> None:
     who = work.name
     charges = work.references("charge")
     assert work.call("/shop/charge", who, key="paid") == charges[0]
+    assert work.call("/shop/greet", who, key="greet") == f"hello {who}"
 
     bought = [work.result(f"buy-{number}") for number in range(ORDERS)]
     assert {charged for charged, _ in bought} == set(charges[1 : 1 + ORDERS])

@@ -17,7 +17,8 @@ from tests.tiers import tier_of
 from tests.toolbox.inventory import ROOT, Inventory
 from tests.toolbox.table import TABLE
 
-FIRST_RELEASE = "bf1521d"
+PREVIOUS_RELEASE = "2d813e53a"
+"""The commit of version 0.10.0."""
 _INVENTORY = Inventory(TABLE)
 _running_test: pytest.Item | None = None
 
@@ -40,7 +41,7 @@ def tool(name: str) -> str:
 
 @cache
 def _has_history(git: str) -> bool:
-    command = [git, "cat-file", "-e", f"{FIRST_RELEASE}^{{commit}}"]
+    command = [git, "cat-file", "-e", f"{PREVIOUS_RELEASE}^{{commit}}"]
     return subprocess.run(command, cwd=ROOT, capture_output=True, check=False, timeout=60).returncode == 0
 
 

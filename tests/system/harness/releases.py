@@ -12,31 +12,10 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from benchmarks.harness.processes import ROOT, Process
-from tests.tools import FIRST_RELEASE, tool
+from tests.tools import PREVIOUS_RELEASE, tool
 
-FIRST = FIRST_RELEASE
-"""The release that writes format 1. It has no schedules, limits or traces."""
-SECOND = "f877f6e"
-"""The release that writes format 2. It has no workers, jobs or backups."""
-THIRD = "26d8b732"
-"""The release that writes format 3."""
-FOURTH = "61bdaa01"
-"""The release that writes format 4. Its SDK sorts dicts."""
-FIFTH = "cc24cdc6"
-"""The release that writes format 5, version 0.5.0."""
-SIXTH = "d6391448"
-"""The release that writes format 6, version 0.6.0."""
-SEVENTH = "b24fb76d"
-"""Version 0.7.0. It writes the same format as this code, so no test of a format upgrade starts from it."""
-EIGHTH = "21b1d345"
-"""Version 0.8.0, which also writes that format."""
-NINTH = "a6f5779f5"
-"""Version 0.9.0, likewise."""
-TENTH = "2d813e53a"
-"""Version 0.10.0, the last one that writes format 7."""
-PREVIOUS = TENTH
-"""The only release of an earlier format whose nodes can share a cluster with this one's."""
-RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH)
+PREVIOUS = PREVIOUS_RELEASE
+"""The only release whose nodes and apps work with this one's. `tests.stored_data` has the data of earlier ones."""
 PACKAGES = ("proto", "log", "partition_processor", "cluster", "sdk")
 EXTRACTED = ROOT / ".venv" / "releases"
 """All tests share these copies and their bytecode, because compiling a release takes longer than starting it."""
@@ -67,7 +46,7 @@ def _extract(commit: str, code: Path) -> None:
     with tarfile.open(fileobj=io.BytesIO(_git("archive", commit, *PACKAGES))) as files:
         files.extraction_filter = getattr(tarfile, "data_filter", None)  # Python has it from 3.11.4 on
         files.extractall(code)
-    # These releases read their version from the metadata of the distribution "holdfast", which is no longer installed.
+    # Early releases read their version from the metadata of the distribution "holdfast", which is no longer installed.
     metadata = code / PACKAGES[0] / "holdfast-0.1.0.dist-info" / "METADATA"
     metadata.parent.mkdir(exist_ok=True)
     metadata.write_text("Metadata-Version: 2.1\nName: holdfast\nVersion: 0.1.0\n")

@@ -151,7 +151,7 @@ def read_value(data: bytes, hint: Any, *, is_trusted: bool, supplement: bytes = 
             return None
         hint = reduce(lambda one, other: one | other, (each for each in get_args(hint) if each is not NoneType))
     if hint is str:
-        return data.decode() if is_trusted else decode(data, may_hold_nul=True)  # A step's own text returns unchanged.
+        return data.decode() if is_trusted else decode(data, may_hold_nul=True)
     if isinstance(hint, type) and library_name(hint) in (_ARROW, _PANDAS, _POLARS):
         return _read_table(data, library_name(hint), is_trusted, supplement)
     if data.startswith(CLASSES_MARK):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import re
 from codecs import BOM_UTF8
 from collections.abc import Callable
@@ -111,3 +112,18 @@ def test_an_identity_key_keeps_its_name(tmp_path: Path, form: Form) -> None:
     key, path = make_key(), tmp_path / "identity.pem"
     path.write_bytes(form(key))
     assert RequestIdentity(str(path)).public_key == run_cli("identity", str(path)).out.strip() == public_key(key, "")
+
+
+@pytest.mark.parametrize("form", USABLE.values(), ids=USABLE.keys())
+def test_authorities_may_come_from_a_pipe(tmp_path: Path, form: Form) -> None:
+    """As in ``HOLDFAST_CA=<(command)``."""
+    reading, writing = os.pipe()
+    with open(reading, "rb"):
+        with open(writing, "wb") as pipe:
+            pipe.write(form(Path(Authority(tmp_path).file).read_bytes()))
+        assert len(client_context(f"/dev/fd/{reading}").get_ca_certs()) == 1
+
+
+def test_a_final_nul_is_no_sign_of_utf_16(tmp_path: Path) -> None:
+    saved(lambda pem: pem + b"\0", ca := Authority(tmp_path).file)
+    assert len(client_context(ca).get_ca_certs()) == 1

@@ -250,6 +250,16 @@ def _unnamed(completion_id: int) -> Wait:
     return Wait(Cause.COMPLETION, f"completion {completion_id}")
 
 
+def awaited_limits(row: Invocation) -> list[str]:
+    """Return the names of the limits whose permits the invocation, its steps or its holds wait for."""
+    if row.status is Status.LIMITED:
+        return [awaited_limit(row)]
+    if row.status not in (Status.INVOKED, Status.SUSPENDED):
+        return []
+    steps = [step.name for step in row.steps if step.waits_since_ms]
+    return list(dict.fromkeys([*steps, *(hold.name for hold in row.holds if hold.is_waiting)]))
+
+
 def awaited_limit(row: Invocation) -> str:
     """Return the name of the limit that a LIMITED invocation waits for."""
     assert row.flow is not None, "a LIMITED invocation has limits"

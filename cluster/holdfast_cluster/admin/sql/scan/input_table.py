@@ -8,7 +8,6 @@ from __future__ import annotations
 import codecs
 import json
 import re
-from collections.abc import Iterator
 from itertools import islice
 from unicodedata import normalize
 
@@ -114,12 +113,6 @@ def _read(part: PartitionView, invocation: Invocation) -> InputText:
         return InputText(None, HiddenBy.BINARY)
 
 
-def _find(
-    part: PartitionView, lookup: Lookup, start: Position | None, columns: frozenset[str]
-) -> Iterator[tuple[Position, _Row]]:
-    return ((place, _Row(row)) for place, row in find_invocations(part, lookup, start, frozenset({"id"})))
-
-
 def _find_many(part: PartitionView, lookup: Lookup, start: Position | None, columns: frozenset[str]) -> Batches:
     found = find_invocations(part, lookup, start, frozenset({"id"}))
     while batch := list(islice(found, BATCH_ROWS)):
@@ -137,7 +130,7 @@ def _hidden_by(part: PartitionView, row: _Row) -> str | None:
 
 
 INPUTS = SqlTable(
-    _find,
+    None,
     {
         "id": lambda _, row: id_text(row.invocation.id),
         "target_service_name": lambda _, row: row.invocation.target.service,

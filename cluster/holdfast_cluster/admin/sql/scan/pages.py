@@ -135,6 +135,7 @@ def _matching_rows(part: PartitionView, scan: Scan) -> Batches:
     """Yield the rows that pass the filters. A filter on groupable columns is evaluated once per group."""
     source, needed = ROWS[scan.table], _needed(scan)
     if source.many is None:
+        assert source.find is not None, "each table has a way to find its rows"
         found: Batches = (
             (place, [item]) for place, item in source.find(part, lookup_of(scan.filters), scan.start, needed)
         )

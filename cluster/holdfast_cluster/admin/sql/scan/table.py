@@ -58,8 +58,9 @@ Counted = Iterator[tuple[Position | None, KindCounts]]
 class SqlTable(msgspec.Struct, frozen=True):
     """How one SQL table's rows are found and read."""
 
-    find: Callable[[PartitionView, Lookup, Position | None, frozenset[str]], Iterator[tuple[Position, Any]]]
-    """Yields rows in order from a position (inclusive). The last argument is the columns that will be read."""
+    find: Callable[[PartitionView, Lookup, Position | None, frozenset[str]], Iterator[tuple[Position, Any]]] | None
+    """Yields rows in order from a position (inclusive). The last argument is the columns that will be read. A table
+    with ``many`` does not need it."""
     read: Mapping[str, Read]
     many: Callable[[PartitionView, Lookup, Position | None, frozenset[str]], Batches] | None = None
     """Like ``find``, but unordered and in batches of hundreds, for tables that can have a million rows."""

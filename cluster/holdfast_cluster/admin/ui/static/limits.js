@@ -23,9 +23,7 @@ const concurrency = ({ at_once }, otherwise) => (at_once === 0 ? state("paused",
 
 /** Returns the path of the list of invocations that wait for a limit. */
 export function toQueue(name) {
-	const cause = `permit of the limit ${name}`;
-	// LIKE matches the list as JSON text, in which the closing quote ends the name.
-	return `invocations?where=${url(`waiting_for LIKE ${api.like(JSON.stringify(cause).slice(1))}`)}`;
+	return `invocations?where=${url(`id IN (SELECT id FROM limit_waits WHERE name = ${api.quote(name)})`)}`;
 }
 
 /** Names the oldest holders in the trouble of a stuck limit. */

@@ -20,8 +20,8 @@ from tests.cluster.real_node import RealNode
 _SCRIPT = str(Path(sys.executable).with_name("holdfast"))
 _CONTROL = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 _PROGRESS = re.compile(r"(?m)^.*\r(?!\n)")
-_VARYING = re.compile(r"\b(\d+m )?\d+(\.\d)? ?(ms|s|m)\b|\b(inv|job)_\w+")
-"""Ages, and ids, since a command that changes something needs new work for each run."""
+_VARYING = re.compile(r"\b(\d+m )?\d+(\.\d)? ?(ms|s|m)\b|\b(inv|job)_\w+|\bleader( +\d+)+")
+"""Ages, a partition's counters, and ids, since a command that changes something needs new work for each run."""
 _WORD = re.compile(r"\w+")
 
 

@@ -59,8 +59,10 @@ def test_a_cluster_under_load_goes_forward_back_and_forward_and_finishes(tmp_pat
     for leader in (0, 1):  # A leader of the previous release takes its own upgrade for finished.
         shop.ask("cluster", "transfer", "0", cluster.names[leader])
         eventually(lambda leader=leader: 0 in cluster.led_by(leader), "the node leads partition 0")
-        assert upgrade_status(cluster, "rolling")["older_nodes"] == ["node-2", "node-3"]
+        for asked in (0, 2):  # So does such a node that is asked.
+            assert upgrade_status(cluster, "rolling", asked)["older_nodes"] == ["node-2", "node-3"]
         assert all(name in refused_finish(cluster, 0) for name in ("node-2", "node-3"))
+    assert "node-2, node-3" in refused_finish(cluster, 2)
     roll(CURRENT, [1, 2])
     shop.deploy("v2", CURRENT)
     first = upgrade_status(cluster, "reversible")

@@ -9,9 +9,10 @@ import click
 from holdfast_cluster.admin.documents import document_of
 from holdfast_cluster.cli.common.connection import connect
 from holdfast_cluster.cli.common.dry_run import print_dry_run
+from holdfast_cluster.cli.common.failure import CommandFailed
 from holdfast_cluster.cli.common.options import client_options, dry_run_option, is_dry_run
 from holdfast_cluster.cli.common.output import advice, print_json, printable
-from holdfast_proto.version import PREVIOUS_VERSION
+from holdfast_proto.version import PREVIOUS_VERSION, VERSION
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2 as pb
@@ -42,6 +43,8 @@ def finish_upgrade(address: str, as_json: bool) -> None:
 
     with connect(address) as node:
         response = node.rpc(node.admin.FinishUpgrade, pb.FinishUpgradeRequest(dry_run=is_dry_run()))
+        if not response.changed and (upgrade := upgrade_of(node.cluster_status(with_releases=True))).older_nodes:
+            raise CommandFailed(upgrade.summary)
     if is_dry_run():
         effect = "finish the upgrade" if response.changed else "change nothing, because no upgrade is unfinished"
         print_dry_run(effect, as_json, changed=response.changed)
@@ -50,7 +53,25 @@ def finish_upgrade(address: str, as_json: bool) -> None:
     elif response.changed:
         click.echo(f"the upgrade is finished; release {PREVIOUS_VERSION} can no longer open the data")
     else:
-        click.echo("nothing to finish: the cluster already uses the newest data format of the node that was asked")
+        click.echo("the cluster already uses the data format of its nodes' release")
+
+
+def upgrade_of(status: pb.ClusterStatus) -> pb.UpgradeStatus:
+    """Return the state of the upgrade. A node of the previous release reports its own, even beside upgraded nodes."""
+    from holdfast_proto import admin_pb2 as pb
+
+    older = [each.name for each in status.nodes if each.release == PREVIOUS_VERSION]
+    is_mixed = older and any(each.release == VERSION for each in status.nodes)
+    if not is_mixed or status.upgrade.phase != pb.UpgradeStatus.FINISHED:
+        return status.upgrade
+    return pb.UpgradeStatus(
+        phase=pb.UpgradeStatus.ROLLING,
+        data_format=status.upgrade.data_format,
+        previous_release=PREVIOUS_VERSION,
+        older_nodes=older,
+        summary=f"Release {PREVIOUS_VERSION} can still open the data. The finish needs every node on {VERSION}, "
+        f"so upgrade {', '.join(older)}.",
+    )
 
 
 def print_unfinished_upgrade(upgrade: pb.UpgradeStatus) -> None:

@@ -200,7 +200,7 @@ SCRATCH_FORMAT = 7
 
 SDK_RULES_BY_FORMAT = {7: 5, 8: 6}
 """The newest rules under which an app may begin a journal, for each format that leaders write; see `Open.rules`."""
-WAITING_CHANGES: tuple[str, ...] = ()
+WAITING_CHANGES = ("A text file for an agent gets plain line ends, and UTF-16 must be declared.",)
 """What operators are told about the features and fixes that need the newest format, or its rules."""
 
 

@@ -167,7 +167,7 @@ async def test_format_6_decides_as_replicas_of_that_release_do(monkeypatch: pyte
     async with Engine([shop]) as engine:
         handle = await paused_after(engine, "client deadline client")
         assert not row_of(engine, handle).was_cancel_requested
-        assert "finish-upgrade" in str((await handle.reset(from_step=1)).warnings)
+        assert "drops the cancellation" in str((await handle.reset(from_step=1)).warnings)
         await engine.signal(handle.id, "go", "")
         await engine.settle()
         assert ledger[-1] == "charge"

@@ -32,7 +32,8 @@ def test_blobs_are_shown_only_with_their_payloads(page, tmp_path):
         track = lines[2]
         assert re.fullmatch(r"scratch/.*/[0-9a-f]{32} \(2.0 KiB\)", track)
         assert lines == [KEPT, UPLOAD, track, track, KEPT, KEPT]
-        assert "KiB)" not in node.done("invocations", "describe", run, "--json")
+        document = node.json("invocations", "describe", run)
+        assert [*document["output_blobs"], *(blob for each in document["journal"] for blob in each["blobs"])] == lines
 
         open_page(page, node, f"invocations/{run}")
         page.get_by_label("Token").fill(admin)

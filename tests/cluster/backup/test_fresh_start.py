@@ -160,7 +160,7 @@ async def test_verify_warns_of_the_earlier_archive(tmp_path, archive):
         cluster.start()
         await flush((await cluster.ready())[0])
         result = await cluster.run("backup", "verify")
-        assert (result.exit_code, archive in result.stderr) == (0, True)
+        assert (result.exit_code, archive in str(json.loads(result.stdout)["warnings"])) == (0, True)
 
 
 @pytest.mark.slow

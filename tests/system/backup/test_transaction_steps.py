@@ -44,7 +44,7 @@ def test_a_restore_keeps_the_clusters_id_and_a_wipe_does_not(tmp_path, monkeypat
             assert (buy(restored, "a"), shop.taken) == (result, 2)
             buy(restored, "b")
             [(purged,)] = shop.query("SELECT invocation FROM holdfast_transactions WHERE history > 0")
-            assert prune(restored) == {"deleted": 0, "needed": 2, "waiting": 0, "in_doubt": 1}
+            assert prune(restored) == {"deleted": 0, "needed": 2, "waiting": 0, "in_doubt": 1, "dry_run": False}
             holdfast("invocations", "purge", purged, "--address", restored.grpc[0])
             eventually(lambda: prune(restored)["deleted"], "the row is deleted")
             assert shop.rows == 2

@@ -124,4 +124,5 @@ def test_the_step_never_runs_again_although_the_leader_is_killed_during_the_repa
 
     expected = [f"{effect} {moment}" for effect in ("charge", "ship") for moment in moments]
     assert site.effects() == Counter([*expected, "transfer once"])
+    install(site.cluster, NEW, site.earlier)  # Only nodes of one format can compare their replicas.
     check_replicas(site.cluster)

@@ -58,7 +58,6 @@ def test_the_previous_release_takes_over_from_a_new_leader_and_restores_its_back
     done = leave_open_work(site)
     assert site.effects() == Counter(done)
     site.back_up(tmp_path / "copy")
-    check_replicas(site.cluster)
 
     install(site.cluster, 0, site.earlier, signal.SIGKILL)
     finish_on_earlier_sdk(site)

@@ -158,7 +158,6 @@ def test_the_previous_release_takes_over_from_a_new_leader_and_restores_its_back
         reset = leave_failed_invoices(site, client)
     assert site.effects() == Counter([*DONE, *packed])
     site.back_up(tmp_path / "copy")
-    check_replicas(site.cluster)
 
     leader.command = command
     with loop_of_sends(site) as packed_in_failover:

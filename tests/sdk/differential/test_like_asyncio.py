@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+
 import pytest
 
 from holdfast._handler.journal import journal
@@ -47,8 +49,11 @@ def test_the_comparison_finds_the_faults_of_the_first_rules(
 
 
 def diverging(name: str) -> dict[str, str]:
-    replays = {seed: replay([SERVICE], detail) for seed, detail in journals_of(name).items()}
-    assert len(replays) == COUNT
+    journals = journals_of(name)
+    assert len(journals) == COUNT
+    if sys.version_info >= (3, 12):  # They were recorded on 3.11, whose `wait_for` passes on a cancellation otherwise.
+        journals = {seed: each for seed, each in journals.items() if b'"wait_for"' not in each.journal[0].raw}
+    replays = {seed: replay([SERVICE], detail) for seed, detail in journals.items()}
     return {seed: each.message for seed, each in replays.items() if each.end != "ended"}
 
 

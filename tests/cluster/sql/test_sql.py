@@ -142,7 +142,7 @@ def test_keys_that_look_like_numbers_or_hold_quotes_stay_strings(real):
         ("attach '/tmp/x' as x", "only SELECT"),
         ("pragma hard_heap_limit = 0", "only SELECT"),
         ("select load_extension('x')", "no such function"),
-        ("select * from no_table", "there are audit_log, event_runs, events, inputs, jobs, limit_rules, limits"),
+        ("select * from no_table", "there are audit_log, event_runs, events, inputs, jobs, limit_rules, limit_waits"),
         ("select 1; select 2", "one statement"),
         (
             "with recursive t(s) as (select 'x' union all select s || s from t) select max(s) from t",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -54,7 +55,8 @@ def test_the_bookshop_runs_on_three_secured_nodes(tmp_path: Path) -> None:
             start(config.stem, f"exec holdfast server --config {config} --data-dir data-{number} --port-base {port}")
         serve = block_with("python bookshop.py", "operations/cluster.md")
         worker = start("worker", serve.replace("HOLDFAST_TOKEN_FILE", "exec env HOLDFAST_TOKEN_FILE"))
-        eventually(lambda: "registered version" in worker.log.read_text(), "a worker", seconds=SECONDS_MAX)
+        # A registration that the first elections interrupt is repeated, and then finds its version.
+        eventually(lambda: re.search("(registered|joined) version", worker.log.read_text()), "a worker", SECONDS_MAX)
 
         assert '"parcel-order-1"' in run(block_with("orders/order-1/place", "operations/cluster.md"))
         assert "holdfast_node_ready" in run(block_with("prometheus.token", "operations/monitoring.md"))

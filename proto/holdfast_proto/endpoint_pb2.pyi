@@ -1618,6 +1618,7 @@ class StepLimit(_message.Message):
     UNUSED_FIELD_NUMBER: _builtins.int
     TAKES_DENIAL_FIELD_NUMBER: _builtins.int
     DENIAL_FIELD_NUMBER: _builtins.int
+    HAS_OUTLASTED_WAIT_FIELD_NUMBER: _builtins.int
     step: _builtins.int
     """its completion id"""
     limit: _builtins.str
@@ -1646,6 +1647,10 @@ class StepLimit(_message.Message):
     """In an answer: why the limit is invalid. The step must not begin, and the endpoint ends the attempt with an Error
     once its running steps have ended. Without `takes_denial`, the node pauses the invocation itself.
     """
+    has_outlasted_wait: _builtins.bool
+    """With `thread_runs`: the run has waited for the thread in vain and gone on beside it, so only permits wait for it.
+    Without this, the next run that must not overlap this one waits too.
+    """
     def __init__(
         self,
         *,
@@ -1660,10 +1665,11 @@ class StepLimit(_message.Message):
         unused: _builtins.bool = ...,
         takes_denial: _builtins.bool = ...,
         denial: _builtins.str = ...,
+        has_outlasted_wait: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_weight", b"_weight", "weight", b"weight"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_weight", b"_weight", "adopted", b"adopted", "delay_ms", b"delay_ms", "denial", b"denial", "limit", b"limit", "renews", b"renews", "step", b"step", "takes_denial", b"takes_denial", "thread_runs", b"thread_runs", "unused", b"unused", "valid_ms", b"valid_ms", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_weight", b"_weight", "adopted", b"adopted", "delay_ms", b"delay_ms", "denial", b"denial", "has_outlasted_wait", b"has_outlasted_wait", "limit", b"limit", "renews", b"renews", "step", b"step", "takes_denial", b"takes_denial", "thread_runs", b"thread_runs", "unused", b"unused", "valid_ms", b"valid_ms", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__weight: _TypeAlias = _typing.Literal["weight"]  # noqa: Y015
     _WhichOneofArgType__weight: _TypeAlias = _typing.Literal["_weight", b"_weight"]  # noqa: Y015

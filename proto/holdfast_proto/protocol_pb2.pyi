@@ -554,6 +554,10 @@ class StepWait(_message.Message):
         """A cancellation or a deadline waits for this step, which is a saga's commit."""
         RETRY: StepWait._Kind.ValueType  # 3
         """This step's retry needs a replay, and so waits for the other steps."""
+        STOPPING: StepWait._Kind.ValueType  # 4
+        """A cancellation or a deadline waits for this step, which was asked to stop."""
+        ENDING: StepWait._Kind.ValueType  # 5
+        """The end of a failed run waits for this step, which was asked to stop."""
 
     class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
     KIND_UNSPECIFIED: StepWait.Kind.ValueType  # 0
@@ -563,6 +567,10 @@ class StepWait(_message.Message):
     """A cancellation or a deadline waits for this step, which is a saga's commit."""
     RETRY: StepWait.Kind.ValueType  # 3
     """This step's retry needs a replay, and so waits for the other steps."""
+    STOPPING: StepWait.Kind.ValueType  # 4
+    """A cancellation or a deadline waits for this step, which was asked to stop."""
+    ENDING: StepWait.Kind.ValueType  # 5
+    """The end of a failed run waits for this step, which was asked to stop."""
 
     STEP_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int

@@ -31,7 +31,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 60 # handlers finish, or are suspended
+      terminationGracePeriodSeconds: 60 # longer than HOLDFAST_SHUTDOWN_DEADLINE
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -45,6 +45,7 @@ spec:
             - {name: HOLDFAST_CERTIFICATE, value: /tls/tls.crt}
             - {name: HOLDFAST_KEY, value: /tls/tls.key}
             - {name: HOLDFAST_NODES_CA, value: /nodes/ca.crt}
+            - {name: HOLDFAST_SHUTDOWN_DEADLINE, value: 45s} # steps that still run then are cut off
           ports:
             - {name: grpc, containerPort: 9080}
           readinessProbe:

@@ -29,7 +29,7 @@ spec:
         runAsUser: 10001
         seccompProfile:
           type: RuntimeDefault
-      # Longer than the app's shutdown_deadline (30 s by default), which should be longer than its longest step.
+      # Longer than HOLDFAST_SHUTDOWN_DEADLINE, which should be longer than the app's longest step.
       terminationGracePeriodSeconds: 60
       containers:
         - name: orders
@@ -41,6 +41,7 @@ spec:
             - {name: HOLDFAST_HEALTH_FILE, value: "/health/worker"}
             - {name: HOLDFAST_MEMORY_MAX, value: "400MiB"}
             - {name: HOLDFAST_PROCESSES, value: "2"}
+            - {name: HOLDFAST_SHUTDOWN_DEADLINE, value: "45s"}
             - {name: HOLDFAST_TOKEN_FILE, value: "/token/worker.token"}
           startupProbe:
             exec: {command: [python, -m, holdfast, health]}

@@ -19,7 +19,12 @@ from holdfast._handler.runners.cleanups import Cleanups
 from holdfast._handler.runners.loop import INLINE_EXECUTOR, InvocationLoop
 from holdfast._handler.steps.process.awaited_threads import StepThreads
 from holdfast._handler.steps.reports.items import retract
-from holdfast._handler.steps.reports.progress import increment_limits, last_increments, record_increments
+from holdfast._handler.steps.reports.progress import (
+    increment_limits,
+    last_increments,
+    record_increments,
+    without_handover,
+)
 from holdfast.context import Context, Future
 from holdfast.errors import Suspended, UsageError
 
@@ -41,6 +46,7 @@ __all__ = [
     "retract",
     "skip_frames",
     "was_cancelled",
+    "without_handover",
 ]
 
 

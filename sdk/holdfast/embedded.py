@@ -44,9 +44,6 @@ if TYPE_CHECKING:
 
 logger = SdkLogger()
 
-QUIET_STOP_SECONDS = 1.0
-"""A block that takes longer to end says what it waits for."""
-
 
 class EmbeddedOptions(TypedDict, total=False):
     """The options of `Embedded`. Those without a description mean the same as for `serve`."""
@@ -64,7 +61,7 @@ class EmbeddedOptions(TypedDict, total=False):
     handler_threads: int | None
     step_threads: int | None
     step_result_bytes_max: int
-    shutdown_deadline: Duration
+    shutdown_deadline: Duration | None
 
 
 class Embedded:
@@ -77,8 +74,8 @@ class Embedded:
     `Client`, and runs them on the running event loop. Closing the client stops the node.
 
     Unfinished invocations continue in the next block on that folder, with the code that it has. Those that back off, or
-    that a failure has paused, are resumed at once. At the end of a block, running steps get ``shutdown_deadline`` to
-    finish. No HOLDFAST_ variable applies, except HOLDFAST_BLOBS.
+    that a failure has paused, are resumed at once. The end of a block waits for running steps, until Ctrl-C or
+    ``shutdown_deadline``. No HOLDFAST_ variable applies, except HOLDFAST_BLOBS.
 
     A wait for a result or a stream raises InvocationPaused if a failure has paused the work that it waits for,
     or if that has called a service that is not among ``services``. After a send to one, the block's end raises it.
@@ -120,16 +117,17 @@ class Embedded:
         self._interceptors = list(options.get("interceptors", ()))
         self._client: _OwningClient | _OwningSyncClient | None = None
 
-    def _new_run(self) -> _Run:
+    def _new_run(self, *, owns_loop: bool) -> _Run:
         require_node("Embedded")
         from holdfast_cluster.embedding import announce_stop_on_sigterm
 
         announce_stop_on_sigterm()
         endpoint = _OwnEndpoint(self._services, interceptors=_with_django(self._interceptors), **self._endpoint_options)
+        endpoint._owns_loop = owns_loop  # pyright: ignore[reportPrivateUsage]
         return _Run(endpoint, self._folder, self._settings, self._has_ui)
 
     async def __aenter__(self) -> Client:
-        run = self._new_run()
+        run = self._new_run(owns_loop=False)
         try:
             await run.start()
             client = self._client = _OwningClient(run, self._client_options)
@@ -145,7 +143,7 @@ class Embedded:
         await self._client.close()
 
     def __enter__(self) -> SyncClient:
-        run, loop = self._new_run(), LoopThread()
+        run, loop = self._new_run(owns_loop=True), LoopThread()
         try:
             loop.run(run.start())
             client = self._client = _OwningSyncClient(run, loop, self._client_options)
@@ -201,6 +199,7 @@ class _OwnEndpoint(Endpoint):
     """An endpoint that the variables of a deployed app can't turn into a worker, or register with another cluster."""
 
     _variables: Mapping[str, str] = {}
+    _way_out = "Ctrl-C leaves them to the next start"
     _ctrl_c: CtrlCWatch | None = None  # Set when it starts.
     blobs: Store | None = None  # This and the next are set before it starts.
     connect: Callable[[], ScriptConnection]
@@ -285,13 +284,8 @@ class _Run:
             return
         if self._folder is not None:
             self._folder.announce_stop()
-        message = "waiting for running steps, for up to shutdown_deadline; Ctrl-C leaves them to the next start"
-        notice = asyncio.get_running_loop().call_later(QUIET_STOP_SECONDS, logger.warning, message)
-        try:
-            async with self._ending:
-                await self._endpoint.stop()
-        finally:
-            notice.cancel()
+        async with self._ending:
+            await self._endpoint.stop()
 
     async def stop(self) -> None:
         """Stop the node, and release the folder. A cancellation kills the node instead."""

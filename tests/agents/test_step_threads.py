@@ -98,7 +98,6 @@ HUNG_NODE = """
 import asyncio, threading
 from langgraph.graph import START, MessagesState, StateGraph
 from holdfast import Context, Service
-from holdfast._handler.steps.process.exit_wait import EXIT_WAIT
 from holdfast.agents.langgraph import durable
 from holdfast.testing import Engine
 
@@ -124,7 +123,6 @@ async def main():
         call = asyncio.create_task(engine.call(ask))
         await asyncio.to_thread(started.wait)
         call.cancel()
-    EXIT_WAIT.limit(0)
 
 asyncio.run(main())
 """

@@ -34,7 +34,7 @@ UI_LINK = "ui.url"
 RUNNING_OWNER_SECONDS_MAX = 5.0
 """How long a start waits for an owner to begin stopping. gunicorn starts a new worker before it signals the old one."""
 STOPPING_OWNER_SECONDS_MAX = 60.0
-"""How long it waits for one that is stopping. That covers the default deadlines of the steps and of the node."""
+"""How long it waits for one that is stopping. That one may wait for a long step, or for a hung one."""
 LOCK_POLL_SECONDS = 0.05
 
 

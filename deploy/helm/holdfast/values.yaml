@@ -104,7 +104,7 @@ workerDefaults:
   replicas: 2 # With autoscaling, the minimum.
   processes: 2
   memoryMax: auto # A larger process is replaced. `auto` follows the memory limit: 400MiB under 2Gi, 1600MiB under 8Gi.
-  terminationGracePeriodSeconds: 60 # Longer than the app's shutdown_deadline.
+  terminationGracePeriodSeconds: 60 # Running steps are cut off 15 s earlier, or after half of it if that is later.
   resources: # As for nodes, but `auto` requests 2 CPUs.
     requests: {cpu: auto, memory: auto}
     limits: {memory: auto}

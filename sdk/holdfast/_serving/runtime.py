@@ -15,6 +15,7 @@ from holdfast._handler.capacity.capacity import Capacity
 from holdfast._handler.capacity.threads import WorkerThreads
 from holdfast._handler.diagnostics.telemetry import Telemetry
 from holdfast._handler.steps.process.executor import StepExecutor
+from holdfast._handler.steps.process.left_behind import STEP_THREADS_NAME, close_without_threads
 from holdfast._sdk_logger import SdkLogger
 from holdfast._serving.process.options import concurrency_option
 from holdfast.codec import Codec
@@ -104,7 +105,7 @@ class Runtime:
     ) -> None:
         loop = asyncio.get_running_loop()
         handler_threads = WorkerThreads(loop, "holdfast-handler", options.handler_threads)
-        step_threads = WorkerThreads(loop, "holdfast-step", options.step_threads)
+        step_threads = WorkerThreads(loop, STEP_THREADS_NAME, options.step_threads)
         self._threads = (handler_threads, step_threads)
         _OPEN.add(self)
         remove_abandoned()
@@ -126,7 +127,7 @@ class Runtime:
         """Cancel the detached steps, close the steps' resources, and stop the threads."""
         try:
             self.steps.detached.stop_all()
-            await self.steps.resources.close()
+            await close_without_threads(self.steps)
         finally:
             self.stop_threads()
 

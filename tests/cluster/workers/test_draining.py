@@ -2,12 +2,25 @@
 
 import asyncio
 import threading
-from contextlib import AsyncExitStack, nullcontext
+from contextlib import AsyncExitStack, nullcontext, suppress
 
 import pytest
 
 from benchmarks.harness.processes import PORTS_PER_NODE, free_ports, register
-from holdfast import Client, Context, Endpoint, Limit, RetryPolicy, Service, TerminalError, saga
+from holdfast import (
+    Client,
+    Context,
+    DefinitionError,
+    Endpoint,
+    Limit,
+    RetryPolicy,
+    Service,
+    TerminalError,
+    last_progress,
+    record_progress,
+    saga,
+)
+from holdfast._serving import drain_watch
 from holdfast._serving.worker import continuation
 from holdfast._serving.worker.continuation import SETTLE_SECONDS
 from tests.cluster.real_node import start_node
@@ -171,7 +184,7 @@ async def begin_stop(site: Site, endpoint: Endpoint) -> asyncio.Task:
         ("plain", "nothing", {"timeout": "60s"}, True),
         ("napping", "600ms", {}, True),
         ("calling", "call", {}, True),
-        ("retrying", "retry", {}, True),
+        ("retrying", "retry", {}, False),
         ("undoable", "saga", {}, True),
         ("sleeping", "1h", {}, False),
         ("signalled", "signal", {}, False),
@@ -230,6 +243,82 @@ async def test_an_endless_handler_is_continued_only_for_the_first_part_of_the_de
     assert "is cut off" not in caplog.text
 
 
+async def test_a_worker_waits_without_a_deadline_and_says_for_which_steps(site, caplog, monkeypatch):
+    monkeypatch.setattr(drain_watch, "QUIET_SECONDS", 0)
+    site.begun.clear()
+    site.release.clear()
+    async with (
+        worker(site.node, "patient", site.service("patient", "old")) as only,
+        Client(site.node.address) as client,
+    ):
+        sent = await client.send_by_name("patient", "pay", "0")
+        await until(lambda: site.begun)
+        stopping = asyncio.create_task(only.stop())
+        await until(lambda: f"work of patient/pay ({sent.id})" in caplog.text)
+        assert only._shutdown_seconds == float("inf")
+        site.release.set()
+        await stopping
+        assert await client.attach(sent.id) == ["old", "old"]
+
+
+async def test_the_last_worker_hands_a_step_over_which_then_waits_for_the_next_worker(site):
+    service, batches, releases = Service("export"), [], ["old"]
+
+    async def upload() -> None:
+        for batch in range(last_progress(int, 0), 10_000):
+            batches.append(batch)
+            await record_progress(batch + 1)
+            if releases[-1] == "new":
+                return
+            await asyncio.sleep(0.01)
+
+    @service.handler
+    async def export(ctx: Context) -> None:
+        await ctx.step(retry=RetryPolicy(max_attempts=1))(upload)
+
+    async with Client(site.node.address) as client:
+        async with worker(site.node, "export", service):
+            sent = await client.send(export)
+            await until(lambda: batches)
+        releases.append("new")
+        uploaded = len(batches)
+        async with worker(site.node, "export", service):
+            await sent.result()
+    assert batches == list(range(uploaded + 1))
+
+
+async def test_a_step_that_its_handler_has_given_up_delays_the_stop_for_a_limited_time(site, monkeypatch):
+    monkeypatch.setattr(drain_watch, "STALLED_DRAIN_SECONDS", 0.1)
+    service, release, moved_on = Service("impatient"), threading.Event(), asyncio.Event()
+
+    async def move_on() -> None:
+        moved_on.set()
+
+    @service.handler
+    async def run(ctx: Context) -> None:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(ctx.run(release.wait), 0.1)
+        await ctx.run(move_on)
+        await ctx.sleep("1h")
+
+    async with worker(site.node, "impatient", service) as only, Client(site.node.address) as client:
+        await client.send(run)
+        await moved_on.wait()
+        try:
+            await asyncio.wait_for(only.stop(), SECONDS_MAX)
+        finally:
+            release.set()
+
+
+def test_the_variable_overrides_the_deadline(monkeypatch):
+    services = [Payments("variable").service]
+    monkeypatch.setenv("HOLDFAST_SHUTDOWN_DEADLINE", "45s")
+    assert Endpoint(services, shutdown_deadline=1)._shutdown_seconds == 45
+    monkeypatch.setenv("HOLDFAST_SHUTDOWN_DEADLINE", "soon")
+    with pytest.raises(DefinitionError, match="HOLDFAST_SHUTDOWN_DEADLINE"):
+        Endpoint(services)
+
+
 async def test_a_worker_names_the_steps_that_its_deadline_cuts_off(site, caplog):
     site.begun.clear()
     site.release.clear()
@@ -238,7 +327,7 @@ async def test_a_worker_names_the_steps_that_its_deadline_cuts_off(site, caplog)
         sent = await client.send_by_name("hasty", "pay", "0")
         await until(lambda: site.begun)
     site.release.set()
-    (warning,) = [each for each in caplog.records if "shutdown_deadline" in each.getMessage()]
+    (warning,) = [each for each in caplog.records if "is cut off" in each.getMessage()]
     assert (warning.levelname, warning.args[:3]) == ("WARNING", ("work", "hasty/pay", sent.id))
 
 

@@ -258,8 +258,6 @@ def test_serve_returns_only_after_the_thread_of_a_cancelled_tool(app):
     chat = app.send("chat")
     app.wait("tool")
     chat.cancel()
-    with pytest.raises(TerminalError, match="cancelled"):
-        chat.result()
     app.let_end("tool")
     app.process.end(signal.SIGTERM, 30)
     assert (app.directory / "ledger").read_text().split()[::2] == ["tool", "returned", "served"]

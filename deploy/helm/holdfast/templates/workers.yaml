@@ -34,7 +34,7 @@ spec:
       {{- end }}
     spec:
       {{- include "holdfast.pod" (list $ $app $selector) | nindent 6 }}
-      # Longer than the app's shutdown_deadline (30 s by default), which should be longer than its longest step.
+      # Longer than HOLDFAST_SHUTDOWN_DEADLINE, which should be longer than the app's longest step.
       terminationGracePeriodSeconds: {{ $app.terminationGracePeriodSeconds }}
       containers:
         - name: {{ $name }}
@@ -53,7 +53,9 @@ spec:
               "HOLDFAST_HEALTH_FILE" "/health/worker"
               "HOLDFAST_BLOBS" ($.Values.blobs).url
             }}
-            {{- include "holdfast.env" (list $settings (dict) $app.env) | trim | nindent 12 }}
+            {{- $grace := int $app.terminationGracePeriodSeconds }}
+            {{- $defaults := dict "HOLDFAST_SHUTDOWN_DEADLINE" (printf "%ds" (max (sub $grace 15) (div $grace 2))) }}
+            {{- include "holdfast.env" (list $settings $defaults $app.env) | trim | nindent 12 }}
           startupProbe:
             exec: {command: [python, -m, holdfast, health]}
             periodSeconds: 2

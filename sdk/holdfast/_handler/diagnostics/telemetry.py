@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.diagnostics.trace import Trace, attach_context
+from holdfast._handler.steps.model.interruption import Interrupted
 from holdfast._handler.steps.model.step import Step, StepDone
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
@@ -96,7 +97,7 @@ class Telemetry:
         context.run(attach_context, set_span_in_context(span))
 
         def ended(step: Step, value: Any, error: BaseException | None) -> None:
-            if error is not None:
+            if error is not None and type(error) is not Interrupted:
                 span.record_exception(error)
                 span.set_status(StatusCode.ERROR, str(error))
             span.end()

@@ -18,7 +18,6 @@ from typing import NoReturn, Protocol
 from holdfast._handler.capacity.threads import HARD_LIMIT_ADVICE
 from holdfast._handler.steps.process.abandoned_threads import AbandonedThreads
 from holdfast._handler.steps.process.executor import StepExecutor
-from holdfast._handler.steps.process.exit_wait import EXIT_WAIT
 from holdfast._handler.steps.process.hard_limit import CHECK_SECONDS, HardLimit
 from holdfast._sdk_logger import SdkLogger
 from holdfast._serving.process.health import REPORT_SECONDS, Health, HealthFile
@@ -113,7 +112,6 @@ class Lifetime:
                 if steps.hard_limit.ends_process and steps.abandoned.threads:
                     _exit_with_threads()
                 self._limit_silence(math.inf)
-            await EXIT_WAIT.wait_on_loop()
 
     def _on_signal(self) -> None:
         if self._signalled.is_set():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from math import inf
 from typing import Generic, TypeVar
 
 from holdfast._serving.process import health
@@ -49,12 +50,13 @@ def process_options(
 
 
 def process_variables(environment: Mapping[str, str]) -> list[str]:
-    """Return the variables that are set, among those that only `serve` follows."""
+    """Return the variables that are set, among those that an app which is served over HTTP does not follow."""
     names = (
         "HOLDFAST_PROCESSES",
         "HOLDFAST_MEMORY_MAX",
         "HOLDFAST_CALLS_MAX",
         "HOLDFAST_REPLACE_HUNG_AFTER",
+        "HOLDFAST_SHUTDOWN_DEADLINE",
         health.VARIABLE,
     )
     return [name for name in names if text.strip_input(environment.get(name, ""))]
@@ -63,6 +65,14 @@ def process_variables(environment: Mapping[str, str]) -> list[str]:
 def concurrency_option(concurrency: int | None, environment: Mapping[str, str]) -> int | None:
     """Validate ``concurrency``. Raises DefinitionError."""
     return _count(_option("concurrency", concurrency, environment), CONCURRENCY_MAX)
+
+
+def shutdown_seconds(deadline: Duration | None, environment: Mapping[str, str]) -> float:
+    """Return ``shutdown_deadline``, or infinity. Raises DefinitionError for the variable, or else like `to_ms`."""
+    option = _option("shutdown_deadline", deadline, environment)
+    if option.given is None:
+        return inf
+    return (_milliseconds(option) if option.is_variable else to_ms(option.given, "shutdown_deadline")) / 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,15 +104,19 @@ def _count(option: _Option[T], limit: int | None = None) -> int | None:
     return count
 
 
-def _seconds(option: _Option[Duration]) -> float | None:
-    if option.given is None:
-        return None
+def _milliseconds(option: _Option[Duration]) -> int:
+    assert option.given is not None
     try:
-        milliseconds = to_ms(option.given, "it")
+        return to_ms(option.given, "it")
     except (TypeError, ValueError) as error:
         why = "it must be a duration, as in 90s or 15m" if option.is_variable else error
         raise DefinitionError(f"{option.name}: {why}") from None
-    if not milliseconds:  # It could mean "at once" as well as "never".
+
+
+def _seconds(option: _Option[Duration]) -> float | None:
+    if option.given is None:
+        return None
+    if not (milliseconds := _milliseconds(option)):  # It could mean "at once" as well as "never".
         raise DefinitionError(f"{option.name} must be longer than 0; leave it out to have no hard time limit")
     return milliseconds / 1000
 

@@ -239,9 +239,10 @@ class Supervisor:
     def _stop(self, status: int) -> None:
         if self._status is None:
             self._status = status
-            asyncio.get_running_loop().call_later(
-                self._shutdown_seconds + EXIT_SECONDS_MAX, self._kill, "it has not exited after shutdown_deadline"
-            )
+            if self._shutdown_seconds < math.inf:
+                asyncio.get_running_loop().call_later(
+                    self._shutdown_seconds + EXIT_SECONDS_MAX, self._kill, "it has not exited after shutdown_deadline"
+                )
             for child in self._children:
                 with contextlib.suppress(OSError):  # It has just exited.
                     child.socket.write_eof()

@@ -6,20 +6,14 @@ other work is finished and the resources are closed. The process then exits as s
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Collection
 
 from holdfast._handler.attempt.attempt import SHUTTING_DOWN, Attempt
 from holdfast._handler.attempt.phases.ending import Ending
 from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast._handler.steps.process.hard_limit import HardLimit
-from holdfast._sdk_logger import SdkLogger
+from holdfast._handler.steps.process.left_behind import close_without_threads
 from holdfast._serving.sessions.session import Session
-
-logger = SdkLogger()
-
-RESOURCES_SECONDS_MAX = 5.0
-"""How long the resources get to close. A pool may wait for a connection that the hung thread has taken."""
 
 
 class HungDrain:
@@ -44,7 +38,7 @@ class HungDrain:
         if not all(self._only_awaits_threads(attempt, limit) for attempt in attempts):
             return False
         if not self.is_releasing:
-            await self._close_resources()
+            await close_without_threads(steps)
             self.is_releasing = True
             return False
         _release(attempts, limit)
@@ -56,13 +50,6 @@ class HungDrain:
             return _awaits_left_threads(attempt)
         others = sum(not limit.is_hung(step) for step in running)
         return others == self._steps.abandoned.count_waiters(running[0].invocation.id)
-
-    async def _close_resources(self) -> None:
-        try:
-            await asyncio.wait_for(self._steps.resources.close(), RESOURCES_SECONDS_MAX)
-        except TimeoutError:
-            self._steps.resources.abandon()
-            logger.warning("the steps' resources have not closed within %g s", RESOURCES_SECONDS_MAX)
 
 
 def _awaits_left_threads(attempt: Attempt) -> bool:

@@ -9,12 +9,16 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
+from math import inf
 from weakref import WeakSet
 
 from holdfast._handler.attempt.environment import AttemptEnvironment
+from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.steps.model.interruption import Interrupted
 from holdfast._handler.steps.model.step import RUNNING, Step
+from holdfast._handler.steps.process.left_behind import close_without_threads
 from holdfast._sdk_logger import SdkLogger
+from holdfast._serving.drain_watch import DrainWatch
 from holdfast._serving.protocol import STEP_HEARTBEAT_SECONDS
 from holdfast._serving.schedule_inputs import with_encoded_inputs
 from holdfast._serving.sessions.hung_drain import HungDrain
@@ -35,6 +39,7 @@ EXIT_POLL_SECONDS = 0.001
 """Replaces `IDLE_POLL_SECONDS` once other processes may continue the work of this one's hung threads."""
 CLOSE_SECONDS_MAX = 1.0
 """How long nodes get to receive the last frames at shutdown before their connections are aborted."""
+WAY_OUT = "shutdown_deadline limits the wait"
 OLD_NODES_MAX = 100
 """Most nodes that are logged for their release. Their names are kept, and any peer can send one."""
 
@@ -49,6 +54,7 @@ class SessionHost(ABC):
         self._connections: set[Http2Protocol] = set()
         self._servers: list[asyncio.AbstractServer] = []
         self._draining = False
+        self._is_retiring = False
         self._calls_left: Callable[[], int] | None = None
         self._has_drained = False
         self._old_nodes: set[str] = set()  # Those that were refused for their release, and have had no session since.
@@ -88,8 +94,18 @@ class SessionHost(ABC):
         if session in self._sessions:
             self._reports[session] = ReceivedReport(report, asyncio.get_running_loop().time())
 
-    async def drain(self, seconds: float) -> None:
-        """Take no more work, give the running steps ``seconds`` to finish and be recorded, then end all sessions."""
+    async def retire(self) -> None:
+        """Drain without a deadline, while another process takes this one's place."""
+        self._is_retiring = True
+        try:
+            await self.drain(inf, "another process takes the new work")
+        finally:
+            self._is_retiring = False
+
+    async def drain(self, seconds: float, way_out: str = WAY_OUT) -> None:
+        """Take no more work, give the running steps ``seconds`` to finish and be recorded, then end all sessions.
+
+        ``way_out`` is logged with the steps that it waits for."""
         self._draining = True
         steps = self._environment.steps
         self._withhold_steps()
@@ -98,9 +114,13 @@ class SessionHost(ABC):
             session.drain()
         loop = asyncio.get_running_loop()
         deadline = loop.time() + seconds
+        watch = DrainWatch(steps, self._open_invocations, way_out, is_routine=self._is_retiring)
         # Polling is simpler than an event per session, because sessions come and go.
-        while not await self._is_drained() and loop.time() < deadline:  # noqa: ASYNC110
+        while not await self._is_drained() and loop.time() < deadline:
+            watch.review()
             await asyncio.sleep(self._poll_seconds)
+        if steps.abandoned.threads and loop.time() < deadline:
+            await close_without_threads(steps)  # The end of the sessions passes the threads' keys and permits on.
         self._has_drained = True
         for attempt in [attempt for session in self._sessions for attempt in session]:
             attempt.phase.release_output()
@@ -129,8 +149,11 @@ class SessionHost(ABC):
         steps = self._environment.steps
         if steps.hard_limit is not None and steps.hard_limit.must_exit:
             return await self._hung_drain.advance(steps.hard_limit)
-        is_delivering = any(session.is_delivering for session in self._sessions)
-        return not (self.attempts or steps.detached.awaits_adoption or is_delivering)
+        is_busy = any(session.has_unfinished_attempts or session.is_delivering for session in self._sessions)
+        return not (is_busy or steps.detached.awaits_adoption)
+
+    def _open_invocations(self) -> list[Invocation]:
+        return [attempt.invocation for session in self._sessions for attempt in session]
 
     @property
     def _poll_seconds(self) -> float:

@@ -10,6 +10,7 @@ The nodes say whether another worker stays, and that can change: in a rolling up
 from __future__ import annotations
 
 from collections.abc import Iterable
+from math import inf
 
 from holdfast._handler.attempt.attempt import Attempt
 from holdfast._handler.runners.open_calls import OpenCall
@@ -18,10 +19,12 @@ from holdfast._handler.steps.process.executor import StepExecutor
 CONTINUE_SECONDS_MAX = 15.0
 """A worker continues for half of its deadline, but no longer than this. A deadline that was raised for one long step
 must not keep endless loops on old code, or a restarted worker away."""
+ASSUMED_DEADLINE_SECONDS = 30.0
+"""Takes the place of a deadline here. A step with a longer timeout could outlast the platform's grace period."""
 SETTLE_SECONDS = 0.25
 """The time for what takes only a round trip: a read of state, or the drains of workers that are stopped together."""
 IDLE_SECONDS_MAX = 5.0
-"""How long handlers wait for calls, permits and retries while nothing else happens in the process. A callee may be
+"""How long handlers wait for calls and permits while nothing else happens in the process. A callee may be
 waiting for this worker's successor."""
 
 
@@ -29,6 +32,8 @@ class Continuation:
     def __init__(self, steps: StepExecutor, deadline_seconds: float) -> None:
         """Begin now. Call `review` at short intervals, until it returns False."""
         self._steps = steps
+        if deadline_seconds == inf:
+            deadline_seconds = ASSUMED_DEADLINE_SECONDS
         self._began_at = self._worked_at = now = steps.loop.time()
         self._deadline = now + deadline_seconds
         self._ends_at = now + min(deadline_seconds / 2, CONTINUE_SECONDS_MAX)
@@ -65,8 +70,8 @@ class Continuation:
 
 
 def _awaits_work(attempt: Attempt) -> bool:
-    """Return whether the handler waits for a call, or for a step that has yet to get its permit or its retry."""
-    if attempt.steps is not None and attempt.steps.executing:
+    """Return whether the handler waits for a call, or for a step that has yet to get its permit."""
+    if attempt.steps is not None and len(attempt.steps.executing) > len(attempt.steps.backing_off):
         return True
     return any(
         type(attempt.journal.completions.waiter(number)) is OpenCall

@@ -3,6 +3,9 @@
 They have two forms. One is a `ChangeLog`. The other, the *whole* form, is one JSON value that each change replaces.
 The whole form is used where a step can't record increments, and journals of earlier releases contain it. Once a step
 has increments, they take precedence.
+
+A stopping process does not hand the step over at a checkpoint. The next execution would repeat the code that precedes
+the graph in the step's function, and the inner nodes that were running beside the checkpoint.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ from collections.abc import Awaitable
 from typing import Any
 
 from holdfast import last_progress, record_progress
-from holdfast.adapters import increment_limits, last_increments, record_increments
+from holdfast.adapters import increment_limits, last_increments, record_increments, without_handover
 from holdfast.agents._recording.values import decode, encode
 from holdfast.agents.langgraph._change_log import ChangeLog
 
@@ -33,7 +36,8 @@ class NestedProgress:
         self._limits = limits
         increments = last_increments()
         if not increments:
-            recorded = last_progress(bytes, b"")
+            with without_handover():
+                recorded = last_progress(bytes, b"")
             content = recorded if recorded.startswith(_WHOLE_STARTS) else at_interrupt
             if content.startswith(b"["):
                 self.checkpoints, self.writes = decode(content)
@@ -51,7 +55,8 @@ class NestedProgress:
         """On the event loop: record the step's progress. Raises TerminalError if it is too large."""
         self._limits = increment_limits() or self._limits
         if self._limits is None:
-            return record_progress(self.whole())
+            with without_handover():
+                return record_progress(self.whole())
         self._log.update(self._texts(), *self._limits)
         return record_increments(self._log.increments)
 

@@ -11,7 +11,7 @@ from agents import OpenAIConversationsSession, RunContextWrapper, Session
 
 import holdfast.agents.openai_agents._internals as private
 from holdfast import UsageError, last_progress, record_progress
-from holdfast.adapters import began_on_earlier_sdk
+from holdfast.adapters import began_on_earlier_sdk, without_handover
 from holdfast.agents._calls.failures import ENDING_RULES
 from holdfast.agents.openai_agents._run import DETAIL_RULES, AgentRun
 from holdfast_proto.journal.journal_commands import SAVE_STEP_NAME
@@ -55,9 +55,10 @@ class StepSession:
 
     async def add_items(self, items: list[Any], *, wrapper: Wrapper = None) -> None:
         async def execute(own: Wrapper) -> None:
-            if last_progress(bool) and await self._call("get_items", own, limit=len(items)) == items:
-                return  # An earlier execution has added the items, but its result was not recorded.
-            await record_progress(True)
+            with without_handover():
+                if last_progress(bool) and await self._call("get_items", own, limit=len(items)) == items:
+                    return  # An earlier execution has added the items, but its result was not recorded.
+                await record_progress(True)
             await self._call("add_items", own, items)
 
         adding = self._step("add to session", wrapper, execute)

@@ -27,9 +27,10 @@ from django.utils import timezone
 from holdfast._calls.wire import format_error
 from holdfast._handler.attempt.invocation import current
 from holdfast._handler.diagnostics.subprocess_output import after_message, error_output
+from holdfast._handler.steps.model.interruption import Interrupted
 from holdfast._handler.steps.model.references import STEP_DRAWS
 from holdfast._handler.steps.process.thread_call import is_thread_abandoned
-from holdfast._handler.steps.reports.progress import last_progress, record_progress
+from holdfast._handler.steps.reports.progress import last_progress, record_progress, without_handover
 from holdfast._transactions.placement import StepStopped
 from holdfast.context import Context
 from holdfast.django._sqlite import advice_on
@@ -230,7 +231,7 @@ class TaskRunner:
         try:
             context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
             return Outcome(json.dumps(normalize_json(result.task.call(*context, *result.args, **result.kwargs))))
-        except StepStopped:  # The invocation pauses or the step runs again, so the task has not ended.
+        except (StepStopped, Interrupted):  # The invocation pauses or the step runs again, so the task has not ended.
             raise
         except BaseException as error:
             invocation, _ = current()
@@ -346,6 +347,7 @@ def _supersedes(outcome: Outcome, record: TaskRecord) -> bool:
 
 async def wait_for_worker(reason: str, seconds: float) -> None:
     """Fail once, so that the invocation backs off with the reason. A sleep would show none, and hold its permit."""
-    if not last_progress(bool, False):
-        await record_progress(True)
-        raise RetryableError(reason, after=seconds)
+    with without_handover():
+        if not last_progress(bool, False):
+            await record_progress(True)
+            raise RetryableError(reason, after=seconds)

@@ -116,19 +116,16 @@ def test_a_loops_own_executor_is_told_from_the_applications(module) -> None:
 
 
 EXITING = """
-import atexit, threading, time
+import threading
 from holdfast import Service
-from holdfast._handler.steps.process.exit_wait import EXIT_WAIT
 from holdfast.adapters import StepThreads
 from holdfast.testing import SyncEngine
 
-service, began, is_exiting = Service("chats"), threading.Event(), threading.Event()
+service, began = Service("chats"), threading.Event()
 
 def tool():
     began.set()
-    is_exiting.wait()
-    time.sleep({work})
-    print("finished", flush=True)
+    threading.Event().wait()
 
 @service.handler
 async def turn(ctx) -> None:
@@ -137,13 +134,9 @@ async def turn(ctx) -> None:
 
 with SyncEngine([service], replay="never") as engine:
     engine.call(turn)
-EXIT_WAIT.limit({deadline})
-atexit.register(is_exiting.set)
 """
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("work", "deadline", "output"), [(1, 600, "finished\n"), (600, 0.1, "")])
-def test_the_exit_waits_for_an_abandoned_call_until_the_shutdown_deadline(work, deadline, output):
-    command = [sys.executable, "-c", EXITING.format(work=work, deadline=deadline)]
-    assert subprocess.run(command, capture_output=True, text=True, timeout=120, check=True).stdout == output
+def test_the_exit_does_not_wait_for_a_call_that_its_run_has_left_behind():
+    subprocess.run([sys.executable, "-c", EXITING], timeout=25, check=True)

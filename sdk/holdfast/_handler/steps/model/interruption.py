@@ -10,7 +10,8 @@ from typing import Protocol
 
 
 class Interrupted(BaseException):
-    """The outcome of such an execution. Like KeyboardInterrupt, it passes the step's ``except Exception``."""
+    """The outcome of such an execution, and of one that a stopping process hands over. The step runs again, and has
+    not failed. Like KeyboardInterrupt, it passes the step's ``except Exception``."""
 
 
 class Interruptible(Protocol):

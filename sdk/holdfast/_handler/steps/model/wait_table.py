@@ -64,7 +64,7 @@ class Event(IntEnum):
     PAUSE = auto()
     """An operator pauses the invocation, or a step has used up its attempts."""
     DRAIN = auto()
-    """The attempt leaves a stopping process. The shutdown deadline limits every wait."""
+    """The attempt leaves a stopping process. A deadline limits every wait, and `DrainWatch` that for given-up steps."""
     FAILURE = auto()
     """The attempt reports an error, after which the next one would have to repeat the unfinished steps."""
     GROUP_FAILURE = auto()

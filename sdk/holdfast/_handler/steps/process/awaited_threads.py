@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from holdfast._handler.attempt.invocation import CURRENT
 from holdfast._handler.capacity.threads import Job, WorkerThreads
-from holdfast._handler.steps.process.exit_wait import EXIT_WAIT
 from holdfast_proto.system.asyncio_internals import has_custom_executor, running_loop
 
 if TYPE_CHECKING:  # A client imports this module for its blobs, and needs no steps.
@@ -108,10 +107,8 @@ class _Call(Future[T]):
         if not self.set_running_or_notify_cancel():
             return
         _thread_state.job = job
-        EXIT_WAIT.calls.add(self)
-        self.add_done_callback(EXIT_WAIT.calls.discard)
         try:
-            if (context := _context_of(function)) is not None:
+            if (context := context_of_call(function)) is not None:
                 context.run(_DEPTH.set, depth)
             self.set_result(function())
         except BaseException as error:  # noqa: BLE001 - the caller gets it
@@ -129,10 +126,10 @@ class _Call(Future[T]):
         return is_cancelled
 
 
-def _context_of(function: Any) -> Context | None:
+def context_of_call(function: Any) -> Context | None:
     """Return the context that a call will enter. Its caller has copied that before it has asked the executor."""
     if issubclass(type(function), partial):
-        contexts = map(_context_of, (function.func, *function.args[:1]))
+        contexts = map(context_of_call, (function.func, *function.args[:1]))
         return next((each for each in contexts if each is not None), None)
     owner = function.__self__ if type(function) is BuiltinMethodType else None
     return owner if isinstance(owner, Context) else None

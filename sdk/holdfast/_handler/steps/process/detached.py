@@ -101,6 +101,10 @@ class DetachedSteps:
         """Whether work would be lost or repeated if the process ended now."""
         return any(entry.is_expected for entry in self._entries.values())
 
+    def awaiting_adoption(self) -> list[Invocation]:
+        """Return the invocations that make `awaits_adoption` true."""
+        return [entry.invocation for entry in self._entries.values() if entry.is_expected]
+
     def expect_no_attempt(self, invocation_id: str) -> None:
         """Let the process end without handing over the results of an invocation that the node has paused or ended.
 

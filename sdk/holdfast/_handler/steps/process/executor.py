@@ -28,6 +28,8 @@ from holdfast_proto.journal.framing import FRAME_BYTES_MAX
 PROPOSAL_OVERHEAD_BYTES = 64
 """Bytes reserved in a proposal for everything but the value."""
 RESULT_BYTES_MAX = FRAME_BYTES_MAX - PROPOSAL_OVERHEAD_BYTES
+STALLED_DRAIN_SECONDS = 300.0
+"""After this time, a stopping process allows for steps that will not end by themselves."""
 
 
 class StepWatch(Protocol):
@@ -58,10 +60,14 @@ class StepExecutor:
         self.result_bytes_max = result_bytes_max
         self.loop = loop
         self.threads = threads
+        self.owns_loop = False
+        """Whether the event loop runs nothing but this process's handlers and steps."""
         self.is_draining = False
         """Whether the process is shutting down, so that steps are left to other processes."""
+        self.drain_began_ms = 0
+        """On the clock of `now_ms`, while `is_draining`."""
         self.finish_by: float | None = None
-        """The loop time of the shutdown deadline, while a draining process continues what it has begun."""
+        """While a draining process continues what it has begun: the loop time by which those steps must time out."""
         self.stalls = Stalls(loop)
         self.task_search = TaskSearch(loop)
         self.limits = LocalLimits()
@@ -119,11 +125,12 @@ class StepExecutor:
         return invocation_id in self.cancelled_tasks.by_invocation or bool(self.abandoned.all_of(invocation_id))
 
     def drain(self) -> None:
-        self.is_draining = True
+        if not self.is_draining:
+            self.is_draining, self.drain_began_ms = True, self.now_ms()
 
     def may_finish(self, step: Step) -> bool:
         """Return whether a draining process still begins this step, for an invocation that it has begun."""
-        if self.finish_by is None or step.policy.at_most_once:
+        if self.finish_by is None or step.policy.at_most_once or step.failures:
             return False
         return self.loop.time() + (step.policy.timeout_seconds or 0) < self.finish_by
 

@@ -19,7 +19,7 @@ from holdfast.django._settings import configured_codec, configured_interceptors
 from holdfast.django._unimported_tasks import warn_of_unimported_tasks
 from holdfast.django.connections import DatabaseConnections
 from holdfast.django.discovery import MODULE, find_services, project_version
-from holdfast.endpoint import HANDLER_THREADS_MAX, SHUTDOWN_SECONDS, STEP_THREADS_MAX, serve
+from holdfast.endpoint import HANDLER_THREADS_MAX, STEP_THREADS_MAX, serve
 from holdfast.errors import DefinitionError, FolderInUse
 from holdfast.retry_policy import to_ms
 from holdfast_proto.notation.text import strip_input
@@ -94,8 +94,8 @@ class Command(BaseCommand):
         parser.add_argument(
             "--shutdown-deadline",
             type=duration,
-            default=SHUTDOWN_SECONDS,
-            help="time for running steps to finish after SIGTERM, as in 90s (default: %(default)g seconds)",
+            metavar="DURATION",
+            help="cut off the steps that still run this long after SIGTERM, as in 90s (default: wait for them)",
         )
 
     def handle(self, *args: Any, **options: Any) -> None:

@@ -2083,6 +2083,12 @@ class Cause(_message.Message):
         """other_id, at_ms"""
         FORWARDED: Cause._Kind.ValueType  # 49
         """It has waited for its code. other_id: the invocation that does its work, such as a workflow's run."""
+        STEP_THREAD: Cause._Kind.ValueType  # 50
+        """A step of the ended run other_id has left a thread. name, or else number: the step; address: the process, if it
+        has a name; at_ms: the end of the wait; count: the calls before it at its key.
+        """
+        OWN_THREAD: Cause._Kind.ValueType  # 51
+        """The same for the ended run itself, whose successors wait."""
         PERMIT: Cause._Kind.ValueType  # 60
         """Limits.
         limit, usage
@@ -2205,6 +2211,12 @@ class Cause(_message.Message):
     """other_id, at_ms"""
     FORWARDED: Cause.Kind.ValueType  # 49
     """It has waited for its code. other_id: the invocation that does its work, such as a workflow's run."""
+    STEP_THREAD: Cause.Kind.ValueType  # 50
+    """A step of the ended run other_id has left a thread. name, or else number: the step; address: the process, if it
+    has a name; at_ms: the end of the wait; count: the calls before it at its key.
+    """
+    OWN_THREAD: Cause.Kind.ValueType  # 51
+    """The same for the ended run itself, whose successors wait."""
     PERMIT: Cause.Kind.ValueType  # 60
     """Limits.
     limit, usage

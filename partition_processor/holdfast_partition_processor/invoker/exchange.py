@@ -27,6 +27,7 @@ from holdfast_partition_processor.invoker.queue.send_budget import SendBudget
 from holdfast_partition_processor.invoker.recorder import Recorder
 from holdfast_partition_processor.invoker.roster import Roster
 from holdfast_partition_processor.invoker.submissions import Submissions
+from holdfast_partition_processor.invoker.takeover.left_thread_watch import LeftThreadWatches
 from holdfast_partition_processor.invoker.takeover.takeover import Takeover
 from holdfast_partition_processor.invoker.takeover.thread_watch import DetachedStops, ThreadWatches
 from holdfast_partition_processor.model.action import StepAdmitted, StepStartDecided
@@ -68,6 +69,7 @@ class Exchange:
         takeover: Takeover,
         stops: DetachedStops,
         threads: ThreadWatches,
+        left_threads: LeftThreadWatches,
         on_tick: Callable[[], None],
     ) -> None:
         self.unreachable: set[str] = set()
@@ -86,6 +88,7 @@ class Exchange:
         self._takeover = takeover
         self._stops = stops
         self._threads = threads
+        self._left_threads = left_threads
         self._loop = asyncio.get_running_loop()
         self._continuations = Continuations(host, opener, sends, retries.close)
         self.inactivity = InactivityMonitor(
@@ -241,8 +244,9 @@ class Exchange:
                 attempt.stream.wire.granted(received.granted)
         if received.stored or received.logged:
             received.size += len(data) - received.control_bytes
-            if received.running_threads:
+            if received.running_threads or received.has_left_thread:
                 process = None if attempt.stream is None else attempt.stream.process  # Storing may end the stream.
+                self._left_threads.remember(process)
                 self._recorder.store(attempt, received)
                 for step in received.running_threads:
                     self._threads.watch(process, attempt.invocation, step)

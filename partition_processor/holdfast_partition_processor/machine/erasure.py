@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.ending import thread_ends
 from holdfast_partition_processor.machine.events import expiry
 from holdfast_partition_processor.machine.objects import lists, promises, state_expiry
 from holdfast_partition_processor.model import tables as t
@@ -56,10 +57,13 @@ def apply_erase_key(context: ApplyContext, command: EraseKey) -> None:
     storage, group = context.storage, t.object_group(command.service, command.key)
     waiters = [sink.caller for _, promise in storage.scan(t.PROMISES, group) for sink in promise.waiting]
     users = (storage.get_invocation(t.sortable_id(id)) for id in (workflow_id(command.service, command.key), *waiters))
-    is_used = storage.get(t.LOCKS, b"", group) is not None or any(row is not None for row in users)
+    lock = storage.get(t.LOCKS, b"", group)
+    is_used = (lock is not None and lock.has_calls) or any(row is not None for row in users)
     if is_used or any(_owes_events(context, key) for table, key in command.rows if table == t.EVENT_TOPICS.name):
         context.reply(command.request, Outcome.RUNNING)
         return
+    if lock is not None:  # It names the key, and only threads hold it.
+        thread_ends.end_wait(context, lock.holder)
     state_expiry.drop_timers(context, group)
     storage.delete_group(t.STATE, group)
     storage.delete_group(t.PROMISES, group)

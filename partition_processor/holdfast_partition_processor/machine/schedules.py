@@ -162,14 +162,15 @@ def apply_run_schedule(context: ApplyContext, command: c.RunSchedule) -> None:
 
 
 def run_ended(context: ApplyContext, command: c.InvocationResponse) -> None:
-    """Record the result of a run in its schedule, and start the next queued run."""
+    """Record the result of a run in its schedule, and start the next queued run once its threads have ended."""
     sink = command.sink
     row = _load(context, sink.caller)
     if row is None or sink.incarnation != row.incarnation:
         return
     is_replaced = context.format >= REPLACED_RUNS_FORMAT and row.takes_over and row.running == sink.completion_id
-    row = _with_result(row, command.notification, is_replaced=is_replaced)
-    if row.running == sink.completion_id:
+    if command.threads is not c.RunThreads.ENDED:
+        row = _with_result(row, command.notification, is_replaced=is_replaced)
+    if row.running == sink.completion_id and command.threads is not c.RunThreads.RUNNING:
         row = replace(_skip_overlapped(context, row), running=0, running_id=b"")
         if not row.paused:
             row = _start_next_queued(context, row)

@@ -30,6 +30,7 @@ from holdfast_partition_processor.machine.deployments import (
     apply_set_limit_rule,
     apply_set_version_use,
 )
+from holdfast_partition_processor.machine.ending.thread_ends import apply_thread_ended
 from holdfast_partition_processor.machine.erasure import apply_erase_key, apply_mark_erasure
 from holdfast_partition_processor.machine.events import topics
 from holdfast_partition_processor.machine.gathering.gatherings import apply_join, apply_leave, apply_update_rules
@@ -230,6 +231,7 @@ _APPLY: dict[type, Callable[[ApplyContext, Any], None]] = {
     c.FindDeadlock: apply_find_deadlock,
     c.EndDeadlock: apply_end_deadlock,
     c.ReleasePermits: apply_release_permits,
+    c.ThreadEnded: apply_thread_ended,
     c.SetPartitionPaused: apply_set_paused,
     c.PublishEvent: topics.apply_publish,
     c.AwaitEvent: topics.apply_await,

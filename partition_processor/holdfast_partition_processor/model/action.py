@@ -12,6 +12,7 @@ from typing import TypeAlias
 import msgspec
 
 from holdfast_partition_processor.model.command import Failure, Message, Target
+from holdfast_partition_processor.model.features.left_thread import LeftThread
 from holdfast_partition_processor.model.features.schedule import Schedule
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.limits.spill import QueueName
@@ -192,6 +193,13 @@ class PermitsRetained(msgspec.Struct, frozen=True, gc=False):
     id: bytes
 
 
+class ThreadLeft(msgspec.Struct, frozen=True, gc=False):
+    """A step has left a thread running: propose `ThreadEnded` when it has ended."""
+
+    id: bytes
+    thread: LeftThread
+
+
 class DetachedStepsKilled(msgspec.Struct, frozen=True, gc=False):
     """An invocation was killed between two attempts, while its app may still be running its steps."""
 
@@ -296,6 +304,7 @@ Action: TypeAlias = (
     | YieldPermits
     | RenewalDecided
     | PermitsRetained
+    | ThreadLeft
     | DetachedStepsKilled
     | ScheduleChanged
     | Reply

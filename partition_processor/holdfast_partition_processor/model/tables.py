@@ -78,6 +78,8 @@ EVENT_CURSORS       b""                      topic id, receiver              Cur
 EVENT_PUBLICATIONS  b""                      partition key, event id         Publication
 GATHERINGS          b""                      gathering id                    Gathering
 LEFT_MEMBERS        invocation id            ticket                          LeaveGathering, until its threads end
+LEFT_THREADS        invocation id            completion id u32               LeftThread, for each process
+THREAD_WAITS        b""                      invocation id                   ThreadWait
 BATCH_ITEMS         gathering id             invocation id, ticket           BatchItem of the open batch
                     or id of a batch's run   position u32                    BatchItem
 JOBS                b""                      job id                          Job
@@ -116,6 +118,7 @@ from holdfast_partition_processor.model.command import (
     ResponseSink,
 )
 from holdfast_partition_processor.model.features.event import Cursor, KeptEvent, Publication, ReachedRun, Topic
+from holdfast_partition_processor.model.features.left_thread import LeftThread, ThreadWait
 from holdfast_partition_processor.model.features.schedule import Schedule
 from holdfast_partition_processor.model.features.state_list import ListHead, ListItem
 from holdfast_partition_processor.model.features.stream import EmittedItems
@@ -234,6 +237,12 @@ class Lock(msgspec.Struct, frozen=True, array_like=True, gc=False):
     interruptions: int = 0  # Events that have invalidated speculative attempts; see `machine.objects.locks`.
     holder_interruptions: int = 0  # The value of `interruptions` when the holder acquired the lock.
     has_signals: bool = False  # A signal has waited here, so this is a workflow's key; see `machine.stand_ins.turns`.
+    has_ended: bool = False  # The holder has ended, but its threads have not; see `machine.ending.left_threads`.
+
+    @property
+    def has_calls(self) -> bool:
+        """Whether an unfinished invocation holds it or waits for it."""
+        return self.waiting > 0 or not self.has_ended
 
 
 class Event(msgspec.Struct, frozen=True, array_like=True):
@@ -434,6 +443,10 @@ QUEUED_MESSAGES: Table[Invoke | NotifySignal | Attach] = Table(
 )
 GATHERINGS: Table[Gathering] = Table("gatherings", Gathering, Division.SUB_ID, Erasure.NAMED)
 LEFT_MEMBERS: Table[LeaveGathering] = Table("left_members", LeaveGathering, Division.GROUP_ID, Erasure.NO_VALUES)
+LEFT_THREADS: Table[tuple[LeftThread, ...]] = Table(
+    "left_threads", tuple[LeftThread, ...], Division.GROUP_ID, Erasure.TRANSIENT
+)
+THREAD_WAITS: Table[ThreadWait] = Table("thread_waits", ThreadWait, Division.SUB_ID, Erasure.TRANSIENT)
 BATCH_ITEMS: Table[BatchItem] = Table("batch_items", BatchItem, Division.GROUP_ID, Erasure.TRANSIENT)
 RUN_COUNTS: Table[bytes] = Table("run_counts", bytes, Division.ALL, Erasure.NO_VALUES)
 PRODUCER_GAPS: Table[ProducerGaps] = Table("producer_gaps", ProducerGaps, Division.ALL, Erasure.NO_VALUES)
@@ -453,7 +466,7 @@ ALL_TABLES: tuple[Table[Any], ...] = (
     JOBS, JOB_IDS, JOB_PARTS, JOB_ITEMS, AUDIT, AUDIT_INDEX,
     EVENT_TOPICS, EVENTS_KEPT, EVENT_WAITS, EVENT_CURSORS, EVENT_PUBLICATIONS,
     EVENT_RUNS, EVENT_REPEATS, EARLY_EVENTS, TAKEN_EVENTS,
-    GATHERINGS, BATCH_ITEMS, LEFT_MEMBERS,
+    GATHERINGS, BATCH_ITEMS, LEFT_MEMBERS, LEFT_THREADS, THREAD_WAITS,
     LISTS, LIST_ITEMS, LIST_READERS, PROMISE_TERMS, SHARED_RESULTS,
     RUN_COUNTS, PRODUCER_GAPS, NAMESPACES, CLOSED_NAMESPACES,
     KEPT_FAILURES, KEPT_FAILURE_BYTES, KEPT_STATE, FAILURE_RULES,
@@ -606,6 +619,7 @@ class TimerKind(IntEnum):
     FLUSH_GATHERINGS = 29  # The id is the next gathering's, and `extra` a hash of a handler; see `apply_update_rules`.
     DEADLINE = 13  # Stops an invocation that has not ended.
     HOLD = 30  # Ends the wait of the hold with the completion id `extra`; with 0, the wait for unwatched steps.
+    THREAD = 33  # Ends the wait for a thread of the step with the completion id `extra`; see `LeftThread`.
     EVENT_TIMEOUT = 24  # The id is a cursor's, and `extra` the wait's completion id; see `model.features.event`.
     SWEEP_WATCHES = 27  # The id starts with a topic's; see `Sweep`.
     FAN_OUT = 28  # The id starts with a topic's; see `FanOut`.

@@ -54,7 +54,8 @@ come.
 SETTLE_SECONDS_MAX = 30.0
 """Real time that running steps get to finish before the virtual time may advance."""
 CLEANUP_SECONDS_MAX = 3.0
-"""Real time that a cancelled invocation waits for its steps. Tests often block a step until they have seen its end."""
+"""Real time that a cancelled invocation waits for its steps, and the next run for a thread that the last one has left.
+Tests often block a step until they have seen its end."""
 
 IDLE_SECONDS_MAX = 10.0
 """Real time for which an idle engine lets a test wait for a result. Another task of the test may be doing something
@@ -120,6 +121,7 @@ class EngineDriver:
         self._idle_iterations = 0
         self._idle: asyncio.TimerHandle | None = None  # The timeout that runs while the engine is idle.
         self._awaited: dict[asyncio.Future[Any], None] = {}  # The results that the test is waiting for.
+        self._thread_deadlines: dict[tuple[bytes, int], float] = {}  # See `_waits_for_threads`.
         self._timers_left = TIMERS_MAX
         self._settling: list[asyncio.Future[None]] = []
         self._open = True
@@ -200,6 +202,8 @@ class EngineDriver:
         if missing := self.node.missing_code_of_awaited():
             self._fail_waiters(_not_served(missing))
             return
+        if self._waits_for_threads():
+            return
         due_ms = self._next_ms()
         if due_ms is not None and self._timers_left:
             self._timers_left -= 1
@@ -213,6 +217,17 @@ class EngineDriver:
             self._fail_waiters(CallTimeout(f"{TIMERS_MAX:,} timers fired, and there is still no result. {ADVICE}"))
 
     # ------------------------------------------------------------ time
+
+    def _waits_for_threads(self) -> bool:
+        """Give the threads that hold up a run some real time, or the five minutes of its wait would pass at once."""
+        now, known = self._loop.time(), self._thread_deadlines
+        threads = self.node.awaited_threads()
+        self._thread_deadlines = {each: known.get(each, now + CLEANUP_SECONDS_MAX) for each in threads}
+        deadline = max(self._thread_deadlines.values(), default=now)
+        if deadline > now:
+            self._cancel_idle_timeout()
+            self._idle = self._loop.call_at(deadline, self.wake)
+        return deadline > now
 
     def _next_ms(self) -> int | None:
         due = [at for at in (self.node.next_ms(), self.clock.next_ms()) if at is not None and at != NEVER_MS]

@@ -31,6 +31,7 @@ from holdfast_proto import protocol_pb2
 from holdfast_proto.journal.framing import MessageType
 from holdfast_proto.names.identifiers import encode_invocation_id as name_of
 from holdfast_proto.names.namespaces import qualify
+from holdfast_proto.protocol_pb2 import StepWait
 from tests.cluster.admin.conftest import PARTITIONS, MemoryNode, service
 from tests.cluster.admin.test_explanation import call, suspend
 
@@ -296,6 +297,16 @@ def test_more_failures_than_attempts_are_explained(failures: int, words: str) ->
     explained = pb.ExplainedInvocation(invocation=pb.Invocation(attempt=6, retry_count=failures), causes=[cause])
     put_into_words(explained)
     assert words in explained.causes[0].text
+
+
+@pytest.mark.parametrize(("wait", "way_out"), [(StepWait.STOPPING, "second `cancel`"), (StepWait.ENDING, "a `cancel`")])
+def test_the_wait_for_a_step_that_was_asked_to_stop_names_its_way_out(
+    wait: StepWait.Kind.ValueType, way_out: str
+) -> None:
+    explained = pb.ExplainedInvocation(causes=[pb.Cause(kind=pb.Cause.STEP, name="charge", step_wait=wait)])
+    put_into_words(explained)
+    assert "asked to stop" in explained.causes[0].text
+    assert way_out in explained.causes[0].remedy
 
 
 async def test_a_cycle_that_a_signal_can_end_is_no_deadlock(work: Work) -> None:

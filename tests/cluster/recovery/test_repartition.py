@@ -26,6 +26,7 @@ from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.cluster.division import Family
 from holdfast_partition_processor.model.cluster.history import OUTBOX_COUNTER
 from holdfast_partition_processor.model.command import FORMAT_VERSION, Attach, ResponseSink
+from holdfast_partition_processor.model.features.left_thread import LeftThread, ThreadWait
 from holdfast_partition_processor.model.features.state_list import ListHead, ListItem, item_key, list_id
 from holdfast_partition_processor.model.ids import partition_key_of, partition_of
 from holdfast_partition_processor.model.limits.hold import Hold, Holder, LeftHold
@@ -246,6 +247,8 @@ def test_rows_follow_their_invocation_or_reach_all_children(tmp_path):
         (t.LIMIT_HOLDERS, id, bytes(4), Holder(id, 1, 1)),
         (t.LEFT_HOLDS, id, bytes(8), LeftHold(Hold("bank", 1, 1, index=0), has_ended=True)),
         (t.RETAINED_PERMITS, b"", id + bytes(4), (("bank",),)),
+        (t.LEFT_THREADS, id, bytes(4), (LeftThread(0, "dp", "w1", 1, 1, 1),)),
+        (t.THREAD_WAITS, b"", id, ThreadWait("shop", b"")),
     ]
     shared = [
         (t.RUN_COUNTS, b"", b"abc", bytes(4)),

@@ -12,7 +12,14 @@ from google.protobuf import text_format
 from google.protobuf.message import Message
 
 from holdfast._calls.wire import to_attributes
-from holdfast_partition_processor.model.command import HandlerType, ResolvedCall, ResolvedEvent, StoredFrame, Target
+from holdfast_partition_processor.model.command import (
+    HandlerType,
+    ReportedThread,
+    ResolvedCall,
+    ResolvedEvent,
+    StoredFrame,
+    Target,
+)
 from holdfast_partition_processor.model.features.stand_in import MessageKind, StandIn
 from holdfast_partition_processor.model.limits.flow import Flow, Limit, Use
 from holdfast_proto import endpoint_pb2 as ep
@@ -68,7 +75,10 @@ def frame_of(words: list[str], names: Names) -> StoredFrame:
             if "marked" in arguments and target.type is HandlerType.WORKFLOW_RUN:
                 provisional = target
             resolved = ResolvedCall(provisional, *retention, stand_in=StandIn(kind))
-    if isinstance(message, pb.AcquirePermitCommandMessage | ep.StepLimit):
+    if verb == "thread":
+        thread = ReportedThread("dp_1", options.get("process", "w1"), has_permits="permits" in arguments)
+        resolved = ResolvedCall(target_of("greeter/greet"), thread=thread)
+    elif isinstance(message, pb.AcquirePermitCommandMessage | ep.StepLimit):
         use = Use(arguments[0], Limit(int(options.get("at-once", 1))))
         resolved = ResolvedCall(target_of("greeter/greet"), flow=Flow((use,)))
     if code in (M.PUBLISH_EVENT, M.AWAIT_EVENT):
@@ -235,6 +245,10 @@ FRAMES: Mapping[str, tuple[int, Build]] = {
         ),
     ),
     "step-limit": (M.STEP_LIMIT, lambda a, o, n: ep.StepLimit(limit=a[0], step=int(a[1]))),
+    "thread": (
+        M.STEP_LIMIT,
+        lambda a, o, n: ep.StepLimit(step=int(a[0]), thread_runs=True, has_outlasted_wait="outlasted" in a),
+    ),
     "acquire": (
         M.ACQUIRE_PERMIT,
         lambda a, o, n: pb.AcquirePermitCommandMessage(

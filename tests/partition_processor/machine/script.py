@@ -634,6 +634,7 @@ _VERBS: dict[str, Callable[[World, list[str]], c.Command]] = {
     "retain-permit": lambda _, words: c.RetainPermit(limit_id(words[0])),
     "settle-limit": lambda _, words: c.SettleLimit(limit_id(words[0]), *map(int, words[1:])),
     "release-permits": lambda world, words: c.ReleasePermits(world.id_of(words[0]), ALL_STEPS),
+    "thread-ended": lambda world, words: c.ThreadEnded(world.id_of(words[0]), int(words[1]), int(words[2])),
     "deliver": World.deliver,
     "refuse-call": lambda world, words: c.RefuseCall((call := world.invoke(words)).id, call, c.Failure(400, "x")),
     "client-event": World.client_event,

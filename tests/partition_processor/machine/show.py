@@ -125,6 +125,8 @@ class Formatter:
                 return f"stop the detached steps of {self._name(row.id)}"
             case a.PermitsRetained(id=who):
                 return f"watch the threads of {self._name(who)}"
+            case a.ThreadLeft(id=who, thread=thread):
+                return f"watch the thread of step {thread.step} of {self._name(who)}, ticket {thread.ticket}"
             case a.PauseChanged(paused=paused):
                 return "pause the partition" if paused else "resume the partition"
             case a.DeploymentsChanged():
@@ -159,7 +161,11 @@ class Formatter:
                 return self._name(t.from_sortable_id(sub[8:]))
             case "run_counts":
                 return sub.hex()
-            case "running":
+            case "left_threads":
+                return f"{self._name(group)} {int.from_bytes(sub, 'big')}"
+            case "left_members":
+                return f"{self._name(group)} {sub.decode()}"
+            case "running" | "thread_waits":
                 return self._name(sub)
             case "locks":
                 return _object(sub)

@@ -38,6 +38,7 @@ GOOD = {
     "acquire": ["acquire", "lock", "1"],
     "release": ["release", "1"],
     "step-limit": ["step-limit", "lock", "1"],
+    "thread": ["thread", "1"],
     "eager": ["eager", "a", "1"],
     "eager-keys": ["eager-keys", "a"],
     "promise": ["promise", "p", "1"],

@@ -13,6 +13,7 @@ from collections.abc import Callable
 
 import pytest
 
+from holdfast_partition_processor.machine.ending import left_threads
 from holdfast_partition_processor.machine.ending.interruptions import may_be_interrupted
 from holdfast_partition_processor.machine.limits.retained_permits import all_releases
 from holdfast_partition_processor.machine.state_machine import StateMachine
@@ -85,7 +86,7 @@ class World:
         events: list[Callable[[], tuple[int, c.Command] | None]] = [
             self.invoke, self.invoke, self.act, self.act, self.act, self.act, self.act, self.fail, self.replay,
             self.deliver, self.deliver, self.confirm, self.fire, self.fire, self.operate, self.signal,
-            self.change_limit, self.spill,
+            self.change_limit, self.spill, self.end_thread,
         ]  # fmt: skip
         self.now_ms += self.rng.randrange(200)
         chosen = [self.rng.choice(events)() for _ in range(self.rng.randrange(1, 4))]
@@ -141,12 +142,17 @@ class World:
                 held[row.target.service, row.target.key] += 1
                 lock = storage.get(t.LOCKS, b"", t.object_group(row.target.service, row.target.key or ""))
                 assert lock is not None
-                assert lock.holder == row.id
+                assert (lock.holder, lock.has_ended) == (row.id, False)
+            assert not (row.status in HOLDING and left_threads.are_awaited(storage, row.id)), "it overlaps a thread"
             if not row.journal_purged:
                 self.check_journal(storage, row)
         assert all(count == 1 for count in held.values()), held
         locks = dict(storage.scan(t.LOCKS, b""))
-        assert sum(held.values()) == len(locks)
+        waits = dict(storage.scan(t.THREAD_WAITS, b""))
+        assert all(left_threads.has_any(storage, run) for run in waits)
+        kept = {group: lock.holder for group, lock in locks.items() if lock.has_ended}
+        assert kept == {wait.object: run for run, wait in waits.items() if wait.object}
+        assert sum(held.values()) + len(kept) == len(locks)
         for group, lock in locks.items():
             assert len(list(storage.scan(t.INBOX, group))) == lock.waiting
 
@@ -218,6 +224,9 @@ class World:
             frames = (self.step_report(), *frames)
         if self.rng.random() < 0.1:
             frames = (self.step_extension(), *frames)
+        if self.rng.random() < 0.1:
+            report = ["thread", self.rng.choice("12"), self.rng.choice(["process=w1", "process=w2", "outlasted"])]
+            frames = (frame_of(report, self.encoded_id), *frames)
         command = c.Effects(
             invocation_id, self.attempts[invocation_id], frames, "dp_1" if self.rng.random() < 0.5 else ""
         )
@@ -225,6 +234,13 @@ class World:
         if words[-1][0] in ("end", "suspend"):
             self.attempts.pop(invocation_id)  # The endpoint has closed the stream.
         return partition_of_id(invocation_id, PARTITIONS), command
+
+    def end_thread(self) -> tuple[int, c.Command] | None:
+        partition = self.rng.choice(self.partitions)
+        if not (threads := left_threads.of_partition(partition.storage)):
+            return None
+        left = self.rng.choice(threads)
+        return partition.number, c.ThreadEnded(left.id, left.thread.step, left.thread.ticket)
 
     def step_report(self) -> c.StoredFrame:
         error = self.rng.choice([b"", pb.ErrorMessage(code=500, message="down").SerializeToString()])

@@ -36,7 +36,8 @@ failures = st.builds(c.Failure, numbers, texts, st.just(()) | st.just((("k", "v"
 targets = st.builds(c.Target, texts, texts, st.none() | texts, st.sampled_from(c.HandlerType))
 sinks = st.builds(c.ResponseSink, ids, numbers, st.sampled_from([0x800D, 0x8012]) | numbers, numbers)
 refusals = st.sampled_from([None, c.Failure(400, "invalid")])
-resolved = st.none() | st.builds(c.ResolvedCall, targets, numbers, numbers, refusal=refusals)
+threads = st.none() | st.builds(c.ReportedThread, st.just("dp"), st.sampled_from(["", "w1"]), st.booleans())
+resolved = st.none() | st.builds(c.ResolvedCall, targets, numbers, numbers, refusal=refusals, thread=threads)
 
 small = st.integers(0, 5)
 jobs = st.builds(Job, texts, bodies, bodies, texts, st.none(), numbers, st.just(()), small, st.sampled_from(JobState))
@@ -313,6 +314,7 @@ commands = st.one_of(
     st.builds(c.RecallInvocation, ids, texts, texts),
     st.builds(c.AttemptFailed, ids, small, failures, decisions, reached=st.booleans(), awaits_app=st.just(True)),
     st.builds(c.ReleasePermits, ids, numbers, st.booleans()),
+    st.builds(c.ThreadEnded, ids, numbers, numbers),
     st.builds(c.SetPartitionPaused, st.booleans(), small),
     st.builds(c.PutJob, jobs, bodies, small),
     st.builds(c.AddJobItems, texts, st.lists(ids, max_size=3).map(tuple), small, st.booleans()),

@@ -94,6 +94,7 @@ def test_every_command_occurs_in_a_transcript() -> None:
         c.EndDeadlock: "end-deadlock ",
         c.SettleLimit: "settle-limit ",
         c.ReleasePermits: "release-permits ",
+        c.ThreadEnded: "thread-ended ",
         c.SetPartitionPaused: "pause-partition",
         c.PublishEvent: "client-event ",
         c.AwaitEvent: "remote-wait ",

@@ -6,6 +6,7 @@ Each effect appends a line to the file LEDGER. A change that stores something ne
 import asyncio
 import os
 import time
+from contextlib import suppress
 from pathlib import Path
 
 from holdfast import (
@@ -91,10 +92,16 @@ async def decide(ctx: WorkflowSharedContext, ships: bool) -> None:
     await ctx.promise("ships", bool).resolve(ships)
 
 
+def linger() -> None:
+    time.sleep(0.05)
+
+
 @dock.handler
 async def line_up(ctx: ObjectContext, key: str) -> int:
     """Hold the object until this order has ended, and return the call's position among all calls."""
     await ctx.attach(order[key])
+    with suppress(TerminalError):  # It leaves a thread behind.
+        await ctx.step(timeout=0.01, retry=RetryPolicy(max_attempts=1))(linger)
     ctx.set("position", position := await ctx.get("position", int, 0) + 1)
     return position
 

@@ -30,7 +30,7 @@ from holdfast_cluster.core.routing.answers import open_questions
 from holdfast_cluster.core.security.caller import HIDDEN
 from holdfast_partition_processor.invoker.attempt.attempt import Attempt, Phase
 from holdfast_partition_processor.invoker.failures.failure_sites import Site, worker_of_event, worker_of_failure
-from holdfast_partition_processor.machine.ending import standing_work
+from holdfast_partition_processor.machine.ending import left_threads, standing_work
 from holdfast_partition_processor.machine.ending.detailed_status import detailed_status
 from holdfast_partition_processor.machine.ending.failure_handler import callee_id
 from holdfast_partition_processor.machine.gathering.members import was_superseded
@@ -210,6 +210,8 @@ def _waits_without_payloads(row: Invocation, storage: TableReader) -> list[Wait]
             return [Wait(Cause.NOT_DEPLOYED, "its code, which is not deployed")]
         case Status.SUSPENDED if row.forwarded_to:
             return [Wait(Cause.FORWARDED, f"the result of {encode_invocation_id(row.forwarded_to)}")]
+        case Status.SCHEDULED | Status.INBOXED if ended := left_threads.run_ahead_of(storage, row):
+            return [_describe_thread(ended, storage)]
         case Status.SCHEDULED if row.is_gathered:
             return [_describe_gathering(row)]
         case Status.SCHEDULED:
@@ -286,6 +288,13 @@ def _describe_gathering(row: Invocation) -> Wait:
     if row.flow.gather.debounce_ms:
         return Wait(Cause.DEBOUNCE, "the end of its debounce")
     return Wait(Cause.CANCELLED_CALL, "the end of the call that it has cancelled")
+
+
+def _describe_thread(run: bytes, storage: TableReader) -> Wait:
+    """Name the thread of an ended run whose wait would end last."""
+    thread = max(left_threads.of_run(storage, run), key=lambda each: each.until_ms)
+    step = repr(thread.name) if thread.name else f"number {thread.step}"
+    return Wait(Cause.STEP_THREAD, f"the thread of step {step} of {encode_invocation_id(run)}", at_ms=thread.until_ms)
 
 
 def _describe_lock(row: Invocation, storage: TableReader) -> str:

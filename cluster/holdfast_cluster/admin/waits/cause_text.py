@@ -151,6 +151,14 @@ _TEMPLATES: Mapping[int, tuple[str, str]] = {
         "it waits for the end of a thread that the call {other_id} has left",
         "it starts then, or at {time} at the latest",
     ),
+    Cause.STEP_THREAD: (
+        "it waits for the thread of {thread_step} of {earlier_run}, which still runs{in_process}{queue}",
+        "the wait ends with the thread, or at {time} at the latest; `resume` ends it now, so that the runs overlap",
+    ),
+    Cause.OWN_THREAD: (
+        "the thread of its {thread_step} still runs{in_process}, and the next run on its key or schedule waits for it",
+        "the wait ends with the thread, or at {time} at the latest; `kill` ends it now, so that the runs overlap",
+    ),
     Cause.FORWARDED: ("its code is deployed now, and it ends with {other_id}, {successor}", ""),
     # limits
     Cause.PERMIT: ("the limit {limit} has no permit for it{usage}", _RAISE_LIMIT),
@@ -168,7 +176,7 @@ _TEMPLATES: Mapping[int, tuple[str, str]] = {
     Cause.RESULT: ("it waits for the result of {awaited}", ""),
     Cause.STEP: (
         "its step {name!r} has no outcome yet{progress}",
-        "it continues when the step ends; `kill` does not wait for it, but in a saga `cancel` does",
+        "it continues when the step ends; `cancel` asks the step to stop and waits for it, and `kill` does not wait",
     ),
     Cause.PROMISE: (
         "it waits for the promise {name!r} of {object}",
@@ -223,6 +231,15 @@ assert {Cause.KIND_UNSPECIFIED, *_TEMPLATES} == set(Cause.Kind.values()), "every
 _STEP_WAITS: Mapping[int, tuple[str, str]] = {
     StepWait.UNDOS: ("; a saga waits for that step, so that no undo overtakes it", END_WAIT_FOR_STEP),
     StepWait.CANCELLATION: ("; its cancellation waits for that step, which is a saga's commit", END_WAIT_FOR_COMMIT),
+    StepWait.STOPPING: (
+        "; that step was asked to stop, and the cancellation or deadline waits for it",
+        "the wait ends with the step, after five minutes, or at a second `cancel`; the step may then act after the "
+        "cleanup",
+    ),
+    StepWait.ENDING: (
+        "; the handler has failed, so that step was asked to stop, and the run ends after it",
+        "the wait ends with the step, after five minutes, or at a `cancel`; the step's result is then lost",
+    ),
     StepWait.RETRY: (
         "; the retry waits for the other steps, because its argument {argument!r} has changed or can't be compared",
         END_WAIT_OF_RETRY,
@@ -394,6 +411,9 @@ _PHRASES: Mapping[str, Callable[[Cause, pb.Invocation], str]] = {
     "explanation": lambda cause, _: f": {cause.detail}" if cause.detail else "",
     "frees_key": lambda cause, its: ", and frees the key" if _blocked_key(cause, its) else "",
     "successor": lambda _, its: "which has its idempotency key" if its.idempotency_key else "the workflow's run",
+    "thread_step": lambda cause, _: f"step {cause.name!r}" if cause.name else f"step number {cause.number}",
+    "earlier_run": lambda cause, its: "its earlier run" if cause.other_id == its.id else cause.other_id,
+    "in_process": lambda cause, _: f" in the process {cause.address}" if cause.address else "",
     "blocked_key": _blocked_key,
     "resume": _resume,
     "continuation": _continuation,

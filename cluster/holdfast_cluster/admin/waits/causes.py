@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from itertools import islice
 from operator import indexOf
 
 from holdfast_cluster.admin.display import format_payload, shortened
@@ -22,6 +23,7 @@ from holdfast_partition_processor.invoker.attempt.attempt import Attempt, Phase
 from holdfast_partition_processor.invoker.failures.failure_sites import Site
 from holdfast_partition_processor.leader.maintenance.mover import Stay
 from holdfast_partition_processor.leader.tracking.missing_code import queued_behind
+from holdfast_partition_processor.machine.ending import left_threads
 from holdfast_partition_processor.machine.ending.cleanup import UNDO
 from holdfast_partition_processor.machine.invocation import failed_steps
 from holdfast_partition_processor.machine.invocation.queries import callee_of
@@ -30,6 +32,7 @@ from holdfast_partition_processor.machine.journal.validation import attached_id
 from holdfast_partition_processor.machine.limits.hold_release import has_threads
 from holdfast_partition_processor.machine.stand_ins.messages import id_for_signal
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.features.left_thread import THREAD_WAIT_MS
 from holdfast_partition_processor.model.ids import workflow_id
 from holdfast_partition_processor.model.invocation import FailedStep, Invocation, Status, Suspicion, Waiting
 from holdfast_partition_processor.model.limits.gathering import MemberPhase
@@ -44,10 +47,13 @@ from holdfast_proto.names.namespaces import namespace_of, resolve_reference
 
 PERMITS_MAX = 10
 """Limit on the permits listed for one invocation."""
+THREADS_MAX = 10
+"""Limit on the threads listed for one run."""
 WAITING_UPDATES_MAX = 5
 """Limit on the updates listed for one run. The last one that is listed says how many more there are."""
 INBOX_COUNTED_MAX = 1_000
 """Limit on the rows of an inbox that are read to count the calls ahead of one."""
+_WAITS_FOR_THREADS = (protocol_pb2.StepWait.UNDOS, protocol_pb2.StepWait.STOPPING, protocol_pb2.StepWait.ENDING)
 _NEEDS_NO_APP = (Status.SCHEDULED, Status.INBOXED, Status.LIMITED, Status.SUSPENDED)
 
 REMARKS = frozenset({
@@ -87,6 +93,7 @@ def causes_of(row: Invocation, storage: TableReader, known: Circumstances) -> It
         yield Cause(kind=Cause.NO_LEADER, number=known.leaderless_partition)
     if row.status is Status.COMPLETED:
         yield from _left_permits(row, storage)
+        yield from _threads(Cause.OWN_THREAD, row.id, storage)
         return
     if known.stay is not None:
         entry = entry_of_check(row, storage, known.stay)
@@ -155,6 +162,9 @@ def _status_causes(row: Invocation, storage: TableReader, known: Circumstances) 
         behind = queued_behind(storage, row)
         yield Cause(kind=Cause.NOT_DEPLOYED, since_ms=row.created_ms, detail=known.missing or "", count=behind)
     match row.status:
+        case Status.SCHEDULED | Status.INBOXED if ended := left_threads.run_ahead_of(storage, row):
+            ahead = _lock(row, storage).count if row.status is Status.INBOXED else 0
+            yield from _threads(Cause.STEP_THREAD, ended, storage, ahead=ahead)
         case Status.BACKING_OFF if row.stand_in is not None:
             if not lacks_code:
                 yield Cause(kind=Cause.STARTING, since_ms=since)
@@ -266,6 +276,21 @@ def _lock(row: Invocation, storage: TableReader) -> Cause:
     return cause
 
 
+def _threads(kind: Cause.Kind.ValueType, run: bytes, storage: TableReader, *, ahead: int = 0) -> Iterator[Cause]:
+    """Yield the threads that an ended run has left, and for which the next run waits."""
+    for thread in islice(left_threads.of_run(storage, run), THREADS_MAX):
+        yield Cause(
+            kind=kind,
+            since_ms=max(0, thread.until_ms - THREAD_WAIT_MS),
+            other_id=encode_invocation_id(run),
+            name=thread.name,
+            number=thread.step,
+            address=thread.process,
+            at_ms=thread.until_ms,
+            count=ahead,
+        )
+
+
 # ---------------------------------------------------------------- attempts
 
 
@@ -309,14 +334,14 @@ def _awaited_commands(
     """Both dicts are by completion id. A `StepWait` is the app's report of a wait, such as a saga's for that step."""
     lacking_permit = {step.step: step for step in row.steps if step.waits_since_ms}
     failures = {step.step: step for step in failed_steps.read_all(storage, row) if step.failures}
-    saga_waits = [each for each in step_waits.values() if each.kind == protocol_pb2.StepWait.UNDOS]
-    for wait in saga_waits:
+    thread_waits = [each for each in step_waits.values() if each.kind in _WAITS_FOR_THREADS]
+    for wait in thread_waits:
         if wait.step not in awaited:  # The step has its result, but its thread still runs.
             yield _with_wait(Cause(kind=Cause.STEP, since_ms=row.modified_ms, name=wait.name), wait)
     for number, command in awaited.items():
         name = command.shown.name
-        if saga_waits and command.code == MessageType.RUN and name.startswith(WAIT_STEP_PREFIX):
-            continue  # This is the SDK's own entry for the saga's wait.
+        if thread_waits and command.code == MessageType.RUN and name.startswith(WAIT_STEP_PREFIX):
+            continue  # This is the SDK's own entry for that wait.
         if number in failures:
             yield _with_wait(_failed_step(row, name, failures[number]), step_waits.get(number))
         if step := lacking_permit.get(number):

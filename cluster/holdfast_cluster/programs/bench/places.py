@@ -21,6 +21,7 @@ _PLACES = {
         Place.KEY: (
             Cause.OBJECT, Cause.UPDATE_ANSWER, Cause.EARLIER_CALLS, Cause.EARLIER_CALL, Cause.CANCELLED_CALL,
             Cause.LEFT_THREAD,
+            Cause.STEP_THREAD,
         ),
         Place.LIMIT: (Cause.PERMIT, Cause.STEP_PERMIT, Cause.HOLD_PERMIT, Cause.NO_SLOT),
         Place.FAILURES: (

@@ -48,6 +48,7 @@ from holdfast_partition_processor.model.command import (
     RenewGrants,
     ScheduleFired,
     TakeLimit,
+    ThreadEnded,
     TimerFired,
     UpdateLimitRules,
     WithdrawAttempt,
@@ -61,7 +62,7 @@ IN_PROGRESS_COMMANDS = frozenset(
     {
         Effects, AttemptFailed, TimerFired, ScheduleFired, OutboxShipped,
         ChangeLimit, LeaveLimit, TakeLimit, UpdateLimitRules, WithdrawAttempt, FindQueuedCall, ReleasePermits,
-        SpillAttempt, RecallInvocation, RenewGrants,
+        SpillAttempt, RecallInvocation, RenewGrants, ThreadEnded,
     }
 )  # fmt: skip
 """The commands that advance accepted work. Refusing them would keep space from being freed. Timers and outbox receipts

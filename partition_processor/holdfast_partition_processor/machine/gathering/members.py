@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.ending import left_threads
 from holdfast_partition_processor.machine.limits import retained_permits
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.command import Failure, JoinGathering, LeaveGathering
@@ -59,7 +60,7 @@ def leave(context: ApplyContext, row: Invocation) -> None:
     if held.phase is MemberPhase.IN_BATCH:
         return
     message = LeaveGathering(held.gathering, Member(row.id, held.ticket))
-    if row.excludes_others and _has_threads(context, row.id):
+    if (row.excludes_others or row.awaits_threads) and _has_threads(context, row.id):
         context.storage.put(t.LEFT_MEMBERS, row.id, b"%d" % held.ticket, message)
         message = replace(message, has_threads=True)
     context.send(message)
@@ -75,7 +76,9 @@ def thread_ended(context: ApplyContext, invocation_id: bytes) -> None:
 
 
 def _has_threads(context: ApplyContext, invocation_id: bytes) -> bool:
-    return any(True for _ in retained_permits.running_steps(context.storage, invocation_id))
+    """The retained permits cover a killed run too, and the left threads outlast a change of leader."""
+    has_permits = any(True for _ in retained_permits.running_steps(context.storage, invocation_id))
+    return has_permits or left_threads.has_any(context.storage, invocation_id)
 
 
 def superseded(by: bytes) -> Failure:

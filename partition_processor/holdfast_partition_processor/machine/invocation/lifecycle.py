@@ -15,7 +15,14 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.machine import shared_results
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.ending import cleanup, failure_handler, left_calls, sharing, standing_work
+from holdfast_partition_processor.machine.ending import (
+    cleanup,
+    failure_handler,
+    left_calls,
+    left_threads,
+    sharing,
+    standing_work,
+)
 from holdfast_partition_processor.machine.events import waits
 from holdfast_partition_processor.machine.gathering import batches, members
 from holdfast_partition_processor.machine.invocation import (
@@ -112,9 +119,6 @@ def create(context: ApplyContext, command: Invoke, status: Status = _INVOKED, re
         position = locks.enter(context, t.object_group(target.service, target.key or ""), command.id)
         if position is not None:
             status, inbox_sequence = Status.INBOXED, position
-    if status is _INVOKED and command.flow is not None:
-        status = Status.LIMITED
-    runs = status is _INVOKED
     raw = pack_header(_INPUT, 0, len(command.input)) + command.input
     if context.format < STABLE_REFERENCES_FORMAT:
         run = 0
@@ -122,6 +126,12 @@ def create(context: ApplyContext, command: Invoke, status: Status = _INVOKED, re
         run = references.next_run(context, command.id)
     else:
         run = 0 if command.is_repeated else FIRST_RUN
+    awaits_threads = run > FIRST_RUN and status is _INVOKED and left_threads.are_awaited(context.storage, command.id)
+    if awaits_threads:
+        status = Status.SCHEDULED
+    elif status is _INVOKED and command.flow is not None:
+        status = Status.LIMITED
+    runs = status is _INVOKED
     created_ms = modified_ms = context.now_ms
     sinks = () if command.sink is None else (command.sink,)
     row = Invocation(  # The required fields go by position: a call with more than 15 keywords is much slower.
@@ -158,7 +168,7 @@ def create(context: ApplyContext, command: Invoke, status: Status = _INVOKED, re
     if command.started_for and context.format >= OWNERS_FORMAT:
         row = row.with_extras(started_for=command.started_for)
     if run > FIRST_RUN:
-        row = references.as_later_run(row, run).with_extras(rerun_index=rerun_index)
+        row = references.as_later_run(row, run).with_extras(rerun_index=rerun_index, awaits_threads=awaits_threads)
     if command.scratch:
         row = scratch.claiming(context, row, command.scratch)
     if command.stand_in is not None:
@@ -235,13 +245,28 @@ def admit(context: ApplyContext, update: InvocationUpdate, stamp: Stamp | None =
 
 
 def enter(context: ApplyContext, update: InvocationUpdate) -> None:
-    """Run an invocation that is due, or queue it until its virtual object is free."""
-    if update.row.target.type is HandlerType.EXCLUSIVE:
+    """Run an invocation that is due, or let it wait for its virtual object, or for the threads of its earlier run."""
+    row = update.row
+    if row.target.type is _EXCLUSIVE:
         position = locks.enter(context, update.object, update.id)
         if position is not None:
             update.save(context, Status.INBOXED, inbox_sequence=position)
             return
+    elif (row.resets or row.has_key) and left_threads.are_awaited(context.storage, update.id):
+        update.row = row.with_extras(awaits_threads=True)
+        update.save(context, Status.SCHEDULED)
+        return
     start_attempt(context, update)
+
+
+def take_over(context: ApplyContext, update: InvocationUpdate) -> None:
+    """Run the replacement of a paused run, which has kept its object, as soon as that run's threads have ended."""
+    if not left_threads.are_awaited(context.storage, update.id):
+        start_attempt(context, update)
+    elif update.row.target.type is _EXCLUSIVE:
+        update.save(context, Status.INBOXED, inbox_sequence=locks.enter_first(context, update.object, update.id))
+    else:
+        enter(context, update)
 
 
 def start_attempt(context: ApplyContext, update: InvocationUpdate, **changes: Any) -> None:
@@ -608,6 +633,9 @@ def finish(
             InvocationTimed(row.target, took_ms, is_fault, failure, is_withdrawn, row.id, bool(row.sinks))
         )
     context.actions.append(InvocationCompleted(row.id, value, failure))
+    has_threads = row.extras is not None and left_threads.begin_wait(context, update)
+    if has_threads:
+        update.row = row = replace(row, sinks=left_threads.answer_schedules(context, row, failure))
     if row.sinks:
         _respond(context, update, value, failure)
     if row.cancelled_ms or (not by_end and row.commands > 1):
@@ -640,7 +668,7 @@ def finish(
         permits.release_all(context, row)
         update.release_step_permits(context)
         retention.remove(context, update)
-    if is_exclusive and row.status not in _BEFORE_LOCK:
+    if is_exclusive and row.status not in _BEFORE_LOCK and not has_threads:
         release_object(context, update.object, update.id)
 
 
@@ -698,6 +726,8 @@ def kill(context: ApplyContext, update: InvocationUpdate) -> None:
         for callee in callees(context.storage, update.id):
             context.send(Kill(callee, parent=update.id))
     left_calls.kill_all(context, update)
+    if update.row.has_left_threads:  # A kill is the operator's way to free a key at once.
+        left_threads.forget_all(context, update.id)
     hold_release.await_unknown_batch(context, update.row)
     finish(context, update, value=None, failure=KILLED)
 

@@ -8,6 +8,8 @@
 
 A pause does not abort a running handler, because its work since the last wait would have to be repeated. The handler
 may therefore complete first. A paused invocation keeps its virtual object, and continues to receive notifications.
+
+Killing a run that has ended before its threads, or resuming one that waits for them, ends that wait.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from __future__ import annotations
 from typing import assert_never
 
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.ending import sharing
+from holdfast_partition_processor.machine.ending import left_threads, sharing, thread_ends
 from holdfast_partition_processor.machine.invocation import failed_steps, lifecycle, workflow_updates
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.objects import lists, locks, state_expiry
@@ -32,7 +34,10 @@ from holdfast_proto.features.workers import NEWER_FIELD
 
 def apply_kill(context: ApplyContext, command: c.Kill) -> None:
     update = load(context, command.id)
-    if update is None:
+    has_ended = update is None or update.row.status is Status.COMPLETED
+    if has_ended and not command.parent and thread_ends.end_wait(context, command.id):
+        context.reply(command.request, Outcome.DONE)
+    elif update is None:
         context.reply(command.request, Outcome.NOT_FOUND)
     elif command.parent and (command.parent != update.row.by_id or command.parent in update.row.departed):
         sharing.note_killed_caller(context, update, command.parent)
@@ -67,6 +72,8 @@ def apply_purge(context: ApplyContext, command: c.Purge) -> None:
             retention.purge(context, update)
         elif not update.row.journal_purged:
             retention.purge_journal(context, update)
+        if command.erased_incarnation:
+            thread_ends.end_wait(context, command.id)
         context.reply(command.request, Outcome.DONE)
 
 
@@ -137,7 +144,8 @@ def _resume(context: ApplyContext, update: InvocationUpdate, deployment: str) ->
     """Resume the invocation, on ``deployment`` unless that is empty. Return the outcome for the operator."""
     match update.row.status:
         case Status.SCHEDULED | Status.INBOXED:
-            return Outcome.NOT_STARTED
+            ahead = left_threads.run_ahead_of(context.storage, update.row)
+            return Outcome.DONE if ahead is not None and thread_ends.end_wait(context, ahead) else Outcome.NOT_STARTED
         case Status.BACKING_OFF | Status.SUSPENDED if update.row.stand_in is not None:
             return Outcome.NOT_STARTED
         case Status.LIMITED:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from holdfast_partition_processor.machine import shared_results
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.ending import stopping
+from holdfast_partition_processor.machine.ending import stopping, thread_ends
 from holdfast_partition_processor.machine.events import topics
 from holdfast_partition_processor.machine.gathering import gatherings, members
 from holdfast_partition_processor.machine.invocation import lifecycle, workflow_updates
@@ -92,6 +92,9 @@ def apply_timer_fired(context: ApplyContext, command: TimerFired) -> None:
         return
     if kind is TimerKind.HOLD:
         holds.on_timer(context, invocation_id, extra)
+        return
+    if kind is TimerKind.THREAD:
+        thread_ends.on_timer(context, invocation_id, extra, due_ms)
         return
     if kind in topics.TIMERS:
         topics.on_timer(context, kind, invocation_id, extra)

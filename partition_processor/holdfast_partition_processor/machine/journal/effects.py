@@ -12,7 +12,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.ending import stopping
+from holdfast_partition_processor.machine.ending import left_threads, stopping
 from holdfast_partition_processor.machine.events import waits
 from holdfast_partition_processor.machine.gathering import batches
 from holdfast_partition_processor.machine.invocation import (
@@ -51,7 +51,12 @@ from holdfast_partition_processor.machine.retention import scratch, unread
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import AbortAttempt, EffectsStored
-from holdfast_partition_processor.model.cluster.release import ENDINGS_FORMAT, FRAME_FORMATS, INVALID_COMMANDS_FORMAT
+from holdfast_partition_processor.model.cluster.release import (
+    ENDINGS_FORMAT,
+    FRAME_FORMATS,
+    INVALID_COMMANDS_FORMAT,
+    LEFT_THREADS_FORMAT,
+)
 from holdfast_partition_processor.model.failures import CANCELLED
 from holdfast_partition_processor.model.frame_body import InvalidFrame, decode
 from holdfast_partition_processor.model.invocation import OWN_PROTOCOL, LastFailure, Status, Waiting
@@ -180,7 +185,12 @@ def _pause_for_write(context: ApplyContext, update: InvocationUpdate) -> bool:
 
 
 def _step_limit(context: ApplyContext, update: InvocationUpdate, frame: c.StoredFrame, message: ep.StepLimit) -> None:
-    step_permits.apply_step_limit(context, update, message, None if frame.resolved is None else frame.resolved.flow)
+    flow, thread = (None, None) if frame.resolved is None else (frame.resolved.flow, frame.resolved.thread)
+    if thread is not None and context.format >= LEFT_THREADS_FORMAT:
+        left_threads.record(context, update, message, thread)
+        if not thread.has_permits:
+            return
+    step_permits.apply_step_limit(context, update, message, flow)
 
 
 def _attributes(

@@ -14,6 +14,7 @@ from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.deployments import (
     apply_remove,
 )
+from holdfast_partition_processor.machine.ending import thread_ends
 from holdfast_partition_processor.machine.events import expiry, topics
 from holdfast_partition_processor.machine.gathering import gatherings
 from holdfast_partition_processor.machine.invocation import lifecycle
@@ -113,6 +114,9 @@ def _owns_timer(storage: t.TableReader, namespace: str, key: bytes, row: bytes) 
     if kind is TimerKind.EXPIRE_PROMISE:
         term = storage.get(t.PROMISE_TERMS, b"", timer)
         return term is not None and namespace_of(term.workflow) == namespace
+    if kind is TimerKind.THREAD:  # Its invocation may be purged already.
+        wait = storage.get(t.THREAD_WAITS, b"", subject)
+        return wait is not None and namespace_of(wait.service) == namespace
     if kind is TimerKind.EXPIRE_EVENTS:
         return _has_field(storage, namespace, key, storage.get(t.EVENT_TOPICS, b"", subject[:TOPIC_ID_BYTES]))
     if kind is TimerKind.EXPIRE_EVENT_RECORD:
@@ -137,6 +141,7 @@ def _delete_invocation(context: ApplyContext, sub: bytes, row: Invocation) -> No
     if (completed := load(context, row.id)) is not None:
         retention.purge(context, completed)
     _forget_threads(context, row.id)
+    thread_ends.end_wait(context, row.id)
 
 
 def _forget_threads(context: ApplyContext, invocation_id: bytes) -> None:
@@ -151,6 +156,8 @@ def _delete_timer(context: ApplyContext, key: bytes, row: bytes) -> None:
         context.storage.delete(t.PROMISE_TERMS, b"", key[_DUE_BYTES:])
     elif kind is TimerKind.EXPIRE_EVENT_RECORD:
         topics.delete_record(context, subject)
+    elif kind is TimerKind.THREAD:
+        thread_ends.end_wait(context, subject)
 
 
 def _delete_limit(context: ApplyContext, limit: bytes, row: LimitState) -> None:
@@ -169,7 +176,7 @@ def _delete_producer(context: ApplyContext, producer: bytes, row: int) -> None:
 _OF_INVOCATIONS = (
     t.JOURNAL, t.COMPLETED_COMMANDS, t.EVENTS, t.OUTPUT, t.LARGE_READS, t.LOGS, t.ATTRIBUTES, t.STREAMS, t.STEP_RECORDS,
     t.RUNNING, t.LOCKS, t.INBOX, t.LIST_READERS, t.EVENT_WAITS, t.LEFT_HOLDS, t.LEFT_MEMBERS, t.FAILED_STEPS,
-    t.WAITING_UPDATES, t.MISSING_CALLS, t.QUEUED_MESSAGES,
+    t.WAITING_UPDATES, t.MISSING_CALLS, t.QUEUED_MESSAGES, t.LEFT_THREADS, t.THREAD_WAITS,
     t.KEPT_FAILURES, t.KEPT_FAILURE_BYTES, t.KEPT_STATE, t.QUEUES, t.QUEUE_KEYS, t.QUEUE_TURNS, t.QUEUED_CALLS,
 )  # fmt: skip
 _OF_LIMITS: tuple[t.Table[Any], ...] = (t.LIMIT_QUEUE, t.LIMIT_POSITIONS, t.LIMIT_FAIR_SHARES, t.LIMIT_HOLDERS)

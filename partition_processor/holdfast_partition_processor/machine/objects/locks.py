@@ -1,6 +1,7 @@
 """The lock of a virtual object's key and the inbox before it: one exclusive handler at a time, in order of arrival.
 
-The lock is held from the first attempt to the result, through suspension, back-off and pause.
+The lock is held from the first attempt to the result, through suspension, back-off and pause. If the
+holder leaves threads running, it is held until they have ended; see `ending.left_threads`.
 
 The leader may run queued calls speculatively, see `invoker.attempt.pipeline`. It assumes that the calls ahead of each
 one end in their first attempt, and that nothing else changes the object or the call. Every event that breaks this
@@ -41,9 +42,14 @@ def self_deadlock(target: Target) -> Failure:
 
 
 def holder(context: ApplyContext, target: Target) -> bytes | None:
-    """Return the id of the invocation that holds the target's object, or None if the object is free."""
+    """Return the id of the invocation that holds the target's object, or None if no unfinished one does."""
     lock = context.storage.get(t.LOCKS, b"", t.object_group(target.service, target.key or ""))
-    return None if lock is None else lock.holder
+    return None if lock is None or lock.has_ended else lock.holder
+
+
+def is_held(context: ApplyContext, target: Target) -> bool:
+    """Return whether a call of the target's object would have to queue."""
+    return context.storage.get(t.LOCKS, b"", t.object_group(target.service, target.key or "")) is not None
 
 
 def enter(context: ApplyContext, group: bytes, invocation_id: bytes) -> int | None:
@@ -52,7 +58,7 @@ def enter(context: ApplyContext, group: bytes, invocation_id: bytes) -> int | No
     if lock is None:
         context.storage.put(t.LOCKS, b"", group, Lock(invocation_id))
         return None
-    assert lock.holder != invocation_id, "an invocation enters once"
+    assert lock.holder != invocation_id or lock.has_ended, "a run enters once"
     number = lock.last + 1
     context.storage.put(t.INBOX, group, _sub(number), invocation_id)
     context.storage.put(t.LOCKS, b"", group, replace(lock, waiting=lock.waiting + 1, last=number))
@@ -77,6 +83,25 @@ def leave(context: ApplyContext, group: bytes, invocation_id: bytes) -> bytes | 
     passed = Lock(successor, lock.waiting - 1, _number(sub) + 1, lock.last, count, count, lock.has_signals)
     context.storage.put(t.LOCKS, b"", group, passed)
     return successor
+
+
+def keep_for_threads(context: ApplyContext, group: bytes) -> None:
+    """Keep the lock of a holder that has ended. The calls behind it can't have run speculatively, then."""
+    interrupt(context, group)
+    lock = context.storage.get(t.LOCKS, b"", group)
+    assert lock is not None, "the object was held"
+    context.storage.put(t.LOCKS, b"", group, replace(lock, has_ended=True))
+
+
+def enter_first(context: ApplyContext, group: bytes, invocation_id: bytes) -> int:
+    """Put the run that replaces the ended holder at the head of the inbox, and return its position."""
+    lock = context.storage.get(t.LOCKS, b"", group)
+    assert lock is not None, "the object was held"
+    assert lock.has_ended, lock
+    number = lock.first - 1  # The holder's own position, or 0.
+    context.storage.put(t.INBOX, group, _sub(number), invocation_id)
+    context.storage.put(t.LOCKS, b"", group, replace(lock, waiting=lock.waiting + 1, first=number))
+    return number
 
 
 def leave_inbox(context: ApplyContext, group: bytes, number: int) -> None:

@@ -26,7 +26,7 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.ending import left_calls, standing_work
+from holdfast_partition_processor.machine.ending import left_calls, left_threads, standing_work
 from holdfast_partition_processor.machine.ending.detailed_status import unselected_decision
 from holdfast_partition_processor.machine.events import waits
 from holdfast_partition_processor.machine.invocation import checkpoint, dropped_calls, lifecycle, references
@@ -218,8 +218,8 @@ def _reset(
     if new.row.execute_at_ms:
         new.save(context, Status.SCHEDULED)
         context.set_timer(new.row.execute_at_ms, t.timer(t.TimerKind.START, new.id))
-    elif is_paused:  # It has kept its object.
-        lifecycle.start_attempt(context, new)
+    elif is_paused:
+        lifecycle.take_over(context, new)
     else:
         lifecycle.admit(context, new)
 
@@ -242,6 +242,7 @@ def _end_old_run(context: ApplyContext, old: InvocationUpdate) -> None:
             list_reads.release(context, old)
         if row.target.type is c.HandlerType.EXCLUSIVE:
             locks.interrupt(context, old.object)
+        left_threads.begin_wait(context, old)
         context.actions.append(StallChanged(replace(row, status=Status.COMPLETED)))
     else:
         retention.drop_timers(context, row)

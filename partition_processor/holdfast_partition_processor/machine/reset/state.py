@@ -76,7 +76,7 @@ def plan_state(storage: t.TableReader, run: RecordedRun, cut: int, now_ms: int) 
         return StatePlan(restored, tuple(doubts))
     if outdated := [name for name in kept_reads if current(name) != at_cut[name].content]:
         doubts.append(f"it would go on from an outdated value of the state {_names(outdated)}")
-    elif kept_reads and storage.get(t.LOCKS, b"", group) is not None:
+    elif kept_reads and (lock := storage.get(t.LOCKS, b"", group)) is not None and lock.has_calls:
         doubts.append(f"other calls of its object come first, and may change the state {_names(list(kept_reads))}")
     if twice := [name for name in written if name in dropped_reads and name not in kept_reads]:
         doubts.append(f"its changes to the state {_names(twice)} stay, so it may skip work or make them again")

@@ -75,7 +75,7 @@ def queue_signal_by_id(context: ApplyContext, recipient: InvocationUpdate, signa
 def signal_waiting_run(context: ApplyContext, call: c.Invoke) -> bool:
     """Deliver a signal at once if its run is a stand-in, as one that names the run's id is. Return whether it is."""
     stand_in, target = call.stand_in, call.target
-    if stand_in is None or stand_in.kind is not MessageKind.SIGNAL or locks.holder(context, target) is not None:
+    if stand_in is None or stand_in.kind is not MessageKind.SIGNAL or locks.is_held(context, target):
         return False
     run = load(context, workflow_id(target.service, target.key or ""))
     if run is None or not run.row.awaits_code:
@@ -86,7 +86,7 @@ def signal_waiting_run(context: ApplyContext, call: c.Invoke) -> bool:
 
 
 def _has_stand_ins(context: ApplyContext, namespace: str, target: c.Target) -> bool:
-    is_held = locks.holder(context, messages.target_in(namespace, target)) is not None
+    is_held = locks.is_held(context, messages.target_in(namespace, target))
     return is_held and context.format >= STAND_INS_FORMAT
 
 

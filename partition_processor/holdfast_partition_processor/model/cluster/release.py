@@ -67,7 +67,7 @@ _COMMANDS_BY_FORMAT: dict[int, tuple[type, ...]] = {
     5: (SetFailureRules, DropFailures),
     6: (SpillAttempt, RecallInvocation),
     7: (c.RenewGrants, c.ReturnGrant, c.GrantRenewed),
-    8: (c.DeliverCall,),
+    8: (c.DeliverCall, c.ThreadEnded),
 }  # fmt: skip
 COMMAND_FORMATS: dict[type, int] = {kind: number for number, kinds in _COMMANDS_BY_FORMAT.items() for kind in kinds}
 """The format that introduced each command."""
@@ -234,6 +234,8 @@ INVALID_COMMANDS_FORMAT = 8
 """From this format on, a command that can never be carried out is recorded; see `machine.journal.invalid_commands`."""
 STAND_INS_FORMAT = 8
 """From this format on, a handler's call is recorded whatever it names; see `model.features.stand_in`."""
+LEFT_THREADS_FORMAT = 8
+"""From this format on, the next run on a key waits for the threads of the last; see `machine.ending.left_threads`."""
 
 SDK_RULES_BY_FORMAT = {7: 5, 8: 6}
 """The newest rules under which an app may begin a journal, for each format that leaders write; see `Open.rules`."""
@@ -255,6 +257,7 @@ WAITING_CHANGES = (
     "Generated fields beside an input of almost 32 MiB outlast a reset, and reach the failure handler.",
     "A result or a promise reaches many waiting handlers in pages, so that its copies don't fill the memory.",
     "A run of any length can be reset, or restarted from an entry, and lists all its unconsumed messages.",
+    "The next run on a key or a schedule waits for a thread that a timed-out or abandoned step has left running.",
 )
 """What operators are told about the features and fixes that need the newest format, or its rules."""
 
@@ -270,6 +273,8 @@ def required_format(command: c.Command) -> int:
             return required_format(message)
         case c.RunJobItem(action=action) if action is not None:
             return required_format(action)
+        case c.InvocationResponse(threads=threads) if threads:
+            return LEFT_THREADS_FORMAT
         case c.KeepHold(passed=passed) if passed:
             return LONG_CHAINS_FORMAT
     return max(COMMAND_FORMATS[type(command)], c.PEER_FORMAT_MIN)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
 from holdfast._handler.journal.rules import CURRENT_RULES
@@ -25,6 +26,21 @@ async def test_output_and_end_of_one_flush_are_one_command_that_pins_the_deploym
     assert [stored.type for stored in command.frames] == [M.OUTPUT, M.END]
     assert (command.attempt, command.deployment) == (1, "dp_1")
     assert bench.invoker.in_flight == 0
+
+
+@pytest.mark.parametrize(("format", "stored"), [(7, [M.OUTPUT, M.END]), (8, [M.STEP_LIMIT, M.OUTPUT, M.END])])
+async def test_a_thread_without_permits_is_stored_once_the_upgrade_is_finished(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch, format: int, stored: list[M]
+) -> None:
+    async def leaves_a_thread(connection: Connection, seen: Seen) -> None:
+        report = frame(M.STEP_LIMIT, ep.StepLimit(step=1, thread_runs=True))
+        await connection.send((seen.id, report + output(b"") + end()))
+
+    monkeypatch.setattr(bench.host, "committed_format", lambda: format)
+    bench.endpoint.scripts["bad"] = leaves_a_thread
+    (command,) = await bench.commands(bench.start(bench.row("bad"), INPUT))
+    assert isinstance(command, Effects)
+    assert [each.type for each in command.frames] == stored
 
 
 async def test_open_and_start_describe_the_attempt(bench: Bench) -> None:

@@ -2219,6 +2219,7 @@ class IssuedAt(_message.Message):
     SHARES_WITH_FIELD_NUMBER: _builtins.int
     IN_EXCEPT_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
+    GIVEN_UP_FIELD_NUMBER: _builtins.int
     IS_INHERITED_FIELD_NUMBER: _builtins.int
     IS_COMMIT_FIELD_NUMBER: _builtins.int
     READINGS_FIELD_NUMBER: _builtins.int
@@ -2265,6 +2266,10 @@ class IssuedAt(_message.Message):
         """in an Output with a failure"""
 
     @_builtins.property
+    def given_up(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """the completion ids of the steps whose futures were cancelled since the command before"""
+
+    @_builtins.property
     def readings(self) -> _containers.RepeatedCompositeFieldContainer[Global___Reading]:
         """those that are new since the command before"""
 
@@ -2287,13 +2292,14 @@ class IssuedAt(_message.Message):
         shares_with: _abc.Iterable[_builtins.int] | None = ...,
         in_except: _builtins.bool = ...,
         cause: Global___FailureCause | None = ...,
+        given_up: _abc.Iterable[_builtins.int] | None = ...,
         is_inherited: _builtins.bool | None = ...,
         is_commit: _builtins.bool = ...,
         readings: _abc.Iterable[Global___Reading] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_cancelled_after", b"_cancelled_after", "_drawn_after", b"_drawn_after", "_is_inherited", b"_is_inherited", "_read", b"_read", "_read_signals", b"_read_signals", "cancelled_after", b"cancelled_after", "cause", b"cause", "drawn_after", b"drawn_after", "is_inherited", b"is_inherited", "read", b"read", "read_signals", b"read_signals", "undo", b"undo"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cancelled_after", b"_cancelled_after", "_drawn_after", b"_drawn_after", "_is_inherited", b"_is_inherited", "_read", b"_read", "_read_signals", b"_read_signals", "at_most_once", b"at_most_once", "cancelled_after", b"cancelled_after", "cause", b"cause", "drawn_after", b"drawn_after", "draws", b"draws", "in_except", b"in_except", "is_commit", b"is_commit", "is_inherited", b"is_inherited", "place", b"place", "read", b"read", "read_signals", b"read_signals", "readings", b"readings", "rules", b"rules", "shares_with", b"shares_with", "stacktrace", b"stacktrace", "step", b"step", "step_task", b"step_task", "texts", b"texts", "undo", b"undo"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cancelled_after", b"_cancelled_after", "_drawn_after", b"_drawn_after", "_is_inherited", b"_is_inherited", "_read", b"_read", "_read_signals", b"_read_signals", "at_most_once", b"at_most_once", "cancelled_after", b"cancelled_after", "cause", b"cause", "drawn_after", b"drawn_after", "draws", b"draws", "given_up", b"given_up", "in_except", b"in_except", "is_commit", b"is_commit", "is_inherited", b"is_inherited", "place", b"place", "read", b"read", "read_signals", b"read_signals", "readings", b"readings", "rules", b"rules", "shares_with", b"shares_with", "stacktrace", b"stacktrace", "step", b"step", "step_task", b"step_task", "texts", b"texts", "undo", b"undo"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__cancelled_after: _TypeAlias = _typing.Literal["cancelled_after"]  # noqa: Y015
     _WhichOneofArgType__cancelled_after: _TypeAlias = _typing.Literal["_cancelled_after", b"_cancelled_after"]  # noqa: Y015

@@ -36,7 +36,8 @@ from tests.programs.repartition.rig import DividingRig, rows_of
 FIRST_SEED = int(os.environ.get("HOLDFAST_SEED", "1"))
 ORDERS, DISTURBED_ROUNDS, ROUNDS_MAX = 6, 25, 90
 _REPEATABLE = r"((ship|mail) \(entry \d+\),? )+(and \d+ more )?has no undo of its own"
-_HARMLESS = rf"({_REPEATABLE}|an awakeable keeps|[^;]* is kept, and would not be done again)[^;]*"
+_INTERRUPTED = r"(\w+ \(entry \d+\),? )+(and \d+ more )?has no outcome"  # A forced reset keeps a charge's reference.
+_HARMLESS = rf"({_REPEATABLE}|{_INTERRUPTED}|an awakeable keeps|[^;]* is kept, and would not be done again)[^;]*"
 MAY_BE_REPEATED = re.compile(rf"unsafe: {_HARMLESS}(; and {_HARMLESS})*\. This reset would ")
 """A refusal whose doubts don't apply here: these steps may run again, no answer pays, and each undo has one step."""
 ACTIONS = ("status", "list", "cancel", "kill", "pause", "resume", "reset", "rerun")

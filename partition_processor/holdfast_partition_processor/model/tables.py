@@ -266,6 +266,16 @@ class LoggedLines(msgspec.Struct, frozen=True, array_like=True, gc=False):
     attempt: int
 
 
+class LastWord(IntEnum):
+    """What is known of the latest execution of a step; see `machine.journal.last_words`. The numbers are stored."""
+
+    NONE = 0
+    WAITING = 1  # It has not begun, and each earlier one has failed.
+    FAILED = 2
+    LOST = 3  # It may have begun, and nothing has reported its end.
+    THREAD_RAN_ON = 4  # The step has timed out or was given up. Unlike the other words, this outlasts its result.
+
+
 class StepRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What a step without a result has stored for its next execution; see `machine.journal.step_records`."""
 
@@ -273,6 +283,7 @@ class StepRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     progress: bytes | None = None
     progress_ms: int = 0  # When the progress was stored.
     total_bytes: int = 0  # Only in the row of an increment: the size of the step's increments up to this one.
+    last_word: LastWord = LastWord.NONE
 
 
 class ProducerGaps(msgspec.Struct, frozen=True, array_like=True):

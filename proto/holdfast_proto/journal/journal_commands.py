@@ -30,6 +30,8 @@ WAIT_STEP_PREFIX = "(wait for "
 """Begins the name of each step with which the SDK only waits, and which a reset therefore does not count as work.
 
 Journals record nothing else about that, and replay compares names, so the wording is fixed."""
+RUNNING_STEPS_WAIT = f"{WAIT_STEP_PREFIX}running steps)"
+"""The step in which a cancellation waits for the steps that it has asked to stop. Those may have done a part."""
 
 
 class Access(Enum):

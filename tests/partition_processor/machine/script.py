@@ -462,7 +462,9 @@ class World:
         self._name(f"{name}~{len(row.resets) + 1}", earlier_runs.id_of(row))
         incarnation, request = int(options.get("incarnation", row.incarnation)), int(options.get("request", 0))
         key = options.get("key", "").encode()
-        return c.ResetInvocation(row.id, incarnation, options.get("from", ""), key=key, request=request)
+        return c.ResetInvocation(
+            row.id, incarnation, options.get("from", ""), key=key, request=request, force="force" in options
+        )
 
     def id_of(self, name: str) -> bytes:
         return self._ids[name]

@@ -146,7 +146,7 @@ def test_the_rows_go_with_what_they_count(how: str) -> None:
         case "deadline":
             run.fire(t.TimerKind.DEADLINE)
         case "reset":
-            run.apply(c.ResetInvocation(ID, run.row.incarnation))
+            run.apply(c.ResetInvocation(ID, run.row.incarnation, force=True))
         case "purge" | "purge journal":
             run.apply(c.Kill(ID), c.Purge(ID, journal_only=how == "purge journal"))
     assert list(run.storage.scan_groups(t.FAILED_STEPS, b"")) == []

@@ -36,7 +36,7 @@ from holdfast_partition_processor.machine.invocation.attributes import add_to_in
 from holdfast_partition_processor.machine.invocation.queries import callees
 from holdfast_partition_processor.machine.invocation.references import FIRST_RUN
 from holdfast_partition_processor.machine.invocation.update import EVENT_CHARACTERS_MAX, InvocationUpdate, load
-from holdfast_partition_processor.machine.journal import large_reads, list_reads
+from holdfast_partition_processor.machine.journal import large_reads, last_words, list_reads
 from holdfast_partition_processor.machine.limits import hold_release, permits, reservations, retained_permits
 from holdfast_partition_processor.machine.limits.rules import changed_flow
 from holdfast_partition_processor.machine.objects import locks
@@ -717,6 +717,7 @@ def release_object(context: ApplyContext, object_group: bytes, invocation_id: by
 def kill(context: ApplyContext, update: InvocationUpdate) -> None:
     """Complete an invocation without running its code, and kill all its callees, including delayed ones."""
     report_to_trace(context, update, KILLED)
+    last_words.interrupt(context, update)
     if update.row.status is Status.INVOKED and not update.row.is_spilled:
         retained_permits.retain_for_kill(context, update)
         context.actions.append(AbortAttempt(update.id))

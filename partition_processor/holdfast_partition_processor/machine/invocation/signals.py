@@ -14,6 +14,7 @@ from holdfast_partition_processor.machine.ending import left_calls, sharing
 from holdfast_partition_processor.machine.gathering import members
 from holdfast_partition_processor.machine.invocation import access, lifecycle, workflow_updates
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
+from holdfast_partition_processor.machine.journal import last_words
 from holdfast_partition_processor.machine.journal.notification import (
     failure_message,
     named_signal_key,
@@ -216,6 +217,8 @@ def append_cancel(context: ApplyContext, update: InvocationUpdate, signal: pb.No
     """Append a cancel signal to the journal of an invocation that has started, and wake the handler to see it."""
     if update.row.status is Status.INVOKED and update.row.pause_requested:
         context.actions.append(SuspendAttempt(update.id, update.row.attempt, wanted=False))
+    if not update.row.cancelled_ms:
+        last_words.interrupt(context, update)
     if context.format >= SIGNAL_RECORDS_FORMAT:
         update.row = replace(update.row, cancelled_ms=context.now_ms)
     update.notify(context, signal_key(SIGNAL_CANCEL), MessageType.SIGNAL, signal.SerializeToString())

@@ -15,8 +15,10 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation import failed_steps
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
+from holdfast_partition_processor.machine.journal import last_words
 from holdfast_partition_processor.model.command import Failure
 from holdfast_partition_processor.model.invocation import FailedStep, LastFailure, Status
+from holdfast_partition_processor.model.tables import LastWord
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 
@@ -32,6 +34,7 @@ def apply_step_report(context: ApplyContext, update: InvocationUpdate, report: e
     error = pb.ErrorMessage.FromString(report.error)
     record = FailedStep(report.step, report.failures, max(0, context.now_ms - report.elapsed_ms), due_ms=report.due_ms)
     failed_steps.put(context, update, [record])
+    last_words.note(context, update, report.step, LastWord.FAILED)
     counted, last = report.failures - 1, update.row.last_failure  # Without an error, AttemptFailed adds this failure.
     if report.error:
         failure = Failure(error.code, error.message, (("stacktrace", error.stacktrace),) if error.stacktrace else ())

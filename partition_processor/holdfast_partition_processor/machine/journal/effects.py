@@ -26,6 +26,7 @@ from holdfast_partition_processor.machine.invocation import (
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.journal import (
     invalid_commands,
+    last_words,
     log_lines,
     plain_commands,
     step_records,
@@ -247,6 +248,8 @@ def _end(context: ApplyContext, update: InvocationUpdate) -> None:
         output = plain_commands.output(pb.OutputCommandMessage.FromString(stored.raw[HEADER_BYTES:]))
     if update.row.signals or (update.row.extras is not None and update.row.extras.has_answers):
         unread.after_output(context, update, has_failed=output.failure is not None)
+    if update.row.has_step_records and not update.row.cancelled_ms:  # A cancellation has ended the retries.
+        last_words.interrupt(context, update)
     lifecycle.finish(context, update, output.value, output.failure, by_end=True, standing=output.standing_work)
 
 
@@ -264,6 +267,7 @@ def _pause(context: ApplyContext, update: InvocationUpdate, failure: c.Failure) 
 def _abort(context: ApplyContext, update: InvocationUpdate, failure: c.Failure, then: Status) -> LastFailure:
     """End the running attempt, and record its failure."""
     context.actions.append(AbortAttempt(update.id))
+    last_words.interrupt(context, update)
     if update.row.target.type is c.HandlerType.EXCLUSIVE:
         locks.interrupt(context, update.object)
     update.record(context, then, failure)
@@ -276,6 +280,7 @@ def apply_attempt_failed(context: ApplyContext, command: c.AttemptFailed) -> Non
     if update is None:
         return
     lifecycle.note_detached_steps(update, command.steps_may_run)
+    last_words.note_failed_attempt(context, update, command)
     if command.refunds_start:
         update.row = reservations.refund(context, update.row)
     if command.suspension and isinstance(command.then, c.Retry):  # The steps' failures are recorded already.

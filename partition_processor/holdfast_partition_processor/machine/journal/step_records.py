@@ -41,7 +41,7 @@ _NO_RECORD = t.StepRecord()
 def apply_start(context: ApplyContext, update: InvocationUpdate, message: ep.StepStart) -> None:
     """Record the start of a step unless it has started before, and answer. A token of 0 withdraws the start."""
     step, token = message.step, message.token
-    record = _read(context, update, step)
+    record = read(context, update, step)
     if message.withdrawn and context.format >= DETACHED_STEPS_FORMAT:
         if token and token == record.start_token:
             _write(context, update, completion_key(step), replace(record, start_token=0))
@@ -61,7 +61,7 @@ def apply_progress(context: ApplyContext, update: InvocationUpdate, message: ep.
         _apply_increments(context, update, message.step, message.increments)
         if message.increments.keeps_value:
             return
-    record = replace(_read(context, update, message.step), progress=message.value, progress_ms=context.now_ms)
+    record = replace(read(context, update, message.step), progress=message.value, progress_ms=context.now_ms)
     _write(context, update, completion_key(message.step), record)
 
 
@@ -81,9 +81,16 @@ def _apply_increments(context: ApplyContext, update: InvocationUpdate, step: int
 
 
 def forget(context: ApplyContext, update: InvocationUpdate, step: int) -> None:
-    """Delete the rows of a step that has its result."""
-    context.storage.delete(t.STEP_RECORDS, update.sub, completion_key(step))
+    """Delete the rows of a step that has its result, except for the fact that its thread ran on."""
+    if (word := read(context, update, step).last_word) is t.LastWord.THREAD_RAN_ON:
+        _write(context, update, completion_key(step), t.StepRecord(last_word=word))
+    else:
+        context.storage.delete(t.STEP_RECORDS, update.sub, completion_key(step))
     _truncate(context, update, step, kept=0)
+
+
+def set_last_word(context: ApplyContext, update: InvocationUpdate, step: int, word: t.LastWord) -> None:
+    _write(context, update, completion_key(step), replace(read(context, update, step), last_word=word))
 
 
 def purge(context: ApplyContext, update: InvocationUpdate) -> None:
@@ -95,8 +102,8 @@ def purge(context: ApplyContext, update: InvocationUpdate) -> None:
 def copy(context: ApplyContext, old: InvocationUpdate, new: InvocationUpdate, steps: Iterable[int]) -> None:
     """Copy the records of these steps to the invocation that restarts ``old``."""
     for step in steps:
-        if (record := _read(context, old, step)) is not _NO_RECORD:
-            _write(context, new, completion_key(step), record)
+        if (record := read(context, old, step)) is not _NO_RECORD:
+            _write(context, new, completion_key(step), replace(record, last_word=t.LastWord.NONE))
         for key, record in _increments(context, old, step):
             _write(context, new, key, record)
 
@@ -104,10 +111,16 @@ def copy(context: ApplyContext, old: InvocationUpdate, new: InvocationUpdate, st
 def keep_progress(
     context: ApplyContext, new: InvocationUpdate, records: list[tuple[bytes, t.StepRecord]], steps: Container[int]
 ) -> None:
-    """Give these steps the progress that they had before a reset. They may start again."""
+    """Give these steps the progress and the last word that they had before a reset. They may start again.
+
+    A step that keeps its result keeps the fact that its thread ran on, because a later reset may repeat it."""
     for sub, record in records:
-        if step_of(sub) in steps and record.progress is not None:
-            _write(context, new, sub, replace(record, start_token=0))
+        if step_of(sub) in steps:
+            word = record.last_word if record.last_word is t.LastWord.FAILED else t.LastWord.NONE
+            if record.progress is not None or word:
+                _write(context, new, sub, replace(record, start_token=0, last_word=word))
+        elif record.last_word is t.LastWord.THREAD_RAN_ON and new.is_completed(context, step_of(sub)):
+            _write(context, new, sub, record)
 
 
 def step_of(key: bytes) -> int:
@@ -138,7 +151,7 @@ def _truncate(context: ApplyContext, update: InvocationUpdate, step: int, kept: 
         context.storage.delete(t.STEP_RECORDS, update.sub, key)
 
 
-def _read(context: ApplyContext, update: InvocationUpdate, step: int) -> t.StepRecord:
+def read(context: ApplyContext, update: InvocationUpdate, step: int) -> t.StepRecord:
     record = (
         context.storage.get(t.STEP_RECORDS, update.sub, completion_key(step)) if update.row.has_step_records else None
     )

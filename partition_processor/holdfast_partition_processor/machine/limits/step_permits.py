@@ -26,6 +26,7 @@ from holdfast_partition_processor.catalog.limit_names import stored_name
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation import failed_steps
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
+from holdfast_partition_processor.machine.journal import last_words
 from holdfast_partition_processor.machine.limits import permits, reservations, retained_permits
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.action import LimitWaited, StepAdmitted
@@ -48,6 +49,7 @@ from holdfast_partition_processor.model.limits.flow import (
     StepPermit,
     Use,
 )
+from holdfast_partition_processor.model.tables import LastWord
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.names.namespaces import qualify
 
@@ -63,6 +65,8 @@ def apply_step_limit(context: ApplyContext, update: InvocationUpdate, message: e
     ``flow`` holds the step's one limit with its current numbers, or is None if the step is unlimited.
     """
     number = message.step
+    if message.thread_runs or message.unused:
+        last_words.note(context, update, number, LastWord.THREAD_RAN_ON if message.thread_runs else LastWord.WAITING)
     if message.thread_runs and context.format >= RETAINED_PERMITS_FORMAT:
         retained_permits.retain(context, update, number)
     if (message.renews or message.unused) and context.format >= RESERVED_STARTS_FORMAT:
@@ -103,7 +107,11 @@ def apply_step_limit(context: ApplyContext, update: InvocationUpdate, message: e
         else:
             existing = StepPermit(number, use.name, max(context.now_ms, 1), weight)
         update.steps = (*update.steps, existing)
-    if existing is None or not existing.waits_since_ms:
+    if existing is not None and existing.waits_since_ms:
+        last_words.note(context, update, number, LastWord.LOST if message.adopted else LastWord.WAITING)
+    else:
+        if update.row.has_step_records:
+            last_words.note(context, update, number, LastWord.NONE)
         context.actions.append(
             StepAdmitted(update.id, update.row.attempt, number, _valid_ms(context, existing, granted_ms))
         )
@@ -212,6 +220,7 @@ def apply_step_limit_taken(context: ApplyContext, command: c.LimitTaken) -> None
     grant = command.grant or Grant(command.limit, context.now_ms, command.slot_ms)
     granted = replace(permit, waits_since_ms=0, slot_ms=grant.slot_ms)
     update.steps = tuple([granted if each is permit else each for each in update.steps])
+    last_words.note(context, update, command.step, LastWord.NONE)
     update.save(context, update.row.status)
     context.actions.append(LimitWaited(update.row.target.service, context.now_ms - permit.waits_since_ms))
     context.actions.append(

@@ -15,6 +15,7 @@ from operator import attrgetter
 from holdfast_partition_processor.machine.reset.recorded_run import Entry, RecordedRun
 from holdfast_partition_processor.model.cluster.release import FAILURE_CAUSES_FORMAT, STEP_REFERENCES_FORMAT
 from holdfast_proto.journal.framing import MessageType as M
+from holdfast_proto.journal.journal_commands import RUNNING_STEPS_WAIT
 
 STANDING_STEPS_MAX = 1_000
 """The most steps whose references one reset keeps, since each attempt carries them. Others count as `not_undone`."""
@@ -30,7 +31,8 @@ class Aftermath:
         self._run, self._cut, self._log_format, self._caught = run, cut, log_format, caught
         acts = run.acts
         self.failure_handler = None if run.row.flow is None or run.row.failure is None else run.row.flow.on_failure
-        self._waited = max((each.index for each in run.commands if each.is_wait and run.has_succeeded(each)), default=0)
+        waits = (each for each in run.commands if each.is_wait and each.name != RUNNING_STEPS_WAIT)
+        self._waited = max((each.index for each in waits if run.has_succeeded(each)), default=0)
         """Where a saga last waited for its steps. Those that have no result from before were not retried."""
         self.undos = run.undos_dropped_at(cut)
         """Those of sagas."""
@@ -85,6 +87,10 @@ class Aftermath:
         """The work that is done again with new references, although it may still stand."""
         kept = {each for each in self.standing if not each.has_reference}
         return [each for each in self.repeated if each not in self._undo_of and each not in kept] if self.renews else []
+
+    def has_undone(self, step: Entry) -> bool:
+        """Return whether the step has an undo, and that has succeeded."""
+        return step in self._undo_of and self._run.has_succeeded(self._undo_of[step])
 
     def _find_start(self, acts: list[Entry]) -> int:
         run, cut = self._run, self._cut

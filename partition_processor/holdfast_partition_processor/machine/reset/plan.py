@@ -29,6 +29,7 @@ from holdfast_partition_processor.machine.reset import (
     gathered_work,
     kept_updates,
     stale_messages,
+    unknown_outcomes,
 )
 from holdfast_partition_processor.machine.reset.aftermath import Aftermath
 from holdfast_partition_processor.machine.reset.cause import RETRIED, find_cause
@@ -42,6 +43,7 @@ from holdfast_partition_processor.model.cluster.release import (
     FAILURE_CAUSES_FORMAT,
     KEPT_CANCELLATIONS_FORMAT,
     KEPT_FAILURES_FORMAT,
+    LAST_WORDS_FORMAT,
     LONG_RUNS_FORMAT,
     MARKED_STEPS_FORMAT,
     STANDING_WORK_FORMAT,
@@ -207,6 +209,11 @@ def _plan(planner: Planner, from_step: str) -> ResetPlan:
     _check_references_are_renewed(run, cut, aftermath, chosen)
     state = plan_state(storage, run, cut, now_ms)
     doubts = [*_aftermath_doubts(run, cut, aftermath), *_at_most_once_doubts(storage, run, repeated, log_format)]
+    stays_cancelled = row.status is Status.PAUSED and log_format >= KEPT_CANCELLATIONS_FORMAT
+    cancellations = run.requested_cancellations if stays_cancelled else frozenset()
+    if log_format >= LAST_WORDS_FORMAT:
+        uncovered = [each for each in _repeated_work(run, cut, reopened) if not aftermath.has_undone(each)]
+        doubts += unknown_outcomes.doubts(storage, run, cut, uncovered, bool(cancellations) or cut > run.reaction)
     doubts += state.doubts
     doubts += _update_doubts(run, cut, renews, log_format)
     doubts += _call_doubts(run, cut, aftermath, now_ms)
@@ -230,7 +237,6 @@ def _plan(planner: Planner, from_step: str) -> ResetPlan:
     if row.status is Status.COMPLETED and row.failure is None:
         doubts.append("it has succeeded")
     may_be_undone = bool(aftermath.cleanup) or aftermath.failure_handler is not None
-    stays_cancelled = row.status is Status.PAUSED and log_format >= KEPT_CANCELLATIONS_FORMAT
     return ResetPlan(
         run,
         cut,
@@ -240,7 +246,7 @@ def _plan(planner: Planner, from_step: str) -> ResetPlan:
         doubts=tuple(doubts),
         may_keep_undone_work=may_be_undone and not renews,
         standing_steps=run.keys_of(aftermath.standing),
-        cancellations=run.requested_cancellations if stays_cancelled else frozenset(),
+        cancellations=cancellations,
     )
 
 

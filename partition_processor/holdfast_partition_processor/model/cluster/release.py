@@ -236,6 +236,8 @@ STAND_INS_FORMAT = 8
 """From this format on, a handler's call is recorded whatever it names; see `model.features.stand_in`."""
 LEFT_THREADS_FORMAT = 8
 """From this format on, the next run on a key waits for the threads of the last; see `machine.ending.left_threads`."""
+LAST_WORDS_FORMAT = 8
+"""From this format on, a reset doubts a step that may have acted without an outcome; see `journal.last_words`."""
 
 SDK_RULES_BY_FORMAT = {7: 5, 8: 6}
 """The newest rules under which an app may begin a journal, for each format that leaders write; see `Open.rules`."""
@@ -258,6 +260,7 @@ WAITING_CHANGES = (
     "A result or a promise reaches many waiting handlers in pages, so that its copies don't fill the memory.",
     "A run of any length can be reset, or restarted from an entry, and lists all its unconsumed messages.",
     "The next run on a key or a schedule waits for a thread that a timed-out or abandoned step has left running.",
+    "A reset that would repeat a step which began and has no outcome needs force.",
 )
 """What operators are told about the features and fixes that need the newest format, or its rules."""
 

@@ -11,6 +11,9 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import IDLE_TIMERS_MAX, MessageType, encode_frame
 
+GIVEN_UP_MAX = 100
+"""Most given-up steps that one command marks, so that it keeps room for its value. Later commands mark the rest."""
+
 
 class Completions(msgspec.Struct, eq=False):
     """Hands each result to the waiter with its completion id. Only its own methods change it."""
@@ -19,6 +22,8 @@ class Completions(msgspec.Struct, eq=False):
     """By completion id, in the order of their commands."""
     timers: dict[int, Waiter] = {}
     """Those of `waiters` that belong to sleeps."""
+    given_up: list[int] = []
+    """The steps whose futures were cancelled, and that no command has marked yet. The futures append to it."""
     _idle_timers: tuple[int, ...] = ()  # What `report_idle_timers` last told the node.
     _list_items: dict[int, list[bytes]] | None = None  # By the completion id of their read.
 
@@ -59,6 +64,12 @@ class Completions(msgspec.Struct, eq=False):
     def open_steps(self) -> list[int]:
         """Return the completion ids of the steps whose results were not delivered."""
         return [number for number, waiter in self.waiters.items() if getattr(waiter, "is_step", False)]
+
+    def take_given_up(self) -> bytes:
+        """Return the mark that tells a reset which steps a replay would not start."""
+        mark = pb.IssuedAt(given_up=self.given_up[:GIVEN_UP_MAX]).SerializeToString()
+        del self.given_up[:GIVEN_UP_MAX]
+        return mark
 
     def report_idle_timers(self) -> list[bytes]:
         """Return the frame that lists the open sleeps that nothing awaits, unless the node knows them."""

@@ -332,6 +332,8 @@ class Journal:
             place += draws
         if self.annotation:
             place += self.annotation
+        if self.completions.given_up:
+            place += self.completions.take_given_up()
         if (handled := sys.exception()) is not None and handled is not self.outer_error:
             place += _IN_EXCEPT
         position = self.position

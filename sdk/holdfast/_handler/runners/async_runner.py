@@ -84,7 +84,7 @@ class AsyncRunner:
         self._calls = calls
         self._cancellation: TaskCancellation | None = None
         self._must_yield = must_yield
-        self._loop = InvocationLoop(invocation, clock, checks)
+        self._loop = InvocationLoop(invocation, clock, checks, journal.completions.given_up)
         self._newer_fields = invocation.newer_fields
         self._main: DurableTask[Any] | None = None
         self._ending: Outcome | None = None  # How the main task has ended, while the handler winds down.
@@ -375,7 +375,8 @@ else:
 class AsyncFuture(_Future[T]):
     """An asyncio future with a deterministic hash, completed by a notification from the journal."""
 
-    __slots__ = ("decode", "decode_failure", "is_step", "number")  # The runner sets them, which saves a constructor.
+    # The runner sets them, which saves a constructor.
+    __slots__ = ("decode", "decode_failure", "is_step", "number", "step_id")
 
     decode: Decode[T]
     number: int
@@ -395,6 +396,8 @@ class AsyncFuture(_Future[T]):
             return False
         if self.on_cancel is not None:
             self.on_cancel()
+        if step := getattr(self, "step_id", 0):
+            cast("InvocationLoop", self.get_loop()).given_up.append(step)
         return True
 
     def complete(self, notification: pb.Notification) -> None:

@@ -107,8 +107,10 @@ class _Handle(msgspec.Struct, eq=False):
 class InvocationLoop(CustomLoop):
     """An asyncio event loop without IO, whose timers are durable sleeps."""
 
-    def __init__(self, invocation: Invocation, clock: HandlerClock, checks: Checks) -> None:
+    def __init__(self, invocation: Invocation, clock: HandlerClock, checks: Checks, given_up: list[int]) -> None:
         self.checks = checks
+        self.given_up = given_up
+        """See `Completions.given_up`."""
         self.invocation = invocation
         """The invocation that owns this loop, for log records."""
         self.paused = False

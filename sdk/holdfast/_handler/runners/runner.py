@@ -43,6 +43,8 @@ class DurableFuture(CallFuture[T], Awakeable[T]):
     """Called when the handler cancels the future. It is set for a call, until the result arrives."""
     is_step: bool
     """Set only for a step."""
+    step_id: int
+    """Likewise: its completion id."""
 
     @property
     def invocation_id(self) -> Future[str]:

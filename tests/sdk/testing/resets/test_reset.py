@@ -874,7 +874,9 @@ async def test_a_step_that_runs_at_most_once_needs_force(error: OutcomeUnknown |
 
 
 @pytest.mark.parametrize("at_most_once", [False, True])
-async def test_a_killed_step_after_a_saga_needs_force_only_if_it_runs_at_most_once(at_most_once: bool) -> None:
+async def test_the_refusal_for_a_killed_step_after_a_saga_tells_whether_it_runs_at_most_once(
+    at_most_once: bool,
+) -> None:
     """Both kinds have asked the node before they began."""
     service, has_begun = Service("s"), asyncio.Event()
 
@@ -895,10 +897,10 @@ async def test_a_killed_step_after_a_saga_needs_force_only_if_it_runs_at_most_on
         await has_begun.wait()
         await engine.kill(handle.id)
         world.is_broken = False
-        if at_most_once:
-            with pytest.raises(IngressError, match="at most once"):
-                await reset(engine, handle.id)
-        await reset(engine, handle.id, force=at_most_once)
+        with pytest.raises(IngressError) as refused:
+            await reset(engine, handle.id)
+        assert ("at most once" in str(refused.value)) == at_most_once != ("may have acted" in str(refused.value))
+        await reset(engine, handle.id, force=True)
         await handle.result()
         assert world.events == ["charge"]
 

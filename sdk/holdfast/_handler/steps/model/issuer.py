@@ -144,7 +144,7 @@ class StepIssuer(msgspec.Struct, eq=False):
 
         future = self._runner.future(kind.decode)
         future.decode_failure = rebuild_terminal_error if failures is None else failures.decode
-        future.is_step = True
+        future.is_step, future.step_id = True, number
         journal.completions.wait(number, future)
         if recorded is not None and not new.item:
             task = recorded_task(recorded)

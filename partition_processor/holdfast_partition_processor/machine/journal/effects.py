@@ -186,6 +186,9 @@ def _pause_for_write(context: ApplyContext, update: InvocationUpdate) -> bool:
 
 
 def _step_limit(context: ApplyContext, update: InvocationUpdate, frame: c.StoredFrame, message: ep.StepLimit) -> None:
+    if message.thread_runs or message.unused:
+        word = t.LastWord.THREAD_RAN_ON if message.thread_runs else t.LastWord.WAITING
+        last_words.note(context, update, message.step, word)
     flow, thread = (None, None) if frame.resolved is None else (frame.resolved.flow, frame.resolved.thread)
     if thread is not None and context.format >= LEFT_THREADS_FORMAT:
         left_threads.record(context, update, message, thread)

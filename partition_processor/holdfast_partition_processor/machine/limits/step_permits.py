@@ -65,8 +65,6 @@ def apply_step_limit(context: ApplyContext, update: InvocationUpdate, message: e
     ``flow`` holds the step's one limit with its current numbers, or is None if the step is unlimited.
     """
     number = message.step
-    if message.thread_runs or message.unused:
-        last_words.note(context, update, number, LastWord.THREAD_RAN_ON if message.thread_runs else LastWord.WAITING)
     if message.thread_runs and context.format >= RETAINED_PERMITS_FORMAT:
         retained_permits.retain(context, update, number)
     if (message.renews or message.unused) and context.format >= RESERVED_STARTS_FORMAT:

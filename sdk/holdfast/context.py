@@ -314,15 +314,21 @@ class Step(Protocol):
     pandas' tables of up to a few thousand values are always compared. Of larger ones, each run of the handler compares
     about 500,000 values or 30 MB of arrays in all. An argument counts again for each step that begins at another time.
 
-    While other steps run, a retry can see changes to data that the step's own tasks or threads go on changing. It can
-    also see a change to a default, as in ``lambda table=table: load(table)``, if a parallel step holds the same object,
-    or if the change is in a part that keeps its state in C. For any other changed or very large default, the retry
-    waits up to a minute for the parallel steps. It then runs with the value as it is, and the app logs a warning. The
-    same limit applies to the arguments of a step that began alone, and fails beside the steps of a
-    cancellation's cleanup.
+    A closure's variables and a function's defaults hold up a retry in the same way if the step has changed them. That
+    includes a file whose position has moved, even if the step would rewind it, an iterator that has advanced, and a new
+    value of a ``nonlocal`` variable. These changes don't count: those of the handler itself, a cache that is filled
+    on first use, additions to an object that a parallel step holds too, and changes of other state that is kept in C.
 
-    A default that is an iterator counts as changed, except for a generator that has not begun. So does a file whose
-    position has moved; to avoid the wait, pass bytes or a path, and let the step open it.
+    In doubt, the retry waits up to a minute for the parallel steps. It then runs with the value as it is, and the app
+    logs a warning. A closure or a default is in doubt if:
+
+    * it has only gained a key, an attribute or a member of a set, or has changed below a private attribute;
+    * a parallel step holds the changed object too, or a module's variable refers to it;
+    * it is a changed table, array or large value, and the handler has run meanwhile;
+    * it is too large to compare, or is an iterator that hides its position, such as a database cursor.
+
+    The same limit applies to all data of a step that began alone, and fails beside the steps of a cancellation's
+    cleanup. While other steps run, a retry can also see changes that the step's own tasks or threads go on making.
     """
 
     @overload

@@ -31,7 +31,6 @@ from werkzeug.datastructures import FileStorage
 from holdfast._handler.sameness.fingerprint import (
     BYTES_PER_MEMBER,
     LARGE_MEMBERS_MAX,
-    DefaultFingerprints,
     Fingerprints,
     explicit_arguments,
     may_have_changed,
@@ -198,13 +197,3 @@ def test_a_snapshot_has_the_attributes_of_a_table() -> None:
     assert snapshot.is_unchanged()
     table.attrs["scale"] = 100
     assert not snapshot.is_unchanged()
-
-
-@pytest.mark.parametrize("kind", [np.array, pd.Series])
-def test_a_default_is_compared_whole_apart_from_what_has_no_readable_state(kind) -> None:
-    cents = kind(np.ones(100_000))
-    arguments = explicit_arguments(load, ([cents, {}.items()],), {})
-    [default] = DefaultFingerprints("tests", lambda _: False).of(arguments, {})
-    assert not may_have_changed(default, "tests")
-    cents[99_999] = 100
-    assert may_have_changed(default, "tests")

@@ -65,9 +65,8 @@ def _may_have_neighbours(program: Program, step: Step) -> bool:
 
 
 def _may_see_changes(program: Program, step: Step) -> bool:
-    """Beside other steps, a closure is not compared, and an argument is compared only before the retry begins."""
-    is_unnoticed = step.changed_by in ("task", "thread") or (step.changed_by == "step" and step.argument == "closure")
-    return is_unnoticed and _may_have_neighbours(program, step)
+    """Beside other steps, an argument is compared only before the retry begins."""
+    return step.changed_by in ("task", "thread") and _may_have_neighbours(program, step)
 
 
 def _has_lost_its_permit(program: Program) -> bool:
@@ -108,7 +107,7 @@ def _arguments(program: Program, ledger: Ledger) -> Faults:
         if wrong is None or _may_see_changes(program, step):
             continue
         is_awaited = _has_lost_its_permit(program) or any(each.awaits == step.name for each in program.steps)
-        is_doubtful = step.argument in DEFAULTS or step.pace == "until cleanup"  # That one may have begun uncompared.
+        is_doubtful = step.pace == "until cleanup"  # It may have begun uncompared.
         if not (is_doubtful and is_awaited and _has_waited(reads[0], wrong, RETRY_WAIT_SECONDS)):
             yield "arguments", f"{step} read {wrong.value} instead of {PASSED}"
 
@@ -188,7 +187,13 @@ def _summary(program: Program, ledger: Ledger) -> dict[str, object]:
 
 
 def changes(program: Program, earlier: Ledger, ledger: Ledger) -> Faults:
-    """Yield what differs from the earlier ledger, if that is correct."""
+    """Yield what differs from the earlier ledger, if that is correct.
+
+    That release let a retry run although its step had changed a closure or a default. Such a retry now waits."""
+    bound = [step for step in program.steps if step.argument in (*DEFAULTS, "closure")]
+    has_changed = any(step.changed_by in ("step", "task", "thread") for step in bound)
+    if has_changed and ledger.outcome in ("held", "without a permit"):
+        return
     if earlier.outcome not in ("held", "without a permit") and not any(faults_of(program, earlier)):
         now = _summary(program, ledger)
         for what, value in _summary(program, earlier).items():

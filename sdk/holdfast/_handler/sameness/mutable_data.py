@@ -30,7 +30,7 @@ from types import (
 from typing import Any, Literal
 from uuid import UUID
 
-from holdfast._handler.sameness.walk import assigned_variables, bindings_of, field_values
+from holdfast._handler.sameness.walk import bindings_of, field_values, rebound_variables
 from holdfast._values.changes import field_names
 from holdfast._values.classes.handles import (
     attribute_reader,
@@ -94,7 +94,7 @@ def holds_mutable_data(
         elif type(value) is FunctionType:
             if is_module_level(value) or any(each is value for each in lasting):
                 continue
-            if assigned_variables(value.__code__):
+            if rebound_variables(value.__code__):
                 return True
             pending += bound_members(value)
         elif nature == "function":
@@ -177,6 +177,24 @@ def _is_frozen_model(kind: Any) -> bool:
 
 def is_module_level(function: FunctionType) -> bool:
     return getattr(sys.modules.get(function.__module__), "__dict__", {}).get(function.__name__) is function
+
+
+def named_members(function: FunctionType) -> list[tuple[str, Any]]:
+    """Return a function's defaults and variables, without scalars. For a variable that it assigns to, that is the cell.
+
+    A new value that the handler gives to any other variable, as in a loop, is no change: a replay gives it too."""
+    code = function.__code__
+    members = [*(function.__kwdefaults__ or {}).items()]
+    if defaults := function.__defaults__:
+        members += zip(reversed(code.co_varnames[: code.co_argcount]), reversed(defaults), strict=False)
+    if cells := function.__closure__:
+        assigned = rebound_variables(code)
+        for name, cell in zip(code.co_freevars, cells, strict=True):
+            try:
+                members.append((name, cell if name in assigned else cell.cell_contents))
+            except ValueError:  # It has no value yet.
+                continue
+    return [each for each in members if type(each[1]) not in SCALARS]
 
 
 def frozen_members(value: Any) -> list[Any]:

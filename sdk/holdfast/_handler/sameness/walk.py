@@ -134,3 +134,11 @@ def assigned_variables(code: CodeType) -> frozenset[str]:
     """Return the variables of enclosing functions that the code assigns to, with ``nonlocal``."""
     stored = {each.argval for each in dis.get_instructions(code) if each.opname == "STORE_DEREF"}
     return frozenset(stored.intersection(code.co_freevars))
+
+
+@lru_cache(maxsize=4_096)
+def rebound_variables(code: CodeType) -> frozenset[str]:
+    """Like `assigned_variables`, on which stored checksums depend, but also for ``del`` and inner functions."""
+    own = {each.argval for each in dis.get_instructions(code) if each.opname in ("STORE_DEREF", "DELETE_DEREF")}
+    inner = (rebound_variables(each) for each in code.co_consts if type(each) is CodeType)
+    return frozenset(own.union(*inner).intersection(code.co_freevars))

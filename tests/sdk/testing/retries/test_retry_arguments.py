@@ -1,67 +1,19 @@
 """When a failed step with mutable data is retried beside other work. The steps run on virtual time."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from functools import partial
 from io import BytesIO, StringIO
+from itertools import count
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from holdfast import Cancelled, Context, RetryPolicy, Service
-from tests.cluster.troubles.watched_rig import WatchedRig, play
+from holdfast import Cancelled, Context
 from tests.sdk.testing.retries.multi_dict import MultiDict
+from tests.sdk.testing.retries.warehouse import Warehouse
 
-Handler = Callable[[Context], Awaitable[None]]
 SHARED = [2500]
-
-
-class Warehouse:
-    """Its ledger has the second and the amount of each execution."""
-
-    def __init__(self, directory: Path) -> None:
-        self.ledger: list[tuple[int, Any]] = []
-        self.starts, self.failures, self.is_loaded = 0, 1, asyncio.Event()
-        self._directory = directory
-
-    def connect(self) -> None:
-        """This makes it a client."""
-
-    def _note(self, entry: Any) -> None:
-        self.ledger.append((int(asyncio.get_running_loop().time()), entry))
-
-    async def load(self, amounts: list[int], divisor: int = 10, seconds: int = 0) -> None:
-        amounts[0] //= divisor
-        self._note(amounts[0])
-        await asyncio.sleep(seconds)
-        if self.failures:
-            self.failures -= 1
-            raise ConnectionError
-        self.is_loaded.set()
-
-    async def work(self, seconds: int) -> None:
-        self._note("work")
-        await asyncio.sleep(seconds)
-
-    def run(self, body: Handler, *, seconds: int = 50, cancel_at: int = 0) -> list[tuple[int, Any]]:
-        jobs = Service("jobs")
-
-        @jobs.handler(retry=RetryPolicy(initial_interval=1, factor=1))
-        async def job(ctx: Context) -> None:
-            self.starts += 1
-            await body(ctx)
-
-        async def scenario(rig: WatchedRig) -> None:
-            await rig.deploy([jobs], take_over=False)
-            sent = await rig.client.send(job)
-            if cancel_at:
-                await asyncio.sleep(cancel_at)
-                await sent.cancel()
-            await asyncio.wait_for(sent.result(), seconds)
-
-        play(scenario, 0, self._directory)
-        return self.ledger
 
 
 @pytest.fixture
@@ -121,7 +73,7 @@ def test_a_neighbour_that_waits_for_the_retry_does_not_block_it(house: Warehouse
         amounts = [2500] * (100_000 if case == "large" else 1)
 
         async def closure() -> None:
-            await house.load(amounts)
+            await house.load(amounts, 1)
 
         if case == "later neighbour":
             loaded = ctx.run(house.load, amounts, 1, seconds=5)
@@ -181,10 +133,10 @@ def test_a_default_is_protected_like_an_argument(house: Warehouse, binding: str)
     assert house.run(body) == [(0, "work"), (0, 250), (20, 250)]
 
 
-def test_a_default_holds_a_retry_once_and_for_a_minute(house: Warehouse, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_doubt_holds_a_retry_once_and_for_a_minute(house: Warehouse, caplog: pytest.LogCaptureFixture) -> None:
     async def body(ctx: Context) -> None:
-        async def load(amounts: list[int] = [2500]) -> None:  # noqa: B006
-            await house.load(amounts)
+        async def load(amounts: list[int] = [250] * 600_000) -> None:
+            await house.load(amounts, 1)
 
         await asyncio.gather(ctx.run(load), ctx.run(house.is_loaded.wait))
 
@@ -262,7 +214,7 @@ def test_a_reader_that_has_changed_its_data_is_replayed_before_a_neighbour_begin
         ({}.items, 1, 1),
         ({}.items, 10, 20),
         (lambda: [0] * 600_000, 1, 20),
-        ([].__iter__, 1, 20),
+        (count, 1, 20),
     ],
     ids=["opaque", "opaque and changed", "large", "iterator"],
 )
@@ -289,8 +241,7 @@ def test_a_retry_never_sees_a_change_at_the_end_of_a_large_default(house: Wareho
 
 
 @pytest.mark.parametrize("kind", ["bytes", "text", "rb"])
-@pytest.mark.parametrize(("seconds", "second"), [(20, 20), (100, 61)], ids=["replayed", "continued"])
-def test_a_retry_collects_each_part_of_a_default_file_once(house, tmp_path, kind, seconds, second) -> None:
+def test_a_retry_collects_each_part_of_a_default_file_once(house, tmp_path, kind) -> None:
     async def body(ctx: Context) -> None:
         (path := tmp_path / "amounts").write_text("200 50")
         amounts: list[int] = []
@@ -300,9 +251,9 @@ def test_a_retry_collects_each_part_of_a_default_file_once(house, tmp_path, kind
                 amounts.extend(map(int, file.read().split()))
                 await house.load([sum(amounts)], 1)
 
-            await asyncio.gather(ctx.run(upload), ctx.run(house.work, seconds))
+            await asyncio.gather(ctx.run(upload), ctx.run(house.work, 100))
 
-    assert house.run(body, seconds=200)[-1] == (second, 250)
+    assert house.run(body, seconds=200)[-1] == (100, 250)
 
 
 def test_a_retry_does_not_move_a_file_that_a_neighbour_reads(house) -> None:
@@ -321,8 +272,8 @@ def test_a_retry_does_not_move_a_file_that_a_neighbour_reads(house) -> None:
     assert [second for second, entry in house.run(body) if entry == "work"] == [0, 10]
 
 
-@pytest.mark.parametrize("holder", ["neighbour", "module"])
-def test_a_default_file_that_others_hold_keeps_its_position(house, monkeypatch, holder) -> None:
+@pytest.mark.parametrize(("holder", "retry"), [("neighbour", (20, 1)), ("module", (1, 2))])
+def test_a_shared_file_is_opened_again_unless_it_outlives_the_handler(house, monkeypatch, holder, retry) -> None:
     async def body(ctx: Context) -> None:
         digits = BytesIO(b"12")
         if holder == "module":
@@ -336,7 +287,7 @@ def test_a_default_file_that_others_hold_keeps_its_position(house, monkeypatch, 
 
         await asyncio.gather(ctx.run(load), ctx.run(work, digits if holder == "neighbour" else None))
 
-    assert house.run(body)[-1] == (1, 2)
+    assert house.run(body)[-1] == retry
 
 
 @pytest.mark.parametrize(("begins", "second"), [(False, 1), (True, 20)])

@@ -6,11 +6,13 @@
     holds no mutable data                                        in place                            in place
     is a reader, and its `Snapshot` still holds                  in place                            in place
     may have changed an explicit argument                        waits for them, then a replay       a replay
-    may have changed a default, or began without fingerprints    likewise, for a limited time        a replay
+    has changed a value in a closure or a default                likewise                            a replay
+    may have changed such a value, or began without being read   likewise, for a limited time        a replay
     has changed neither                                          in place                            a replay
+    is an agent's, and has used up a file or an iterator         waits for them, then a replay       a replay
 
-A replay must wait for the other steps, which may in turn wait for this one. So the last row does without it. Parallel
-steps often collect their results in a closure's variable or in a default that they share, so those are not compared.
+A replay must wait for the other steps, which may in turn wait for this one. So unchanged data does without it.
+`watched` says what counts as a change in a closure or a default, which other code may have made.
 A file is never rewound in place: what was collected from it would stay, and another step may be reading it.
 
 Only a step beside which others run or can begin gets fingerprints. One that is all that its handler waits for pays
@@ -22,48 +24,57 @@ A *reader* is a function whose first success since then has changed nothing.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterable
 from functools import cached_property, partial
-from inspect import unwrap
-from types import FunctionType, MethodType, ModuleType
+from types import FunctionType, MethodType
 from typing import Any
 from weakref import WeakValueDictionary
 
+from holdfast._handler.sameness.contents import Contents, bound_data
 from holdfast._handler.sameness.fingerprint import (
     LARGE_MEMBERS_MAX,
     SMALL_MEMBERS_MAX,
     Argument,
-    DefaultFingerprints,
     Fingerprint,
     Fingerprints,
-    bound_defaults,
     explicit_arguments,
     may_have_changed,
     name_of,
 )
-from holdfast._handler.sameness.mutable_data import SCALARS, bound_members, holds_mutable_data
+from holdfast._handler.sameness.lasting import LastingValues
+from holdfast._handler.sameness.mutable_data import SCALARS, holds_mutable_data
 from holdfast._handler.sameness.snapshot import Snapshot
-from holdfast._handler.sameness.walk import bindings_of
+from holdfast._handler.sameness.streams import Stream
 from holdfast._handler.steps.model.step import Step
-from holdfast._handler.steps.model.watched import Use, Watched
+from holdfast._handler.steps.model.watched import (
+    CHANGED,
+    DOUBTFUL,
+    UNCHANGED,
+    BoundValue,
+    HandlerTurns,
+    Use,
+    Verdict,
+    Watched,
+)
 from holdfast._values.classes.handles import is_retried_in_place
 
-HandlerFunction = Callable[..., Any]
+LARGE_VALUES_KEPT = 2
+"""How many large bound values are not read again for later steps. They stay in memory for that."""
 
 
 class RetryArguments:
     """Compares the arguments of one attempt's steps."""
 
-    def __init__(self, handler: HandlerFunction) -> None:
-        self._handler = handler
-        self._app = _module_of(handler).partition(".")[0]
-        self._outlives_replay = partial(_outlives_replay, handler=handler)
-        # Each has its own limit on large values, so that defaults never keep an explicit argument from being compared.
-        self._explicit = Fingerprints(self._app, self._outlives_replay)
-        self._defaults = DefaultFingerprints(self._app, self._outlives_replay)
-        self._large_members_left = LARGE_MEMBERS_MAX  # that limit for snapshots
+    def __init__(self, handler: Callable[..., Any]) -> None:
+        self._lasting = LastingValues(handler)
+        self._app = self._lasting.app
+        self._explicit = Fingerprints(self._app, self._lasting.includes)
+        # Each has its own limit on large values, so that none keeps an explicit argument from being compared.
+        self._bound_members_left = self._large_members_left = LARGE_MEMBERS_MAX  # for bound values, and for snapshots
+        self._large: dict[int, tuple[object, Contents]] = {}  # the latest large bound values, by their ids
         self._is_reader: dict[object, bool] = {}  # by `_identity`
+        self.handler_turns: HandlerTurns | None = None
+        """Set once a step has a bound value."""
 
     @cached_property
     def _uses(self) -> WeakValueDictionary[int, Use]:
@@ -73,27 +84,44 @@ class RetryArguments:
 
     def take_fingerprints(self, steps: Iterable[Step]) -> None:
         known: dict[int, Fingerprint] = {}
-        known_defaults: dict[int, Fingerprint] = {}
+        known_bound: dict[int, BoundValue] = {}
         for step in steps:
             if _holds_only_scalars(step) or is_retried_in_place(step.function):
                 continue
             explicit = explicit_arguments(step.function, step.args, step.kwargs)
-            defaults = bound_defaults(step.function, explicit)
-            held = [each.value for each in (*explicit, *defaults)]
-            if type(step.function) is FunctionType and step.function.__closure__:
-                held += bound_members(step.function)
-            if step.policy.at_most_once:
-                explicit = defaults = []
-            explicit, defaults = self._explicit.of(explicit, known), self._defaults.of(defaults, known_defaults)
-            step.watch(Watched(explicit, defaults, self._use(held)))
+            uses = self._use(step, [each.value for each in explicit])
+            explicit = [] if step.policy.at_most_once else self._explicit.of(explicit, known)
+            bound: list[tuple[str, BoundValue]] = []
+            for name, value in bound_data(step.function, _functions_in(explicit), self._lasting):
+                if id(value) in known_bound:
+                    known_bound[id(value)].is_shared = True
+                else:
+                    known_bound[id(value)] = self._read_bound(step, value)
+                bound.append((name, known_bound[id(value)]))
+            step.watch(Watched(explicit, uses, bound))
 
-    def _use(self, values: Iterable[object]) -> dict[int, Use]:
+    def _read_bound(self, step: Step, value: object) -> BoundValue:
+        if (earlier := self._large.get(id(value))) is not None:  # Whoever has changed it since is unknown.
+            streams = [Stream(each.value, self._app) for each in earlier[1].streams]
+            uses = self._use(step, [value])
+            return BoundValue((value,), earlier[1], streams, uses, has_had_turn=True, has_missed_turn=True)
+        contents = Contents(value, self._app, self._lasting.near, max(self._bound_members_left, SMALL_MEMBERS_MAX))
+        parts = [each.value for each in contents.streams]
+        if contents.members <= SMALL_MEMBERS_MAX:
+            parts += (each.value for each in contents.parts)
+        else:
+            self._bound_members_left -= contents.members
+            self._large = dict([*self._large.items(), (id(value), (value, contents))][-LARGE_VALUES_KEPT:])
+        bound = BoundValue((value,), contents, contents.streams, self._use(step, [value, *parts]))
+        self.handler_turns = self.handler_turns or HandlerTurns()
+        self.handler_turns.add(bound)
+        return bound
+
+    def _use(self, step: Step, values: Iterable[object]) -> dict[int, Use]:
         uses: dict[int, Use] = {}
         for value in values:
-            if type(value) not in SCALARS and id(value) not in uses:
-                new = Use((value,))
-                use = uses[id(value)] = self._uses.setdefault(id(value), new)
-                use.is_shared = use is not new
+            use = uses[id(value)] = self._uses.setdefault(id(value), Use((value,), step.completion_id))
+            use.is_shared = use.is_shared or use.first_step != step.completion_id
         return uses
 
     def take_snapshots(self, steps: list[Step]) -> None:
@@ -106,7 +134,8 @@ class RetryArguments:
                 continue
             if self._is_reader.get(_identity(step), True):
                 call = [step.function, *step.args, *step.kwargs.values()]
-                snapshot = Snapshot(call, self._app, self._lasting, max(self._large_members_left, SMALL_MEMBERS_MAX))
+                members_max = max(self._large_members_left, SMALL_MEMBERS_MAX)
+                snapshot = Snapshot(call, self._app, self._lasting.known, members_max)
                 step.keep_snapshot(snapshot)
                 members_left -= snapshot.members
                 if snapshot.members > SMALL_MEMBERS_MAX:
@@ -116,23 +145,17 @@ class RetryArguments:
             for snapshot in snapshots:
                 snapshot.count_references(references)
 
-    @cached_property
-    def _lasting(self) -> dict[int, object]:
-        """By id, the variables around the handler, of its module, and of the modules that this has imported."""
-        values = _variables_around(self._handler) + _variables_of(_module_of(self._handler))
-        for module in [each for each in values if type(each) is ModuleType]:
-            values += vars(module).values()
-        return dict(zip(map(id, values), values, strict=True))
-
     # ---------------------------------------------------------------- after an execution
 
     def note_success(self, step: Step, snapshot: Snapshot) -> None:
         if (identity := _identity(step)) not in self._is_reader:
             self._is_reader[identity] = snapshot.is_unchanged()
 
-    def has_mutable_data(self, step: Step) -> bool:
+    def may_need_replay(self, step: Step) -> bool:
+        if is_retried_in_place(step.function):
+            return bool(self._used_up_by_agent(step))
         arguments = (*step.args, *step.kwargs.values())
-        return holds_mutable_data(step.function, arguments, self._app, _variables_around(self._handler))
+        return holds_mutable_data(step.function, arguments, self._app, self._lasting.around_handler)
 
     def has_only_read(self, step: Step) -> bool:
         """Return whether the step is a reader, and has changed nothing so far."""
@@ -144,25 +167,57 @@ class RetryArguments:
         """Return whether its data is unchanged, and will stay so. Call this after its error has been freed."""
         return step.snapshot is not None and not step.snapshot.has_new_referrers() and step.snapshot.is_unchanged()
 
-    def changed_argument(self, step: Step) -> str:
-        """Return the name of an explicit argument that may have changed and that a replay would renew, or else ""."""
-        return "" if step.watched is None else self._first_changed(step, step.watched.explicit)
+    def verdict(self, step: Step) -> tuple[Verdict, str]:
+        """Return whether the step's data has changed, with the name of the argument or variable that decides this."""
+        if is_retried_in_place(step.function):
+            return (CHANGED, name) if (name := self._used_up_by_agent(step)) else (UNCHANGED, "")
+        if step.policy.at_most_once:  # It is retried only if its function was not called.
+            return UNCHANGED, ""
+        if step.watched is None:
+            return (DOUBTFUL, name) if (name := self._unread_data(step)) else (UNCHANGED, "")
+        for argument in step.watched.explicit:
+            if may_have_changed(argument, self._app) and not self._lasting.includes(argument.value):
+                return CHANGED, name_of(argument, step.function)
+        found = [(self._verdict_on(value), name) for name, value in step.watched.bound]
+        return max((each for each in found if each[0] is not UNCHANGED), default=(UNCHANGED, ""))
 
-    def doubtful_argument(self, step: Step) -> str:
-        """Like `changed_argument`, for the defaults that no other step shares, and for a step without fingerprints."""
-        if (watched := step.watched) is not None:
-            own = [each for each in watched.defaults if not watched.uses[id(each.value)].is_shared]
-            return self._first_changed(step, own)
+    def _verdict_on(self, bound: BoundValue) -> Verdict:
+        if self._lasting.includes(bound.value):
+            return UNCHANGED
+        worst = UNCHANGED
+        for part, verdict in bound.verdicts():
+            if verdict > worst and id(part) not in self._lasting.known:
+                worst = DOUBTFUL if verdict is CHANGED and self._lasting.may_hold(part) else verdict
+        return worst
+
+    def _unread_data(self, step: Step) -> str:
+        """Return the name of mutable data in a step that began alone, or else ""."""
         explicit = explicit_arguments(step.function, step.args, step.kwargs)
-        own = [each for each in bound_defaults(step.function, explicit) if id(each.value) not in self._uses]
-        unread = (each for each in explicit + own if type(each.value) is not FunctionType)
-        return self._first_changed(step, (each for each in unread if holds_mutable_data(None, [each.value], self._app)))
-
-    def _first_changed(self, step: Step, arguments: Iterable[Argument]) -> str:
-        for argument in arguments:
-            if may_have_changed(argument, self._app) and not self._outlives_replay(argument.value):
-                return name_of(argument, step.function)
+        named = [(name_of(each, step.function), each.value) for each in explicit]
+        named += (each for each in bound_data(step.function, (), self._lasting) if id(each[1]) not in self._uses)
+        for name, value in named:
+            if holds_mutable_data(None, [value], self._app) and not self._lasting.includes(value):
+                return name
         return ""
+
+    def _used_up_by_agent(self, step: Step) -> str:
+        """Return the name of what holds a file or an iterator that an agent's step has used up, or else ""."""
+        notes = step.notes
+        for name, streams in (notes.streams or {}).items() if notes is not None else ():
+            if any(each.is_used_up and not self._lasting.includes(each.value) for each in streams):
+                return name
+        return ""
+
+
+def _functions_in(arguments: Iterable[Argument]) -> list[object]:
+    """Return the functions among the arguments and inside them. A fingerprint lists those without opening them."""
+    functions: list[object] = []
+    for _, value, fingerprint in arguments:
+        if type(value) is FunctionType:
+            functions.append(value)
+        elif fingerprint and FunctionType in map(type, fingerprint):
+            functions += (each for each in fingerprint if type(each) is FunctionType)
+    return functions
 
 
 def _holds_only_scalars(step: Step) -> bool:
@@ -189,22 +244,3 @@ def _identity(step: Step) -> object:
     if type(function) is not FunctionType:
         return step.name
     return function.__qualname__, function.__code__  # The functions under one decorator have the same code.
-
-
-def _outlives_replay(value: object, handler: HandlerFunction) -> bool:
-    """Return whether the value is a variable around the handler, or of the module that defines its class."""
-    lasting = _variables_around(handler) + _variables_of(_module_of(handler)) + _variables_of(type(value).__module__)
-    return any(each is value for each in lasting)
-
-
-def _variables_around(handler: HandlerFunction) -> list[object]:
-    bindings = bindings_of(unwrap(handler))
-    return [] if bindings is None else [*bindings.variables]
-
-
-def _variables_of(module: str) -> list[object]:
-    return [*getattr(sys.modules.get(module), "__dict__", {}).values()]
-
-
-def _module_of(handler: HandlerFunction) -> str:
-    return getattr(handler, "__module__", None) or ""

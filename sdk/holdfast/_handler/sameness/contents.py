@@ -1,0 +1,255 @@
+"""Tells how the values in a step's closure and defaults have changed, part by part.
+
+A fingerprint only says whether an argument is provably the same. That is too coarse for a closure, which holds whole
+objects of which the step uses a field, and shares them with the handler and with other steps. So this module says which
+*part*, such as a list or an object, has changed, and in which way. `watched` decides what that means for a retry.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Container, Iterable
+from enum import IntEnum, auto
+from functools import partial
+from inspect import getattr_static
+from operator import is_
+from types import CellType, FunctionType, MemberDescriptorType
+from typing import Any
+
+from holdfast._handler.sameness.fingerprint import MEMBERS_PER_OBJECT, SMALL_MEMBERS_MAX, Reader, are_equal
+from holdfast._handler.sameness.lasting import LastingValues
+from holdfast._handler.sameness.mutable_data import (
+    SCALARS,
+    attributes_of,
+    bound_members,
+    class_of,
+    frozen_members,
+    is_module_level,
+    named_members,
+    nature_of,
+    nature_of_class,
+)
+from holdfast._handler.sameness.streams import Stream, is_stream
+from holdfast._values.classes.handles import package_of
+
+_ARCHIVE_PACKAGES = ("tarfile", "zipfile")
+"""They seek before each read, so the position of their file does not matter."""
+_DICT: Any = dict
+_COLLECTIONS: tuple[Any, ...] = (list, deque, set)
+_Members = tuple[list[Any], list[Any]]
+"""The keys of a part, unless it is a sequence, and its values."""
+
+
+class Change(IntEnum):
+    FILLED = auto()
+    """It has a new key, attribute or member of a set, or a value in place of None. Doing that again changes nothing."""
+    APPENDED = auto()
+    """A sequence has grown at its end."""
+    OVERWRITTEN = auto()
+    """Something that it held is gone."""
+
+
+class Part:
+    """A container, an object, a variable's cell, or a table or array, with what it held when it was last read."""
+
+    __slots__ = ("change", "is_opaque", "is_private", "members", "value")
+
+    def __init__(self, value: Any, members: _Members, *, is_private: bool, is_opaque: bool) -> None:
+        self.value = value
+        self.members = members
+        self.is_private = is_private
+        """Whether the way to it leads through an attribute whose name begins with an underscore."""
+        self.is_opaque = is_opaque
+        """Whether it is read like a fingerprint, which is slow."""
+        self.change: Change | None = None
+        """The worst that `Contents.compare` has found."""
+
+
+def bound_data(function: Any, others: Iterable[Any], lasting: LastingValues) -> list[tuple[str, Any]]:
+    """Return the defaults and variables that may hold data, of a step's function and of the functions in ``others``."""
+    pending: list[tuple[str, Any]] = [("", each) for each in (function, *others)]
+    found: list[tuple[str, Any]] = []
+    seen = set[int]()
+    for name, value in pending:  # It grows meanwhile.
+        if (kind := class_of(value)) in SCALARS or id(value) in seen:
+            continue
+        seen.add(id(value))
+        if kind is FunctionType:
+            members = [each for each in named_members(value) if _may_be_data(class_of(each[1]), lasting.app)]
+            if members and not lasting.defines(value):
+                pending += members
+        elif name:
+            if id(value) not in lasting.near:
+                found.append((name, value))
+        elif issubclass(kind, partial):
+            pending.append(("", value.func))
+    return found
+
+
+def _may_be_data(kind: Any, app: str) -> bool:
+    return kind not in SCALARS and nature_of_class(kind, app) not in ("constant", "handle")
+
+
+def streams_in(value: Any) -> list[Stream]:
+    """Return the files and iterators in a value or a function. Of a large value, only the upper levels are searched."""
+    return Contents(value, "", (), SMALL_MEMBERS_MAX, reads_opaque=False).streams
+
+
+class Contents:
+    """All parts and streams of one value. ``lasting`` has the ids of values that are left out."""
+
+    __slots__ = ("_app", "_members_max", "is_complete", "members", "parts", "streams")
+
+    def __init__(
+        self, value: Any, app: str, lasting: Container[int], members_max: int, *, reads_opaque: bool = True
+    ) -> None:
+        self._app = app
+        self._members_max = members_max
+        self.parts: list[Part] = []
+        self.streams: list[Stream] = []
+        self.members = 0
+        """How much was read."""
+        self.is_complete = True
+        """False if a part was too large, or a thread was changing it."""
+        seen = set[int]()
+        public, private = deque[Any]([value]), deque[Any]()
+        while queue := public or private:
+            each = queue.popleft()
+            if not _may_be_data(class_of(each), app) or id(each) in seen or id(each) in lasting:
+                continue
+            seen.add(id(each))
+            if self.members + MEMBERS_PER_OBJECT > members_max:
+                self.is_complete = False
+                break
+            self.members += MEMBERS_PER_OBJECT
+            try:
+                self._read(each, queue, private, reads_opaque)
+            except Exception:  # noqa: BLE001 - it is too large, or is being changed by a thread
+                self.is_complete = False
+
+    def _read(self, value: Any, queue: deque[Any], private: deque[Any], reads_opaque: bool) -> None:
+        """Note one value, and add what it holds to its own ``queue``, or to the ``private`` one."""
+        kind, nature = class_of(value), nature_of(value, self._app)
+        if nature == "opaque" and is_stream(kind):
+            self.streams.append(stream := Stream(value, self._app))
+            queue += stream.inner
+        elif kind is FunctionType:
+            queue += () if is_module_level(value) else [each for _, each in named_members(value)]
+        elif nature in ("function", "frozen"):
+            held = bound_members(value) if nature == "function" else frozen_members(value)
+            self._count(len(held))
+            queue += held
+        elif nature == "opaque" and kind is not CellType:
+            if reads_opaque and (state := self._opaque_state(value, counts=True)) is not None:
+                self.parts.append(Part(value, ([], state), is_private=queue is private, is_opaque=True))
+        elif nature != "handle":
+            if nature == "container":
+                self._count(len(value))
+            keys, values = members = _members_of(value)
+            self.parts.append(Part(value, members, is_private=queue is private, is_opaque=False))
+            if nature != "object":
+                queue += () if SCALARS.issuperset(map(class_of, values)) else values
+                return
+            self._count(len(keys))
+            is_archive = package_of(kind) in _ARCHIVE_PACKAGES
+            for name, each in zip(keys, values, strict=True):
+                if not (type(each) in SCALARS or (is_archive and is_stream(class_of(each)))):
+                    (private if name.startswith("_") else queue).append(each)
+
+    def _count(self, members: int) -> None:
+        if self.members + members > self._members_max:
+            raise OverflowError
+        self.members += members
+
+    def _opaque_state(self, value: Any, *, counts: bool) -> list[Any] | None:
+        """Return None for a value that keeps its state in C, which is thus never seen to change."""
+        if package_of(class_of(value)) in ("_hashlib", "_blake2") and value.digest_size:
+            return [value.digest()]
+        reader = Reader(self._app, limit := self._members_max - (self.members if counts else 0))
+        state = reader.read(value)
+        if counts:
+            self.is_complete = self.is_complete and not reader.is_too_large
+            self.members += limit - reader.members_left
+        return state
+
+    def compare(self, *, with_opaque: bool) -> None:
+        """Note in each part how it has changed since it was last read."""
+        for part in self.parts:
+            if not part.is_opaque:
+                before = part.members
+                if self._read_again(part) and (change := self._change_of(part, before)) is not None:
+                    part.change = max(change, part.change or change)
+            elif with_opaque and not are_equal(
+                part.members[1], self._opaque_state(part.value, counts=False), self._app
+            ):
+                part.change = Change.OVERWRITTEN
+
+    def accept_changes(self) -> None:
+        """Let the changes since the last `compare` count as none, except for those of opaque parts."""
+        for part in self.parts:
+            if not part.is_opaque:
+                self._read_again(part)
+
+    def _read_again(self, part: Part) -> bool:
+        """Return whether the part holds other objects than before."""
+        try:
+            now = _members_of(part.value)
+        except RuntimeError:  # A thread is changing it. The next comparison shows how.
+            return False
+        if _are_identical(now[1], part.members[1]) and _are_identical(now[0], part.members[0]):
+            return False
+        part.members = now
+        return True
+
+    def _change_of(self, part: Part, before: _Members) -> Change | None:
+        (old_keys, old_values), (new_keys, new_values) = before, part.members
+        kind = class_of(part.value)
+        is_object = nature_of_class(kind, self._app) != "container" and kind is not CellType
+        old = dict(zip(map(_key_of, old_keys), old_values, strict=False) if old_keys else enumerate(old_values))
+        new = dict(zip(map(_key_of, new_keys), new_values, strict=False) if new_keys else enumerate(new_values))
+        if not old.keys() <= new.keys():
+            return Change.OVERWRITTEN
+        changes: list[Change] = []
+        for key, value in new.items():
+            if key in old and are_equal([old[key]], [value], self._app):
+                continue
+            if old.get(key) is not None:
+                changes.append(Change.OVERWRITTEN)
+            elif key not in old and not new_keys:
+                changes.append(Change.APPENDED)
+            elif not (part.is_private or (is_object and _is_cache(kind, str(key)))):
+                changes.append(Change.FILLED)
+        return max(changes, default=None)
+
+
+def _members_of(value: Any) -> _Members:
+    """Read a part without running the application's code, such as the ``values`` of a subclass."""
+    kind = class_of(value)
+    if issubclass(kind, dict):
+        return [*_DICT.keys(value)], [*_DICT.values(value)]
+    for base in _COLLECTIONS:
+        if issubclass(kind, base):
+            values = [*base.__iter__(value)]
+            return values if base is set else [], values
+    if kind is CellType:
+        try:
+            return [], [value.cell_contents]
+        except ValueError:  # It has no value.
+            return [], [None]
+    attributes = attributes_of(value)
+    return [*attributes], [*attributes.values()]
+
+
+def _are_identical(old: list[Any], new: list[Any]) -> bool:
+    return len(old) == len(new) and all(map(is_, old, new))
+
+
+def _key_of(key: Any) -> Any:
+    """Return what identifies a key without calling its ``__hash__``."""
+    return key if type(key) in SCALARS else (id(key),)
+
+
+def _is_cache(kind: Any, name: str) -> bool:
+    """Return whether reading the object may have filled the attribute: it is private, or its class computes it."""
+    computed = class_of(getattr_static(kind, name, None))
+    return name.startswith("_") or (computed is not MemberDescriptorType and hasattr(computed, "__get__"))

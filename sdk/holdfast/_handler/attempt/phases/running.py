@@ -123,6 +123,8 @@ class Running(Loaded):
                     self._release_step(steps, code, step)
             if attempt.out.emitter is not None:
                 attempt.out.emitter.flush()
+            if attempt.steps is not None and (turns := attempt.steps.handler_turns) and self.core.journal.notifications:
+                turns.begin()
             if thread is not None and attempt.phase is self:
                 thread.advance()
         except Exception as error:  # noqa: BLE001 - it is reported
@@ -147,6 +149,8 @@ class Running(Loaded):
         if capacity is not None and capacity.is_watching:
             capacity.changed(attempt)
         try:
+            if attempt.steps is not None and (turns := attempt.steps.handler_turns):
+                turns.end()
             outcome = core.runner.outcome
             if core.epilogue is not None and outcome is not None and journal.failure is None:
                 outcome = core.epilogue.advance(outcome)

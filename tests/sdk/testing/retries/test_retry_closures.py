@@ -1,0 +1,298 @@
+"""What the retry of a step gets from its closure and its defaults, beside other steps. They run on virtual time."""
+
+import asyncio
+import csv
+import hashlib
+import io
+import tempfile
+import zipfile
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+from pathlib import Path
+from threading import Event
+from types import SimpleNamespace
+from typing import Any
+
+import pydantic
+import pytest
+
+from holdfast import Context, RetryPolicy, Service, saga, step_attempt
+from holdfast.testing import Engine
+from tests.sdk.testing.retries.warehouse import Warehouse
+
+REGISTRY = {"calls": {"count": 0}}
+Reader = Callable[[], object]
+
+
+@dataclass
+class Order:
+    status: str = "new"
+    tracking: str | None = None
+    lines: list[int] = field(default_factory=lambda: [1, 2])
+    file: Any = None
+    _rates: dict[str, int] = field(default_factory=dict)
+
+    @cached_property
+    def total(self) -> int:
+        return sum(self.lines)
+
+    def rate(self) -> int:
+        return self._rates.setdefault("EUR", 1)
+
+    def take(self) -> int:
+        return self.lines.pop()
+
+
+class Hook(pydantic.BaseModel):
+    url: pydantic.HttpUrl
+
+
+class Pages:
+    def __init__(self) -> None:
+        self.number = 0
+
+    def __iter__(self) -> "Pages":
+        return self
+
+    def __next__(self) -> int:
+        self.number += 1
+        return self.number
+
+
+def using(value: Any, use: Callable[[Any], object]) -> Reader:
+    return lambda: use(value)
+
+
+def begun(iterator: Any) -> Any:
+    next(iterator)
+    return iterator
+
+
+def on_disk(opened: Any, content: Any) -> Any:
+    opened.write(content)
+    opened.seek(0)
+    return opened
+
+
+def counter() -> Reader:
+    offset = 0
+
+    def advance() -> int:
+        nonlocal offset
+        offset += 10
+        return offset
+
+    return advance
+
+
+def table() -> Any:
+    import pandas as pd
+
+    return pd.DataFrame({"cents": [2500]})
+
+
+def scale(sales: Any) -> int:
+    sales["cents"] //= 10
+    return int(sales["cents"][0])
+
+
+def archive() -> zipfile.ZipFile:
+    with zipfile.ZipFile(file := io.BytesIO(), "w") as written:
+        written.writestr("a", "1")
+        written.writestr("b", "2")
+    return zipfile.ZipFile(file)
+
+
+def with_default(file: Any) -> Reader:
+    return lambda file=file: file.read()
+
+
+CHANGING: dict[str, Callable[[], Reader]] = {
+    "file": lambda: using(io.BytesIO(b"1900"), lambda file: file.read()),
+    "default": lambda: with_default(io.StringIO("1900")),
+    "partial": lambda: partial(next, iter([1, 2])),
+    "method in C": lambda: io.BytesIO(b"1900").read,
+    "method": lambda: Order().take,
+    "file in a dataclass": lambda: using(Order(file=io.BytesIO(b"1900")), lambda order: order.file.read()),
+    "file in a dict": lambda: using({"files": [io.BytesIO(b"1900")]}, lambda job: job["files"][0].read()),
+    "private file": lambda: using(SimpleNamespace(_file=io.BytesIO(b"1")), lambda job: job._file.read()),
+    "file beside a huge list": lambda: using([[0] * 600_000, io.BytesIO(b"1")], lambda job: job[1].read()),
+    "temporary file": lambda: using(on_disk(tempfile.SpooledTemporaryFile(), b"1"), lambda file: file.read()),  # noqa: SIM115
+    "lines of a file": lambda: using(io.TextIOWrapper(io.BytesIO(b"1\n2\n")), next),
+    "generator": lambda: using((n for n in range(3)), list),
+    "begun generator": lambda: using(begun(0 for _ in range(3)), list),
+    "map": lambda: using(map(str, [1, 2]), list),
+    "zip": lambda: using(zip("ab", "cd", strict=True), list),
+    "own iterator": lambda: using(Pages(), next),
+    "csv": lambda: using(begun(csv.reader(io.TextIOWrapper(io.BytesIO(b"id\n1\n2\n")))), list),
+    "csv with names": lambda: using(csv.DictReader(["id", "1"]), list),
+    "pop": lambda: using([1, 2], list.pop),
+    "pop of a key": lambda: using({"id": 1}, lambda job: job.pop("id", None)),
+    "append": lambda: using([1], lambda lines: lines.append(2) or len(lines)),
+    "item": lambda: using({"cents": [2500]}, lambda sale: sale.update(cents=[sale["cents"][0] // 10]) or sale["cents"]),
+    "nonlocal": counter,
+    "hash": lambda: using(hashlib.sha256(), lambda digest: digest.update(b"1") or digest.hexdigest()),
+    "table": lambda: using(table(), scale),
+    "5,000 rows": lambda: using([{"id": n} for n in range(5_000)], list.pop),
+}
+
+READING: dict[str, Callable[[], Reader]] = {
+    "dataclass": lambda: using(Order(), lambda order: order.status),
+    "cached property": lambda: using(Order(), lambda order: order.total),
+    "private cache": lambda: Order().rate,
+    "URL": lambda: using(Hook.model_validate({"url": "http://localhost/"}), lambda hook: hook.url.host),
+    "5,000 rows": lambda: using([{"id": n} for n in range(5_000)], len),
+    "table": lambda: using(table(), lambda sales: int(sales["cents"].sum())),
+    "unread file": lambda: using(io.BytesIO(b"1900"), lambda file: file.getvalue()),
+    "unused iterators": lambda: using([iter([1]), (n for n in "a"), map(str, [1])], len),
+    "archive": lambda: using(archive(), lambda opened: opened.read("a")),
+    "module's variable": lambda: using(REGISTRY, lambda registry: registry.update(last=object())),
+}
+
+
+@pytest.fixture
+def house(tmp_path: Path) -> Warehouse:
+    return Warehouse(tmp_path)
+
+
+def failing_once(house: Warehouse, read: Reader, seconds: int = 0) -> Callable[[], Any]:
+    async def send() -> None:
+        house.note(read())
+        await asyncio.sleep(seconds)
+        if step_attempt() == 1:
+            raise ConnectionError
+        house.is_loaded.set()
+
+    return send
+
+
+@pytest.mark.parametrize("kind", CHANGING)
+def test_a_retry_waits_for_a_replay_if_its_step_has_changed_a_bound_value(house, kind) -> None:
+    async def body(ctx: Context) -> None:
+        await asyncio.gather(ctx.run(failing_once(house, CHANGING[kind]())), ctx.run(asyncio.sleep, 70))
+
+    (_, first), retry = house.run(body, seconds=100)
+    assert retry == (70, first)
+
+
+@pytest.mark.parametrize("kind", READING)
+def test_a_reader_is_retried_beside_a_step_that_waits_for_it(house, kind) -> None:
+    async def body(ctx: Context) -> None:
+        await asyncio.gather(ctx.run(failing_once(house, READING[kind]())), ctx.run(house.is_loaded.wait))
+
+    assert ([second for second, _ in house.run(body)], house.starts) == ([0, 1], 1)
+
+
+@pytest.mark.parametrize("kind", ["file", "pop", "nonlocal"])
+def test_a_change_stays_the_steps_own_while_the_handler_runs(house, kind) -> None:
+    async def body(ctx: Context) -> None:
+        sent = ctx.run(failing_once(house, CHANGING[kind](), seconds=5))
+        working = ctx.run(asyncio.sleep, 70)
+        await ctx.sleep(1)
+        await asyncio.gather(sent, working)
+
+    (_, first), retry = house.run(body, seconds=100)
+    assert retry == (70, first)
+
+
+def test_a_function_inside_an_argument_is_read_too(house) -> None:
+    async def run(job: dict[str, Any]) -> None:
+        await job["send"]()
+
+    async def body(ctx: Context) -> None:
+        job = {"send": failing_once(house, CHANGING["file"]())}
+        await asyncio.gather(ctx.run(run, job), ctx.run(asyncio.sleep, 70))
+
+    assert house.run(body, seconds=100) == [(0, b"1900"), (70, b"1900")]
+
+
+@pytest.mark.parametrize(("kind", "seconds"), [("file", 70), ("lines", 20)])
+def test_a_parallel_step_that_holds_the_same_object_does_not_hide_a_change(house, kind, seconds) -> None:
+    async def body(ctx: Context) -> None:
+        order = Order(file=io.BytesIO(b"1900"))
+        send = failing_once(house, lambda: order.file.read() if kind == "file" else order.take())
+
+        async def mail() -> str:
+            return await asyncio.sleep(seconds, order.status)
+
+        await asyncio.gather(ctx.run(send), ctx.run(mail))
+
+    (_, first), retry = house.run(body, seconds=100)
+    assert retry == (seconds, first)
+
+
+@pytest.mark.parametrize("change", ["status", "tracking", "lines"])
+def test_a_saga_goes_on_in_time_when_another_branch_changes_its_order(house, change) -> None:
+    async def body(ctx: Context) -> None:
+        order = Order()
+
+        async def pay() -> None:
+            paid = await ctx.run(asyncio.sleep, 2, "paid")
+            setattr(order, change, order.lines.pop() if change == "lines" else paid)
+            await ctx.run(house.is_loaded.wait)
+
+        async with saga(ctx), asyncio.timeout(30):
+            await asyncio.gather(ctx.run(failing_once(house, lambda: order.rate(), seconds=5)), pay())
+
+    assert (house.run(body), house.starts) == ([(0, 1), (6, 1)], 1)
+
+
+def test_parallel_steps_may_fill_what_they_share(house) -> None:
+    async def body(ctx: Context) -> None:
+        order, found, log = Order(), dict[str, int](), io.StringIO()
+
+        async def track() -> None:
+            await asyncio.sleep(1)
+            order.tracking, found["parcel"] = "X1", log.write("tracked")
+            order.lines.append(3)
+            await house.is_loaded.wait()
+
+        send = failing_once(house, lambda: (order.tracking, len(found), log.tell()), seconds=5)
+        await asyncio.gather(ctx.run(send), ctx.run(track))
+
+    assert house.run(body) == [(0, (None, 0, 0)), (6, ("X1", 1, 7))]
+
+
+def test_a_large_table_is_read_once_for_a_loop_beside_a_poller(house) -> None:
+    async def body(ctx: Context) -> None:
+        rows, polling = [{"id": n} for n in range(20_000)], ctx.run(house.is_loaded.wait)
+        for _ in range(4):
+            await ctx.run(lambda: asyncio.sleep(0, len(rows)))
+        await asyncio.gather(ctx.run(failing_once(house, lambda: len(rows))), polling)
+
+    assert house.run(body) == [(0, 20_000), (1, 20_000)]
+
+
+@pytest.mark.parametrize("kind", ["huge", "registered", "memo"])
+def test_a_doubt_does_not_block_a_retry_for_ever(house, caplog, kind) -> None:
+    async def body(ctx: Context) -> None:
+        read = {
+            "huge": lambda: using([0] * 600_000, len),
+            "registered": lambda: using(REGISTRY["calls"], lambda calls: calls.update(count=calls["count"] + 1)),
+            "memo": lambda: using({}, lambda memo: memo.setdefault("rate", 1)),
+        }[kind]()
+        await asyncio.gather(ctx.run(failing_once(house, read)), ctx.run(house.is_loaded.wait))
+
+    assert [second for second, _ in house.run(body, seconds=100)] == [0, 61]
+    assert "its argument 'value' may have changed" in caplog.text
+
+
+async def test_a_def_handler_uploads_the_whole_file_again() -> None:
+    reports, uploads, has_failed = Service("reports"), list[bytes](), Event()
+
+    def upload(file: io.BytesIO) -> None:
+        uploads.append(file.read())
+        if not has_failed.is_set():
+            has_failed.set()
+            raise ConnectionError
+
+    @reports.handler(retry=RetryPolicy(initial_interval=0.01))
+    def publish(ctx: Context) -> None:
+        file = io.BytesIO(b"1900")
+        for future in [ctx.run(lambda: upload(file)), ctx.run(Event().wait, 0.3)]:
+            future.result()
+
+    async with Engine([reports], replay="never") as engine:
+        await engine.call(publish)
+    assert uploads == [b"1900"] * 2

@@ -17,6 +17,7 @@ from holdfast._handler.features.adapter_runs import AdapterRun
 from holdfast._handler.journal.rules import TASK_RULES
 from holdfast._handler.runners.cleanups import Cleanups
 from holdfast._handler.runners.loop import INLINE_EXECUTOR, InvocationLoop
+from holdfast._handler.sameness.contents import streams_in
 from holdfast._handler.steps.process.awaited_threads import StepThreads
 from holdfast._handler.steps.reports.items import retract
 from holdfast._handler.steps.reports.progress import (
@@ -25,6 +26,7 @@ from holdfast._handler.steps.reports.progress import (
     record_increments,
     without_handover,
 )
+from holdfast._handler.steps.reports.reporting import notes_of
 from holdfast.context import Context, Future
 from holdfast.errors import Suspended, UsageError
 
@@ -46,6 +48,7 @@ __all__ = [
     "retract",
     "skip_frames",
     "was_cancelled",
+    "watch_streams",
     "without_handover",
 ]
 
@@ -123,6 +126,17 @@ def is_in_step() -> bool:
     """Return whether a step is running this code, which may then run again after a failure or a crash."""
     invocation, is_handler = current()
     return invocation is not None and not is_handler
+
+
+def watch_streams(name: str, value: object) -> None:
+    """In an agent's step: note the files and iterators in a value, or in a function's closure, before they are used.
+
+    If the step reads from one and fails, its retry waits for a replay of the handler. ``name`` is for messages.
+    """
+    invocation, is_handler, step = CURRENT.get()
+    if invocation is not None and not is_handler and (streams := streams_in(value)):
+        notes = notes_of(invocation, step)
+        notes.streams = {**(notes.streams or {}), name: streams}
 
 
 def began_on_earlier_sdk(rules: int = TASK_RULES) -> bool:

@@ -29,7 +29,14 @@ from holdfast import (
     settle_weight,
 )
 from holdfast._values.classes.handles import OWN_PACKAGES, retried_in_place
-from holdfast.adapters import began_on_earlier_sdk, current_step, handler_module, interrupt_step, skip_frames
+from holdfast.adapters import (
+    began_on_earlier_sdk,
+    current_step,
+    handler_module,
+    interrupt_step,
+    skip_frames,
+    watch_streams,
+)
 from holdfast.agents._calls.approvals import ASKING_AGENT, request_approval
 from holdfast.agents._calls.failures import ENDING_RULES
 from holdfast.agents._calls.live_text import LiveText
@@ -101,7 +108,7 @@ _RECORD: Any = _RecordSerde()
 def _as_bytes(run: Callable[..., Awaitable[bytes | Exception]]) -> Callable[..., Awaitable[bytes]]:
     """The handler gets only bytes, because the serde raises an exception instead of recording it.
 
-    An agent's step changes only a working copy of its data, so its retry needs no replay."""
+    An agent's step changes only a working copy of its data, so its retry needs no replay; but see `watch_streams`."""
     return cast("Callable[..., Awaitable[bytes]]", retried_in_place(run))
 
 
@@ -184,12 +191,15 @@ class AgentSteps:
             pause_limit=is_named and not has_fallback,  # The fallback is under the same limit.
         )(_as_bytes(run), arguments)
 
-    async def tool(self, tool: str, call_id: str, arguments: Any, call: Call, *, raises: Raises = ()) -> bytes:
+    async def tool(
+        self, tool: str, call_id: str, arguments: Any, call: Call, *, raises: Raises = (), function: object = None
+    ) -> bytes:
         """Run a tool call as a step that is named after the tool. ``arguments`` is a JSON value."""
+        identity = call_identity(call_id, tool, arguments)
         async with self.tool_items(tool, call_id, arguments):
             self._open_calls += 1
             try:
-                return await self.tool_step(tool, call_identity(call_id, tool, arguments), call, raises=raises)
+                return await self.tool_step(tool, identity, call, raises=raises, function=function)
             except TerminalError as error:
                 if self._open_calls > 1 and not isinstance(error, Cancelled) and not began_on_earlier_sdk(ENDING_RULES):
                     # The framework will drop the parallel calls, even those whose results are only being recorded.
@@ -199,13 +209,18 @@ class AgentSteps:
             finally:
                 self._open_calls -= 1
 
-    async def tool_step(self, tool: str, identity: str, call: Call, *, raises: Raises = ()) -> bytes:
-        """Run one step of a tool call that may have several, without emitting items."""
+    async def tool_step(
+        self, tool: str, identity: str, call: Call, *, raises: Raises = (), function: object = None
+    ) -> bytes:
+        """Run one step of a tool call that may have several, without emitting items.
+
+        ``function`` is the user's, if that is known. A retry gets the files and iterators in its closure unread."""
         mcp_call = ToolCall(tool)
 
         async def run() -> bytes | Exception:
             enter_step(tool)
             set_step_details(tool=tool)
+            watch_streams("closure", function)
             await mcp_call.note_execution()
             return await call()
 

@@ -23,6 +23,7 @@ from typing import Any, Self, TypeVar, cast
 from weakref import WeakValueDictionary
 
 from holdfast._values.classes.handles import is_python_class
+from holdfast.adapters import watch_streams
 from holdfast.agents._shared_data.activity import Threads, follow
 from holdfast.agents._shared_data.changes import Changes, apply_changes
 from holdfast.agents._shared_data.data import is_data, is_object, is_shared_client, parts_among
@@ -180,8 +181,12 @@ class Loan:
         self.is_open = False
         self._shared.release(self)
 
-    def draft(self) -> _Drafting:
-        """In the step: provide the object for one execution, and undo the changes that it does not commit."""
+    def draft(self, *, may_hold_streams: bool = True) -> _Drafting:
+        """In the step: provide the object for one execution, and undo the changes that it does not commit.
+
+        The copy shares files and iterators with the object, so only a replay undoes their use."""
+        if may_hold_streams:
+            watch_streams(self._name, self._shared.value)
         return _Drafting(self._shared, self)
 
     def apply(self, changes: Changes) -> None:

@@ -156,6 +156,7 @@ class ToolSteps:
             policy=self.policy,
             node=self.name,
             catches=self.catches,
+            tool=node.tools_by_name.get(call["name"]),
         )
         if self.notes_results:
             note_results(result)

@@ -56,6 +56,10 @@ class Shop:
         async def set_price(ctx: ObjectContext, cents: int) -> None:
             await tolerate(ctx, cents)
 
+        @product.handler
+        async def hold(ctx: ObjectContext) -> None:
+            await ctx.sleep("1m")
+
         @product.shared
         async def read(ctx: SharedContext) -> str:
             return "read"
@@ -73,7 +77,7 @@ class Shop:
             await tolerate(ctx, cents)
 
         self.set_price, self.read, self.run = set_price["tea"], read["tea"], run["tea"]
-        self.sync, self.latest = sync, latest
+        self.hold, self.sync, self.latest = hold["tea"], sync, latest
 
     async def open_gate(self, engine: Engine) -> None:
         """Check that only the first write has begun, and that the second follows it without any time passing."""
@@ -97,9 +101,8 @@ async def test_queued_calls_wait_for_the_thread_and_shared_ones_do_not(
     shop: Shop, replay: Literal["never", "always"]
 ) -> None:
     async with Engine(shop.services, replay=replay) as engine:
-        _, first, second, _ = await asyncio.gather(
-            engine.send(shop.read), *(engine.send(shop.set_price, each) for each in (1, 2, 3))
-        )
+        await engine.send(shop.hold)  # The calls that queue meanwhile are sent to the app together.
+        first, second, _ = [await engine.send(shop.set_price, cents) for cents in (1, 2, 3)]
         await first.result()
         assert await engine.call(shop.read) == "read"
         [cause] = explain_in(engine, second.id).invocations[0].causes

@@ -17,7 +17,7 @@ from typing import Any
 import pydantic
 import pytest
 
-from holdfast import Context, RetryPolicy, Service, saga, step_attempt
+from holdfast import Cancelled, Context, RetryPolicy, Service, saga, step_attempt
 from holdfast.testing import Engine
 from tests.sdk.testing.retries.warehouse import Warehouse
 
@@ -132,6 +132,7 @@ CHANGING: dict[str, Callable[[], Reader]] = {
     "append": lambda: using([1], lambda lines: lines.append(2) or len(lines)),
     "item": lambda: using({"cents": [2500]}, lambda sale: sale.update(cents=[sale["cents"][0] // 10]) or sale["cents"]),
     "nonlocal": counter,
+    "written file": lambda: using(io.StringIO(), lambda file: file.write("1") and file.getvalue()),
     "hash": lambda: using(hashlib.sha256(), lambda digest: digest.update(b"1") or digest.hexdigest()),
     "table": lambda: using(table(), scale),
     "5,000 rows": lambda: using([{"id": n} for n in range(5_000)], list.pop),
@@ -262,6 +263,37 @@ def test_a_large_table_is_read_once_for_a_loop_beside_a_poller(house) -> None:
         await asyncio.gather(ctx.run(failing_once(house, lambda: len(rows))), polling)
 
     assert house.run(body) == [(0, 20_000), (1, 20_000)]
+
+
+def test_a_file_in_a_large_value_is_watched_for_each_step(house) -> None:
+    async def body(ctx: Context) -> None:
+        job, working = [io.BytesIO(b"1900"), [0] * 20_000], ctx.run(asyncio.sleep, 70)
+        await ctx.run(lambda: asyncio.sleep(0, len(job)))
+        await asyncio.gather(ctx.run(failing_once(house, lambda: job[0].read())), working)
+
+    assert house.run(body, seconds=100) == [(0, b"1900"), (70, b"1900")]
+
+
+def test_the_handlers_change_of_a_large_value_does_not_block_a_retry_for_ever(house) -> None:
+    async def body(ctx: Context) -> None:
+        rows = [0] * 5_000
+        steps = ctx.run(failing_once(house, lambda: rows[0], seconds=5)), ctx.run(house.is_loaded.wait)
+        await ctx.sleep(1)
+        rows.pop()
+        await asyncio.gather(*steps)
+
+    assert house.run(body, seconds=100) == [(0, 0), (66, 0)]
+
+
+def test_the_closure_of_a_step_that_began_alone_is_protected_during_a_cleanup(house) -> None:
+    async def body(ctx: Context) -> None:
+        sent = ctx.run(failing_once(house, CHANGING["file"](), seconds=5))
+        try:
+            await asyncio.shield(sent)
+        except Cancelled:
+            await asyncio.gather(sent, ctx.run(asyncio.sleep, 20))
+
+    assert [content for _, content in house.run(body, cancel_at=2)] == [b"1900"] * 2
 
 
 @pytest.mark.parametrize("kind", ["huge", "registered", "memo"])

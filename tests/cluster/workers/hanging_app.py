@@ -150,5 +150,5 @@ if __name__ == "__main__":
     retry_rules.THREAD_WAIT_SECONDS_MIN = retry_rules.THREAD_WAIT_TIMEOUTS = 0  # Neither may end a retry's wait.
     TABLE[Event.EXCLUSIVE_CANCELLATION] = TABLE[Event.EXCLUSIVE_CANCELLATION]._replace(seconds=(3600,) * 3)
     lifetime.HUNG_WARNING_SECONDS = 0.1
-    serve([service, sites], shutdown_deadline=os.environ.get("DEADLINE", "1s"))
+    serve([service, sites], shutdown_deadline=os.environ.get("DEADLINE", "1s") or None)
     note("served")

@@ -55,4 +55,4 @@ if __name__ == "__main__":
     if "HOLDFAST_SUPERVISOR_SOCKET" in os.environ and "FAILS_AGAIN" in os.environ:
         raise SystemExit("the address is in use")
     os.chdir("/")
-    serve([service], shutdown_deadline=float(os.environ.get("DEADLINE", 30)))
+    serve([service], shutdown_deadline=float(os.environ["DEADLINE"]) if "DEADLINE" in os.environ else None)

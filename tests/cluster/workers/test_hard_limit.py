@@ -253,6 +253,18 @@ def test_the_end_of_the_process_ends_the_wait_for_a_cancelled_thread(app, end):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("reason", ["timeout", "cancellation"])
+def test_the_hard_limit_ends_a_stop_that_has_no_deadline(app, reason):
+    first = app.start(HOLDFAST_REPLACE_HUNG_AFTER="2s", DEADLINE="")
+    sent = app.send("order", "timeout") if reason == "timeout" else app.send("work", "charge")
+    app.wait("charge")
+    if reason == "cancellation":
+        sent.cancel()
+    os.kill(app.process.pid, signal.SIGTERM)
+    eventually(lambda: has_exited(first) and not app.process.is_alive(), "the worker has exited")
+
+
+@pytest.mark.slow
 def test_serve_returns_only_after_the_thread_of_a_cancelled_tool(app):
     app.start(HOLDFAST_REPLACE_HUNG_AFTER="", DEADLINE="1m")
     chat = app.send("chat")

@@ -142,6 +142,28 @@ def test_long_steps_in_retired_processes_do_not_stop_new_work(real, key, start, 
 
 
 @pytest.mark.slow
+@pytest.mark.discards_work
+@pytest.mark.parametrize(
+    ("variables", "end"),
+    [({}, "signal"), ({"HOLDFAST_PROCESSES": "1"}, "signal"), ({"HOLDFAST_PROCESSES": "1"}, "step")],
+)
+def test_a_stopping_worker_waits_for_the_end_of_its_step_or_a_second_signal(real, key, start, tmp_path, variables, end):
+    worker = start(**variables)
+    (pid,) = pids(real, key)
+    assert real.client().request("POST", f"/s{key}/leak/send", str(tmp_path)).status == 202
+    eventually((tmp_path / "begun").exists, "the step runs")
+    os.kill(worker.pid, signal.SIGTERM)
+    eventually(lambda: f"leak_and_wait of s{key}/leak" in worker.log.read_text(), "it names the step", process=worker)
+    if end == "signal":
+        os.kill(worker.pid, signal.SIGTERM)
+    else:
+        (tmp_path / "go").touch()
+    eventually(lambda: not worker.is_alive() and has_exited(pid), "it has exited")
+    succeeded = real.json("invocations", "list", "--service", f"s{key}", "--status", "succeeded")["invocations"]
+    assert len(succeeded) == (end == "step")
+
+
+@pytest.mark.slow
 def test_the_programs_of_a_crashed_process_end_with_it(real, key, start, tmp_path):
     start(HOLDFAST_PROCESSES="1")
     call(real, key, "crash", str(tmp_path))

@@ -268,3 +268,28 @@ async def test_a_withheld_step_begins_after_five_minutes_if_its_invocation_is_st
         await process.replace()
         await handle.result()
     assert begun == [("awaited", "old"), ("last", "new")]
+
+
+async def test_loops_of_long_steps_do_not_keep_each_other_in_a_stopping_process() -> None:
+    service, ends, begun = Service("loops"), {"a": asyncio.Queue(), "b": asyncio.Queue()}, []
+
+    async def work(name: str) -> None:
+        begun.append(name)
+        await ends[name].get()
+
+    @service.handler
+    async def run(ctx: Context) -> None:
+        async def loop(name: str) -> None:
+            while True:
+                await ctx.run(work, name)
+
+        await asyncio.gather(loop("a"), loop("b"))
+
+    async with Engine([service], replay="never") as engine:
+        await engine.send(run)
+        await until(lambda: len(begun) == 2)
+        Process(engine).stop()
+        for name in "aba":
+            ends[name].put_nowait(None)
+            await pass_time(engine, STALLED_DRAIN_SECONDS + 2)
+        assert (begun, session_of(engine).calls) == (["a", "b", "a"], 0)

@@ -51,6 +51,8 @@ def suspend_if_idle(attempt: Attempt, runner: Runner) -> None:
     if has_postponed and not any(waiter.awaited for waiter in _unrecorded_waiters(attempt, steps)):
         if not attempt.hand_back(NO_PLACE):  # No result would resume it after a suspension.
             attempt.give_back(NO_PLACE)
+    elif steps.has_withheld and attempt.opening.continued:  # Such an attempt withholds a step only by a handover.
+        attempt.give_back(SHUTTING_DOWN)
     elif not (steps.has_withheld and attempt.hand_back(SHUTTING_DOWN)):
         suspend(attempt)
 

@@ -6,7 +6,7 @@ waits at its record until the others have reached theirs. Nothing has been ended
 
 from __future__ import annotations
 
-from holdfast._handler.steps.attempt.owner import StepOwner, StepSet
+from holdfast._handler.steps.attempt.owner import StepSet
 from holdfast._handler.steps.model.notes import HANDOVER_POLL_SECONDS, Handover
 from holdfast._handler.steps.model.step import NOT_TOLD, RUNNING, Step
 from holdfast._handler.steps.process.executor import STALLED_DRAIN_SECONDS, StepExecutor
@@ -15,9 +15,9 @@ TIMEOUT_SHARE_MAX = 0.1
 """The part of its ``timeout`` that a step may spend on waiting for the others."""
 
 
-def decide(executor: StepExecutor, owner: StepOwner, steps: StepSet, number: int) -> Handover:
+def decide(executor: StepExecutor, steps: StepSet, number: int) -> Handover:
     """Return what the step does at its record. Its thread may call this, after which WAITING costs one poll's time."""
-    if not executor.is_draining or not owner.is_returnable:
+    if not executor.is_draining:
         return Handover.WORKING
     running = {step.completion_id: step for step in tuple(steps.executing) if step.phase is RUNNING}
     step = running.pop(number, None)

@@ -29,7 +29,7 @@ from django.test import override_settings
 from django.utils import timezone, translation
 
 from benchmarks.harness.processes import Process, wait_until_healthy
-from holdfast import Context, RetryPolicy, Service, SyncClient, TerminalError
+from holdfast import Context, RetryPolicy, Service, SyncClient, TerminalError, last_progress, record_progress
 from holdfast.discovery import manifest
 from holdfast.django import outbox
 from holdfast.django.connections import DatabaseConnections
@@ -39,6 +39,7 @@ from tests.cluster.real_node import RealNode, start_node
 from tests.cluster.workers.helpers import listed
 from tests.repository.documents import blocks
 from tests.repository.sources import ROOT
+from tests.sdk.testing.steps.test_stopping import Process as StoppingProcess
 from tests.shared_nodes import shared
 from tests.system.harness.site import create
 from tests.system.sources import postgres
@@ -591,6 +592,28 @@ def hanging_mail(archive, monkeypatch):
     monkeypatch.setattr(archive.tasks, "send_mail", lambda: mail.started.set() or mail.released.wait(60))
     yield mail
     mail.released.set()
+
+
+async def test_a_task_that_is_handed_over_uses_no_attempt(archive, hanging_mail, monkeypatch):
+    send_mail, batches = archive.tasks.send_mail, []
+
+    def export():
+        for batch in range(last_progress(int, 0), 2):
+            batches.append((batch, process.name))
+            send_mail()
+            record_progress(batch + 1)
+
+    monkeypatch.setattr(archive.tasks, "send_mail", export)
+    async with Engine(archive.services(), interceptors=[DatabaseConnections()], replay="never") as engine:
+        process = StoppingProcess(engine)
+        result, handle = await archive.enqueue(engine, archive.tasks.note_and_mail, str(uuid4()))
+        await asyncio.to_thread(hanging_mail.started.wait, 60)
+        process.stop()
+        hanging_mail.released.set()
+        await process.replace()
+        await handle.result()
+    await in_thread(result.refresh)
+    assert (batches, result.status, result.attempts, result.errors) == ([(0, "old"), (1, "new")], "SUCCESSFUL", 1, [])
 
 
 async def test_each_failed_attempt_of_a_task_is_one_warning_of_the_backend(archive, caplog):

@@ -231,7 +231,10 @@ class TaskRunner:
         try:
             context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
             return Outcome(json.dumps(normalize_json(result.task.call(*context, *result.args, **result.kwargs))))
-        except (StepStopped, Interrupted):  # The invocation pauses or the step runs again, so the task has not ended.
+        except Interrupted:  # It continues in another worker, so this was neither an attempt nor a lost execution.
+            self._update(record, worker_ids=json.dumps(json.loads(worker_ids)[:-1]))
+            raise
+        except StepStopped:  # The invocation pauses or the step runs again, so the task has not ended.
             raise
         except BaseException as error:
             invocation, _ = current()

@@ -11,6 +11,7 @@ import pytest
 
 from holdfast import Context, Limit, RetryPolicy, Service, last_progress, record_progress, step_attempt
 from holdfast._handler.steps.process.executor import STALLED_DRAIN_SECONDS
+from holdfast._handler.steps.reports.progress_sender import ProgressSender
 from holdfast.adapters import last_increments, record_increments, without_handover
 from holdfast.testing import Engine
 from holdfast.transactions import schema, transaction_step
@@ -181,6 +182,18 @@ async def test_only_a_step_that_resumes_is_handed_over_and_it_repeats_nothing(fo
         await process.replace()
         assert await handle.result() == ["whole"]
     assert export.in_old_process == in_old_process
+
+
+async def test_the_last_record_is_stored_although_an_earlier_one_is_unconfirmed(monkeypatch) -> None:
+    monkeypatch.setattr(ProgressSender, "confirm", lambda sender, step: None)
+    export = Export()
+    service, run = serving(export.unawaited)
+    async with Engine([service], replay="never") as engine:
+        process, handle = await stop_in_second_batch(engine, run, export)
+        export.may_go_on = True
+        await process.replace()
+        await handle.result()
+    assert export.in_old_process == 3
 
 
 async def test_a_transaction_step_is_not_handed_over(tmp_path) -> None:

@@ -674,7 +674,7 @@ async def test_a_reset_gives_a_task_all_attempts_of_the_current_options(archive,
 
 
 @pytest.mark.parametrize("ending", ["cancel", "kill"])
-async def test_a_reset_runs_a_stopped_task_again_but_a_cancelled_one_only_by_force(archive, hanging_mail, ending):
+async def test_a_reset_runs_a_stopped_task_again_only_by_force(archive, hanging_mail, ending):
     text = str(uuid4())
     async with archive.engine() as engine:
         result, handle = await archive.enqueue(engine, archive.tasks.note_and_mail, text)
@@ -684,10 +684,9 @@ async def test_a_reset_runs_a_stopped_task_again_but_a_cancelled_one_only_by_for
         hanging_mail.released.set()
         await engine.call_by_name("django-tasks.default", "reconcile")
         assert await state_of(result) == ("FAILED", 1, 1)
-        if ending == "cancel":
-            with pytest.raises(Exception, match="may be unsafe"):
-                await engine.reset(handle.id)
-        await engine.reset(handle.id, force=ending == "cancel")
+        with pytest.raises(Exception, match="may be unsafe"):
+            await engine.reset(handle.id)
+        await engine.reset(handle.id, force=True)
         await engine.attach(handle.id)
     assert ((await state_of(result))[:2], await written(text)) == (("SUCCESSFUL", 2), 2)
 

@@ -121,7 +121,7 @@ def test_a_kill_reaches_a_worker_that_returns_through_another_node(site: Site) -
 def test_the_runs_after_a_reset_outlive_the_stops_that_each_new_session_gets(site: Site) -> None:
     site.cut_off()
     site.command("kill")
-    site.command("reset")
+    site.command("reset", "--force")
     site.reconnect()
     site.expect_stops()
     site.wait_for("+", 2 * CALLS)

@@ -19,6 +19,7 @@ from holdfast._handler.runners.cleanups import Cleanups
 from holdfast._handler.runners.loop import INLINE_EXECUTOR, InvocationLoop
 from holdfast._handler.sameness.contents import streams_in
 from holdfast._handler.steps.process.awaited_threads import StepThreads
+from holdfast._handler.steps.process.function_calls import expect_function_calls
 from holdfast._handler.steps.reports.items import retract
 from holdfast._handler.steps.reports.progress import (
     increment_limits,
@@ -38,6 +39,7 @@ __all__ = [
     "current_context",
     "current_step",
     "draw_id",
+    "expect_function_calls",
     "handler_module",
     "increment_limits",
     "inline_executor",

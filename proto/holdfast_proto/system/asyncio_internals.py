@@ -219,19 +219,20 @@ def sleeping_future(handle: Any) -> asyncio.Future[Any] | None:
     return handle._args[0] if is_sleep else None
 
 
-def has_custom_executor(loop: asyncio.AbstractEventLoop) -> bool:
-    """Return whether the loop's default executor differs from the one that the loop would create itself."""
+def custom_executor(loop: asyncio.AbstractEventLoop) -> ThreadPoolExecutor | None:
+    """Return the loop's default executor if it differs from the one that the loop would create itself."""
     executor: Any
     if isinstance(loop, asyncio.BaseEventLoop):
         executor = vars(loop)["_default_executor"]
-        return executor is not None and executor._thread_name_prefix != "asyncio"
+        return executor if executor is not None and executor._thread_name_prefix != "asyncio" else None
     # uvloop has no attribute for its executor, and creates that without arguments.
     executor = next((each for each in gc.get_referents(loop) if isinstance(each, ThreadPoolExecutor)), None)
-    return executor is not None and (
+    is_custom = executor is not None and (
         executor._max_workers != ThreadPoolExecutor()._max_workers
         or _initializer_of(executor) is not None
         or type(executor) is not ThreadPoolExecutor
     )
+    return executor if is_custom else None
 
 
 def _initializer_of(executor: Any) -> object:

@@ -54,7 +54,7 @@ come.
 SETTLE_SECONDS_MAX = 30.0
 """Real time that running steps get to finish before the virtual time may advance."""
 CLEANUP_SECONDS_MAX = 3.0
-"""Real time that a cancelled invocation waits for its steps, and the next run for a thread that the last one has left.
+"""Real time that a run waits for its stopping steps, and the next run for a thread that the last one has left.
 Tests often block a step until they have seen its end."""
 
 IDLE_SECONDS_MAX = 10.0
@@ -113,7 +113,7 @@ class EngineDriver:
             codec=codec,
             on_failure=self._attempt_failed,
         )
-        self.app.steps.cleanup_seconds_max = CLEANUP_SECONDS_MAX
+        self.app.steps.stop_seconds = CLEANUP_SECONDS_MAX
         self._last_errors: dict[str, BaseException] = {}  # The error of the last attempt, by invocation id.
         self._reported: set[str] = set()
         self._failure: BaseException | None = None

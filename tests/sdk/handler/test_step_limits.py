@@ -190,7 +190,8 @@ def test_step_abandoned_while_waiting_for_a_permit_releases_it() -> None:
     steps = AttemptSteps(owner, executor, Mock(), 1_000, Mock())
 
     def step(number: int, **more: Any) -> Step:
-        return Step(number, Mock(), print, (), {}, copy_context(), Mock(done=lambda: is_abandoned), Mock(), **more)
+        future = Mock(done=lambda: is_abandoned, is_stopping=False)
+        return Step(number, Mock(), print, (), {}, copy_context(), future, Mock(), **more)
 
     def acquisitions() -> list[bool]:
         sent = [frame for call in owner.out.send_frames.call_args_list for frame in call.args[0]]

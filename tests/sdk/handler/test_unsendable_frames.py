@@ -80,7 +80,7 @@ async def test_no_thread_begins_a_step_behind_the_frame(monkeypatch):
     assert (call.last[0], call.commands, started) == (M.ERROR, [], [])
 
 
-async def test_a_failing_handler_sends_only_the_report_of_its_thread_and_the_error(monkeypatch):
+async def test_a_failing_handler_sends_only_the_reports_of_what_still_runs_and_the_error(monkeypatch):
     shop, release = VirtualObject("shop"), Event()
 
     @shop.handler
@@ -100,9 +100,9 @@ async def test_a_failing_handler_sends_only_the_report_of_its_thread_and_the_err
             await bench.settle(call)
         finally:
             release.set()
-    assert [code for code, _, _ in frames] == [M.RUN, M.RUN, M.SLEEP, M.STEP_LIMIT, M.ERROR]
-    assert ep.StepLimit.FromString(frames[3][2]).thread_runs
-    assert b"the key service is down" in frames[4][2]
+    assert [code for code, _, _ in frames] == [M.RUN, M.RUN, M.SLEEP, M.STEP_LIMIT, M.STEP_LIMIT, M.ERROR]
+    assert all(ep.StepLimit.FromString(body).thread_runs for _, _, body in frames[3:5])
+    assert b"the key service is down" in frames[5][2]
 
 
 async def test_no_result_is_sent_for_a_step_whose_command_was_dropped():

@@ -238,7 +238,7 @@ _STEP_WAITS: Mapping[int, tuple[str, str]] = {
     ),
     StepWait.ENDING: (
         "; the handler has failed, so that step was asked to stop, and the run ends after it",
-        "the wait ends with the step, after five minutes, or at a `cancel`; the step's result is then lost",
+        "the wait ends with the step, after five minutes, or at a second `cancel`; the step's result is then lost",
     ),
     StepWait.RETRY: (
         "; the retry waits for the other steps, because its argument {argument!r} has changed or can't be compared",

@@ -5,10 +5,12 @@ from __future__ import annotations
 from holdfast._handler.attempt.attempt import Attempt
 from holdfast._handler.attempt.phases.ending import Ending
 from holdfast._handler.attempt.phases.running import FEW_TIMERS_MAX, Running
+from holdfast._handler.attempt.phases.winding_down import WindingDown
 from holdfast._handler.steps.attempt.attempt_steps import AttemptSteps
 from holdfast._handler.steps.reports.waits import StepWaits
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import MessageType, encode_frame
+from holdfast_proto.protocol_pb2 import StepWait
 
 EXECUTING = encode_frame(MessageType.AWAITING_ON, pb.AwaitingOnMessage(executing_side_effects=True).SerializeToString())
 
@@ -31,13 +33,13 @@ def send_heartbeat(attempt: Attempt) -> None:
         out.send_notice([EXECUTING])  # It waits for capacity, and was not handed back.
     if attempt.steps is not None:
         _report_steps(attempt, attempt.steps)
-    elif type(phase) is Ending or (attempt.turns is not None and attempt.turns.is_waiting):
+    elif attempt.turns is not None and attempt.turns.is_waiting:
         out.send_notice([EXECUTING])
 
 
 def _report_steps(attempt: Attempt, steps: AttemptSteps) -> None:
     steps.release_recorded()
-    if not (steps.executing or (steps.waits is not None and steps.waits.has_reported)):
+    if not (steps.executing or type(attempt.phase) is Ending or (steps.waits is not None and steps.waits.has_reported)):
         return
     waits, stuck = _step_waits(attempt, steps), attempt.environment.steps.stuck
     has_progress, attempt.invocation.has_progress = attempt.invocation.has_progress, False
@@ -56,11 +58,19 @@ def _step_waits(attempt: Attempt, steps: AttemptSteps) -> list[pb.StepWait]:
     gate, sagas = attempt.journal.cancellation.gate, () if core is None else core.steps.saga_waits
     is_postponed = gate is not None and bool(gate.postponed)
     held = {} if steps.retries is None else steps.retries.held
-    if not (steps.waits or sagas or is_postponed or held):
+    stop = StepWait.ENDING if type(attempt.phase) is Ending else StepWait.STOPPING
+    is_stopping = attempt.journal.cancellation.stop is not None or isinstance(attempt.phase, WindingDown)
+    if not (steps.waits or sagas or is_postponed or held or is_stopping):
         return []
     steps.waits = steps.waits or StepWaits()
     awaited = {number for ended, numbers in sagas if not ended.done() for number in numbers}
     threads = environment.steps.abandoned.step_names(attempt.invocation.id)
     return steps.waits.report(
-        steps.executing, held, threads, awaited, is_cancel_postponed=is_postponed, now_ms=environment.monotonic_ms()
+        steps.executing,
+        held,
+        threads,
+        awaited,
+        stop=stop,
+        is_cancel_postponed=is_postponed,
+        now_ms=environment.monotonic_ms(),
     )

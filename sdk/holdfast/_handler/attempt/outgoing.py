@@ -9,7 +9,7 @@ and the later ones are dropped, and the codec's error replaces the attempt's las
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Mapping
 from threading import Lock
 from typing import Protocol
 
@@ -182,15 +182,20 @@ class Outgoing(msgspec.Struct, eq=False):
         if self._payloads is not None and (size := self._payloads.encode_ahead(frame, bytes_max)) > bytes_max:
             raise Oversized(size, bytes_max)
 
-    def report_thread(self, step: Step) -> None:
-        """Report that the step has ended but its thread still runs, so that the thread retains its permits."""
-        self.send_cleanup(thread_reports([step.completion_id]))
+    def report_leftovers(self, step: Step) -> None:
+        """Report what the step has left running, so that this retains its permits and holds back the next run."""
+        if reports := self.take_leftover_reports(step.completion_id):
+            self.send_cleanup(reports)
 
-    def report_awaited_threads(self, step: int = 0) -> None:
-        """Likewise for the threads that a cancelled ``async def`` step has awaited. Step 0 stands for all steps."""
-        environment = self._environment
-        if steps := environment.steps.abandoned.retain_awaited(environment.loop, self._invocation.id, step):
-            self.send_cleanup(thread_reports(steps))
+    def take_leftover_reports(self, step: int = 0, *, is_last: bool = False) -> list[bytes]:
+        """Step 0 stands for all steps. An attempt follows the invocation's last frames only if they are lost."""
+        abandoned, invocation_id = self._environment.steps.abandoned, self._invocation.id
+        if invocation_id not in abandoned:
+            return []
+        steps = abandoned.unreported(invocation_id, step)
+        if not is_last:
+            abandoned.note_reported(invocation_id, steps)
+        return thread_reports(steps)
 
     # ---------------------------------------------------------------- the end
 
@@ -220,7 +225,7 @@ def error_frame(failure: pb.ErrorMessage) -> bytes:
     return encode_frame(MessageType.ERROR, failure.SerializeToString())
 
 
-def thread_reports(steps: Iterable[int]) -> list[bytes]:
-    """Return the frames that report the steps' threads as still running."""
-    reports = (ep.StepLimit(step=step, thread_runs=True) for step in steps)
+def thread_reports(steps: Mapping[int, bool]) -> list[bytes]:
+    """Return the frames that report the steps' threads as still running. The values are `has_outlasted_wait`."""
+    reports = (ep.StepLimit(step=step, thread_runs=True, has_outlasted_wait=steps[step]) for step in sorted(steps))
     return [encode_frame(MessageType.STEP_LIMIT, report.SerializeToString()) for report in reports]

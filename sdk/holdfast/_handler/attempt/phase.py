@@ -6,9 +6,9 @@ phase      meaning                                          ends with           
 `Loading`  The known entries arrive.                        the last of them                  `Ready`
 `Ready`    It waits for a slot, a turn or its predecessor.  the handler's start               `Running`
 `Running`  The handler runs, or waits.                      an output, error or suspension    `ENDED`
-                                                            an output while steps clean up    `Ending`
+                                                            a failure while steps run         `Ending`
                                                             an error while steps run          `Failing`
-`Ending`   The output waits for the cancelled steps.        their end                         `ENDED`
+`Ending`   The output waits for the steps to stop.          their end                         `ENDED`
 `Failing`  The error waits for the steps' results.          the record of those               `ENDED`
 `Broken`   The codec has failed on a frame, in any phase.   the event loop's next iteration   `ENDED`
 =========  ===============================================  ================================  ========================

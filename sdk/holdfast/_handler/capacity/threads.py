@@ -10,7 +10,7 @@ import os
 import sys
 import traceback
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from contextvars import copy_context
 from queue import SimpleQueue
@@ -58,6 +58,27 @@ class Job:
         self.has_ended = True
         while self.on_end:
             self.on_end.pop(0)()
+
+
+def when_all_ended(jobs: Iterable[Job], callback: Callable[[], None]) -> Callable[[], None]:
+    """Call ``callback`` once these running jobs have ended. Return a function that withdraws it."""
+    running = set(jobs)
+    if not running:
+        callback()
+
+    def ended() -> None:
+        running.difference_update([job for job in running if job.has_ended])
+        if not running:
+            callback()
+
+    def withdraw() -> None:
+        for job in running:
+            if not job.has_ended:
+                job.on_end.remove(ended)
+
+    for job in running:
+        job.on_end.append(ended)
+    return withdraw
 
 
 Work = Callable[[Job], None]

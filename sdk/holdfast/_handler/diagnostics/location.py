@@ -6,9 +6,7 @@ installed as a package can't be distinguished from a library; then the innermost
 
 from __future__ import annotations
 
-import ast
 import asyncio
-import linecache
 import sys
 import sysconfig
 from collections.abc import Coroutine, Iterable, Iterator
@@ -17,7 +15,6 @@ from types import FrameType
 from typing import Any
 
 import holdfast_proto
-from holdfast._values.syntax import parse
 from holdfast_proto.system.asyncio_internals import running_loop
 
 UNKNOWN_LOCATION = "unknown location"
@@ -100,6 +97,13 @@ def innermost_frame(frame: FrameType | None) -> FrameType | None:
     return library
 
 
+def is_called_by_user() -> bool:
+    """Return whether the user's code has called the SDK, directly or through asyncio, and not a library."""
+    frames = _outwards(sys._getframe(1))  # pyright: ignore[reportPrivateUsage]
+    files = (frame.f_code.co_filename for frame in frames)
+    return is_user_code(next((file for file in files if not file.startswith(_FRAMEWORK_PATHS)), __file__))
+
+
 def is_user_code(file: str) -> bool:
     return OWNERS[file] is True
 
@@ -167,25 +171,3 @@ def _first(frames: Iterable[FrameType]) -> FrameType | None:
 
 def _text(frame: FrameType) -> str:
     return f"{frame.f_code.co_filename}:{frame.f_lineno}, in {frame.f_code.co_name}"
-
-
-def is_in_finally(error: BaseException) -> bool:
-    """Return whether the error that is being handled is in a ``finally`` block, rather than caught by ``except``.
-
-    Only the source tells them apart, so the answer is False without it.
-    """
-    if error.__traceback__ is None:
-        return False
-    frame = error.__traceback__.tb_frame
-    try:
-        tree = parse("".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals)))
-    except SyntaxError:  # The file has changed since it was imported.
-        return False
-    is_inside = False
-    for node in ast.walk(tree):  # Inner statements come later.
-        if isinstance(node, ast.Try | ast.TryStar):
-            parts: list[ast.ExceptHandler | ast.stmt] = [*node.handlers, *node.finalbody]
-            for part in parts:
-                if part.lineno <= frame.f_lineno <= (part.end_lineno or part.lineno):
-                    is_inside = not isinstance(part, ast.ExceptHandler)
-    return is_inside

@@ -185,6 +185,9 @@ class Calls(msgspec.Struct, eq=False):
         self, message: pb.CallCommandMessage, value: Any, path: str, output: Serde[Any], cancel_abandoned: bool | None
     ) -> Any:
         journal, id_number, number = self._journal, message.invocation_id_notification_idx, message.result_completion_id
+        if (stop := journal.cancellation.stop) is not None and (refused := stop.refusal(wire.decode_none)) is not None:
+            refused.invocation_id_future = stop.refusal(wire.decode_invocation_id)
+            return refused
         if task := current_task_path():
             message.task = task
         if HOLD_BLOCKS.get():

@@ -4,7 +4,7 @@
        └─────▶ delivered, and requested ──▶ raised in the handler
 
 `Journal.deliver_next` delivers a signal. The runner raises it once the ids of the handler's calls are known, so that
-they can be cancelled too. Signals that are delivered until then are raised as one.
+they can be cancelled too, and once its running steps have ended. Signals that come until then are raised as one.
 """
 
 from __future__ import annotations
@@ -41,23 +41,64 @@ class CancelGate(Protocol):
         ...
 
 
+class PendingStop(Protocol):
+    """Keeps a delivered cancellation from the handler while its steps stop; see `steps.model.step_stop`."""
+
+    stopped: frozenset[int]
+    """The completion ids of the steps and calls that it stops. Their results wake no handler."""
+
+    def takes(self, notification: pb.Notification | tuple[int, Any]) -> bool:
+        """Return whether it keeps or consumes this notification, which would otherwise be delivered now."""
+        ...
+
+    def refusal(self, decode: Any) -> Any:
+        """Return the future for a step or a call that the running code must not begin, or None if it may."""
+        ...
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the runner is to raise the cancellation now. The handler must be blocked."""
+        ...
+
+    def end(self) -> list[Any]:
+        """Release the journal. Return the futures that the runner must fail, unless the cancellation ends them."""
+        ...
+
+
 class Cancellation(msgspec.Struct, eq=False):
     """The cancel signals of one attempt. Only its own methods change it."""
 
     _queue: deque[pb.Notification | tuple[int, Any]]
     """`Journal.notifications`, which this object only reads."""
     gate: CancelGate | None = None
+    stop: PendingStop | None = None
     delivered: int = 0
     """The number of cancel signals delivered."""
     is_requested: bool = False
     """Whether the latest of them is not yet raised in the handler."""
     cleanup_from: int = 0
     """The first completion id that was allocated after the latest of them, or 0."""
+    merged: int = 0
+    """The number of them that have only ended the wait of a `stop`."""
+    late_successes: frozenset[int] = frozenset()
+    """The completion ids of the results that the handler has got between the first signal and its error."""
     _latest: pb.Notification | None = None
 
     def set_gate(self, gate: CancelGate) -> None:
         assert self.gate is None, "an attempt has one gate"
         self.gate = gate
+
+    def set_stop(self, stop: PendingStop | None) -> None:
+        self.stop = stop
+
+    def merge(self, signal: pb.Notification) -> None:
+        """Count a cancel signal that is raised as one with the requested one."""
+        self.delivered += 1
+        self.merged += 1
+        self._latest = signal
+
+    def note_late_successes(self, completion_ids: frozenset[int]) -> None:
+        self.late_successes = completion_ids
 
     def deliver(self, signal: pb.Notification, next_completion_id: int) -> bool:
         """Take a cancel signal whose turn has come. Return False if the gate postpones it."""
@@ -75,9 +116,9 @@ class Cancellation(msgspec.Struct, eq=False):
         self.is_requested = False
 
     def close(self) -> None:
-        """Drop the gate, which refers to the journal."""
-        if self.gate is not None:  # Writing a struct's field is slow.
-            self.gate = None
+        """Drop the gate and the stop, which refer to the journal."""
+        if self.gate is not None or self.stop is not None:  # Writing a struct's field is slow.
+            self.gate = self.stop = None
 
     @property
     def received(self) -> int:

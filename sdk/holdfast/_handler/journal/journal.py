@@ -253,6 +253,8 @@ class Journal:
             self.markers.take_late()
         if self.known_left:
             self.known_left -= 1
+        if self.cancellation.stop is not None and self.cancellation.stop.takes(notification):
+            return
         if isinstance(notification, tuple):
             number, value = notification
             self.completions.resolve(number, value)
@@ -269,11 +271,11 @@ class Journal:
         else:
             self.create_signals().deliver(notification)
 
-    def deliver_first(self, signals: Sequence[pb.Notification]) -> None:
-        """Put the cancel signals that the gate has held at the head of the queue."""
-        self.notifications.extendleft(reversed(signals))
+    def deliver_first(self, held: Sequence[pb.Notification | tuple[int, Any]]) -> None:
+        """Put the notifications that the cancellation's gate or stop has held at the head of the queue."""
+        self.notifications.extendleft(reversed(held))
         if self.known_left:
-            self.known_left += len(signals)
+            self.known_left += len(held)
 
     def create_signals(self) -> Signals:
         if self.signals is None:
@@ -636,8 +638,9 @@ class Journal:
         if isinstance(self.failure, ReplayNeeded):
             return pb.SuspensionMessage(waiting_completions=[self.failure.completion_id])
         awakeables, names = self.create_signals().awaited_ids()
+        stopped = () if self.cancellation.stop is None else self.cancellation.stop.stopped
         return pb.SuspensionMessage(
-            waiting_completions=self.completions.awaited_ids(),
+            waiting_completions=[number for number in self.completions.awaited_ids() if number not in stopped],
             waiting_signals=[SIGNAL_CANCEL, *awakeables],
             waiting_named_signals=names,
         )

@@ -23,7 +23,7 @@ from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import TASK_RULES, VARIABLE_RULES
 from holdfast._handler.runners.cleanups import Cleanups
 from holdfast._handler.runners.clock import HandlerClock
-from holdfast._handler.runners.ending import as_cancelled, is_retried
+from holdfast._handler.runners.ending import as_cancelled, is_retried, may_raise_cancellation
 from holdfast._handler.runners.loop import BUSY_LOOP_SECONDS_MAX, BusyLoop, InvocationLoop, current_durable_task
 from holdfast._handler.runners.open_calls import OpenCalls
 from holdfast._handler.runners.runner import (
@@ -34,6 +34,7 @@ from holdfast._handler.runners.runner import (
     Outcome,
     SignalFuture,
 )
+from holdfast._handler.runners.shields import ShieldedWork
 from holdfast._handler.runners.task_cancellation import TaskCancellation
 from holdfast._handler.runners.tasks import NAMED_TASK, DurableTask
 from holdfast._running import DESTINATION
@@ -120,6 +121,19 @@ class AsyncRunner:
     def is_behind_shield(self) -> bool:
         return bool(self._loop.shields) and self.cancellation.would_spare(self.task_serial)
 
+    def spared_work(self) -> Callable[[Any, int], bool]:
+        shielded, tasks = ShieldedWork.now(self._loop), self._loop.live_tasks()
+        return lambda future, task: shielded.has_future(future) or shielded.has_task(task, tasks)
+
+    def runs_cleanup(self) -> bool:
+        return self.cancellation.cleanup.is_running()
+
+    def note_positions(self) -> None:
+        self.cancellation.cleanup.note_positions()
+
+    def waits_in_cleanup(self) -> bool:
+        return self.cancellation.cleanup.is_waiting()
+
     def cancellation_error(self) -> Cancelled:
         return self.cancellation.error()
 
@@ -183,6 +197,8 @@ class AsyncRunner:
         try:
             if loop.ready:
                 loop.run()
+                if journal.cancellation.stop is not None and self._is_cancellation_due():  # The loop was paused.
+                    self._cancel(main)
             while not (main.done() and self._wind_down(main)):
                 background = self.background
                 if background is not None and not (loop.paused or journal.failure) and background.advance():
@@ -197,7 +213,7 @@ class AsyncRunner:
                 if loop.anyio_scopes is not None:
                     loop.anyio_scopes.resume()
                 loop.run()
-                if journal.cancellation.is_requested and self._calls.are_ids_known:
+                if journal.cancellation.is_requested and self._is_cancellation_due():
                     self._cancel(main)
         except (SystemExit, KeyboardInterrupt) as error:
             self.outcome = Outcome(error=RuntimeError(f"the handler raised {type(error).__name__}"))
@@ -220,10 +236,17 @@ class AsyncRunner:
         del main  # an error may hold this frame: see InvocationLoop.run
         return True
 
+    def _is_cancellation_due(self) -> bool:
+        if self._journal.cancellation.stop is not None and self._loop.paused:
+            return False  # A replay pauses at other places, so the handler must have come to its wait.
+        return self._calls.are_ids_known and may_raise_cancellation(self._journal, self._loop.invocation)
+
     def _cancel(self, main: DurableTask[Any]) -> None:
+        stop = self._journal.cancellation.stop
+        stopped = [] if stop is None else stop.end()
         self._journal.cancellation.take_request()
         if self._journal.rules >= TASK_RULES:
-            self.cancellation.deliver(main)
+            self.cancellation.deliver(main, stopped)
         else:
             # The main task is cancelled only if it awaits something like an event, or a task that swallowed the error.
             failed = self._calls.fail_awaited_futures()

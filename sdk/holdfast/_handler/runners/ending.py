@@ -1,15 +1,26 @@
-"""What both runners decide about a handler that has ended, before they wind its calls and tasks down."""
+"""What both runners decide about a handler that is cancelled or has ended, before they wind its work down."""
 
 from __future__ import annotations
 
+from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.diagnostics.failure import final_cause
 from holdfast._handler.journal.journal import Journal
+from holdfast._handler.journal.rules import STOP_RULES
 from holdfast._handler.runners.runner import Outcome
 
 
 def is_retried(outcome: Outcome, journal: Journal) -> bool:
     """Return whether the outcome fails only the attempt. The next one continues the handler's calls and tasks."""
     return outcome.error is not None and final_cause(outcome.error, journal.rules) is None
+
+
+def may_raise_cancellation(journal: Journal, invocation: Invocation) -> bool:
+    """Return whether a requested cancellation is to be raised now. The first one waits for the running steps."""
+    cancellation = journal.cancellation
+    if cancellation.stop is not None:
+        return cancellation.stop.has_ended
+    attempt = invocation.active_attempt
+    return cancellation.delivered > 1 or journal.rules < STOP_RULES or attempt is None or not attempt.stop_steps()
 
 
 def as_cancelled(outcome: Outcome, journal: Journal) -> Outcome:

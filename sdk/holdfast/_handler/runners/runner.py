@@ -44,7 +44,17 @@ class DurableFuture(CallFuture[T], Awakeable[T]):
     is_step: bool
     """Set only for a step."""
     step_id: int
-    """Likewise: its completion id."""
+    """Its completion id. This and the next three apply only to a step."""
+    task = 0
+    """The `Runner.task_serial` of the task that has issued it."""
+    is_wait = False
+    """Whether it is one of the SDK's own, which only waits for other steps."""
+    is_stopping = False
+    """Whether a cancellation has asked it to stop. Until the future is done, the handler still gets its success."""
+
+    def future_of_step(self) -> DurableFuture[T]:
+        """Return this future, also if it is asked through a `WatchedWaiter`."""
+        return self
 
     @property
     def invocation_id(self) -> Future[str]:
@@ -165,6 +175,22 @@ class Runner(Protocol):
     @property
     def is_behind_shield(self) -> bool:
         """Whether ``asyncio.shield`` would keep a cancellation from the running code if one came now."""
+        ...
+
+    def spared_work(self) -> Callable[[DurableFuture[Any], int], bool]:
+        """Return a test for whether a shield now protects a step or a call, by its future and its `task_serial`."""
+        ...
+
+    def runs_cleanup(self) -> bool:
+        """Return whether the running code is cleanup, or a task that works for some; see `cleanup_code`."""
+        ...
+
+    def note_positions(self) -> None:
+        """Note where the blocked handler waits, for `waits_in_cleanup`."""
+        ...
+
+    def waits_in_cleanup(self) -> bool:
+        """Return whether the blocked handler has moved on since `note_positions`, and now waits in cleanup."""
         ...
 
     def cancellation_error(self) -> Cancelled:

@@ -28,18 +28,21 @@ the rules. For the same reason `wind_down` cancels nothing while the loop is pau
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from enum import Enum, auto
 from functools import partial
 from typing import Any, cast
 
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.runners.blocks import CURRENT_BLOCK, Block
+from holdfast._handler.runners.cleanup_tasks import CleanupTasks
 from holdfast._handler.runners.loop import InvocationLoop
 from holdfast._handler.runners.open_calls import OpenCall, OpenCalls
 from holdfast._handler.runners.shields import LiveTasks, ShieldedWork
 from holdfast._handler.runners.tasks import CancelRequest, DurableTask, TaskCancelled, cancel_task
 from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import Cancelled
+from holdfast_proto.system.asyncio_internals import awaited_future
 
 logger = SdkLogger()
 
@@ -77,6 +80,7 @@ class TaskCancellation:
         self._loop = loop
         self._calls = calls
         self._phase = RUNNING
+        self.cleanup = CleanupTasks(loop)
         self._latest: CancelRequest | None = None
         """The latest cancellation; None in RUNNING and ENDING_SAGAS."""
         self._shielded = ShieldedWork(loop)
@@ -90,8 +94,8 @@ class TaskCancellation:
 
     # ---------------------------------------------------------------- a cancellation arrives
 
-    def deliver(self, main: DurableTask[Any]) -> None:
-        """Deliver the cancel signal that the journal has just taken."""
+    def deliver(self, main: DurableTask[Any], stopped: Sequence[Any] = ()) -> None:
+        """Deliver the cancel signal that the journal has just taken. ``stopped`` is as in `PendingStop.end`."""
         before = AFTER_MAIN_TASK[self._phase] if main.done() else self._phase
         self._phase = AFTER_CANCELLATION[before]
         request = self._latest = CancelRequest(self._journal.cancellation.error(), partial(_on_reach, self._calls))
@@ -99,6 +103,20 @@ class TaskCancellation:
             self._abort(request)
         else:
             self._interrupt(main, request, is_first=before is not CANCELLED)
+        self._let_tasks_react()
+        if unreached := [future for future in stopped if not future.done()]:
+            self._fail_stopped(unreached, request)
+
+    def _fail_stopped(self, futures: list[Any], request: CancelRequest) -> None:
+        """These get no result, so whoever waits for them gets the cancellation, even a task whose creator lives."""
+        ids = set(map(id, futures))
+        for task in self._loop.live_tasks().values():
+            if task.request is None and id(awaited_future(task)) in ids:
+                cancel_task(task, request)
+        for future in futures:
+            if not future.done():
+                future.fail(self.error())
+                future.exception()  # asyncio would report an error that nothing retrieves.
         self._let_tasks_react()
 
     def _interrupt(self, main: DurableTask[Any], request: CancelRequest, *, is_first: bool) -> None:

@@ -28,7 +28,8 @@ from holdfast._handler.capacity.threads import Job, WorkerThreads
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import TASK_RULES
-from holdfast._handler.runners.ending import as_cancelled, is_retried
+from holdfast._handler.runners.cleanup_code import is_in_exit, is_in_finally, running_frames
+from holdfast._handler.runners.ending import as_cancelled, is_retried, may_raise_cancellation
 from holdfast._handler.runners.loop import current_task_path
 from holdfast._handler.runners.open_calls import OpenCalls
 from holdfast._handler.runners.runner import (
@@ -66,6 +67,7 @@ class ThreadRunner:
         "_on_blocked",
         "_state",
         "_threads",
+        "_waits_in_cleanup",
         "_wake",
         "_yielded",
         "background",
@@ -104,6 +106,7 @@ class ThreadRunner:
         self._awaits: BlockingFuture[Any] | None = None
         self._is_shielding = False  # A cancellation ends the wait for `_awaits`, but leaves that future alone.
         self._interruption: Cancelled | None = None  # That cancellation, until the thread raises it.
+        self._waits_in_cleanup = False  # It has blocked in cleanup while a cancellation was due.
         self._wake = Lock()  # held while the thread must stay blocked
         self._wake.acquire()
         self.outcome: Outcome | None = None
@@ -152,6 +155,19 @@ class ThreadRunner:
     def task_path(self) -> int:
         return current_task_path()
 
+    def spared_work(self) -> Callable[[Any, int], bool]:
+        return lambda future, _: self._is_shielding and future is self._awaits
+
+    def runs_cleanup(self) -> bool:
+        frames = running_frames(ThreadRunner._run.__code__)
+        return any(map(is_in_finally, frames)) or is_in_exit(frames)
+
+    def note_positions(self) -> None:
+        """Do nothing, because the thread looks at its frames whenever it blocks."""
+
+    def waits_in_cleanup(self) -> bool:
+        return self._waits_in_cleanup
+
     def cancellation_error(self) -> Cancelled:
         return self._journal.cancellation.error()
 
@@ -182,26 +198,39 @@ class ThreadRunner:
         if self._state is _State.RUNNING:
             return  # The notifications stay queued until the handler blocks.
         journal = self._journal
+        if journal.cancellation.stop is not None and self._state is _State.BLOCKED and self._resumes():
+            return
         while self._state is _State.BLOCKED and journal.failure is None and journal.notifications:
             self._yielded = journal.known_left > 0 and self._must_yield()
             if self._yielded:
                 return
             journal.deliver_next()
-            if journal.cancellation.is_requested and self._calls.are_ids_known:
-                self._cancel()
-                if journal.cancellation.gate is not None:
-                    journal.cancellation.gate.cancellation_raised()
-            is_due = self.background is not None and not self._is_shielding and self.background.is_due
-            if is_due or self._interruption is not None or (self._awaits is not None and self._awaits.done()):
-                self._state = _State.RUNNING
-                self._wake.release()
+            if self._resumes():
                 return
         self._on_blocked()
+
+    def _resumes(self) -> bool:
+        """Raise a cancellation that is due, and wake the thread if it can go on. Return whether it does."""
+        cancellation, awaits = self._journal.cancellation, self._awaits
+        has_result = awaits is not None and awaits.done()
+        is_requested = cancellation.is_requested and not (has_result and cancellation.stop is not None)
+        if is_requested and self._calls.are_ids_known and may_raise_cancellation(self._journal, self.invocation):
+            self._cancel()
+            if cancellation.gate is not None:
+                cancellation.gate.cancellation_raised()
+            has_result = awaits is not None and awaits.done()
+        is_due = self.background is not None and not self._is_shielding and self.background.is_due
+        if not (has_result or self._interruption is not None or (is_due and cancellation.stop is None)):
+            return False
+        self._state = _State.RUNNING
+        self._wake.release()
+        return True
 
     def _cancel(self) -> None:
         """Cancel the handler's calls, and raise Cancelled where it waits."""
         journal, awaits = self._journal, self._awaits
         assert awaits is not None, "the handler is blocked"
+        stopped = [] if journal.cancellation.stop is None else journal.cancellation.stop.end()
         journal.cancellation.take_request()
         self._calls.cancel_blocks(self._calls.blocks or ())
         journal.enter()
@@ -216,6 +245,8 @@ class ThreadRunner:
             self._interruption = journal.cancellation.error()
         else:
             awaits.fail(journal.cancellation.error())
+        for future in stopped:
+            future.fail(journal.cancellation.error())
 
     def close(self) -> None:
         self._journal.close()
@@ -311,6 +342,8 @@ class ThreadRunner:
     def _block(self, future: BlockingFuture[Any]) -> None:
         journal = self._journal
         self._awaits = future
+        if journal.cancellation.stop is not None:
+            self._waits_in_cleanup = self.runs_cleanup()
         journal.leave()
         self._threads.on_loop(self._thread_blocked)
         self._wake.acquire()

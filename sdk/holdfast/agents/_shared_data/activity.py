@@ -13,13 +13,13 @@ import asyncio
 import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context, ContextVar, copy_context
 from functools import cache, partial
 from inspect import iscoroutine
 from typing import Any, ParamSpec, Protocol, TypeVar
 
-from holdfast.adapters import StepThreads
+from holdfast.adapters import StepThreads, expect_function_calls
 from holdfast.agents._nesting import ENCLOSING_STEP, EnclosingStep
 
 P = ParamSpec("P")
@@ -28,28 +28,7 @@ T = TypeVar("T")
 _IS_WRAPPED = "_holdfast_follows_steps"
 
 
-class AgentThreads(StepThreads):
-    """Runs an agent's ``def`` functions. The exit waits for the threads that they start, as with asyncio's executor."""
-
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        call = partial(fn, *args, **kwargs)
-        return super().submit(_call_with_daemon_default, call, threading.current_thread().daemon)
-
-
-def _call_with_daemon_default(function: Callable[[], T], is_daemon: bool) -> T:
-    """Call a function whose new threads inherit ``is_daemon``, and not the flag of the step thread, which is a daemon.
-
-    Python has no public way to set that. The exit still skips this thread, because that was decided at its start.
-    """
-    attributes = vars(thread := threading.current_thread())
-    before, attributes["_daemonic"] = thread.daemon, is_daemon
-    try:
-        return function()
-    finally:
-        attributes["_daemonic"] = before
-
-
-AGENT_THREADS = AgentThreads("agents")
+AGENT_THREADS = StepThreads("agents", calls_functions=True)
 
 
 class Threads:
@@ -101,6 +80,7 @@ _FOLLOWERS: ContextVar[tuple[Follower, ...]] = ContextVar("holdfast_followers", 
 def enter_step(name: str, *, can_move: bool = False) -> None:
     """Mark the running step as an agent's, in which ``asyncio.to_thread`` and its like use the step pool."""
     _wrap_loop()
+    expect_function_calls()
     ENCLOSING_STEP.set(EnclosingStep(name, can_move))
 
 

@@ -14,13 +14,12 @@ from functools import partial
 from typing import Any
 
 from holdfast import TerminalError
-from holdfast.adapters import is_in_step
+from holdfast.adapters import StepThreads, is_in_step
 from holdfast.agents._recording.errors import FRAMEWORK_ERROR_CODE
-from holdfast.agents._shared_data.activity import AgentThreads
 
 HOOK_THREADS_MIN = 1024
 """A hook keeps its thread while it waits for what it wraps, so this also limits the async calls that have a hook."""
-_THREADS = AgentThreads("middleware", HOOK_THREADS_MIN)
+_THREADS = StepThreads("middleware", HOOK_THREADS_MIN)
 
 
 async def call_plain_hook(middleware: Any, hook: str, request: Any, handler: Callable[[Any], Awaitable[Any]]) -> Any:

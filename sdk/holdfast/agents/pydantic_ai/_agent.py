@@ -31,13 +31,12 @@ from pydantic_ai.toolsets import FunctionToolset
 from pydantic_core import to_json
 
 from holdfast import Context, DefinitionError, UsageError
-from holdfast.adapters import current_context, draw_id, inline_executor, is_in_step
+from holdfast.adapters import StepThreads, current_context, draw_id, inline_executor, is_in_step
 from holdfast.agents._files import File, Message
 from holdfast.agents._mcp.scopes import Scope
 from holdfast.agents._nesting import check_nesting
 from holdfast.agents._options import AgentOptions, check_options
 from holdfast.agents._recording.errors import as_terminal, terminal_errors
-from holdfast.agents._shared_data.activity import AgentThreads
 from holdfast.agents._steps import APPROVER, AgentSteps
 from holdfast.agents._turn import Approver, TurnResult, TurnRunner
 from holdfast.agents._turns.turn_arguments import TurnsWithArguments
@@ -52,7 +51,7 @@ from holdfast.agents.pydantic_ai._timestamps import stabilize
 TOOL_THREADS_MIN = 64
 """How many plain ``def`` tools can run at once in a process, however low its ``step_threads`` is."""
 
-_THREADS = AgentThreads("tools", TOOL_THREADS_MIN)
+_THREADS = StepThreads("tools", TOOL_THREADS_MIN, calls_functions=True)
 """Without an executor, Pydantic AI starts threads through anyio, which a handler refuses. With one it asks the event
 loop, which calls instructions and hooks inline in a handler, and gives a tool a thread in a step."""
 

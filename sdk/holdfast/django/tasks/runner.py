@@ -29,6 +29,7 @@ from holdfast._handler.attempt.invocation import current
 from holdfast._handler.diagnostics.subprocess_output import after_message, error_output
 from holdfast._handler.steps.model.interruption import Interrupted
 from holdfast._handler.steps.model.references import STEP_DRAWS
+from holdfast._handler.steps.process.retry_rules import IS_REPEATED_AFTER_TIMEOUT
 from holdfast._handler.steps.process.thread_call import is_thread_abandoned
 from holdfast._handler.steps.reports.progress import last_progress, record_progress, without_handover
 from holdfast._transactions.placement import StepStopped
@@ -151,6 +152,7 @@ class TaskRunner:
         result_id, seconds = run.progress.id, self._options.timeout_seconds or 0
         if not seconds and not run.replays_kept_commands:
             return await ctx.run(self.execute, result_id, origin)
+        IS_REPEATED_AFTER_TIMEOUT.set(not self._options.retry.exhausted(run.since_reset(attempt), 0))
         try:
             return await ctx.step(timeout=seconds or None, raises=TimeoutError)(self.execute, result_id, origin)
         except TimeoutError:

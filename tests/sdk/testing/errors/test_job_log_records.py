@@ -107,7 +107,7 @@ CASES = {
         hangs=True,
         records=[is_unknown("it took longer than 0.05 s", "TimeoutError")],
     ),
-    "cancel": Case(hangs=True, interruption="cancel", records=[]),
+    "cancel": Case(hangs=True, raises=ConnectionError, interruption="cancel", records=[]),
     "kill": Case(hangs=True, interruption="kill", records=[]),
     "crash of the last attempt": Case(
         options=ONE_ATTEMPT, hangs=True, interruption="crash", records=[has_failed(CRASHED, "Cancelled")]

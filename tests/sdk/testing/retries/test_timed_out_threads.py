@@ -1,4 +1,4 @@
-"""The retry of a plain ``def`` step waits for the thread that has timed out, for a limited time."""
+"""A plain ``def`` step that has timed out waits for its thread, for a limited time, and a success still counts."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ class Bank(logging.Handler):
     def __init__(self) -> None:
         super().__init__()
         self.calls = self.charges = self.waits = 0
-        self.slow_calls = 1
+        self.slow_calls, self.loses_answer = 1, False
         self.answers = threading.Event()
         self.is_awaited = asyncio.Event()
 
     def emit(self, record: logging.LogRecord) -> None:
-        if "its retry waits" in record.getMessage():
+        if "for its thread to end" in record.getMessage():
             self.waits += 1
             self.is_awaited.set()
 
@@ -37,6 +37,8 @@ class Bank(logging.Handler):
         if self.calls <= self.slow_calls:
             self.answers.wait(60)
         self.charges += 1
+        if self.loses_answer:
+            raise ConnectionResetError
         return "charged"
 
     async def answer_when_awaited(self) -> None:
@@ -73,13 +75,17 @@ def paying(charge: Callable[[], str], step: dict[str, Any], **options: Any) -> t
     [{}, {"timeout": None, "heartbeat_timeout": 0.1}, {"retry": RetryPolicy(initial_interval=30, max_attempts=2)}],
     ids=["timeout", "heartbeat", "long back-off"],
 )
-async def test_a_retry_sees_what_the_timed_out_thread_has_done(bank: Bank, step: Any, replay: Any) -> None:
+@pytest.mark.parametrize("loses_answer", [False, True])
+async def test_a_late_success_counts_and_a_late_error_is_retried(
+    bank: Bank, step: Any, replay: Any, loses_answer: bool
+) -> None:
+    bank.loses_answer = loses_answer
     service, pay = paying(bank.charge, step)
     answer = asyncio.create_task(bank.answer_when_awaited())
     async with Engine([service], **replay) as engine:
-        assert await engine.call(pay) == "already charged"
+        assert await engine.call(pay) == ("already charged" if loses_answer else "charged")
     await answer
-    assert bank.charges == 1
+    assert (bank.charges, bank.calls) == (1, 1 + loses_answer)
 
 
 async def test_the_wait_survives_a_restart_of_the_node(bank: Bank) -> None:
@@ -88,7 +94,8 @@ async def test_the_wait_survives_a_restart_of_the_node(bank: Bank) -> None:
         run = await engine.send(pay)
         await asyncio.wait_for(bank.is_awaited.wait(), 10)
         await asyncio.gather(engine.crash("node"), bank.answer_when_awaited())
-        assert await run.result() == "already charged"
+        assert await run.result() == "charged"
+    assert bank.calls == 1
 
 
 async def test_threads_that_never_end_delay_a_step_only_once(

@@ -21,6 +21,7 @@ UNDONE = ["charge 1", "charge 2", "refund 2", "refund 1"]
 async def charge(ctx, steps, card):
     steps.undo(do, f"refund {card}")
     await ctx.run(do, f"charge {card}")
+    await ctx.sleep(0)  # A cancellation during the step is raised here.
 
 
 async def fallback(ctx, steps):
@@ -98,6 +99,7 @@ def blocking(commits):
                     steps.undo(do, f"refund {card}")
                     with suppress(TerminalError):
                         ctx.run(do, f"charge {card}").result()
+                        ctx.sleep(0).result()
                 for _ in range(commits):
                     with suppress(Exception):
                         steps.commit(ship).result()
@@ -213,15 +215,21 @@ async def test_a_shielded_task_commits(has_own_saga, replay):
     assert world.ledger == ["charge 1", "ship"]
 
 
-async def test_a_saga_in_a_task_that_the_cancellation_has_not_reached_succeeds():
+@pytest.mark.parametrize("is_shielded", [False, True])
+async def test_a_saga_in_a_background_task_is_stopped_with_its_step_unless_it_is_shielded(is_shielded):
     async def code(ctx: Context) -> str:
-        task = asyncio.create_task(order(fallback, commit)(ctx))
+        task = (asyncio.shield if is_shielded else asyncio.create_task)(order(commit_after_charge)(ctx))
         with suppress(Cancelled):
             await ctx.sleep("1d")
         return await task
 
-    assert await outcome(code, "charge 1") == "shipped"
-    assert world.ledger == ["charge 1", "ship"]
+    async def commit_after_charge(ctx, steps):
+        steps.undo(do, "refund 1")
+        await ctx.run(do, "charge 1")
+        await commit(ctx, steps)
+
+    await outcome(code, "charge 1")
+    assert world.ledger == ["charge 1", "ship" if is_shielded else "refund 1"]
 
 
 async def test_a_saga_in_a_task_that_outlives_the_handler_is_undone():

@@ -180,10 +180,12 @@ async def test_a_repeated_cancellation_limits_the_wait(
     assert STEP_MAY_ACT in caplog.text
 
 
-async def test_a_callee_that_cleans_up_has_its_step_interrupted_first(engine: Engine) -> None:
+async def test_a_callee_cleans_up_after_its_step(engine: Engine) -> None:
     await (await begin(engine, order, "cleans_up")).cancel()
+    await asyncio.sleep(0.1)
+    bank_answers.set()
     await until("refund")
-    assert world == ["asked", "abort", "refund"]
+    assert world == ["asked", "charge", "abort", "refund"]
 
 
 async def test_a_handler_that_no_saga_calls_ends_at_once(engine: Engine) -> None:

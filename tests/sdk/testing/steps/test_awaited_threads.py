@@ -13,7 +13,7 @@ import pytest
 from holdfast import Blob, Context, Service
 from holdfast.adapters import StepThreads
 from holdfast.testing import Engine, _app
-from holdfast_proto.system.asyncio_internals import has_custom_executor
+from holdfast_proto.system.asyncio_internals import custom_executor
 from tests.waiting import until
 
 SINGLE = StepThreads("single", 1)
@@ -78,12 +78,12 @@ async def test_a_cancelled_call_is_withdrawn_or_abandoned() -> None:
         await until(lambda: calls and pool.waiting)
         both.cancel()
         await asyncio.gather(both, return_exceptions=True)
-        counts = [pool.waiting, len(abandoned.threads), len(abandoned.all_of(invocation_id)), abandoned.invocations]
+        counts = [pool.waiting, len(abandoned.threads), abandoned.invocations]
         gate.set()
-        await until(lambda: not abandoned.threads and not abandoned.all_of(invocation_id))
+        await until(lambda: not abandoned.threads and invocation_id not in abandoned)
         return counts
 
-    assert (await run_steps(step), calls) == ([[0, 1, 1, 0]], [1])
+    assert (await run_steps(step), calls) == ([[0, 1, 1]], [1])
 
 
 async def test_a_step_may_run_its_own_event_loop() -> None:
@@ -106,13 +106,13 @@ async def test_blobs_use_step_threads_unless_the_application_has_set_an_executor
 def test_a_loops_own_executor_is_told_from_the_applications(module) -> None:
     with asyncio.Runner(loop_factory=pytest.importorskip(module).new_event_loop) as runner:
         loop = runner.get_loop()
-        assert not has_custom_executor(loop)
+        assert custom_executor(loop) is None
         runner.run(asyncio.to_thread(thread_name))
-        assert not has_custom_executor(loop)
+        assert custom_executor(loop) is None
         loop.set_default_executor(ThreadPoolExecutor(200))
-        assert has_custom_executor(loop)
+        assert custom_executor(loop) is not None
         loop.set_default_executor(ThreadPoolExecutor(initializer=thread_name))
-        assert has_custom_executor(loop)
+        assert custom_executor(loop) is not None
 
 
 EXITING = """

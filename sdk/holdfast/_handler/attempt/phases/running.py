@@ -183,7 +183,7 @@ class Running(Loaded):
         if attempt.steps is not None:
             # An epilogue, which runs once there is an outcome, lets steps end.
             if (journal.cancellation.delivered or issuer.interrupted) and runner.outcome is None:
-                attempt.steps.interrupt(journal.cancellation.cleanup_from, issuer.interrupted, issuer.new_steps)
+                attempt.steps.stops.interrupt(journal.cancellation.cleanup_from, issuer.interrupted, issuer.new_steps)
             if (retries := attempt.steps.retries) is not None:
                 suspension.limit_delay(attempt.steps, attempt.suspension)
         steps: list[Step] = []
@@ -297,10 +297,8 @@ class Running(Loaded):
             core.environment.telemetry.end(core.invocation, failure)
         for function in core.at_end:
             function()
-        if (
-            journal.cancellation.delivered or journal.notifications
-        ) and attempt.phase is self:  # A cancellation may still be queued.
-            end_after_steps(attempt, core, self.context)
+        if (outcome.error is not None or journal.cancellation.delivered) and attempt.phase is self:
+            end_after_steps(attempt, core, self.context, outcome.error)
         else:
             attempt.end(END)
 
@@ -321,6 +319,6 @@ class Running(Loaded):
 
     def await_steps(self, failure: pb.ErrorMessage) -> None:
         attempt = self.attempt
-        attempt.phase = Failing(attempt, attempt.create_steps(), failure)
+        attempt.phase = Failing(attempt, attempt.create_steps(), failure=failure)
         attempt.out.send_frames(attempt.journal.take_outgoing())
         self.core.close()

@@ -136,6 +136,11 @@ class SagaBlock:
         self._commits: list[BlockCommit] = []  # Those that may still run, including those of inner blocks.
 
     @property
+    def has_unclaimed_undo(self) -> bool:
+        """Whether an undo was registered after the latest step or call, which it may belong to."""
+        return self._unclaimed_undos > 0
+
+    @property
     def is_open(self) -> bool:
         """Whether it was entered and has not ended. It stays open while it is undone."""
         return OPEN <= self.phase <= UNDOING

@@ -48,10 +48,10 @@ class Commit:
         # The tasks that were cancelled while they waited, with their count of cancellations and the message.
         self._cancelled: dict[asyncio.Task[Any], tuple[int, Any]] = {}
 
-    def begin(self, start: Callable[[], Future[Any]], *, may_be_overtaken: bool) -> bool:
+    def begin(self, start: Callable[[], Future[Any]], *, is_cancel_ahead: bool) -> bool:
         """Start the work, unless a cancellation has come first. Return whether it has begun."""
         journal, commits = self._journal, self._commits
-        if commits.is_cancel_ahead(may_overtake=may_be_overtaken):
+        if is_cancel_ahead:
             commits.refuse(self.future)
             return False
         variables, first = copy_context(), journal.last_completion_id + 1

@@ -117,6 +117,8 @@ class BlockStopper(WorkStopper):
         for number, name in self._block.steps_without_undo.items():
             if (waiter := self._journal.completions.waiter(number)) is not None:
                 self._journal.completions.wait(number, WatchedWaiter(waiter, partial(note, name), awaited=False))
+            elif number in self._journal.cancellation.late_successes and not self._block.has_unclaimed_undo:
+                note(name, None)
 
     def stop_tasks(self) -> Iterator[Future[Any]]:
         runner = self._runner
@@ -136,7 +138,9 @@ class BlockStopper(WorkStopper):
         calls = [each for each in self._open_calls.calls if each.block is not None and each.block.is_within(block)]
         ends = [self.end_call(call, may_cancel=True) for call in calls]
         if block.undos:
-            yield from self.wait_for_steps(cancels_max=max(self._journal.cancellation.delivered, 1))
+            cancellation = self._journal.cancellation
+            repeated = cancellation.merged if block.is_cancelled else 0  # These have come while its steps were awaited.
+            yield from self.wait_for_steps(cancels_max=max(cancellation.delivered - repeated, 1))
         for end in ends:
             yield from until_done(end)
 

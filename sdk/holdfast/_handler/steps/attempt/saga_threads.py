@@ -22,7 +22,7 @@ class SagaThreads:
     def add(self, step: Step) -> None:
         """Count the thread of an execution that has failed, if that still runs."""
         threads, invocation_id = self._executor.abandoned, step.invocation.id
-        if not threads.count(invocation_id, step.completion_id):
+        if not threads.has_any(invocation_id, (step.completion_id,)):
             return
         is_counted = True
 

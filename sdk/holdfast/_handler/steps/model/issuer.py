@@ -37,7 +37,7 @@ from holdfast.retry_policy import RetryPolicy
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import MessageType
-from holdfast_proto.journal.journal_commands import WAIT_STEP_PREFIX
+from holdfast_proto.journal.journal_commands import RUNNING_STEPS_WAIT, WAIT_STEP_PREFIX
 
 _AT_MOST_ONCE = pb.IssuedAt(at_most_once=True).SerializeToString()
 _RUN = MessageType.RUN
@@ -125,6 +125,9 @@ class StepIssuer(msgspec.Struct, eq=False):
                     f"a step's argument is a future that was not awaited, in {caller()}: wait for its result first"
                 )
         failures = None if not options or COMMON_OPTIONS.issuperset(options) else failure_options(options)
+        stop = journal.cancellation.stop
+        if stop is not None and not after and (refused := stop.refusal(kind.decode)) is not None:
+            return cast("Future[Any]", refused)
 
         references: list[bytes] = []
         number = journal.completion_id()
@@ -145,6 +148,8 @@ class StepIssuer(msgspec.Struct, eq=False):
         future = self._runner.future(kind.decode)
         future.decode_failure = rebuild_terminal_error if failures is None else failures.decode
         future.is_step, future.step_id = True, number
+        if task or after:
+            future.task, future.is_wait = self._runner.task_serial, bool(after)
         journal.completions.wait(number, future)
         if recorded is not None and not new.item:
             task = recorded_task(recorded)
@@ -200,6 +205,13 @@ class StepIssuer(msgspec.Struct, eq=False):
     def start_empty(self, name: str, after: frozenset[int] = frozenset()) -> Future[None]:
         """Issue a step that does nothing. It ends when none of the steps in ``after`` runs any more."""
         return self.start({"name": name}, _no_op, (), {}, after)
+
+    def start_stop_wait(self, function: Callable[[], Any], after: frozenset[int]) -> DurableFuture[None]:
+        """Issue the step in which a cancellation waits. Unlike the others, it waits only for a limited time."""
+        future = self.start({"name": RUNNING_STEPS_WAIT}, function, (), {}, after)
+        if self.new_steps and self.new_steps[-1].future is future:
+            self.new_steps[-1].limit_wait()
+        return cast("DurableFuture[None]", future)
 
     def abandon(self, steps: Iterable[int]) -> Future[None] | None:
         """Cancel those of ``steps`` that have no result yet.

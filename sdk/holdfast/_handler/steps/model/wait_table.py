@@ -14,8 +14,8 @@ from typing import NamedTuple
 UNLIMITED = inf
 GIVEN_UP_SECONDS = 60.0
 """A step that the handler has given up may hang, so it gets about as long as an HTTP client would give it."""
-CLEANUP_SECONDS = 30.0
-"""The time for a cancelled step to stop. The invocation's caller waits meanwhile."""
+STOP_SECONDS = 300.0
+"""The time for a step that was asked to stop. It outlasts the usual timeouts of HTTP clients."""
 
 
 class Demand(IntEnum):
@@ -50,10 +50,6 @@ class Stage(IntEnum):
     """Its result is sent, and the handler has not received it."""
     SAGA_THREAD = auto()
     """It belongs to a saga and has timed out, but its thread still runs. `SagaThreads` limits this stage."""
-    CANCELLED_TASK = auto()
-    """It is cancelled, and its coroutine still cleans up."""
-    CANCELLED_THREAD = auto()
-    """It is cancelled or has timed out, and its thread still runs."""
 
 
 class Event(IntEnum):
@@ -70,12 +66,9 @@ class Event(IntEnum):
     GROUP_FAILURE = auto()
     """Likewise for a task group, which has given up its steps only because of the error."""
     END = auto()
-    """The invocation ends, which cancels all its steps. A handler that has given one up must answer on time. This
-    row also applies after a second cancellation."""
-    CANCELLATION = auto()
-    """It ends after a cancellation or a deadline. Threads don't delay that, and the node keeps their permits."""
-    EXCLUSIVE_CANCELLATION = auto()
-    """It was cancelled, but not by its deadline, and passes a key or a schedule on."""
+    """The invocation fails for good, and asks its steps to stop. A handler that has given one up answers on time."""
+    GROUP_END = auto()
+    """Likewise for a task group's error, or a cancellation that has not waited for the steps itself."""
     HAND_BACK = auto()
     """A busy process returns the attempt to the node."""
     SLOT_RELEASE = auto()
@@ -87,27 +80,25 @@ class Row(NamedTuple):
     seconds: tuple[float, float, float]  # by `Demand`
 
 
-_BEGUN = frozenset((Stage.SCHEDULED, Stage.RUNNING))
+_CALLED = frozenset((Stage.RUNNING,))
+_BEGUN = _CALLED | {Stage.SCHEDULED}
 _OPEN = _BEGUN | {Stage.WAITING, Stage.QUEUED, Stage.ASKING}
 _AT_RISK = frozenset((Stage.ASKING, Stage.RUNNING, Stage.UNRECORDED))
 _WORKING = _AT_RISK | {Stage.QUEUED, Stage.SCHEDULED}
 _LOCAL = _OPEN | {Stage.SAGA_THREAD}  # In another process, the undos could not wait for that thread.
-_TASKS = frozenset((Stage.CANCELLED_TASK,))
-_CANCELLED = _TASKS | {Stage.CANCELLED_THREAD}
 
 TABLE: dict[Event, Row] = {
-    # event                           stages       wanted           needed by a saga  given up
-    Event.SUSPENSION:             Row(_OPEN,      (UNLIMITED,       UNLIMITED,        UNLIMITED)),
-    Event.REPLAY:                 Row(_LOCAL,     (UNLIMITED,       UNLIMITED,        GIVEN_UP_SECONDS)),
-    Event.PAUSE:                  Row(_OPEN,      (UNLIMITED,       UNLIMITED,        GIVEN_UP_SECONDS)),
-    Event.DRAIN:                  Row(_LOCAL,     (UNLIMITED,       UNLIMITED,        UNLIMITED)),
-    Event.FAILURE:                Row(_BEGUN,     (UNLIMITED,       0,                0)),
-    Event.GROUP_FAILURE:          Row(_BEGUN,     (UNLIMITED,       GIVEN_UP_SECONDS, GIVEN_UP_SECONDS)),
-    Event.END:                    Row(_CANCELLED, (0,               0,                0)),
-    Event.CANCELLATION:           Row(_TASKS,     (CLEANUP_SECONDS, CLEANUP_SECONDS,  CLEANUP_SECONDS)),
-    Event.EXCLUSIVE_CANCELLATION: Row(_CANCELLED, (CLEANUP_SECONDS, CLEANUP_SECONDS,  CLEANUP_SECONDS)),
-    Event.HAND_BACK:              Row(_AT_RISK,   (UNLIMITED,       UNLIMITED,        UNLIMITED)),
-    Event.SLOT_RELEASE:           Row(_WORKING,   (UNLIMITED,       UNLIMITED,        UNLIMITED)),
+    # event                  stages      wanted        needed by a saga  given up
+    Event.SUSPENSION:    Row(_OPEN,     (UNLIMITED,    UNLIMITED,        UNLIMITED)),
+    Event.REPLAY:        Row(_LOCAL,    (UNLIMITED,    UNLIMITED,        GIVEN_UP_SECONDS)),
+    Event.PAUSE:         Row(_OPEN,     (UNLIMITED,    UNLIMITED,        GIVEN_UP_SECONDS)),
+    Event.DRAIN:         Row(_LOCAL,    (UNLIMITED,    UNLIMITED,        UNLIMITED)),
+    Event.FAILURE:       Row(_BEGUN,    (UNLIMITED,    0,                0)),
+    Event.GROUP_FAILURE: Row(_BEGUN,    (UNLIMITED,    STOP_SECONDS,     STOP_SECONDS)),
+    Event.END:           Row(_CALLED,   (STOP_SECONDS, 0,                0)),
+    Event.GROUP_END:     Row(_CALLED,   (STOP_SECONDS, STOP_SECONDS,     STOP_SECONDS)),
+    Event.HAND_BACK:     Row(_AT_RISK,  (UNLIMITED,    UNLIMITED,        UNLIMITED)),
+    Event.SLOT_RELEASE:  Row(_WORKING,  (UNLIMITED,    UNLIMITED,        UNLIMITED)),
 }  # fmt: skip
 
 

@@ -1,6 +1,11 @@
-"""The step threads that ``async def`` steps await, as for an agent's ``def`` tool or for `Blob.aread`.
+"""The threads that ``async def`` steps await, as with ``asyncio.to_thread``, an agent's ``def`` tool or `Blob.aread`.
+
+Cancelling such a wait does not stop the thread, which then counts as its step's; see `abandoned_threads`. To learn of
+these calls, the loop's ``run_in_executor`` is wrapped. Replacing its default executor would conflict with that of the
+application. Calls outside of steps behave as before.
 
 asyncio's default executor is no place for calls that may hang: it has few threads, and the process joins them at exit.
+So a step's calls use the step pool instead, unless the application has set a default executor of its own.
 
 These calls don't take the places of ``def`` steps. Each purpose has its own part of the step pool, and so has each
 level of nesting. With shared places, calls that wait for a step or for an inner call could occupy them all.
@@ -10,20 +15,24 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
-from threading import local
+from threading import current_thread, local
 from types import BuiltinMethodType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from holdfast._handler.attempt.invocation import CURRENT
 from holdfast._handler.capacity.threads import Job, WorkerThreads
-from holdfast_proto.system.asyncio_internals import has_custom_executor, running_loop
+from holdfast._handler.diagnostics.location import is_called_by_user
+from holdfast._handler.steps.process.function_calls import FUNCTION_CALLS, FunctionCalls
+from holdfast_proto.system.asyncio_internals import custom_executor, running_loop
 
 if TYPE_CHECKING:  # A client imports this module for its blobs, and needs no steps.
-    from holdfast._handler.steps.process.abandoned_threads import AbandonedThreads
+    from holdfast._handler.steps.process.executor import StepExecutor
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -33,20 +42,29 @@ ASYNCIO_THREADS = min(32, (os.cpu_count() or 1) + 4)
 DEPTH_MAX = 16
 """Calls that are nested more deeply share their places, so that a recursion can't start threads without end."""
 
-STEP_POOL: ContextVar[tuple[WorkerThreads, AbandonedThreads, str] | None] = ContextVar(
-    "holdfast_step_pool", default=None
-)
-"""The threads of the process whose step runs in this context, and that step's name."""
+_IS_WRAPPED = "_holdfast_follows_executor_calls"
+
+STEP_POOL: ContextVar[tuple[StepExecutor, str] | None] = ContextVar("holdfast_step_pool", default=None)
+"""The executor whose step runs in this context, and that step's name."""
 _DEPTH: ContextVar[int] = ContextVar("holdfast_thread_depth", default=0)
 """The number of awaited threads that have led to this code, and may be waiting for it."""
 _thread_state = local()
-"""Holds the ``job`` that the current thread is running, or has run last."""
+"""Holds the ``job`` that the current thread is running or has run last, and the ``calls`` of its step."""
 
 
 def is_call_abandoned() -> bool:
     """Return whether this thread runs a call that its step no longer awaits."""
     job: Job | None = getattr(_thread_state, "job", None)
     return job is not None and job.abandoned
+
+
+def is_call_cancelled() -> bool:
+    """`step_cancelled` for such a call."""
+    calls: FunctionCalls | None = getattr(_thread_state, "calls", None)
+    if calls is not None and calls.is_asked_to_stop:
+        calls.is_cut_short = True
+        return True
+    return is_call_abandoned()
 
 
 class StepThreads(ThreadPoolExecutor):
@@ -58,9 +76,12 @@ class StepThreads(ThreadPoolExecutor):
     A call that hangs there does not keep the process from exiting. Each ``purpose`` runs ``step_threads`` calls at
     once, or ``threads_min`` if that is more; the default is the size of asyncio's executor. Outside of a step's event
     loop, this is an ordinary executor with ``threads_min`` threads.
+
+    For ``calls_functions``, see `expect_function_calls`.
     """
 
-    def __init__(self, purpose: str, threads_min: int | None = None) -> None:
+    def __init__(self, purpose: str, threads_min: int | None = None, *, calls_functions: bool = False) -> None:
+        self._calls_functions = calls_functions
         self._purpose = purpose
         self._threads_min = threads_min or ASYNCIO_THREADS
         super().__init__(self._threads_min, f"holdfast-{purpose}")
@@ -68,7 +89,7 @@ class StepThreads(ThreadPoolExecutor):
     @property
     def replaces_default(self) -> bool:
         """Whether to prefer this to the loop's default executor: in a step, unless the application has set its own."""
-        return _step_pool() is not None and not has_custom_executor(asyncio.get_running_loop())
+        return _step_pool() is not None and custom_executor(asyncio.get_running_loop()) is None
 
     async def to_thread(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Like ``asyncio.to_thread``, but with this executor where it `replaces_default`."""
@@ -79,34 +100,110 @@ class StepThreads(ThreadPoolExecutor):
         """Schedule a call, like any executor."""
         if (found := _step_pool()) is None:
             return super().submit(fn, *args, **kwargs)
-        (pool, abandoned, step_name), (invocation, _, step), depth = found, CURRENT.get(), _DEPTH.get()
-        assert invocation is not None, "a step is running"
-        part = pool.part(f"{self._purpose}-{depth}" if depth else self._purpose, self._threads_min)
+        (executor, step_name), depth = found, _DEPTH.get()
+        part = executor.threads.part(f"{self._purpose}-{depth}" if depth else self._purpose, self._threads_min)
         job = Job(step_name)
-        call = _Call[T](part, job, partial(abandoned.add_awaited, invocation, step, step_name))
-        part.submit(job, partial(call.run, partial(fn, *args, **kwargs), min(depth + 1, DEPTH_MAX)), lambda: None)
+        # A framework calls a `def` tool in the same way in which an `async def` tool starts a thread of its own.
+        calls = FUNCTION_CALLS.get() if self._calls_functions and not is_called_by_user() else None
+        call = _Call[T](part, job, _abandonment(executor, step_name), calls)
+        function = partial(_call_with_daemon_default, partial(fn, *args, **kwargs), current_thread().daemon)
+        part.reserve(job, partial(call.start, function, min(depth + 1, DEPTH_MAX)))
         return call
 
 
-def _step_pool() -> tuple[WorkerThreads, AbandonedThreads, str] | None:
+_DEFAULT_THREADS = StepThreads("asyncio")
+
+
+def follow_executor_calls(loop: asyncio.AbstractEventLoop) -> None:
+    """Wrap the loop's ``run_in_executor``, once."""
+    attributes: dict[str, Any] = getattr(loop, "__dict__", {})
+    if _IS_WRAPPED not in attributes:
+        attributes |= {_IS_WRAPPED: True, "run_in_executor": partial(_run_in_executor, loop.run_in_executor)}
+
+
+def _run_in_executor(run: Callable[..., Any], executor: Executor | None, func: Callable[..., Any], *args: Any) -> Any:
+    """The loop's look-ups of host names have no effect, and must not queue behind calls that hang."""
+    found = _step_pool()
+    if found is None or isinstance(executor, StepThreads) or func in (socket.getaddrinfo, socket.getnameinfo):
+        return run(executor, func, *args)
+    if executor is None and (executor := custom_executor(found[0].loop)) is None:
+        return run(_DEFAULT_THREADS, func, *args)
+    followed = _FollowedExecutor(executor)
+    awaited = run(followed, func, *args)
+    awaited.add_done_callback(partial(followed.count_if_running, _abandonment(*found)))
+    return awaited
+
+
+class _FollowedExecutor(Executor):
+    """Passes one call on to an executor of the application."""
+
+    def __init__(self, executor: Executor) -> None:
+        self._executor = executor
+
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        self._call = call = self._executor.submit(fn, *args, **kwargs)
+        return call
+
+    def count_if_running(self, on_abandoned: Callable[[Job], None], awaited: asyncio.Future[Any]) -> None:
+        if self._call.done():
+            return
+        job, loop = Job("a call in the application's executor"), awaited.get_loop()
+
+        def report_end(_: object) -> None:
+            with suppress(RuntimeError):  # The loop is closed, so nothing waits for the call.
+                loop.call_soon_threadsafe(job.end, context=Context())
+
+        on_abandoned(job)
+        self._call.add_done_callback(report_end)
+
+
+def _step_pool() -> tuple[StepExecutor, str] | None:
     """A step's context also reaches event loops that the step runs itself, and tasks that outlive the pool."""
     found = STEP_POOL.get()
-    return found if found is not None and found[0].serves(running_loop()) and CURRENT.get()[0] is not None else None
+    is_served = found is not None and found[0].threads.serves(running_loop())
+    return found if is_served and CURRENT.get()[0] is not None else None
+
+
+def _abandonment(executor: StepExecutor, step_name: str) -> Callable[[Job], None]:
+    invocation, _, step = CURRENT.get()
+    assert invocation is not None, "a step is running"
+    return partial(executor.abandon_awaited, invocation, step, step_name)
+
+
+def _call_with_daemon_default(function: Callable[[], T], is_daemon: bool) -> T:
+    """Call a function whose new threads inherit ``is_daemon``, as in asyncio's executor. A step thread is a daemon.
+
+    Python has no public way to set that. The exit still skips this thread, because that was decided at its start.
+    """
+    attributes = vars(thread := current_thread())
+    before, attributes["_daemonic"] = thread.daemon, is_daemon
+    try:
+        return function()
+    finally:
+        attributes["_daemonic"] = before
 
 
 class _Call(Future[T]):
     """The future of one call. Cancelling it withdraws a call that waits, and abandons one that runs."""
 
-    def __init__(self, pool: WorkerThreads, job: Job, on_abandoned: Callable[[Job], None]) -> None:
+    def __init__(
+        self, pool: WorkerThreads, job: Job, on_abandoned: Callable[[Job], None], calls: FunctionCalls | None
+    ) -> None:
         super().__init__()
+        self._calls = calls
         self._pool = pool
         self._job = job
         self._on_abandoned = on_abandoned
 
+    def start(self, function: Callable[[], T], depth: int, job: Job) -> None:
+        if self._calls is not None:
+            self._calls.add(job)
+        self._pool.run(job, partial(self.run, function, depth), lambda: None)
+
     def run(self, function: Callable[[], T], depth: int, job: Job) -> None:
         if not self.set_running_or_notify_cancel():
             return
-        _thread_state.job = job
+        _thread_state.job, _thread_state.calls = job, self._calls
         try:
             if (context := context_of_call(function)) is not None:
                 context.run(_DEPTH.set, depth)

@@ -9,10 +9,9 @@ An ``async def`` runs as a task on the process's event loop and a ``def`` in a t
 Until it is RUNNING, an execution has had no effect, its timeout does not run, and it can be dropped. The thread is
 reserved before the interceptors are entered, so that one which opens a transaction does not hold it in the queue.
 
-An execution that times out can't stop its thread. If a retry will follow, it stays RUNNING until the thread has ended,
-for a limited time, and only then reports its failure. Holding back the retry instead would not do: during a back-off
-the attempt may end, and continue in another process. A late result is dropped, because the interceptors have already
-seen the failure, and may have rolled the work back.
+An execution that times out can't stop its thread. If a retry would follow, it waits for that thread for a limited time,
+and a success still counts. It waits inside its interceptors, which would otherwise roll the work back. Holding back the
+retry instead would not do: during a back-off the attempt may end, and continue in another process.
 
 `Execution` serves the steps that need a thread at most, with callbacks alone. `GuardedExecution` serves all others, in
 a task.
@@ -23,13 +22,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextvars import Context, ContextVar, copy_context
+from enum import Enum, auto
 from functools import partial
 from time import monotonic
 from typing import Any, Protocol
 
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.capacity.pool import Pool
-from holdfast._handler.capacity.threads import HARD_LIMIT_ADVICE, Job, WorkerThreads
+from holdfast._handler.capacity.threads import HARD_LIMIT_ADVICE, Job, WorkerThreads, when_all_ended
 from holdfast._handler.diagnostics.job_errors import report_late_finish
 from holdfast._handler.steps.model.bad_arguments import explain_bad_arguments
 from holdfast._handler.steps.model.interruption import STEP_CHILDREN
@@ -40,9 +40,10 @@ from holdfast._handler.steps.model.resources import (
     has_unshared,
     needed_by,
 )
-from holdfast._handler.steps.model.step import CANCELLED, Step, StepDone
+from holdfast._handler.steps.model.step import CANCELLED, Step, StepDone, StepHolder
 from holdfast._handler.steps.process.abandoned_threads import AbandonedThreads
 from holdfast._handler.steps.process.collector import COLLECTOR
+from holdfast._handler.steps.process.function_calls import FUNCTION_CALLS
 from holdfast._handler.steps.process.hard_limit import HardLimit
 from holdfast._handler.steps.process.local_limits import LocalLimit, LocalLimits
 from holdfast._handler.steps.process.retry_rules import thread_wait_seconds
@@ -79,6 +80,16 @@ class NotBegun(Exception):
     """The outcome of an execution that was dropped before it began, as when the handler no longer waits for it."""
 
 
+class _Interruption(Enum):
+    NOT_REQUESTED = auto()
+    PENDING = auto()
+    """The function is in a thread or has returned. A coroutine that the thread returns is not awaited."""
+    RAISED = auto()
+
+
+_NOT_REQUESTED, _PENDING, _RAISED = _Interruption
+
+
 class Facilities(Protocol):
     """What the executions of a process share."""
 
@@ -104,7 +115,9 @@ class Facilities(Protocol):
 class Execution:
     """The execution of a step that has no timeout, unnamed limit, interceptors or resources."""
 
-    __slots__ = ("_call", "_context", "_done", "_facilities", "_is_called", "_reserved", "_step", "_task")
+    __slots__ = (
+        "_call", "_context", "_done", "_facilities", "_interruption", "_is_called", "_reserved", "_step", "_task",
+    )  # fmt: skip
 
     def __init__(self, facilities: Facilities, step: Step, context: Context, done: StepDone) -> None:
         self._facilities = facilities
@@ -115,6 +128,7 @@ class Execution:
         self._reserved: Job | None = None  # the claim on a thread, until the function is handed to that thread
         self._call: ThreadCall | None = None
         self._is_called = False  # an `async def` has been entered
+        self._interruption = _NOT_REQUESTED
 
     @property
     def has_begun(self) -> bool:
@@ -131,6 +145,15 @@ class Execution:
     @property
     def thread_runs(self) -> bool:
         return self._call is not None and not self._call.job.has_ended
+
+    @property
+    def is_cut_short(self) -> bool:
+        return self._interruption is _RAISED or (self._call is not None and self._call.is_cut_short)
+
+    @property
+    def _has_coroutine(self) -> bool:
+        """Whether its task runs the function, or has yet to call it."""
+        return True
 
     @property
     def has_got_ctrl_c(self) -> bool:
@@ -161,7 +184,7 @@ class Execution:
     def _ask(self, job: Job | None = None) -> None:
         """Begin now that the step has all that it needs, unless the handler or the holder objects."""
         step = self._step
-        if step.future is not None and step.future.done():
+        if step.is_settled:
             self.refuse_start(NotBegun())
         elif step.holder is not None and step.holder.may_begin(step):
             self._begin()
@@ -200,8 +223,16 @@ class Execution:
         self._release_thread()
 
     def interrupt(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
+        if self._interruption is _NOT_REQUESTED:
+            self._interruption = _PENDING
+            if (calls := self._context.get(FUNCTION_CALLS)) is not None and calls.running:
+                calls.stop(self._raise_interruption)
+            else:
+                self._raise_interruption()
+
+    def _raise_interruption(self) -> None:
+        if self._task is not None and self._has_coroutine and self._task.cancel():
+            self._interruption = _RAISED
 
     def _wait_for(self, pool: Pool) -> None:
         self._step.wait_for_place(self._facilities.now_ms())
@@ -254,10 +285,13 @@ class Execution:
         assert call is not None
         if self._step.phase is CANCELLED:
             call.close_coroutine()
-        elif call.has_awaitable:  # such as `lambda: charge(card)` with an async charge
+        elif not call.has_awaitable:
+            self._done(self._step, call.value, call.take_error())
+        elif self._interruption is _NOT_REQUESTED:  # such as `lambda: charge(card)` with an async charge
             self._run_task(_awaited(call.value))
         else:
-            self._done(self._step, call.value, call.take_error())
+            call.close_coroutine()
+            self._done(self._step, None, NotBegun())
 
     def _run_task(self, coroutine: Coroutine[Any, Any, Any]) -> None:
         self._task = task = self._facilities.loop.create_task(coroutine, context=self._context)
@@ -276,11 +310,21 @@ class Execution:
         if self._step.phase is not CANCELLED:
             if self._step.invocation.may_offer:
                 self._note_leftovers()
-            self._done(self._step, task.result() if error is None else None, error)
+            if self._interruption is _RAISED:
+                when_all_ended(self._leftovers(), partial(self._report_interruption, error))
+            else:
+                self._done(self._step, task.result() if error is None else None, error)
         elif error is not None:
             clear_ended_frames(error)
         if self._is_called:
             COLLECTOR.after_step_on_loop()
+
+    def _leftovers(self) -> list[Job]:
+        return self._facilities.abandoned.awaitable_jobs(self._step.invocation.id, (self._step.completion_id,))
+
+    def _report_interruption(self, error: BaseException | None) -> None:
+        if self._step.phase is not CANCELLED:
+            self._done(self._step, None, error)
 
 
 class GuardedExecution(Execution):
@@ -290,7 +334,9 @@ class GuardedExecution(Execution):
         "_called_at",
         "_decision",
         "_has_expired",
+        "_has_result",
         "_is_awaiting_thread",
+        "_is_overdue",
         "_is_process_ending",
         "_progress_at",
         "_reason",
@@ -309,6 +355,8 @@ class GuardedExecution(Execution):
         self._progress_at = 0.0  # when the function was called or last reported progress; its thread may write this
         self._reason = ""  # which of its timeouts has expired
         self._is_awaiting_thread = False
+        self._has_result = False  # The function has returned, and only the interceptors are left.
+        self._is_overdue = False  # Its time is up, but it waits for its `FunctionCalls`.
         self._is_process_ending = False  # so its thread ends before the retry
         self._thread_wait: asyncio.Event | None = None  # after a timeout; setting it ends the wait for the thread
 
@@ -318,11 +366,16 @@ class GuardedExecution(Execution):
 
     @property
     def has_timed_out(self) -> bool:
-        return self._has_expired or self._timeout.expired()
+        return self._has_expired or self._is_overdue or self._timeout.expired()
+
+    @property
+    def _has_coroutine(self) -> bool:
+        return not (self._is_awaiting_thread or self._has_result)
 
     def end_thread_wait(self) -> None:
         self._is_process_ending = True
         self._stop_waiting_for_thread()
+        self._end_overdue()
 
     def _stop_waiting_for_thread(self) -> None:
         self._thread_wait = self._thread_wait or asyncio.Event()
@@ -367,10 +420,8 @@ class GuardedExecution(Execution):
         try:
             return await (self._with_permits(*further) if further else self._prepare_and_run())
         finally:
-            if self._call is not None and self.thread_runs:  # A thread can't be stopped, so it keeps its permit.
-                self._call.job.on_end.append(partial(permits.release, acquired_at))
-            else:
-                permits.release(acquired_at)
+            threads = self._leftovers() if self.thread is None else [self.thread]  # They can't be stopped.
+            when_all_ended(threads, partial(permits.release, acquired_at))
 
     async def _prepare_and_run(self) -> Any:
         step, facilities = self._step, self._facilities
@@ -402,7 +453,8 @@ class GuardedExecution(Execution):
                 facilities.hard_limit.begin(step)
             return await self._within_timeout(proceed)
         except TimeoutError as error:
-            await self._prepare_retry(error)
+            await self._wait_for_threads(error)
+            self._expect_late_success()
             raise
         except (SystemExit, KeyboardInterrupt) as error:
             raise _wrap_exit(error) from error
@@ -410,35 +462,37 @@ class GuardedExecution(Execution):
             facilities.stalls.forget(self)
             self._release_thread()
 
-    async def _prepare_retry(self, error: TimeoutError) -> None:
-        """If a retry will follow, wait for the thread that has timed out, and report a task that still finishes."""
-        step, facilities, call = self._step, self._facilities, self._call
-        if call is None or (call.job.has_ended and not call.job.abandoned) or self._thread_wait is not None:
-            return
-        if not (seconds := thread_wait_seconds(step, error, facilities.now_ms(), facilities.hard_limit_seconds)):
-            return
-        if not call.job.has_ended:
-            await self._wait_for_thread(call, seconds)
-        if step.invocation.is_job and self.has_timed_out and not step.is_settled:
-            call.when_ended(partial(_report_if_finished, call, step.invocation, self._reason))
-
-    async def _wait_for_thread(self, call: ThreadCall, seconds: float) -> None:
-        """Keep the retry from running beside the thread that has timed out."""
+    async def _wait_for_threads(self, error: TimeoutError) -> None:
+        """Keep a retry from running beside the threads that have timed out. Only the first call waits."""
         step, facilities = self._step, self._facilities
-        what = f"step {step.name} of {step.invocation.path} ({step.invocation.id})"
-        has_waited_in_vain = step.failures and facilities.abandoned.count(step.invocation.id, step.completion_id) > 1
-        if not has_waited_in_vain:
-            logger.warning("%s has timed out, and its retry waits up to %.3g s for its thread to end", what, seconds)
-            self._thread_wait = asyncio.Event()
-            call.job.on_end.append(self._thread_wait.set)
-            timer = facilities.loop.call_later(seconds, self._thread_wait.set)
+        invocation_id, threads = step.invocation.id, self._leftovers()
+        if not threads or self._thread_wait is not None:
+            return
+        if not (seconds := self._thread_wait_seconds(error)):
+            return
+        what = f"step {step.name} of {step.invocation.path} ({invocation_id})"
+        self._thread_wait = ended = asyncio.Event()
+        if not (self._is_overdue or facilities.abandoned.has_outlasted(invocation_id, step.completion_id)):
+            logger.warning("%s has timed out, and waits up to %.3g s for its thread to end", what, seconds)
+            withdraw, timer = when_all_ended(threads, ended.set), facilities.loop.call_later(seconds, ended.set)
             try:
-                await self._thread_wait.wait()
+                await ended.wait()
             finally:
+                withdraw()
                 timer.cancel()
-        if not (call.job.has_ended or step.is_settled or self._is_process_ending):
+        if self._leftovers() and not (step.is_settled or self._is_process_ending):
+            facilities.abandoned.note_outlasted(invocation_id, (step.completion_id,))
             advice = "set timeouts on its blocking calls" + ("" if facilities.hard_limit else f"; {HARD_LIMIT_ADVICE}")
             logger.warning("%s is retried although its thread still runs: %s", what, advice)
+
+    def _thread_wait_seconds(self, error: TimeoutError) -> float:
+        return thread_wait_seconds(self._step, error, self._facilities.now_ms(), self._facilities.hard_limit_seconds)
+
+    def _expect_late_success(self) -> None:
+        """Let a thread that has outlasted the wait end the step, if it succeeds before the retry does."""
+        step, call = self._step, self._call
+        if call is not None and self._thread_wait is not None and self.thread_runs and not step.is_settled:
+            call.when_ended(partial(_take_late_success, call, step, step.holder, self._reason))
 
     async def _reserve_thread(self) -> Job:
         if self._reserved is None:
@@ -486,8 +540,31 @@ class GuardedExecution(Execution):
             due = max(due, now + RETURNED_GRACE_SECONDS)
         if due > now:
             self._start_timer(due)
-        else:
+        elif not self._awaits_functions():
             self._timeout.reschedule(now)
+
+    def _awaits_functions(self) -> bool:
+        """Put the timeout off while the step's `FunctionCalls` run, as long as a ``def`` step would wait for them."""
+        step, facilities, calls = self._step, self._facilities, self._context.get(FUNCTION_CALLS)
+        if calls is None or not calls.running:
+            return False
+        if facilities.abandoned.has_outlasted(step.invocation.id, step.completion_id):
+            return False
+        try:
+            seconds = self._thread_wait_seconds(TimeoutError(f"step {step.name!r} {self._reason}"))
+        except UsageError:  # It is raised again once the step has timed out.
+            return False
+        if seconds:
+            self._is_overdue = True
+            for job in calls.running:
+                facilities.abandoned.add_awaited(step.invocation, step.completion_id, step.name, job)
+            self._timer = facilities.loop.call_later(seconds, self._end_overdue, context=Context())
+            calls.stop(self._end_overdue)
+        return seconds > 0
+
+    def _end_overdue(self) -> None:
+        if self._is_overdue and self._timer is not None and not (self._timeout.expired() or self._has_result):
+            self._timeout.reschedule(self._facilities.loop.time())
 
     def _next_timeout(self, started_at: float) -> tuple[float, str]:
         """Return when the first of the step's timeouts expires, and the words for that."""
@@ -514,12 +591,20 @@ class GuardedExecution(Execution):
         if step.is_settled and not self.has_begun:
             raise NotBegun
         if step.around is not None:  # An interceptor may call the function again.
+            self._has_result = False
             STEP_DRAWS.set(step.new_draws())
         if self._facilities.hard_limit is not None and self._called_at is None:  # The timeout starts afresh.
             self._facilities.hard_limit.begin(step)
         if step.kind.is_async:
             self._note_call()
-            return await self._call_async(kwargs)
+            value = await self._call_async(kwargs)
+        else:
+            value = await self._call_in_thread(kwargs)
+        self._has_result = True
+        return value
+
+    async def _call_in_thread(self, kwargs: Mapping[str, Any]) -> Any:
+        step = self._step
         job = await self._reserve_thread()  # It has one, unless an interceptor calls it again.
         returned = asyncio.Event()
         self._reserved = None
@@ -532,18 +617,42 @@ class GuardedExecution(Execution):
         try:
             await returned.wait()
         except asyncio.CancelledError:
-            self._abandon_thread()
-            raise
+            if not await self._succeeds_late(call):
+                raise
         finally:
             self._is_awaiting_thread = False
         if (error := call.take_error()) is not None:
             raise error
-        return await call.value if call.has_awaitable else call.value
+        if not call.has_awaitable:
+            return call.value
+        if self._interruption is not _NOT_REQUESTED:
+            call.close_coroutine()
+            raise NotBegun
+        return await call.value
+
+    async def _succeeds_late(self, call: ThreadCall) -> bool:
+        """After the wait for a thread was cancelled: return whether that was the timeout, and the thread succeeds."""
+        has_succeeded = False
+        try:
+            if self._timeout.expired() and self._step.phase is not CANCELLED:
+                call.withdraw()
+                call.is_overdue = True
+                self._facilities.abandoned.add(self._step, call.job)
+                await self._wait_for_threads(TimeoutError(f"step {self._step.name!r} {self._reason}"))
+                has_succeeded = call.has_succeeded and not call.has_awaitable
+        finally:
+            if not has_succeeded:
+                self._abandon_thread()
+        return has_succeeded
 
 
-def _report_if_finished(call: ThreadCall, invocation: Invocation, reason: str) -> None:
-    if call.has_returned and not (call.is_cut_short or call.has_awaitable):
-        report_late_finish(invocation, reason)
+def _take_late_success(call: ThreadCall, step: Step, holder: StepHolder | None, reason: str) -> None:
+    """Interceptors have seen the timeout, and may have rolled the work back."""
+    if not call.has_succeeded or call.has_awaitable:
+        return
+    is_taken = step.around is None and holder is not None and holder.take_late_success(step, call.value)
+    if not is_taken and step.invocation.is_job and not step.is_closed:
+        report_late_finish(step.invocation, reason)
 
 
 async def _raise(error: Exception) -> Any:

@@ -5,17 +5,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextvars import Context
-from math import inf
 from typing import Protocol
 
+from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.capacity.pool import Pool
-from holdfast._handler.capacity.threads import WorkerThreads
+from holdfast._handler.capacity.threads import Job, WorkerThreads
 from holdfast._handler.steps.model.references import STEP_DRAWS
 from holdfast._handler.steps.model.resources import OpenResources
-from holdfast._handler.steps.model.step import DEFAULT_POLICY, Cancellable, Step, StepDone, StepHolder
+from holdfast._handler.steps.model.step import DEFAULT_POLICY, RUNNING, Cancellable, Step, StepDone, StepHolder
+from holdfast._handler.steps.model.wait_table import STOP_SECONDS
 from holdfast._handler.steps.process.abandoned_threads import AbandonedThreads
-from holdfast._handler.steps.process.awaited_threads import STEP_POOL
-from holdfast._handler.steps.process.cancelled_tasks import CancelledTasks
+from holdfast._handler.steps.process.awaited_threads import STEP_POOL, follow_executor_calls
 from holdfast._handler.steps.process.detached import DetachedSteps
 from holdfast._handler.steps.process.execution import STEP_ATTEMPT, Execution, GuardedExecution
 from holdfast._handler.steps.process.hard_limit import HardLimit
@@ -43,8 +43,8 @@ class StepExecutor:
 
     renews_grants = True
     """Whether a step that has waited here with its permit asks its rate again."""
-    cleanup_seconds_max = inf
-    """A further limit on the wait of a cancelled invocation for its steps."""
+    stop_seconds = STOP_SECONDS
+    """How long a run waits for the steps that it has asked to stop."""
 
     def __init__(
         self,
@@ -74,12 +74,12 @@ class StepExecutor:
         self.resources = resources or OpenResources(loop)
         self.watch: StepWatch | None = None
         self.abandoned = AbandonedThreads()
-        self.cancelled_tasks = CancelledTasks()
         self.hard_limit: HardLimit | None = None
         self.detached = DetachedSteps(self)
         self.isolation.is_outcome_at_risk = self.detached.risk_unknown_outcome
         self.on_wait: Callable[[Step, Pool], None] = lambda step, pool: None
         self.on_late: Callable[[Step], None] = lambda step: None
+        follow_executor_calls(loop)
 
     @property
     def waiting(self) -> int:
@@ -107,7 +107,7 @@ class StepExecutor:
             self.isolation.accompany()
         context = step.context.copy()  # A retry must not see the variables that a failed execution has set.
         context.run(STEP_DRAWS.set, step.new_draws())
-        context.run(STEP_POOL.set, (self.threads, self.abandoned, step.kind.name))
+        context.run(STEP_POOL.set, (self, step.kind.name))
         if step.failures or STEP_ATTEMPT in context:  # Most executions are first ones, which have the default.
             context.run(STEP_ATTEMPT.set, step.failures + 1)
         if self.watch is not None:
@@ -120,9 +120,18 @@ class StepExecutor:
         step.queue(holder, execution)
         execution.start()
 
-    def has_leftovers(self, invocation_id: str) -> bool:
-        """Return whether cancelled or timed-out steps of the invocation still run."""
-        return invocation_id in self.cancelled_tasks.by_invocation or bool(self.abandoned.all_of(invocation_id))
+    def abandon_awaited(self, invocation: Invocation, step: int, step_name: str, job: Job) -> None:
+        """Count a thread that a step no longer awaits. A task that has outlived its step's run has no claim on it."""
+        if invocation.id in self.abandoned or self.detached.has_steps(invocation.id, invocation.created_ms):
+            self.abandoned.add_awaited(invocation, step, step_name, job)
+
+    async def wait_for_leftovers(self, invocation_id: str, until: float, steps: frozenset[int]) -> None:
+        """Wait for what cancelled or lost executions of these steps have left running, at most until this loop time."""
+        try:
+            async with asyncio.timeout_at(until):
+                await self.abandoned.wait(invocation_id, steps, also_outlasted=False)
+        except TimeoutError:
+            self.abandoned.note_outlasted(invocation_id, steps)
 
     def drain(self) -> None:
         if not self.is_draining:
@@ -141,5 +150,9 @@ class StepExecutor:
         return self.loop.call_later(delay_ms / 1000, callback)
 
     def cancel(self, step: Step) -> None:
-        self.cancelled_tasks.add(step)
+        is_running, is_left_behind = step.phase is RUNNING, step.is_left_behind
+        if is_running and step.task is not None:
+            self.abandoned.add_task(step, step.task)
         step.cancel()
+        if is_running and is_left_behind:
+            self.abandoned.note_outlasted(step.invocation.id, (step.completion_id,))

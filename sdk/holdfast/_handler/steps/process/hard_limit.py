@@ -81,7 +81,10 @@ class HardLimit:
         self._update_announcement(now, tolerance_seconds=0)
 
     def is_hung(self, step: Step) -> bool:
-        return step.thread in self.hung
+        """Return whether the step's thread is hung, or one for which it waits after its timeout or interruption."""
+        if step.thread is not None or not (step.has_timed_out or step.is_settled):
+            return step.thread in self.hung
+        return any(thread.step == (step.invocation.id, step.completion_id) for thread in self.hung.values())
 
     def _is_wanted(self, step: Step) -> bool:
         return step.phase is RUNNING and step.thread not in self._unwanted

@@ -26,7 +26,7 @@ RESOURCES_SECONDS_MAX = 5.0
 
 async def close_without_threads(steps: StepExecutor) -> None:
     """Close the resources of a process whose steps have all ended or are cancelled, and wait for no thread of those."""
-    for _ in range(CANCELLATION_PASSES if steps.cancelled_tasks.by_invocation else 0):
+    for _ in range(CANCELLATION_PASSES if steps.abandoned.invocations else 0):
         await asyncio.sleep(0)
     left = _left_calls(steps)
     for call in left:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextvars import ContextVar
 
 from holdfast._handler.steps.model.step import Step
 from holdfast._handler.steps.process.abandoned_threads import THREAD_WAIT_SECONDS_MAX
@@ -14,6 +15,8 @@ THREAD_WAIT_TIMEOUTS = 10
 """A thread that outlasts this many further timeouts of its step is taken to hang, rather than to be slow."""
 THREAD_WAIT_SECONDS_MIN = 5.0
 """Covers a lost packet or a stalled machine, however short the timeout is."""
+IS_REPEATED_AFTER_TIMEOUT: ContextVar[bool] = ContextVar("holdfast_is_repeated_after_timeout", default=False)
+"""Whether the handler that issues a step will repeat its work after a timeout, as Django's tasks do."""
 
 
 def restore_failures(steps: list[Step], recorded: Sequence[ep.StepReport]) -> None:
@@ -56,11 +59,15 @@ def full_thread_wait_seconds(timeout_seconds: float, hard_limit_seconds: float) 
 
 
 def thread_wait_seconds(step: Step, error: TimeoutError, now_ms: int, hard_limit_seconds: float) -> float:
-    """Return how long an execution that has timed out waits for its thread: 0 if no retry will follow.
+    """Return how long an execution that has timed out waits for its threads: 0 if the handler is to be told at once.
 
     Its failure is not counted yet. Raises UsageError."""
     policy, retry, elapsed_ms = step.policy, step.retry, step.total_elapsed_ms(now_ms)
-    if policy.at_most_once or step.is_settled or isinstance(error, TerminalError) or is_final(step, error):
+    if step.is_stopping:  # Whatever has asked it to stop waits for it anyway.
+        return THREAD_WAIT_SECONDS_MAX
+    if policy.at_most_once or step.is_settled or isinstance(error, TerminalError):
+        return 0
+    if not step.context.get(IS_REPEATED_AFTER_TIMEOUT) and is_final(step, error):
         return 0
     if retry is not None and retry.exhausted(step.failures + 1, elapsed_ms):
         return 0

@@ -17,7 +17,7 @@ from holdfast._handler.steps.model.resources import (
     has_unshared,
 )
 from holdfast._handler.steps.model.step import IN_DOUBT, TOLD_TO_STOP, Step
-from holdfast._handler.steps.process.awaited_threads import is_call_abandoned
+from holdfast._handler.steps.process.awaited_threads import is_call_abandoned, is_call_cancelled
 from holdfast._handler.steps.process.collector import COLLECTOR
 from holdfast._handler.steps.results.error_frames import clear_ended_frames
 from holdfast._sdk_logger import SdkLogger
@@ -38,8 +38,8 @@ _cleanups: dict[Job, set[Callable[[], None]]] = {}
 
 
 def step_cancelled() -> bool:
-    """For long-running plain ``def`` steps: whether the result is no longer needed, because the step timed out, or its
-    invocation was cancelled outside a commit, or continues in another process::
+    """For long-running plain ``def`` steps: whether the step is asked to stop, because it has timed out, or its
+    invocation was cancelled outside a commit, has ended, or continues in another process::
 
         def export(rows: list[Row]) -> None:
             for row in rows:
@@ -47,28 +47,33 @@ def step_cancelled() -> bool:
                     return
                 ...
 
+    Once this has said yes, what the step returns is no result. A step that never asks keeps its success.
     An ``async def`` step is cancelled like any asyncio task, unless a saga waits for it.
     """
-    is_cancelled = is_result_unneeded()
-    if is_cancelled and (call := getattr(_thread_state, "call", None)) is not None:
+    call: ThreadCall | None = getattr(_thread_state, "call", None)
+    if call is None:
+        return is_call_cancelled()
+    if is_cancelled := call.is_overdue or _thread_state.step.is_settled or is_result_unneeded():
         call.is_cut_short = True
     return is_cancelled
 
 
 def is_result_unneeded() -> bool:
-    """`step_cancelled` for the SDK's own use. The step's function does not learn the answer, so it will work on."""
+    """Return whether nothing waits for this thread's step. Its function does not learn that, so it will work on."""
     step: Step | None = getattr(_thread_state, "step", None)
     if step is None:
         return is_call_abandoned()
-    if step.stopping is IN_DOUBT or step.is_settled:
+    if step.stopping is IN_DOUBT or step.is_closed:
         step.tell_to_stop()
-    return is_thread_abandoned() or step.stopping is TOLD_TO_STOP
+    return _thread_state.call.job.abandoned or step.stopping is TOLD_TO_STOP
 
 
 def is_thread_abandoned() -> bool:
-    """Return whether this thread runs an execution whose outcome will be dropped, as after its timeout."""
+    """Return whether this thread runs an execution whose outcome is not awaited, or is no result."""
     call: ThreadCall | None = getattr(_thread_state, "call", None)
-    return call is not None and call.job.abandoned
+    if call is not None and call.job.abandoned:
+        call.is_cut_short = True  # The caller is about to leave work undone.
+    return call is not None and call.is_cut_short
 
 
 def clean_up_after_step(cleanup: Callable[[], None]) -> None:
@@ -88,7 +93,10 @@ def _run_cleanups(job: Job) -> None:
 class ThreadCall:
     """One call of a plain ``def``. The thread and the event loop race to begin it or to withdraw it."""
 
-    __slots__ = ("_is_opening", "_ticket", "error", "has_returned", "is_cut_short", "is_withdrawn", "job", "value")
+    __slots__ = (
+        "_is_opening", "_ticket", "error", "has_returned", "has_succeeded", "is_cut_short", "is_overdue",
+        "is_withdrawn", "job", "value",
+    )  # fmt: skip
 
     def __init__(self, job: Job) -> None:
         self.job = job
@@ -96,7 +104,9 @@ class ThreadCall:
         self._is_opening = False  # The thread has got as far as the resources, but not to the function.
         self.is_withdrawn = False
         self.has_returned = False
-        self.is_cut_short = False  # The function has raised, or `step_cancelled` has told it to stop.
+        self.has_succeeded = False  # The function has returned a value without having been told to stop.
+        self.is_overdue = False  # It has timed out, but its success would still count.
+        self.is_cut_short = False  # `step_cancelled` has told the function to stop.
         self.value: Any = None
         self.error: BaseException | None = None
 
@@ -170,7 +180,8 @@ class ThreadCall:
                 self.value = context.run(step.function, *step.args, **kwargs)
         except BaseException as problem:  # noqa: BLE001 - it becomes the step's outcome
             self.error = explain_bad_arguments(step, kwargs, problem)
-            self.is_cut_short = True
+        else:
+            self.has_succeeded = not self.is_cut_short
         finally:
             _thread_state.step = _thread_state.call = None
             if _cleanups and getpid() == process:

@@ -34,11 +34,13 @@ class StepWaits:
         threads: Mapping[int, str],
         before_undos: Container[int],
         *,
+        stop: StepWait.Kind.ValueType,
         is_cancel_postponed: bool,
         now_ms: int,
     ) -> list[StepWait]:
         """``before_undos`` has the completion ids of the steps that a saga waits for. ``threads`` has the names of
-        the steps whose threads have outlived their timeouts. ``held`` is `Retries.held`."""
+        the steps whose threads have outlived their timeouts. ``held`` is `Retries.held`. ``stop`` is what waits
+        for the steps that were asked to stop."""
         found = {(number, StepWait.UNDOS): (name, "") for number, name in threads.items() if number in before_undos}
         for step in steps:
             if step in held:
@@ -47,6 +49,8 @@ class StepWaits:
                 kind = StepWait.CANCELLATION
             elif step.phase is RUNNING and step.completion_id in before_undos:
                 kind = StepWait.UNDOS
+            elif step.phase is RUNNING and step.is_stopping:
+                kind = stop
             else:
                 continue
             found[step.completion_id, kind] = step.name, held.get(step, "")

@@ -1,0 +1,104 @@
+"""Tells whether code is cleanup: a ``finally`` block, or the exit of a context manager.
+
+No exception is in flight while such code runs after a success, so only the frames show it. They are judged by their
+bytecode. The source would not do: replay depends on the answer, and the file may be missing or have changed.
+"""
+
+from __future__ import annotations
+
+import dis
+import gc
+import sys
+from collections.abc import Iterator, Sequence
+from functools import lru_cache
+from itertools import pairwise
+from types import AsyncGeneratorType, CodeType, FrameType
+from typing import Any
+
+from holdfast._handler.diagnostics.location import OWNERS
+
+_EXITS = ("__exit__", "__aexit__")
+_MATCHES = ("CHECK_EXC_MATCH", "CHECK_EG_MATCH")
+
+
+def is_in_finally(frame: FrameType) -> bool:
+    return frame.f_lineno in finally_lines(frame.f_code)
+
+
+def is_in_exit(frames: Sequence[FrameType]) -> bool:
+    """Return whether these frames, outermost first, are leaving a context manager that cleans up.
+
+    A task group's exit waits for ordinary work, and agent frameworks call tools in theirs."""
+    is_leaving = False
+    for frame, inner in zip(frames, [*frames[1:], None], strict=True):
+        is_exit = frame.f_code.co_name in _EXITS
+        if _package_of(frame) == "contextlib":  # It only passes the exit on, to a generator or another manager.
+            is_leaving = is_leaving or is_exit
+            continue
+        is_wrapper = not is_exit and inner is not None and _is_exit_of_framework(inner)
+        if (is_exit or is_leaving) and not (is_wrapper or _is_of_framework(frame)):
+            return True
+        is_leaving = False
+    return False
+
+
+def _is_exit_of_framework(frame: FrameType) -> bool:
+    return frame.f_code.co_name == "leave_group" or (frame.f_code.co_name in _EXITS and _is_of_framework(frame))
+
+
+def _is_of_framework(frame: FrameType) -> bool:
+    package = _package_of(frame)
+    return package == "anyio" or (package != "holdfast" and OWNERS[frame.f_code.co_filename] is None)
+
+
+def _package_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
+
+
+def running_frames(outermost: CodeType) -> list[FrameType]:
+    """Return the frames of the current stack that a call of this code has led to, outermost first."""
+    frames: list[FrameType] = []
+    frame: FrameType | None = sys._getframe(1)  # pyright: ignore[reportPrivateUsage]
+    while frame is not None and frame.f_code is not outermost:
+        frames.append(frame)
+        frame = frame.f_back
+    return frames[::-1]
+
+
+def waiting_frames(awaitable: Any) -> Iterator[FrameType]:
+    """Yield the frames of a suspended coroutine, and of all that it awaits."""
+    while awaitable is not None:
+        if type(awaitable).__name__ in ("async_generator_asend", "async_generator_athrow"):  # These have no attributes.
+            awaitable = next((each for each in gc.get_referents(awaitable) if type(each) is AsyncGeneratorType), None)
+        if (frame := _first_of(awaitable, "cr_frame", "ag_frame", "gi_frame")) is not None:
+            yield frame
+        awaitable = _first_of(awaitable, "cr_await", "ag_await", "gi_yieldfrom")
+
+
+def _first_of(value: object, *attributes: str) -> Any:
+    return next((getattr(value, name) for name in attributes if hasattr(value, name)), None)
+
+
+@lru_cache(maxsize=1_024)
+def finally_lines(code: CodeType) -> frozenset[int]:
+    """Return the lines of the code's ``finally`` blocks.
+
+    Python compiles each block at least twice, and one copy is an exception handler that matches no class. A handler
+    begins with PUSH_EXC_INFO, and its instructions are those from which an error leads to where that one's does."""
+    bytecode: Any = dis.Bytecode(code)
+    instructions = [each for each in bytecode if each.opname not in ("NOP", "EXTENDED_ARG")]
+    targets = {at: entry.target for entry in bytecode.exception_entries for at in range(entry.start, entry.end, 2)}
+    entries = {
+        first.offset: targets[first.offset]
+        for first, second in pairwise(instructions)
+        if first.opname == "PUSH_EXC_INFO" and second.opname not in ("POP_TOP", "WITH_EXCEPT_START")
+    }
+    handlers = {*entries.values()} - {targets.get(each.offset) for each in instructions if each.opname in _MATCHES}
+    lines = set[int]()
+    for instruction in instructions:
+        target = targets.get(instruction.offset)
+        while target is not None and target not in handlers:
+            target = targets.get(entries.get(target, target))  # The body of a `try` is no part of its handler.
+        if target is not None and instruction.opname not in ("PUSH_EXC_INFO", "RERAISE"):
+            lines.add(instruction.positions.lineno)
+    return frozenset(lines)

@@ -1,0 +1,90 @@
+"""Asks the running steps of one attempt to stop, and limits the wait for them.
+
+A coroutine gets CancelledError, unless a saga must know its outcome. A thread can only ask `step_cancelled`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from operator import attrgetter
+
+from holdfast._handler.steps.attempt.owner import StepOwner, StepSet
+from holdfast._handler.steps.attempt.time_limit import TimeLimit
+from holdfast._handler.steps.model.step import RUNNING, Step
+from holdfast._handler.steps.process.executor import StepExecutor
+from holdfast._sdk_logger import SdkLogger
+
+logger = SdkLogger()
+
+
+class StopRequests:
+    """Created when the attempt first stops a step."""
+
+    __slots__ = ("_executor", "_limit", "_owner", "_steps")
+
+    def __init__(self, steps: StepSet, owner: StepOwner, executor: StepExecutor) -> None:
+        self._steps = steps
+        self._owner = owner
+        self._executor = executor
+        self._limit: TimeLimit | None = None  # of a cancellation's wait
+
+    def interrupt(self, cancelled_from: int, futures: Sequence[object], issued: list[Step]) -> None:
+        """Interrupt the coroutines that a cancellation has reached, and let the ``issued`` steps wait for them.
+
+        Steps from ``cancelled_from`` on are the handler's cleanup. An adapter has cancelled the ``futures``."""
+        works_for_saga = self._owner.works_for_saga
+        given_up = set(map(id, () if works_for_saga else futures))
+        unwanted = [
+            step
+            for step in self._running()
+            if (step.completion_id < cancelled_from or id(step.future) in given_up)
+            and step.is_settled
+            and step.is_interruptible
+            and not (works_for_saga and step.is_stopping)
+        ]
+        for step in unwanted:
+            step.interrupt()
+        coroutines = (step for step in unwanted if not (step.thread_runs or step.is_left_behind))
+        if numbers := frozenset(step.completion_id for step in coroutines):
+            for step in issued:
+                step.follow(numbers)
+
+    def limit_wait(self, follower: Step, on_passed: Callable[[], None]) -> None:
+        """Let the step in which a cancellation waits begin in time, even if the others have not ended."""
+
+        def stop_waiting() -> None:
+            self._leave(step for step in self._running() if step.completion_id in follower.after)
+            on_passed()
+
+        if self._limit is None:
+            self._limit = TimeLimit(self._executor.loop, self._executor.stop_seconds, stop_waiting)
+
+    def ask_all(self, *, spares_sagas: bool) -> None:
+        """Stop the steps of a handler that has ended. Its sagas need no outcome, unless a replay continues them."""
+        for step in self._running():
+            if not (spares_sagas and step.is_commit):
+                step.ask_to_stop()
+            if not (spares_sagas and (self._owner.works_for_saga or not step.is_interruptible)):
+                step.interrupt()
+
+    def leave_all(self) -> None:
+        self._leave(self._running())
+
+    def _leave(self, steps: Iterable[Step]) -> None:
+        for step in steps:
+            step.outlast_wait()
+            logger.warning(
+                "step %s of %s (%s) was asked to stop and still runs, but its run goes on without it: let it poll "
+                "step_cancelled(), or set timeouts on its blocking calls",
+                step.name,
+                step.invocation.path,
+                step.invocation.id,
+            )
+
+    def _running(self) -> list[Step]:
+        running = [step for step in self._steps.executing if step.phase is RUNNING]
+        return sorted(running, key=attrgetter("completion_id"))
+
+    def close(self) -> None:
+        if self._limit is not None:
+            self._limit.cancel()

@@ -8,9 +8,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from functools import partial
 from itertools import product
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from holdfast import TerminalError
 from tests.programs.crashes.ledger import Ledger
@@ -18,6 +19,8 @@ from tests.programs.crashes.programs import OUTAGE_SECONDS, PROGRAMS, RECEIPT, a
 from tests.programs.crashes.rig import CrashRig
 from tests.programs.pairs.rig import reproducible
 from tests.programs.pairs.virtual_loop import VirtualLoop
+
+T = TypeVar("T")
 
 LOSSES = ("node", "app", "both")
 SEQUELS = ("nothing", "deadline", "expires", "cancellation", "release")
@@ -93,21 +96,26 @@ def _judge_task(crash: Crash, outcome: Outcome) -> Iterator[str]:
 
 
 def play(crash: Crash) -> Outcome:
+    return run_on_rig(crash, partial(_play, crash), replays=crash.replays, spills=crash.spills)
+
+
+def run_on_rig(crash: object, script: Callable[[Ledger, CrashRig], Awaitable[T]], **options: bool) -> T:
+    """Run the script with a new ledger, and a new rig that has these options. An error names the crash."""
     with (
         asyncio.Runner(loop_factory=VirtualLoop) as runner,
         reproducible(1, runner.get_loop()),
         new_ledger() as ledger,
     ):
         try:
-            return runner.run(_play_unless_broken(crash, ledger))
+            return runner.run(_run_unless_broken(partial(script, ledger), options))
         except Exception as error:
             error.add_note(f"{crash}: {ledger.lines}")
             raise
 
 
-async def _play_unless_broken(crash: Crash, ledger: Ledger) -> Outcome:
-    rig = CrashRig(asyncio.get_running_loop(), replays=crash.replays, spills=crash.spills)
-    playing = asyncio.create_task(asyncio.wait_for(_play(crash, ledger, rig), END_SECONDS_MAX))
+async def _run_unless_broken(script: Callable[[CrashRig], Awaitable[T]], options: dict[str, bool]) -> T:
+    rig = CrashRig(asyncio.get_running_loop(), **options)
+    playing = asyncio.create_task(asyncio.wait_for(script(rig), END_SECONDS_MAX))
     try:
         await asyncio.wait([playing, rig.failure], return_when=asyncio.FIRST_COMPLETED)
         if rig.failure.done():

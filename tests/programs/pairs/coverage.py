@@ -9,12 +9,12 @@ from itertools import combinations
 
 from tests.programs.pairs import model_limits, model_state
 from tests.programs.pairs import scenario as s
-from tests.programs.pairs.history import History, Invocation, root_of
+from tests.programs.pairs.history import Execution, History, Invocation, root_of
 from tests.programs.pairs.model_calls import CANCELLED
 
 FEATURES = (
     "limits", "schedules", "streams", "checkpoints", "state expiry", "codecs", "scopes", "retries", "cancellation",
-    "redeployment", "absent app",
+    "redeployment", "absent app", "deadlines", "slow threads",
 )  # fmt: skip
 PAIRS = tuple(combinations(FEATURES, 2))
 
@@ -68,9 +68,18 @@ def _of_call(
             or attempt.version != attempts[0].version
             for attempt in attempts
         ),
+        "deadlines": invocation.is_overdue and attempts,
+        "slow threads": any(_was_asked_to_stop(call, invocation, each) for each in invocation.executions),
         "absent app": invocation.turned_away,
     }
     return (feature for feature, evidence in observed.items() if evidence)
+
+
+def _was_asked_to_stop(call: s.ScriptedCall, invocation: Invocation, execution: Execution) -> bool:
+    """Whether a thread ran at its timeout, at a cancellation or at a deadline."""
+    deadline = invocation.accepted + call.delay + (call.deadline_seconds or math.inf)
+    times = (execution.start + (execution.work.timeout or math.inf), invocation.cancelled or math.inf, deadline)
+    return execution.work.in_thread and any(map(execution.covers, times))
 
 
 def _ran_beside_its_namesake(history: History, call: s.ScriptedCall, invocation: Invocation) -> bool:

@@ -17,6 +17,8 @@ INGREDIENTS = (
     "backfill", "streams", "checkpoints", "signals", "state", "scopes", "retries", "cancel", "deploy", "app_away",
     "node_down", "concurrency", "delays", "pause",
 )  # fmt: skip
+SLOW_INGREDIENTS = ("slow_threads", "deadlines", "fatal_steps")
+"""These have a random source of their own, so that they change nothing else in a scenario."""
 SECONDS = 60
 """The timeline's length."""
 CALLS = 16
@@ -36,6 +38,8 @@ class _Drawing:
         self._uses = {name for name in INGREDIENTS if rng.random() < share}
         self._rare = Random(f"{seed} at most once")  # Its own source, so that it changes nothing else in a scenario.
         self._sharing = Random(f"{seed} shared")
+        self._slow = Random(f"{seed} slow")
+        self._uses |= {name for name in SLOW_INGREDIENTS if self._slow.random() < share}
         self._timeline: list[s.Planned] = []
         self._calls = 0
 
@@ -63,6 +67,9 @@ class _Drawing:
     def _sometimes(self, ingredient: str, chance: float) -> bool:
         return ingredient in self._uses and self._rng.random() < chance
 
+    def _slowly(self, ingredient: str, chance: float) -> bool:
+        return ingredient in self._uses and self._slow.random() < chance
+
     def _count(self, ingredient: str, most: int) -> int:
         return self._rng.randint(1, most) if ingredient in self._uses else 0
 
@@ -86,6 +93,8 @@ class _Drawing:
             call = replace(call, scope=rng.choice(SCOPES))
         if self._sometimes("delays", 0.15):
             call = replace(call, delay=rng.randint(1, 6))
+        if self._slowly("deadlines", 0.25):
+            call = replace(call, deadline=self._slow.randint(1, self._slow.choice((5, 20))))
         if self._sometimes("signals", 0.3):
             call = self._with_signals(second, call)
         else:
@@ -167,6 +176,10 @@ class _Drawing:
             # Concurrent steps share the count of failures in a row, so neither has a policy that ends.
             last = replace(last, attempts_max=None) if isinstance(last, s.Work) else last
             return [replace(self._work(), attempts_max=None, beside_next=True), last]
+        if isinstance(last, s.Work) and self._slowly("fatal_steps", 0.1):
+            fatal = s.Work(1, in_thread=self._slow.random() < 0.5, is_fatal=True)
+            first, second = self._slow.sample([fatal, replace(last, attempts_max=None)], 2)
+            return [replace(first, beside_next=True), second]
         return [last]
 
     def _work(self) -> s.Work:
@@ -183,7 +196,15 @@ class _Drawing:
             work = replace(work, items=rng.randint(1, 2))
         if not work.failures and self._rare.random() < 0.2:
             work = replace(work, at_most_once=True)
-        return work
+        return self._slowed(work) if self._slowly("slow_threads", 0.3) else work
+
+    def _slowed(self, work: s.Work) -> s.Work:
+        """Return a thread that is likely to outlast a timeout, a cancellation or a deadline."""
+        rng = self._slow
+        work = replace(work, seconds=rng.randint(3, 6), in_thread=True, items=0)
+        if not (work.failures or work.at_most_once) and rng.random() < 0.4:
+            return replace(work, late=rng.choice(("retried", "last")))
+        return replace(work, polls=rng.random() < 0.5)
 
     # ------------------------------------------------------------ schedules and operators
 
@@ -192,6 +213,8 @@ class _Drawing:
         rng = self._rng
         drawn = self._call(rng.choice((s.JOBS, s.ACCOUNTS, s.BATCHES)))
         handler = {"tenant": "declares", "both": "declares"}.get(drawn.handler, drawn.handler)
+        if drawn.service != s.BATCHES and self._slowly("deadlines", 0.3):
+            handler = "hurried"
         call = s.ScriptedCall(
             name, drawn.service, handler, drawn.operations, drawn.key, secret=s.secret("schedule", name)
         )

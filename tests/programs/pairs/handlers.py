@@ -25,6 +25,7 @@ from holdfast import (
     emit,
     last_progress,
     record_progress,
+    step_cancelled,
 )
 from tests.programs.pairs import scenario as s
 from tests.programs.pairs.history import Attempt, Execution, History, Visit
@@ -53,6 +54,7 @@ def headers_of(name: str, call: s.ScriptedCall) -> dict[str, str]:
         "x-holdfast-fair": call.tenant,
         "x-holdfast-priority": call.priority,
         "x-holdfast-expires": f"{call.expires}s" if call.expires else "",
+        "x-holdfast-deadline": f"{call.deadline}s" if call.deadline else "",
         "x-holdfast-limit": call.extra_limit,
     }
     return {header: value for header, value in headers.items() if value}
@@ -106,6 +108,7 @@ class App:
         api = Limit(s.FIXED_AT_ONCE[s.API], s.API, rate=f"{s.API_STARTS}/{s.API_PERIOD_SECONDS}s")
         kinds: dict[str, dict[str, Any]] = {
             "free": {},
+            "hurried": {"deadline": s.DEADLINE_SECONDS},
             "declares": {"limit": bank},
             "by_name": {"limit": s.BANK, "lazy_state": True},
             "expiring": {"limit": bank, "expires": s.EXPIRES_SECONDS},
@@ -206,11 +209,12 @@ class App:
             return error.code
 
     async def _step(self, ctx: Any, name: str, index: int, work: s.Work) -> Any:
+        attempts_max = 1 if work.late == "last" else work.attempts_max
         step = ctx.step(
             name="work",
             limit=work.limit if work.limit_by_name else self._limits.get(work.limit),
             timeout=work.timeout,
-            retry=RetryPolicy(BACKOFF_SECONDS, 1, max_attempts=work.attempts_max) if work.attempts_max else None,
+            retry=RetryPolicy(BACKOFF_SECONDS, 1, max_attempts=attempts_max) if attempts_max else None,
             at_most_once=work.at_most_once,
         )
         try:
@@ -219,7 +223,9 @@ class App:
             raise
         except OutcomeUnknown:
             return UNKNOWN
-        except TerminalError:
+        except TerminalError as error:
+            if error.code == s.FATAL:
+                raise
             return EXHAUSTED
 
     # ------------------------------------------------------------ steps
@@ -231,30 +237,44 @@ class App:
             for item in range(work.items):
                 await emit([s.secret("item", name), index, execution.number, item])
             await asyncio.sleep(_duration(execution))
-        return [s.secret("step", name), execution.number]
+        return [s.secret("step", name), index, execution.number]
 
     def _work_in_thread(self, name: str, index: int, work: s.Work) -> list[Any]:
         try:
             with self._execution(name, index, work) as execution:
-                self._sleep_in_thread(_duration(execution))
+                self._block(execution)
         except InterruptedError:  # The rig ends threads in this way, even if only the node is killed.
             if work.at_most_once:
                 raise OutcomeUnknown from None
             raise
-        return [s.secret("step", name), execution.number]
+        return [s.secret("step", name), index, execution.number]
+
+    def _block(self, execution: Execution) -> None:
+        if not execution.work.polls:
+            self._sleep_in_thread(_duration(execution))
+            return
+        for _ in range(_duration(execution)):
+            if step_cancelled():
+                execution.outcome = "stopped"
+                return
+            self._sleep_in_thread(1)
 
     @contextmanager
     def _execution(self, name: str, index: int, work: s.Work) -> Iterator[Execution]:
         executions = self._history.invocations[name].executions
         number = 1 + sum(each.index == index for each in executions)
-        fails = work.attempts_max is not None or number <= work.failures
+        fails = work.is_fatal or work.attempts_max is not None or number <= work.failures
         execution = Execution(self._now(), index=index, number=number, work=work, fails=fails)
         executions.append(execution)
         try:
             yield execution
-            execution.outcome = "failed" if fails else "succeeded"
         finally:
             execution.end = self._now()
+        if execution.outcome == "stopped":
+            return
+        execution.outcome = "failed" if fails else "succeeded"
+        if work.is_fatal:
+            raise TerminalError("fatal", code=s.FATAL)
         if fails:
             raise ConnectionError(f"execution {number} fails")
 

@@ -65,7 +65,7 @@ class Execution(Span):
     number: int  # from 1 for each operation
     work: s.Work
     fails: bool
-    outcome: Literal["interrupted", "failed", "succeeded"] = "interrupted"
+    outcome: Literal["interrupted", "failed", "stopped", "succeeded"] = "interrupted"
     continued_from: int = 0  # the number of the execution whose progress it found
 
 
@@ -93,6 +93,16 @@ class Invocation:
     results: list[Any] | None = None
     failure: tuple[int, str] | None = None
     unconsumed: list[str] = field(default_factory=list)
+    recorded: set[tuple[int, int]] = field(default_factory=set)  # the operation and execution of each step's result
+
+    @property
+    def released(self) -> float:
+        """When it had ended, and so had all its threads."""
+        return max([self.ended, *(each.end for each in self.executions)])
+
+    @property
+    def is_overdue(self) -> bool:
+        return self.failure is not None and self.failure[1].startswith("deadline exceeded")
 
     @property
     def started(self) -> float:

@@ -52,22 +52,29 @@ def _outcome(history: History, name: str, call: s.ScriptedCall, invocation: Invo
         yield "call.ends", f"accepted at {invocation.accepted:g}, with {len(invocation.attempts)} attempts"
     elif invocation.failure is not None:
         has_reason = (
-            (invocation.failure == CANCELLED and _cancellations(history, name) > 0)
+            (invocation.failure == CANCELLED and cancellations(history, name) > 0)
             or (invocation.failure == KILLED and root.killed is not None)
-            or (invocation.failure[0] == EXPIRED and call.expires_seconds is not None)
+            or (
+                invocation.is_overdue
+                and invocation.ended > invocation.accepted + (call.deadline_seconds or math.inf) - INSTANT
+            )
+            or (invocation.failure[0] == EXPIRED and not invocation.is_overdue and call.expires_seconds is not None)
+            or (invocation.failure[0] == s.FATAL and any(each.work.is_fatal for each in invocation.executions))
         )
         if not has_reason:
             yield "call.succeeds", f"it failed with {invocation.failure}"
 
 
-def _cancellations(history: History, name: str) -> int:
-    """How many cancellations may reach a call: from its caller, as the failure of a callee, or from its schedule.
-    Shared work gets only those that name it."""
+def cancellations(history: History, name: str) -> int:
+    """How many cancellations may reach a call: from its caller, as the failure of a callee, from its schedule, or at a
+    deadline. Shared work gets only those that name it."""
     root = root_of(name)
     caller, _, index = name.rpartition("/")
     if caller and getattr(history.call(caller).operations[int(index)], "is_shared", False):
         return int(history.invocations[name].cancelled is not None)
     ordered = sum(root_of(other) == root and each.cancelled is not None for other, each in history.invocations.items())
+    first, deadline = history.invocations[root], history.call(root).deadline_seconds
+    ordered += deadline is not None and first.accepted + deadline < first.ended + INSTANT
     schedules = history.scenario.schedules
     return ordered + any(root.startswith(f"{each.call.name}@") and each.overlap == "cancel" for each in schedules)
 
@@ -75,7 +82,7 @@ def _cancellations(history: History, name: str) -> int:
 def _pause(history: History, name: str, call: s.ScriptedCall, invocation: Invocation) -> Findings:
     """A paused call starts no attempt, unless it is cancelled, or its running attempt is restarted after a crash."""
     for pause in history.pauses():
-        if invocation.started < pause.start - INSTANT and not _cancellations(history, name):
+        if invocation.started < pause.start - INSTANT and not cancellations(history, name):
             for attempt in invocation.attempts:
                 is_restarted = any(outage.touches(attempt.start, attempt.start) for outage in history.node_outages)
                 if pause.start + INSTANT < attempt.start < pause.end - INSTANT and not is_restarted:
@@ -89,7 +96,7 @@ def _expiry(history: History, name: str, call: s.ScriptedCall, invocation: Invoc
     deadline = invocation.accepted + call.delay + call.expires_seconds
     if invocation.attempts and invocation.reached_app > deadline + INSTANT:
         yield "expires.never_starts_late", f"it expired at {deadline:g} and started at {invocation.started:g}"
-    if invocation.failure is not None and invocation.failure[0] == EXPIRED:
+    if invocation.failure is not None and invocation.failure[0] == EXPIRED and not invocation.is_overdue:
         if invocation.ended < deadline - INSTANT:
             yield "expires.not_early", f"it was to expire at {deadline:g} and did at {invocation.ended:g}"
         if invocation.attempts and not history.is_disturbed(invocation.started, invocation.started):
@@ -107,9 +114,10 @@ def _cancellation(history: History, name: str, call: s.ScriptedCall, invocation:
         each.start < invocation.ended - INSTANT and not history.is_disturbed(each.start, each.start)
         for each in invocation.attempts
     )
-    if invocation.failure == CANCELLED and has_run and not invocation.undone and _cancellations(history, name) == 1:
+    is_cancelled = invocation.failure == CANCELLED or invocation.is_overdue
+    if is_cancelled and has_run and not invocation.undone and cancellations(history, name) == 1:
         yield "cancel.compensates", f"it ran from {invocation.started:g} and was cancelled without its compensation"
-    if invocation.undone and invocation.failure not in (CANCELLED, KILLED) and invocation.ended < math.inf:
+    if invocation.undone and not is_cancelled and invocation.failure != KILLED and invocation.ended < math.inf:
         yield "cancel.is_the_outcome", f"it compensated, and then ended with {invocation.results or invocation.failure}"
     if invocation.cancelled is None:
         return
@@ -118,7 +126,10 @@ def _cancellation(history: History, name: str, call: s.ScriptedCall, invocation:
             yield "cancel.ends_waiting_calls", f"cancelled at {invocation.cancelled:g}, ended at {invocation.ended:g}"
     elif invocation.cancelled + INSTANT < invocation.reached_app and invocation.executions:
         yield "cancel.starts_no_step", f"cancelled while its app was away, it ran a step at {invocation.executions[0]}"
-    late = [each for each in invocation.executions if each.end > invocation.cancelled + INSTANT]
+    late = [
+        each for each in invocation.executions
+        if (each.start if each.work.in_thread else each.end) > invocation.cancelled + INSTANT
+    ]  # fmt: skip
     if invocation.results is not None and any(each.outcome == "succeeded" for each in late):
         yield "cancel.interrupts", f"cancelled at {invocation.cancelled:g}, it still waited for its step at {late[-1]}"
 
@@ -136,9 +147,12 @@ def _results(history: History, name: str, call: s.ScriptedCall, invocation: Invo
             case s.Work(at_most_once=True) if result == UNKNOWN:
                 visits = [visit for visit in invocation.visits if visit.index == index]
                 expected: Any = UNKNOWN if history.is_disturbed(visits[0].start, visits[-1].end) else "a result"
+            # After a cancellation the handler waits for the thread, and so it does not see the timeout.
+            case s.Work(late="last") if result == EXHAUSTED or not cancellations(history, name):
+                expected = EXHAUSTED
             case s.Work(attempts_max=None):
                 executions = sum(each.index == index for each in invocation.executions)
-                expected = [s.secret("step", name), executions]
+                expected = [s.secret("step", name), index, executions]
             case s.Work():
                 expected = EXHAUSTED
             case s.Invoke():

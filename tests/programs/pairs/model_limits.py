@@ -260,7 +260,7 @@ def _ready_times(history: History) -> dict[str, float]:
     for calls in by_object.values():
         for name, invocation, arrival in calls:
             ahead = [
-                other.ended
+                other.released
                 for _, other, other_arrival in calls
                 if other is not invocation
                 and other_arrival < arrival + INSTANT

@@ -97,5 +97,5 @@ def _may_be_dropped_for_overlap(schedule: s.Schedule, due: int, runs: dict[int, 
     """``skip`` drops a run only if an earlier regular run would have overlapped it even with a punctual start.
     ``cancel`` drops a run that is still waiting when the next one is due."""
     if schedule.overlap == "skip":
-        return any(earlier < due < earlier + run.ended - run.accepted + INSTANT for earlier, run in runs.items())
+        return any(earlier < due < earlier + run.released - run.accepted + INSTANT for earlier, run in runs.items())
     return schedule.overlap == "cancel" and due != schedule.due[-1]

@@ -269,6 +269,11 @@ class Rig:
                     (row.completed_ms - START_MS) / 1000 if row.status is Status.COMPLETED else math.inf,
                 )
 
+    def journal(self, invocation_id: str) -> bytes:
+        raw_id = decode_invocation_id(invocation_id)
+        storage = self._node.processors[partition_of_id(raw_id, len(self._node.processors))].storage
+        return b"".join(frame.raw for _, frame in storage.scan(t.JOURNAL, t.sortable_id(raw_id)))
+
     def holding(self) -> list[str]:
         """The ids of the invocations that hold or await a permit with ``ctx.hold``, or were called by a holder."""
         rows = (row for each in self._node.processors.values() for _, row in each.storage.scan(t.INVOCATIONS, b""))

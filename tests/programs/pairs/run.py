@@ -25,6 +25,7 @@ QUIET_SECONDS = 20
 ITERATIONS_PER_SYNC = 4
 ALREADY_ENDED = 409
 _SECRET = re.compile(rb"secret-([a-z]+):")
+_STEP_RESULT = rb'secret-step:%b;",(\d+),(\d+)\]'
 _FLIPPED = bytes(byte ^ 0x5A for byte in range(256))
 
 
@@ -118,6 +119,9 @@ class _Director:
             invocation = history.invocations[name_in(listed.headers)]
             invocation.ids.add(listed.id)
             invocation.accepted, invocation.ended = listed.accepted, listed.ended
+            journal, name = self.rig.journal(listed.id), re.escape(name_in(listed.headers).encode())
+            results = re.findall(_STEP_RESULT % name, journal + journal.translate(_FLIPPED))
+            invocation.recorded = {(int(index), int(number)) for index, number in results}
             for time, has_reached_app in self.rig.app.dispatched[listed.id]:
                 (invocation.sent if has_reached_app else invocation.turned_away).append(time)
             if listed.ended < math.inf:

@@ -20,6 +20,10 @@ FIXED_AT_ONCE = {DB: 1, API: 2, TENANT: 1}
 API_STARTS, API_PERIOD_SECONDS = 3, 10
 EXPIRES_SECONDS = 6
 """The expiry that the handler ``expiring`` declares."""
+DEADLINE_SECONDS = 3
+"""The deadline that the handler ``hurried`` declares."""
+LATE_TIMEOUT_SECONDS = 1.5
+FATAL = 422
 END = "end"
 """The last signal that a call receives."""
 GIVE_UP = "give up"
@@ -49,9 +53,14 @@ class Work(Operation):
     in_thread: bool = False
     beside_next: bool = False  # it runs concurrently with the next operation, which is a step or a sleep
     at_most_once: bool = False
+    polls: bool = False  # its thread asks `step_cancelled` each second, and returns early
+    late: Literal["", "retried", "last"] = ""  # it succeeds after its timeout; "last" allows no retry
+    is_fatal: bool = False  # it fails for good, and the handler lets that through
 
     @property
-    def timeout(self) -> int | None:
+    def timeout(self) -> float | None:
+        if self.late:
+            return LATE_TIMEOUT_SECONDS
         return self.seconds + 1 if self.times_out else None
 
 
@@ -110,6 +119,7 @@ class ScriptedCall(Struct, frozen=True, omit_defaults=True, repr_omit_defaults=T
     tenant: str = ""
     priority: str = "normal"
     expires: int | None = None
+    deadline: int | None = None
     extra_limit: str = ""
     delay: int = 0
     secret: str = ""
@@ -128,12 +138,17 @@ class ScriptedCall(Struct, frozen=True, omit_defaults=True, repr_omit_defaults=T
             "paced": (API,),
             "own": (OWN,),
             "free": (),
+            "hurried": (),
         }[self.handler]
         return (*declared, *filter(None, (self.extra_limit, self.scope and SCOPE + self.scope)))
 
     @property
     def expires_seconds(self) -> int | None:
         return self.expires or (EXPIRES_SECONDS if self.handler == "expiring" else None)
+
+    @property
+    def deadline_seconds(self) -> int | None:
+        return min(filter(None, (self.deadline, self.handler == "hurried" and DEADLINE_SECONDS)), default=None)
 
     @property
     def object(self) -> tuple[str, str] | None:

@@ -6,7 +6,7 @@ from collections import Counter
 from typing import NamedTuple
 
 from holdfast.testing import EngineFailed
-from tests.programs.pairs import coverage, model_calls, model_limits, model_schedules, model_state
+from tests.programs.pairs import coverage, model_calls, model_limits, model_schedules, model_state, model_steps
 from tests.programs.pairs.drawing import draw
 from tests.programs.pairs.history import History, Violation
 from tests.programs.pairs.run import run
@@ -19,7 +19,7 @@ class Verdict(NamedTuple):
 
 
 def violations_in(history: History) -> list[Violation]:
-    models = (model_calls, model_state, model_schedules, model_limits)
+    models = (model_calls, model_state, model_schedules, model_limits, model_steps)
     return [violation for model in models for violation in model.check(history)]
 
 

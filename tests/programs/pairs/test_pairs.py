@@ -81,6 +81,17 @@ def test_a_cancellation_spares_only_a_shared_callee(is_shared: bool) -> None:
     assert (violated(history), history.invocations["call/0"].failure is None) == (set(), is_shared)
 
 
+def test_the_model_notices_a_dropped_success_and_a_thread_beside_the_next_run() -> None:
+    first = s.ScriptedCall("first", s.ACCOUNTS, "hurried", (s.Work(5, in_thread=True), s.Sleep(1)), "ada", tenant="t0")
+    history = run(scenario_of((1, s.Send(first)), (2, s.Send(replace(first, name="second", handler="free")))))
+    assert violated(history) == set()
+    history.invocations["first"].executions[0].end += 1
+    assert "step.ends_before_next_run" in violated(history)
+    history.invocations["second"].recorded.clear()
+    history.invocations["second"].visits[0].result = None
+    assert "step.success_counts" in violated(history)
+
+
 def test_the_model_notices_a_run_that_was_dropped() -> None:
     schedule = s.Schedule(s.ScriptedCall("plan", s.JOBS, "free", (s.Work(1),)), 5, 4, "skip", "none", in_code=True)
     history = run(scenario_of((7, s.NodeDown(10)), schedules=(schedule,)))

@@ -181,7 +181,7 @@ def has_one_outcome(operation: s.AnyOperation) -> bool:
     if isinstance(operation, s.Invoke):
         return all(map(has_one_outcome, operation.callee.operations))
     if isinstance(operation, s.Work):
-        return not operation.at_most_once and operation.attempts_max is None
+        return not (operation.at_most_once or operation.late) and operation.attempts_max is None
     return not isinstance(operation, s.Get | s.Poll | s.Drain)
 
 

@@ -20,7 +20,7 @@ class Deps:
     files: list[Any] = field(default_factory=list)
 
 
-async def pydantic_ai(client, upload, deps):
+async def pydantic_ai(client, upload, deps, **options):
     from pydantic_ai import Agent, RunContext
     from pydantic_ai.models.openai import OpenAIChatModel
     from pydantic_ai.providers.openai import OpenAIProvider
@@ -31,10 +31,10 @@ async def pydantic_ai(client, upload, deps):
         return upload(run.deps)
 
     model = OpenAIChatModel("scripted", provider=OpenAIProvider(openai_client=client))
-    await durable(Agent(model, name="clerk", tools=[publish]), tool_retry=RETRY).run("Go", deps=deps)
+    await durable(Agent(model, name="clerk", tools=[publish]), tool_retry=RETRY, **options).run("Go", deps=deps)
 
 
-async def openai_agents(client, upload, deps):
+async def openai_agents(client, upload, deps, **options):
     from agents import Agent, OpenAIChatCompletionsModel, RunConfig, RunContextWrapper, function_tool
 
     from holdfast.agents.openai_agents import durable
@@ -43,10 +43,12 @@ async def openai_agents(client, upload, deps):
         return upload(run.context)
 
     agent = Agent("clerk", model=OpenAIChatCompletionsModel("scripted", client), tools=[function_tool(publish)])
-    await durable(agent, tool_retry=RETRY).run("Go", context=deps, run_config=RunConfig(tracing_disabled=True))
+    await durable(agent, tool_retry=RETRY, **options).run(
+        "Go", context=deps, run_config=RunConfig(tracing_disabled=True)
+    )
 
 
-async def langchain(client, upload, deps):
+async def langchain(client, upload, deps, **options):
     from langchain.agents import create_agent
     from langchain.tools import ToolRuntime
     from langchain_openai import ChatOpenAI
@@ -60,7 +62,7 @@ async def langchain(client, upload, deps):
     model = ChatOpenAI(
         model="scripted", api_key="none", base_url=str(client.base_url), async_client=client.chat.completions
     )
-    agent = durable(create_agent(model, [publish], context_schema=Deps), tool_retry=RETRY)
+    agent = durable(create_agent(model, [publish], context_schema=Deps), tool_retry=RETRY, **options)
     await agent.ainvoke({"messages": ["Go"]}, context=deps)
 
 

@@ -128,6 +128,25 @@ async def test_a_thread_that_has_timed_out_does_not_commit(shop):
     assert shop.taken == 0
 
 
+async def test_a_thread_that_has_stopped_early_does_not_commit_while_its_success_is_awaited(shop):
+    executions = []
+
+    @transaction_step(lambda: sqlite3.connect(shop.address))
+    def take(db) -> str:
+        db.execute(TAKE)
+        executions.append(1)
+        while len(executions) == 1:
+            if step_cancelled():
+                return "half"
+            time.sleep(0.01)
+        return "all"
+
+    async def order(ctx: Context) -> str:
+        return await ctx.step(timeout=0.2)(take)
+
+    assert (await call(order), shop.taken) == ("all", 1)
+
+
 async def test_a_locked_file_is_a_conflict(shop):
     other = sqlite3.connect(shop.address, check_same_thread=False)
     other.execute(TAKE)

@@ -43,7 +43,7 @@ from tests.sdk.testing.steps.test_stopping import Process as StoppingProcess
 from tests.shared_nodes import shared
 from tests.system.harness.site import create
 from tests.system.sources import postgres
-from tests.waiting import eventually
+from tests.waiting import eventually, until
 
 pytestmark = pytest.mark.slow
 
@@ -614,6 +614,17 @@ async def test_a_task_that_is_handed_over_uses_no_attempt(archive, hanging_mail,
         await handle.result()
     await in_thread(result.refresh)
     assert (batches, result.status, result.attempts, result.errors) == ([(0, "old"), (1, "new")], "SUCCESSFUL", 1, [])
+
+
+async def test_a_task_that_succeeds_after_its_timeout_is_not_retried(archive, hanging_mail, caplog):
+    text = str(uuid4())
+    with backend(RETRY=RetryPolicy(max_attempts=2), TIMEOUT="1s"):
+        async with archive.engine() as engine:
+            result, handle = await archive.enqueue(engine, archive.tasks.note_and_mail, text)
+            await until(lambda: hanging_mail.started.is_set() and "for its thread to end" in caplog.text)
+            hanging_mail.released.set()
+            await engine.attach(handle.id)
+    assert (await state_of(result), await written(text)) == (("SUCCESSFUL", 1, 0), 1)
 
 
 async def test_each_failed_attempt_of_a_task_is_one_warning_of_the_backend(archive, caplog):

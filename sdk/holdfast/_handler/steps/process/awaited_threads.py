@@ -207,7 +207,9 @@ class _Call(Future[T]):
         try:
             if (context := context_of_call(function)) is not None:
                 context.run(_DEPTH.set, depth)
-            self.set_result(function())
+            result = function()
+            if self._calls is None or not self._calls.is_cut_short:  # Otherwise the step is interrupted while it waits.
+                self.set_result(result)
         except BaseException as error:  # noqa: BLE001 - the caller gets it
             self.set_exception(error)
             del self  # The traceback has this frame, and would form a cycle with the future.

@@ -1,0 +1,61 @@
+"""A plain ``def`` tool stops like a ``def`` step: its thread is awaited, and its success counts."""
+
+import asyncio
+import threading
+
+import pytest
+
+from holdfast import Cancelled, Context, Service, step_cancelled
+from holdfast.agents.scripted import Reply, ScriptedModel
+from holdfast.testing import Engine
+from tests.agents.test_tool_retries import Deps, langchain, openai_agents, pydantic_ai
+from tests.waiting import until
+
+pytestmark = pytest.mark.slow
+FRAMEWORKS = pytest.mark.parametrize("run", [pydantic_ai, openai_agents, langchain])
+
+
+async def ledger_of(run, *, polls, cancels, **options):
+    """Let the first booking last until it is asked to stop. Only with ``polls`` does it learn of that."""
+    from openai import AsyncOpenAI
+
+    from holdfast._handler.steps.process.function_calls import FUNCTION_CALLS
+
+    service, ledger, has_begun = Service("trips"), [], threading.Event()
+
+    def book(deps: Deps) -> str:
+        if not has_begun.is_set():
+            has_begun.set()
+            while not (step_cancelled() if polls else FUNCTION_CALLS.get().is_asked_to_stop):
+                threading.Event().wait(0.005)
+            threading.Event().wait(0.05)  # A retry or a cleanup that did not wait would begin now.
+        ledger.append("booked")
+        return "booked"
+
+    @service.handler
+    async def plan(ctx: Context) -> None:
+        try:
+            await run(client, book, Deps(), **options)
+        except Cancelled:
+            await ctx.run(ledger.append, "released")
+
+    with ScriptedModel(lambda request: Reply("done") if request.step else Reply(calls=[("publish", {})])) as server:
+        client = AsyncOpenAI(base_url=server.url, api_key="none")
+        async with client, Engine([service], replay="never") as engine, asyncio.timeout(60):
+            sent = await engine.send(plan)
+            await until(has_begun.is_set)
+            if cancels:
+                await sent.cancel()
+            await sent.result()
+    return ledger
+
+
+@FRAMEWORKS
+@pytest.mark.parametrize(("polls", "bookings"), [(False, 1), (True, 2)])
+async def test_a_tool_that_has_timed_out_runs_again_only_if_it_was_cut_short(run, polls, bookings):
+    assert await ledger_of(run, polls=polls, cancels=False, tool_timeout=0.5) == ["booked"] * bookings
+
+
+@FRAMEWORKS
+async def test_cleanup_follows_the_thread_of_a_cancelled_tool(run):
+    assert await ledger_of(run, polls=True, cancels=True) == ["booked", "released"]

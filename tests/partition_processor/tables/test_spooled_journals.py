@@ -238,7 +238,7 @@ def repair(storage, chance):
 async def test_random_logs_reach_the_same_tables_with_every_frame_spooled(partition, monkeypatch, seed):
     monkeypatch.setattr(spool, "FRAME_BYTES_MIN", 0)
     world, chance, spooled = World(seed), random.Random(seed), 0
-    for _ in range(600):
+    for _ in range(800):
         world.step()
     machines = [StateMachine(storage, 0, PARTITIONS) for storage in (partition.store, partition.memory)]
     for partition.index, (now_ms, commands) in enumerate(world.partitions[0].log, 1):

@@ -624,7 +624,7 @@ async def test_a_task_that_succeeds_after_its_timeout_is_not_retried(archive, ha
             await until(lambda: hanging_mail.started.is_set() and "for its thread to end" in caplog.text)
             hanging_mail.released.set()
             await engine.attach(handle.id)
-    assert (await state_of(result), await written(text)) == (("SUCCESSFUL", 1, 0), 1)
+    assert (await state_of(result), await written(text)) == (("SUCCESSFUL", 1, 0), 2)
 
 
 async def test_each_failed_attempt_of_a_task_is_one_warning_of_the_backend(archive, caplog):

@@ -374,6 +374,8 @@ class Journal:
             self.size_limit.check(code, body, self.rules, beside=self.size_limit.place_bytes)
         self.position = self.command_index = position + 1
         self.commands_left -= 1
+        if self.completions.given_up:  # The recorded command has this mark.
+            self.completions.take_given_up()
         if differs:
             mismatch = explain_mismatch(
                 self.invocation_id,

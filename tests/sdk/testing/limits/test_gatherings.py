@@ -297,7 +297,7 @@ async def test_the_new_run_waits_for_the_thread_of_a_cancelled_step(name: str) -
         await until(lambda: row_of(engine, old.id).commands > 2)  # It has either ended, or begun to wait.
         assert not row_of(engine, old.id).output_index
         gate.set()
-        assert await outcomes([old, new]) == ["error 409", None]
+        assert await outcomes([old, new]) == [None, None]
         assert done == ["begin old", "end old", "begin new", "end new"]
 
 

@@ -31,6 +31,7 @@ from holdfast_partition_processor.leader.leadership import LeaderHost
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.journal.framing import MessageType as M
 from tests.sdk.testing.scrambled_codec import Scrambled
+from tests.waiting import until
 
 COUNT = 600
 store = VirtualObject("store")
@@ -179,7 +180,7 @@ async def read_after_stream(ctx: ObjectContext) -> str:
 @store.handler
 async def refund(ctx: ObjectContext) -> str | None:
     try:
-        await ctx.run(pass_gate)
+        await asyncio.shield(ctx.run(pass_gate))
     except Cancelled:
         await ctx.emit("refunding")
         return await ctx.get(name(0), str)
@@ -501,6 +502,8 @@ async def test_a_cancelled_handler_does_not_start_again_while_its_step_runs():
         call = await engine.send(refund["k"])
         await gates["reached"].wait()
         await call.cancel()
+        await until(lambda: counts["lazy"])
+        gates["open"].set()
         assert (await call.result(), counts["gated"], counts["lazy"]) == ("1", 1, 1)
 
 

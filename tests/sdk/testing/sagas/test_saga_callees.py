@@ -188,11 +188,12 @@ async def test_a_callee_cleans_up_after_its_step(engine: Engine) -> None:
     assert world == ["asked", "charge", "abort", "refund"]
 
 
-async def test_a_handler_that_no_saga_calls_ends_at_once(engine: Engine) -> None:
+async def test_a_handler_that_no_saga_calls_has_its_step_interrupted(engine: Engine) -> None:
     sent = await begin(engine, async_step)
     await sent.cancel()
-    await failure_of(engine, sent)
-    assert world == ["asked"]
+    await asyncio.sleep(0.1)
+    bank_answers.set()
+    assert (await failure_of(engine, sent)).code == 409
 
 
 @shop.handler(batch=2, max_wait=DEADLINE_SECONDS / 2)

@@ -23,16 +23,13 @@ from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from threading import current_thread, local
 from types import BuiltinMethodType
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import Any, ParamSpec, Protocol, TypeVar
 
-from holdfast._handler.attempt.invocation import CURRENT
+from holdfast._handler.attempt.invocation import CURRENT, Invocation
 from holdfast._handler.capacity.threads import Job, WorkerThreads
 from holdfast._handler.diagnostics.location import is_called_by_user
 from holdfast._handler.steps.process.function_calls import FUNCTION_CALLS, FunctionCalls
 from holdfast_proto.system.asyncio_internals import custom_executor, running_loop
-
-if TYPE_CHECKING:  # A client imports this module for its blobs, and needs no steps.
-    from holdfast._handler.steps.process.executor import StepExecutor
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -44,7 +41,17 @@ DEPTH_MAX = 16
 
 _IS_WRAPPED = "_holdfast_follows_executor_calls"
 
-STEP_POOL: ContextVar[tuple[StepExecutor, str] | None] = ContextVar("holdfast_step_pool", default=None)
+
+class _Executor(Protocol):
+    """The part of `StepExecutor` that these calls need."""
+
+    loop: asyncio.AbstractEventLoop
+    threads: WorkerThreads
+
+    def abandon_awaited(self, invocation: Invocation, step: int, step_name: str, job: Job) -> None: ...
+
+
+STEP_POOL: ContextVar[tuple[_Executor, str] | None] = ContextVar("holdfast_step_pool", default=None)
 """The executor whose step runs in this context, and that step's name."""
 _DEPTH: ContextVar[int] = ContextVar("holdfast_thread_depth", default=0)
 """The number of awaited threads that have led to this code, and may be waiting for it."""
@@ -157,14 +164,14 @@ class _FollowedExecutor(Executor):
         self._call.add_done_callback(report_end)
 
 
-def _step_pool() -> tuple[StepExecutor, str] | None:
+def _step_pool() -> tuple[_Executor, str] | None:
     """A step's context also reaches event loops that the step runs itself, and tasks that outlive the pool."""
     found = STEP_POOL.get()
     is_served = found is not None and found[0].threads.serves(running_loop())
     return found if is_served and CURRENT.get()[0] is not None else None
 
 
-def _abandonment(executor: StepExecutor, step_name: str) -> Callable[[Job], None]:
+def _abandonment(executor: _Executor, step_name: str) -> Callable[[Job], None]:
     invocation, _, step = CURRENT.get()
     assert invocation is not None, "a step is running"
     return partial(executor.abandon_awaited, invocation, step, step_name)

@@ -117,17 +117,16 @@ class Embedded:
         self._interceptors = list(options.get("interceptors", ()))
         self._client: _OwningClient | _OwningSyncClient | None = None
 
-    def _new_run(self, *, owns_loop: bool) -> _Run:
+    def _new_run(self) -> _Run:
         require_node("Embedded")
         from holdfast_cluster.embedding import announce_stop_on_sigterm
 
         announce_stop_on_sigterm()
         endpoint = _OwnEndpoint(self._services, interceptors=_with_django(self._interceptors), **self._endpoint_options)
-        endpoint._owns_loop = owns_loop  # pyright: ignore[reportPrivateUsage]
         return _Run(endpoint, self._folder, self._settings, self._has_ui)
 
     async def __aenter__(self) -> Client:
-        run = self._new_run(owns_loop=False)
+        run = self._new_run()
         try:
             await run.start()
             client = self._client = _OwningClient(run, self._client_options)
@@ -143,7 +142,7 @@ class Embedded:
         await self._client.close()
 
     def __enter__(self) -> SyncClient:
-        run, loop = self._new_run(owns_loop=True), LoopThread()
+        run, loop = self._new_run(), LoopThread()
         try:
             loop.run(run.start())
             client = self._client = _OwningSyncClient(run, loop, self._client_options)

@@ -8,7 +8,6 @@ interface exempts a thread, or tells what it runs, so this module holds the priv
 
 from __future__ import annotations
 
-import asyncio
 import os
 import signal
 import sys
@@ -18,7 +17,6 @@ from concurrent.futures import Future
 from concurrent.futures import thread as pools
 from contextlib import suppress
 from dataclasses import dataclass
-from inspect import getclosurevars, isfunction
 from traceback import walk_stack
 from types import CodeType, FrameType
 from typing import Any
@@ -33,15 +31,6 @@ class PoolCall:
 
     thread: threading.Thread
     future: Future[Any]
-    function: object
-
-    def is_cancelled_on(self, loop: asyncio.AbstractEventLoop) -> bool:
-        """Return whether this loop has made the call with ``run_in_executor``, and has cancelled its wait for it."""
-        future: Any = self.future
-        chained = (
-            getclosurevars(each).nonlocals.get("destination") for each in future._done_callbacks if isfunction(each)
-        )
-        return any(asyncio.isfuture(each) and each.get_loop() is loop and each.cancelled() for each in chained)
 
     def exempt_from_exit(self) -> None:
         """Treat the thread like a daemon. Unless it is one already, ``join`` no longer waits for it either."""
@@ -103,7 +92,8 @@ class _Exit:
 
 
 def _delays_exit(thread: threading.Thread) -> bool:
-    return not thread.daemon and thread.is_alive()
+    """Holdfast's threads are daemons, although one may deny that so that the threads which it starts are not."""
+    return not (thread.daemon or thread.name.startswith("holdfast-")) and thread.is_alive()
 
 
 def running_calls() -> list[PoolCall]:
@@ -112,7 +102,7 @@ def running_calls() -> list[PoolCall]:
     for thread in threading.enumerate():
         if thread in pools._threads_queues:
             for item in _receivers(frames.get(thread.ident or 0), pools._WorkItem):
-                calls.append(PoolCall(thread, item.future, item.task[0] if sys.version_info >= (3, 14) else item.fn))
+                calls.append(PoolCall(thread, item.future))
     return calls
 
 

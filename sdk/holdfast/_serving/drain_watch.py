@@ -50,7 +50,7 @@ class DrainWatch:
         for owner in list(self._steps.detached.owners.values()):
             for step in owner.running_steps:
                 is_needed = step.is_last_attempt or not step.is_interruptible or owner.works_for_saga
-                if step.is_settled and not is_needed and step.holder is not None:
+                if (step.is_closed or step.is_left_behind) and not is_needed and step.holder is not None:
                     message = "stopping: no longer waiting for step %s of %s (%s), which its handler has given up"
                     logger.warning(message, step.name, step.invocation.path, step.invocation.id)
                     step.holder.drop_running([step])

@@ -20,7 +20,6 @@ from holdfast import (
     saga,
     serve,
 )
-from holdfast._handler.steps.model.wait_table import TABLE, Event
 from holdfast._handler.steps.process import retry_rules
 from holdfast._serving.process import lifetime
 from holdfast.adapters import StepThreads
@@ -148,7 +147,6 @@ async def build(ctx: ObjectContext) -> None:
 
 if __name__ == "__main__":
     retry_rules.THREAD_WAIT_SECONDS_MIN = retry_rules.THREAD_WAIT_TIMEOUTS = 0  # Neither may end a retry's wait.
-    TABLE[Event.EXCLUSIVE_CANCELLATION] = TABLE[Event.EXCLUSIVE_CANCELLATION]._replace(seconds=(3600,) * 3)
     lifetime.HUNG_WARNING_SECONDS = 0.1
     serve([service, sites], shutdown_deadline=os.environ.get("DEADLINE", "1s") or None)
     note("served")

@@ -243,10 +243,10 @@ def test_the_end_of_the_process_ends_the_wait_for_a_cancelled_thread(app, end):
     build = app.client.send_by_name(f"{app.service}sites", "build", key="shop")
     app.wait("hang")
     build.cancel()
-    app.wait("cancelled")
     if end == "shutdown":
-        eventually(lambda: "still runs" in app.process.log.read_text(), "the handler has ended")
         app.process.end(signal.SIGTERM, 30)
+        app.start()
+    app.wait("cancelled")
     with pytest.raises(TerminalError, match="cancelled"):
         build.result()
     eventually(lambda: has_exited(first), "the process has exited")

@@ -38,7 +38,7 @@ def send_signal():
 
 @service.handler
 async def job(ctx: Context) -> None:
-    for function in (in_default_executor, waits_for_executor, *([] if way == "async" else [in_own_executor])):
+    for function in (in_default_executor, waits_for_executor, in_own_executor):
         with suppress(TerminalError):
             await ctx.step(timeout=0.2, retry=RetryPolicy(max_attempts=1), limit=Limit(9, "bank"))(function)
     if way == "serve":

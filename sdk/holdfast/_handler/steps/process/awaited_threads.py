@@ -24,6 +24,7 @@ from functools import partial
 from threading import current_thread, local
 from types import BuiltinMethodType
 from typing import Any, ParamSpec, Protocol, TypeVar
+from weakref import WeakSet
 
 from holdfast._handler.attempt.invocation import CURRENT, Invocation
 from holdfast._handler.capacity.threads import Job, WorkerThreads
@@ -53,6 +54,8 @@ class _Executor(Protocol):
 
 STEP_POOL: ContextVar[tuple[_Executor, str] | None] = ContextVar("holdfast_step_pool", default=None)
 """The executor whose step runs in this context, and that step's name."""
+LEFT_CALLS: WeakSet[Future[Any]] = WeakSet()
+"""The calls in the application's executors that their steps no longer await."""
 _DEPTH: ContextVar[int] = ContextVar("holdfast_thread_depth", default=0)
 """The number of awaited threads that have led to this code, and may be waiting for it."""
 _thread_state = local()
@@ -160,6 +163,7 @@ class _FollowedExecutor(Executor):
             with suppress(RuntimeError):  # The loop is closed, so nothing waits for the call.
                 loop.call_soon_threadsafe(job.end, context=Context())
 
+        LEFT_CALLS.add(self._call)
         on_abandoned(job)
         self._call.add_done_callback(report_end)
 
@@ -212,7 +216,7 @@ class _Call(Future[T]):
             return
         _thread_state.job, _thread_state.calls = job, self._calls
         try:
-            if (context := context_of_call(function)) is not None:
+            if (context := _context_of(function)) is not None:
                 context.run(_DEPTH.set, depth)
             result = function()
             if self._calls is None or not self._calls.is_cut_short:  # Otherwise the step is interrupted while it waits.
@@ -232,10 +236,10 @@ class _Call(Future[T]):
         return is_cancelled
 
 
-def context_of_call(function: Any) -> Context | None:
+def _context_of(function: Any) -> Context | None:
     """Return the context that a call will enter. Its caller has copied that before it has asked the executor."""
     if issubclass(type(function), partial):
-        contexts = map(context_of_call, (function.func, *function.args[:1]))
+        contexts = map(_context_of, (function.func, *function.args[:1]))
         return next((each for each in contexts if each is not None), None)
     owner = function.__self__ if type(function) is BuiltinMethodType else None
     return owner if isinstance(owner, Context) else None

@@ -60,8 +60,6 @@ class StepExecutor:
         self.result_bytes_max = result_bytes_max
         self.loop = loop
         self.threads = threads
-        self.owns_loop = False
-        """Whether the event loop runs nothing but this process's handlers and steps."""
         self.is_draining = False
         """Whether the process is shutting down, so that steps are left to other processes."""
         self.drain_began_ms = 0

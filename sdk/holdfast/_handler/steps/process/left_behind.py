@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import threading
 
-from holdfast._handler.steps.process.awaited_threads import STEP_POOL, context_of_call
+from holdfast._handler.steps.process.awaited_threads import LEFT_CALLS
 from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast._sdk_logger import SdkLogger
 from holdfast_proto.system.pool_threads import PoolCall, awaited_by, running_calls
@@ -47,10 +47,4 @@ def _left_calls(steps: StepExecutor) -> list[PoolCall]:
         return []
     threads = threading.enumerate() if steps.abandoned.threads else []
     awaited = {id(each) for own in threads if own.name.startswith(STEP_THREADS_NAME) for each in awaited_by(own)}
-    return [each for each in calls if awaited & {id(each.future), id(each.thread)} or _is_given_up(each, steps)]
-
-
-def _is_given_up(call: PoolCall, steps: StepExecutor) -> bool:
-    context = context_of_call(call.function)
-    is_of_step = steps.owns_loop or (context is not None and STEP_POOL in context)
-    return is_of_step and call.is_cancelled_on(steps.loop)
+    return [each for each in calls if awaited & {id(each.future), id(each.thread)} or each.future in LEFT_CALLS]

@@ -1640,7 +1640,7 @@ class StepLimit(_message.Message):
     delay_ms: _builtins.int
     """in that grant: how long the step must still wait"""
     unused: _builtins.bool
-    """with an empty limit: the step has not begun, so the rate refunds its start"""
+    """with an empty limit: the step has not begun, so a rate refunds its start, and a reset needs no force"""
     takes_denial: _builtins.bool
     """in a request: the endpoint understands `denial`"""
     denial: _builtins.str

@@ -304,8 +304,11 @@ class Driver:
             if (running := ep.Running.FromString(body)).asks:
                 answer = ep.Running(step=running.step).SerializeToString()
                 self._loop.call_soon(self._deliver, stream, code, answer)  # Even a half-closed attempt waits for it.
-        else:  # A step whose thread still runs has no permit to keep here.
-            return code == M.STEP_LIMIT and ep.StepLimit.FromString(body).thread_runs
+        elif code == M.STEP_LIMIT:  # There are no permits here, and no resets.
+            report = ep.StepLimit.FromString(body)
+            return report.thread_runs or report.unused
+        else:
+            return False
         return True
 
     def _on_step_report(self, record: Record, stream: DriverStream, report: ep.StepReport) -> None:

@@ -9,7 +9,7 @@ and the later ones are dropped, and the codec's error replaces the attempt's las
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from threading import Lock
 from typing import Protocol
 
@@ -181,6 +181,12 @@ class Outgoing(msgspec.Struct, eq=False):
         bytes_max = self._journal.size_limit.bytes_max
         if self._payloads is not None and (size := self._payloads.encode_ahead(frame, bytes_max)) > bytes_max:
             raise Oversized(size, bytes_max)
+
+    def report_unbegun(self, dropped: Iterable[Step]) -> None:
+        """Report those that can't have acted, so that a reset needs no force. None of them may begin in this run."""
+        numbers = sorted(step.completion_id for step in dropped if step.is_known_idle)
+        if reports := [ep.StepLimit(step=number, unused=True).SerializeToString() for number in numbers]:
+            self.send_cleanup([encode_frame(MessageType.STEP_LIMIT, report) for report in reports])
 
     def report_leftovers(self, step: Step) -> None:
         """Report what the step has left running, so that this retains its permits and holds back the next run."""

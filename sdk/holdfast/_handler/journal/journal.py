@@ -320,6 +320,8 @@ class Journal:
         if self.owner != get_ident():
             raise self._refusal()
         body = message if isinstance(message, bytes) else message.SerializeToString()
+        if self.completions.given_up:  # A replay takes them too, so that no later command repeats them.
+            draws += self.completions.take_given_up()
         if self.commands_left:
             return self._replay(code, message, body, mark, value)
         if self.markers.late is not None:
@@ -334,8 +336,6 @@ class Journal:
             place += draws
         if self.annotation:
             place += self.annotation
-        if self.completions.given_up:
-            place += self.completions.take_given_up()
         if (handled := sys.exception()) is not None and handled is not self.outer_error:
             place += _IN_EXCEPT
         position = self.position

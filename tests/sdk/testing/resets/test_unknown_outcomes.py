@@ -99,6 +99,29 @@ async def order_in_saga(ctx: Context) -> None:
         await ctx.step(retry=HOURLY)(pay, reference)
 
 
+def pay_slowly() -> None:
+    world.executions += 1
+    world.release.wait(30)
+
+
+@shop.handler
+async def order_two(ctx: Context, ending: str) -> None:
+    """The second payment is queued behind the first."""
+    one_at_a_time = Limit(1)
+    payments = asyncio.gather(*(ctx.step(limit=one_at_a_time)(pay_slowly) for _ in range(2)))
+    if ending == "failure":
+        await asyncio.gather(payments, ctx.run(ship))
+    await payments
+
+
+@shop.handler
+async def order_and_tell(ctx: Context, tells: bool) -> None:
+    await ctx.run(pay_slowly)
+    if tells:
+        ctx.send(order)
+    await ctx.run(ship)
+
+
 async def start(engine: Engine, script: str, handler: Any, *args: Any) -> Any:
     """Return when the first execution hangs, or the invocation waits."""
     world.script = script.split()
@@ -248,3 +271,33 @@ async def test_a_step_that_was_given_up_as_the_run_failed_needs_force(engine: En
     await fails(handle)
     with pytest.raises(IngressError, match=MAY_HAVE_ACTED):
         await engine.reset(handle.id)
+
+
+@pytest.mark.parametrize("ending", ["failure", "cancellation"])
+async def test_a_late_success_is_kept_and_a_queued_step_needs_no_force(engine: Engine, ending: str) -> None:
+    handle = await engine.send(order_two, ending)
+    await is_stored(engine, handle)
+    if ending == "cancellation":
+        await engine.cancel(handle.id)
+    await asyncio.sleep(0.05)
+    world.release.set()
+    await fails(handle)
+    assert world.executions == 1
+    await is_reset(engine, handle)
+    assert world.executions == 2
+
+
+@pytest.mark.parametrize("tells", [False, True])
+async def test_a_send_after_a_late_success_needs_force_since_it_is_repeated(engine: Engine, tells: bool) -> None:
+    handle = await engine.send(order_and_tell, tells)
+    await is_stored(engine, handle)
+    await engine.cancel(handle.id)
+    await asyncio.sleep(0.05)
+    world.release.set()
+    await fails(handle)
+    if tells:
+        with pytest.raises(IngressError, match=r"shop/order .* would be called anew"):
+            await engine.reset(handle.id)
+    else:
+        await is_reset(engine, handle)
+        assert world.executions == 1

@@ -310,7 +310,7 @@ async def test_a_reset_after_a_late_cancellation_keeps_the_commit():
     async with Engine([app(FORMS["nested"])]) as engine:
         await outcome_of(run := await cancel_at(engine, "ship"))
         world.ledger.clear()
-        await run.reset(force=True)
+        await run.reset()
         assert await run.result() == "ship"
     assert world.ledger == ["mail"]
 

@@ -27,6 +27,7 @@ from holdfast_proto.features.endings import StandingWork
 def end_after_steps(attempt: Attempt, core: Core, context: Context, error: BaseException | None) -> None:
     """Send the handler's last commands, but hold its output if its end waits for steps."""
     journal, executor, event = core.journal, core.environment.steps, _kind_of_end(core, error)
+    attempt.out.report_unbegun([*core.steps.new_steps, *(() if attempt.steps is None else attempt.steps.executing)])
     if event is None:
         attempt.end(END)
         return

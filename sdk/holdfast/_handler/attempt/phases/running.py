@@ -194,6 +194,8 @@ class Running(Loaded):
             for step in issuer.new_steps:
                 if not step.is_settled:
                     steps.append(step)
+                else:
+                    out.report_unbegun([step])
             issuer.new_steps = []
         if steps:
             if journal.urgent or (has_adopted and journal.out):

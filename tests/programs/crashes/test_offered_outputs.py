@@ -429,7 +429,7 @@ def test_a_stop_before_the_result_ends_as_without_an_offer_and_a_later_one_finds
 
 
 @pytest.mark.parametrize("frames", [10, 2 * FRAMES_AT_ONCE])
-def test_a_cancellation_may_precede_a_result_that_follows_many_frames(frames):
+def test_a_result_counts_although_a_cancellation_overtakes_it_among_many_frames(frames):
     """The leader submits so many frames in parts, each when the one before is applied."""
     service, task = task_of(slow_receipt)
     proposal = "before PROPOSE_RUN_COMPLETION reaches the node"
@@ -448,8 +448,7 @@ def test_a_cancellation_may_precede_a_result_that_follows_many_frames(frames):
             await rig._submit(Cancel, job.id)
             return await outcome_of(rig.client.attach(job.id))
 
-    expected = 409 if frames > FRAMES_AT_ONCE else {"number": 17}
-    assert play(service, story) == play(service, story, offers=False) == expected
+    assert play(service, story) == play(service, story, offers=False) == {"number": 17}
 
 
 def test_a_job_that_is_about_to_be_killed_with_others_does_not_complete():

@@ -32,6 +32,7 @@ from holdfast._handler.runners.clock import NodeClock
 from holdfast._handler.runners.loop import current_task_path
 from holdfast._handler.runners.open_calls import CalleeId, OpenCall, OpenCalls
 from holdfast._handler.runners.runner import Runner
+from holdfast._handler.sameness.marks import references_in
 from holdfast._values.fields import Arguments
 from holdfast.context import CallOptions, Future, Sent
 from holdfast.errors import TerminalError, UsageError
@@ -187,6 +188,7 @@ class Calls(msgspec.Struct, eq=False):
         journal, id_number, number = self._journal, message.invocation_id_notification_idx, message.result_completion_id
         if (stop := journal.cancellation.stop) is not None and (refused := stop.refusal(wire.decode_none)) is not None:
             refused.invocation_id_future = stop.refusal(wire.decode_invocation_id)
+            journal.cancellation.note_refused(references_in(message.parameter, self._references))
             return refused
         if task := current_task_path():
             message.task = task

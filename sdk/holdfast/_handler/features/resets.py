@@ -48,11 +48,17 @@ class References(dict[bytes, Reference]):
         passed = references_in(parameter, self)
         return self.give_to_step(passed, position) if passed else b""
 
-    def undo(self, action: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any], began: int, rules: int) -> int | None:
-        """Return the position of the first reference of an undo that a command up to ``began`` has got."""
+    def undo(
+        self, action: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any], began: int, journal: Journal
+    ) -> int | None:
+        """Return the position of the first reference of an undo that a command up to ``began`` has got.
+
+        A step or call that a cancellation has refused has no command, but counts too."""
         passed: list[bytes] = []
-        arguments_field(action, args, kwargs, self, passed, in_pieces=rules >= ARGUMENT_RULES)
-        return min((self[each].position for each in passed if 0 < self[each].first_user <= began), default=None)
+        arguments_field(action, args, kwargs, self, passed, in_pieces=journal.rules >= ARGUMENT_RULES)
+        refused = journal.cancellation.refused_references or ()
+        used = (each for each in passed if 0 < self[each].first_user <= began or each in refused)
+        return min((self[each].position for each in used), default=None)
 
 
 class Resets:

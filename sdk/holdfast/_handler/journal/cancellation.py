@@ -82,7 +82,14 @@ class Cancellation(msgspec.Struct, eq=False):
     """The number of them that have only ended the wait of a `stop`."""
     late_successes: frozenset[int] = frozenset()
     """The completion ids of the results that the handler has got between the first signal and its error."""
+    refused_references: set[bytes] | None = None
+    """The digits of each ``ctx.uuid()`` that a refused step or call was passed, for the marks of their undos."""
     _latest: pb.Notification | None = None
+
+    def note_refused(self, references: Sequence[bytes]) -> None:
+        if self.refused_references is None:
+            self.refused_references = set()
+        self.refused_references.update(references)
 
     def set_gate(self, gate: CancelGate) -> None:
         assert self.gate is None, "an attempt has one gate"

@@ -99,7 +99,7 @@ async def order_in_saga(ctx: Context) -> None:
         await ctx.step(retry=HOURLY)(pay, reference)
 
 
-def pay_slowly() -> None:
+def pay_slowly(*_: object) -> None:
     world.executions += 1
     world.release.wait(30)
 
@@ -120,6 +120,20 @@ async def order_and_tell(ctx: Context, tells: bool) -> None:
     if tells:
         ctx.send(order)
     await ctx.run(ship)
+
+
+@shop.handler
+async def take(ctx: Context, reference: str) -> None:
+    await ctx.run(pay, reference)
+
+
+@shop.handler
+async def order_in_parts(ctx: Context, by_call: bool) -> None:
+    async with saga(ctx) as steps:
+        steps.undo(refund, first := ctx.uuid())
+        await ctx.run(pay_slowly, first)
+        steps.undo(refund, second := str(ctx.uuid()))
+        await (ctx.call(take, second) if by_call else ctx.run(pay, second))
 
 
 async def start(engine: Engine, script: str, handler: Any, *args: Any) -> Any:
@@ -301,3 +315,14 @@ async def test_a_send_after_a_late_success_needs_force_since_it_is_repeated(engi
     else:
         await is_reset(engine, handle)
         assert world.executions == 1
+
+
+@pytest.mark.parametrize("by_call", [False, True])
+async def test_the_undo_of_work_that_a_cancellation_has_refused_needs_no_force(engine: Engine, by_call: bool) -> None:
+    handle = await engine.send(order_in_parts, by_call)
+    await is_stored(engine, handle)
+    await engine.cancel(handle.id)
+    await asyncio.sleep(0.05)
+    world.release.set()
+    await fails(handle)
+    await is_reset(engine, handle)

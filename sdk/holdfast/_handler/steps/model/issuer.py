@@ -125,11 +125,13 @@ class StepIssuer(msgspec.Struct, eq=False):
                     f"a step's argument is a future that was not awaited, in {caller()}: wait for its result first"
                 )
         failures = None if not options or COMMON_OPTIONS.issuperset(options) else failure_options(options)
+        references: list[bytes] = []
         stop = journal.cancellation.stop
         if stop is not None and not after and (refused := stop.refusal(kind.decode)) is not None:
+            arguments_field(function, args, kwargs, invocation.references, references, in_pieces=True)
+            journal.cancellation.note_refused(references)
             return cast("Future[Any]", refused)
 
-        references: list[bytes] = []
         number = journal.completion_id()
         if (identity := options.get("identity")) is None:
             in_pieces = journal.rules >= ARGUMENT_RULES

@@ -69,11 +69,18 @@ def is_client_class(kind: Any, own_packages: set[str]) -> bool:
 
 def has_only_attributes(kind: Any) -> bool:
     """Return whether no base of a class keeps state in C. This creates an instance, so it must have no finalizer."""
+    if any(map(_adds_fields_in_c, kind.__mro__[:-1])):
+        return False  # Freeing such an instance, whose fields were never set, can crash the process.
     try:
         object.__new__(kind)
     except TypeError:
         return False
     return kind is not object
+
+
+def _adds_fields_in_c(kind: Any) -> bool:
+    has_grown = kind.__basicsize__ > kind.__base__.__basicsize__
+    return has_grown and vars(kind).keys().isdisjoint(("__slots__", "__dict__", "__weakref__"))
 
 
 def is_ordinary(kind: Any) -> bool:

@@ -79,7 +79,7 @@ def has_only_attributes(kind: Any) -> bool:
 
 
 def _adds_fields_in_c(kind: Any) -> bool:
-    has_grown = kind.__basicsize__ > kind.__base__.__basicsize__
+    has_grown: bool = kind.__basicsize__ > kind.__base__.__basicsize__
     return has_grown and vars(kind).keys().isdisjoint(("__slots__", "__dict__", "__weakref__"))
 
 
@@ -100,7 +100,13 @@ def attribute_reader(kind: Any) -> Callable[[Any], dict[str, Any]]:
         return vars
 
     def read(value: Any) -> dict[str, Any]:
-        return {name: getattr(value, name) for name in slots if hasattr(value, name)} | getattr(value, "__dict__", {})
+        found: dict[str, Any] = {}
+        for name in slots:
+            try:
+                found[name] = object.__getattribute__(value, name)  # For an empty slot, `getattr` calls __getattr__.
+            except AttributeError:
+                continue
+        return found | getattr(value, "__dict__", {})
 
     return read
 

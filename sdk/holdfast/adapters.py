@@ -6,11 +6,12 @@ import asyncio
 import os
 import sys
 from collections.abc import Callable, Coroutine, Generator, Hashable
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from types import ModuleType
 from typing import Any, cast
 from uuid import UUID
 
+from holdfast._handler.attempt.attempt import Attempt
 from holdfast._handler.attempt.invocation import CURRENT, current
 from holdfast._handler.diagnostics.location import skip_paths
 from holdfast._handler.features.adapter_runs import AdapterRun
@@ -50,6 +51,7 @@ __all__ = [
     "retract",
     "skip_frames",
     "was_cancelled",
+    "watch_closure",
     "watch_streams",
     "without_handover",
 ]
@@ -130,8 +132,25 @@ def is_in_step() -> bool:
     return invocation is not None and not is_handler
 
 
+def watch_closure(function: object) -> AbstractContextManager[None]:
+    """In an agent's step: return the block in which to call a tool, whose ``function`` may have a closure.
+
+    If the tool changes that and fails, it is retried by a replay, unless other tools have changed theirs.
+    """
+    invocation, is_handler, step = CURRENT.get()
+    attempt = None if invocation is None or is_handler else cast("Attempt | None", invocation.active_attempt)
+    if function is None or attempt is None or (steps := attempt.steps) is None:
+        return nullcontext()
+
+    def on_collected() -> None:
+        if steps.retries is not None:
+            steps.retries.spare_tool_closures()
+
+    return steps.arguments.tools.watching(step, function, on_collected)
+
+
 def watch_streams(name: str, value: object) -> None:
-    """In an agent's step: note the files and iterators in a value, or in a function's closure, before they are used.
+    """In an agent's step: note the files and iterators in a value before they are used.
 
     If the step reads from one and fails, its retry waits for a replay of the handler. ``name`` is for messages.
     """

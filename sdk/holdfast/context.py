@@ -317,19 +317,33 @@ class Step(Protocol):
 
     A closure's variables and a function's defaults hold up a retry in the same way if the step has changed them. That
     includes a file whose position has moved, even if the step would rewind it, an iterator that has advanced, and a new
-    value of a ``nonlocal`` variable. These changes don't count: those of the handler itself, a cache that is filled
-    on first use, additions to an object that a parallel step holds too, and changes of other state that is kept in C.
+    value of a ``nonlocal`` variable. An object that keeps its state in C, such as a protobuf message, a Polars table or
+    a random generator, is compared by what it would pickle. The handler's own changes don't count.
 
     In doubt, the retry waits up to a minute for the parallel steps. It then runs with the value as it is, and the app
     logs a warning. A closure or a default is in doubt if:
 
     * it has only gained a key, an attribute or a member of a set, or has changed below a private attribute;
     * a parallel step holds the changed object too, or a module's variable refers to it;
-    * it is a changed table, array or large value, and the handler has run meanwhile;
-    * it is too large to compare, or is an iterator that hides its position, such as a database cursor.
+    * it is a changed table, array, large value or object in C, and the handler has run meanwhile;
+    * it is too large to compare, or hides its state, like a database cursor or a compressor. If such an object never
+      changes, create it at module level or make it a resource.
 
     The same limit applies to all data of a step that began alone, and fails beside the steps of a cancellation's
-    cleanup. While other steps run, a retry can also see changes that the step's own tasks or threads go on making.
+    cleanup.
+
+    If an object that a parallel step holds too has only gained entries, the retry runs at once, and the app logs a
+    warning. The entries stay, because they may be the other step's. So the retry may add its own a second time.
+
+    While other steps run, a retry sees these changes in a closure or a default without a warning:
+
+    * a new key, attribute or member of a set that is private, lies below a private attribute or is a cached property,
+      or a first value there in place of None, since that is how caches are filled;
+    * a new order of a dict's keys, and attributes of a function or of a subclass of list, dict, set or deque;
+    * a change inside an object that the handler or another step has added since the step began;
+    * state in C that the object leaves out when it is pickled, or that belongs to an object which is callable or
+      hashed by its content;
+    * changes that the step's own tasks or threads make after the retry is due.
     """
 
     @overload

@@ -1,12 +1,16 @@
-"""The retry of a tool gets its files unread, although no working copy restores them."""
+"""What the retry of a tool finds in its files and its closure, which no working copy restores."""
 
+import asyncio
 from dataclasses import dataclass, field
 from io import BytesIO
+from queue import SimpleQueue
+from threading import Barrier
 from typing import Any
 
 import pytest
 
 from holdfast import Context, RetryPolicy, Service, step_attempt
+from holdfast.agents._recording.values import warn_once
 from holdfast.agents.scripted import Reply, ScriptedModel
 from holdfast.testing import Engine
 
@@ -18,20 +22,27 @@ UPLOADS: list[bytes] = []
 @dataclass
 class Deps:
     files: list[Any] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
 
 
-async def pydantic_ai(client, upload, deps, **options):
-    from pydantic_ai import Agent, RunContext
+async def with_tools(client, tools, deps, **options):
+    from pydantic_ai import Agent
     from pydantic_ai.models.openai import OpenAIChatModel
     from pydantic_ai.providers.openai import OpenAIProvider
 
     from holdfast.agents.pydantic_ai import durable
 
+    model = OpenAIChatModel("scripted", provider=OpenAIProvider(openai_client=client))
+    await durable(Agent(model, name="clerk", tools=tools), tool_retry=RETRY, **options).run("Go", deps=deps)
+
+
+async def pydantic_ai(client, upload, deps, **options):
+    from pydantic_ai import RunContext
+
     def publish(run: RunContext[Deps]) -> str:
         return upload(run.deps)
 
-    model = OpenAIChatModel("scripted", provider=OpenAIProvider(openai_client=client))
-    await durable(Agent(model, name="clerk", tools=[publish]), tool_retry=RETRY, **options).run("Go", deps=deps)
+    await with_tools(client, [publish], deps, **options)
 
 
 async def openai_agents(client, upload, deps, **options):
@@ -66,7 +77,7 @@ async def langchain(client, upload, deps, **options):
     await agent.ainvoke({"messages": ["Go"]}, context=deps)
 
 
-@pytest.mark.parametrize(("holder", "starts"), [("closure", 2), ("deps", 2), ("unchanged closure", 1), ("client", 1)])
+@pytest.mark.parametrize(("holder", "starts"), [("closure", 2), ("deps", 2), ("unchanged closure", 1)])
 @pytest.mark.parametrize("run", [pydantic_ai, openai_agents, langchain])
 async def test_a_tool_uploads_the_whole_file_again(run, holder, starts):
     from openai import AsyncOpenAI
@@ -77,13 +88,11 @@ async def test_a_tool_uploads_the_whole_file_again(run, holder, starts):
     @service.handler
     async def report(ctx: Context) -> None:
         started.append(1)
-        file, session = BytesIO(b"1900"), {"token": "expired"}
+        file = BytesIO(b"1900")
 
         def upload(deps: Deps) -> str:
             source = deps.files[0][0] if deps.files else file
             UPLOADS.append(source.read() if holder in ("closure", "deps") else source.getvalue())
-            if holder == "client":
-                session["token"] = "fresh"
             if step_attempt() == 1:
                 raise ConnectionError
             return "done"
@@ -95,3 +104,140 @@ async def test_a_tool_uploads_the_whole_file_again(run, holder, starts):
         async with client, Engine([service], replay="never") as engine:
             await engine.call(report)
     assert (UPLOADS, len(started)) == ([b"1900"] * 2, starts)
+
+
+async def play(run, build, calls=("publish",)):
+    """Run an agent whose tool ``build`` makes in the handler, and return the data that it gives with that tool.
+
+    ``calls`` has the names of the tools that are called in each of the model's answers."""
+    from openai import AsyncOpenAI
+
+    service = Service("reports")
+
+    @service.handler
+    async def report(ctx: Context) -> Any:
+        tool, data = build()
+        await run(client, tool, Deps())
+        return data
+
+    def answer(request):
+        if request.step < len(calls):
+            return Reply(calls=[(name, {}) for name in calls[request.step].split()])
+        return Reply("done")
+
+    with ScriptedModel(answer) as server:
+        client = AsyncOpenAI(base_url=server.url, api_key="none")
+        async with client, Engine([service], replay="never") as engine:
+            return await engine.call(report)
+
+
+@pytest.mark.parametrize("run", [pydantic_ai, openai_agents, langchain])
+async def test_a_retried_tool_gets_its_closure_unchanged(run, caplog):
+    def build():
+        items, taken = ["a", "b", "c", "d"], []
+
+        def take(deps: Deps) -> str:
+            taken.append(items.pop())
+            if step_attempt() < 3:
+                raise ConnectionError
+            return "done"
+
+        return take, taken
+
+    assert await play(run, build) == ["d"]
+    assert "may have changed" not in caplog.text
+
+
+@pytest.mark.parametrize("run", [pydantic_ai, openai_agents, langchain])
+async def test_a_retry_keeps_what_an_earlier_tool_has_collected(run, caplog):
+    def build():
+        results = []
+
+        def collect(deps: Deps) -> str:
+            results.append(len(results))
+            if len(results) == 2:
+                raise ConnectionError
+            return "done"
+
+        return collect, results
+
+    assert await play(run, build, calls=["publish", "publish"]) == [0, 1, 2]
+    assert "'closure' may have changed" in caplog.text
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+async def test_a_retry_keeps_what_a_parallel_tool_collects(is_late):
+    def build():
+        items, results, has_failed = [1, 2], [], asyncio.Event()
+
+        async def take() -> int:
+            item = items.pop()
+            if step_attempt() == 1:
+                has_failed.set()
+                raise ConnectionError
+            return item
+
+        async def collect() -> None:
+            if is_late:
+                await has_failed.wait()
+                await asyncio.sleep(0.2)  # The retry is due meanwhile.
+            results.append("found")
+
+        return [collect, take], results
+
+    assert await play(with_tools, build, calls=["collect take"]) == ["found"]
+
+
+async def test_a_tool_that_needs_its_own_change_is_not_replayed_for_ever():
+    def build():
+        session = {"token": "expired"}
+
+        def call(deps: Deps) -> str:
+            if session["token"] == "expired":
+                session["token"] = f"renewed in attempt {step_attempt()}"
+                raise ConnectionError
+            return "done"
+
+        return call, session
+
+    assert await play(pydantic_ai, build) == {"token": "renewed in attempt 4"}
+
+
+async def test_a_change_to_deps_that_may_be_a_failed_tools_stays_with_a_warning(caplog):
+    together = Barrier(2, timeout=30)
+    warn_once.cache_clear()
+
+    def note(deps: Deps) -> str:
+        if step_attempt() == 1:
+            is_failing = together.wait() == 0
+            deps.notes.append("noted")
+            together.wait()
+            if is_failing:
+                raise ConnectionError
+        return "done"
+
+    await play(pydantic_ai, lambda: (note, None), calls=["publish publish"])
+    assert "a change to `deps` stays" in caplog.text
+
+
+async def test_a_closure_that_outlives_the_handler_is_left_alone(caplog):
+    def build():
+        failures = []
+
+        def publish() -> str:
+            if len(failures) < 5:
+                failures.append(step_attempt())
+                raise ConnectionError
+            return "done"
+
+        return [publish], failures
+
+    kept = SimpleQueue()  # No search finds what is in it.
+    kept.put(build())
+
+    def fetch():
+        kept.put(found := kept.get())
+        return found
+
+    assert await play(with_tools, fetch) == [1, 2, 3, 4, 5]
+    assert "may have changed" not in caplog.text

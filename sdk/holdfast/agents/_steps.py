@@ -35,7 +35,7 @@ from holdfast.adapters import (
     handler_module,
     interrupt_step,
     skip_frames,
-    watch_streams,
+    watch_closure,
 )
 from holdfast.agents._calls.approvals import ASKING_AGENT, request_approval
 from holdfast.agents._calls.failures import ENDING_RULES
@@ -108,7 +108,7 @@ _RECORD: Any = _RecordSerde()
 def _as_bytes(run: Callable[..., Awaitable[bytes | Exception]]) -> Callable[..., Awaitable[bytes]]:
     """The handler gets only bytes, because the serde raises an exception instead of recording it.
 
-    An agent's step changes only a working copy of its data, so its retry needs no replay; but see `watch_streams`."""
+    An agent's step changes only a working copy of its data, so its retry needs no replay; but see `watch_closure`."""
     return cast("Callable[..., Awaitable[bytes]]", retried_in_place(run))
 
 
@@ -214,15 +214,15 @@ class AgentSteps:
     ) -> bytes:
         """Run one step of a tool call that may have several, without emitting items.
 
-        ``function`` is the user's, if that is known. A retry gets the files and iterators in its closure unread."""
+        ``function`` is the user's, if that is known. Its closure is watched for the sake of a retry."""
         mcp_call = ToolCall(tool)
 
         async def run() -> bytes | Exception:
             enter_step(tool)
             set_step_details(tool=tool)
-            watch_streams("closure", function)
             await mcp_call.note_execution()
-            return await call()
+            with watch_closure(function):
+                return await call()
 
         result = await self._as_tool(tool, tool=tool, identity=identity, run=run, raises=raises)
         mcp_call.note_result()

@@ -16,7 +16,7 @@ from operator import is_
 from types import CellType, FunctionType, MemberDescriptorType
 from typing import Any
 
-from holdfast._handler.sameness.fingerprint import MEMBERS_PER_OBJECT, SMALL_MEMBERS_MAX, Reader, are_equal
+from holdfast._handler.sameness.fingerprint import MEMBERS_PER_OBJECT, SMALL_MEMBERS_MAX, are_equal
 from holdfast._handler.sameness.lasting import LastingValues
 from holdfast._handler.sameness.mutable_data import (
     SCALARS,
@@ -29,6 +29,7 @@ from holdfast._handler.sameness.mutable_data import (
     nature_of,
     nature_of_class,
 )
+from holdfast._handler.sameness.opaque import OpaqueReader, is_immutable, is_read_by_attributes
 from holdfast._handler.sameness.streams import Stream, is_stream
 from holdfast._values.classes.handles import package_of
 
@@ -50,7 +51,7 @@ class Change(IntEnum):
 
 
 class Part:
-    """A container, an object, a variable's cell, or a table or array, with what it held when it was last read."""
+    """A container, an object, a variable's cell, or an opaque value, with what it held when it was last read."""
 
     __slots__ = ("change", "is_opaque", "is_private", "members", "value")
 
@@ -98,7 +99,7 @@ def streams_in(value: Any) -> list[Stream]:
 class Contents:
     """All parts and streams of one value. ``lasting`` has the ids of values that are left out."""
 
-    __slots__ = ("_app", "_members_max", "is_complete", "members", "parts", "streams")
+    __slots__ = ("_app", "_members_max", "_unread", "_unreadable", "members", "parts", "streams")
 
     def __init__(
         self, value: Any, app: str, lasting: Container[int], members_max: int, *, reads_opaque: bool = True
@@ -109,8 +110,8 @@ class Contents:
         self.streams: list[Stream] = []
         self.members = 0
         """How much was read."""
-        self.is_complete = True
-        """False if a part was too large, or a thread was changing it."""
+        self._unread: list[object] = []  # the parts that were too large, or that a thread was changing
+        self._unreadable: list[object] = []  # those that hide their state
         seen = set[int]()
         public, private = deque[Any]([value]), deque[Any]()
         while queue := public or private:
@@ -119,17 +120,19 @@ class Contents:
                 continue
             seen.add(id(each))
             if self.members + MEMBERS_PER_OBJECT > members_max:
-                self.is_complete = False
+                self._unread.append(value)
                 break
             self.members += MEMBERS_PER_OBJECT
             try:
                 self._read(each, queue, private, reads_opaque)
             except Exception:  # noqa: BLE001 - it is too large, or is being changed by a thread
-                self.is_complete = False
+                self._unread.append(each)
 
     def _read(self, value: Any, queue: deque[Any], private: deque[Any], reads_opaque: bool) -> None:
         """Note one value, and add what it holds to its own ``queue``, or to the ``private`` one."""
         kind, nature = class_of(value), nature_of(value, self._app)
+        if nature == "opaque" and hasattr(kind, "close") and not is_stream(kind):
+            queue = private  # It may be a client, such as a cache on disk, whose state changes with any use.
         if nature == "opaque" and is_stream(kind):
             self.streams.append(stream := Stream(value, self._app))
             queue += stream.inner
@@ -139,15 +142,15 @@ class Contents:
             held = bound_members(value) if nature == "function" else frozen_members(value)
             self._count(len(held))
             queue += held
-        elif nature == "opaque" and kind is not CellType:
-            if reads_opaque and (state := self._opaque_state(value, counts=True)) is not None:
-                self.parts.append(Part(value, ([], state), is_private=queue is private, is_opaque=True))
+        elif nature == "opaque" and kind is not CellType and not is_read_by_attributes(kind, self._app):
+            if reads_opaque:
+                self._read_opaque(value, is_private=queue is private)
         elif nature != "handle":
             if nature == "container":
                 self._count(len(value))
             keys, values = members = _members_of(value)
             self.parts.append(Part(value, members, is_private=queue is private, is_opaque=False))
-            if nature != "object":
+            if nature == "container" or kind is CellType:
                 queue += () if SCALARS.issuperset(map(class_of, values)) else values
                 return
             self._count(len(keys))
@@ -161,16 +164,18 @@ class Contents:
             raise OverflowError
         self.members += members
 
-    def _opaque_state(self, value: Any, *, counts: bool) -> list[Any] | None:
-        """Return None for a value that keeps its state in C, which is thus never seen to change."""
-        if package_of(class_of(value)) in ("_hashlib", "_blake2") and value.digest_size:
-            return [value.digest()]
-        reader = Reader(self._app, limit := self._members_max - (self.members if counts else 0))
+    def _read_opaque(self, value: Any, *, is_private: bool) -> None:
+        reader = OpaqueReader(self._app, self._members_max - self.members)
         state = reader.read(value)
-        if counts:
-            self.is_complete = self.is_complete and not reader.is_too_large
-            self.members += limit - reader.members_left
-        return state
+        self.members = self._members_max - reader.members_left
+        if state is not None:
+            self.parts.append(Part(value, ([], state), is_private=is_private, is_opaque=True))
+        else:
+            (self._unread if reader.is_too_large else self._unreadable).append(value)
+
+    def unknown(self) -> list[object]:
+        """Return the parts of which `compare` would miss a change. Telling immutable ones may copy them."""
+        return self._unread + [each for each in self._unreadable if not is_immutable(each)]
 
     def compare(self, *, with_opaque: bool) -> None:
         """Note in each part how it has changed since it was last read."""
@@ -179,10 +184,10 @@ class Contents:
                 before = part.members
                 if self._read_again(part) and (change := self._change_of(part, before)) is not None:
                     part.change = max(change, part.change or change)
-            elif with_opaque and not are_equal(
-                part.members[1], self._opaque_state(part.value, counts=False), self._app
-            ):
-                part.change = Change.OVERWRITTEN
+            elif with_opaque:
+                state = OpaqueReader(self._app, self._members_max).read(part.value)
+                if not are_equal(part.members[1], state, self._app):
+                    part.change = Change.OVERWRITTEN
 
     def accept_changes(self) -> None:
         """Let the changes since the last `compare` count as none, except for those of opaque parts."""

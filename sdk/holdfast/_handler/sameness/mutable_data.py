@@ -110,14 +110,14 @@ def nature_of(value: Any, app: str) -> Nature:
     What looks like a client but wraps a file, such as a ``ZipFile`` or an upload, is data."""
     nature = nature_of_class(class_of(value), app)
     if nature == "client":
-        return "object" if _wraps_file(value) else "handle"
+        return "object" if wraps_file(value) else "handle"
     if nature != "library object":
         return nature
     natures = {nature_of_class(class_of(each), app) for each in attributes_of(value).values()}
     return "object" if natures.isdisjoint(("handle", "client")) else "handle"
 
 
-def _wraps_file(value: Any) -> bool:
+def wraps_file(value: Any) -> bool:
     """Return whether an attribute is a binary or temporary file. The sockets and pipes of a client can't seek."""
     try:
         files = [each for each in attributes_of(value).values() if _is_file(class_of(each))]

@@ -29,7 +29,7 @@ def is_stream(kind: Any) -> bool:
 class Stream:
     """A file or an iterator, and how far it had got when this was created."""
 
-    __slots__ = ("_position", "_size", "_variables", "inner", "is_comparable", "is_input", "value")
+    __slots__ = ("_position", "_size", "_variables", "hides_use", "inner", "is_input", "value")
 
     def __init__(self, value: Any, app: str) -> None:
         self.value = value
@@ -42,8 +42,9 @@ class Stream:
         self.inner = [each for each in held if is_stream(class_of(each))]
         """The streams from which it reads, as a CSV reader does from its file."""
         self.is_input = not issubclass(kind, IOBase) or _is_readable(value)
-        self.is_comparable = self._position is not None or (bool(self.inner) and not issubclass(kind, TextIOWrapper))
-        """Whether any use shows, in it or in `inner`. A text file that is being iterated hides its position."""
+        shows_use = self._position is not None or (bool(self.inner) and not issubclass(kind, TextIOWrapper))
+        self.hides_use = self.is_input and not shows_use
+        """Whether reading may show neither in it nor in `inner`, as in a text file that is being iterated."""
 
     @property
     def has_moved(self) -> bool:

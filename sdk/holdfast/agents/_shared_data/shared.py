@@ -24,6 +24,7 @@ from weakref import WeakValueDictionary
 
 from holdfast._values.classes.handles import is_python_class
 from holdfast.adapters import watch_streams
+from holdfast.agents._recording.values import warn_once
 from holdfast.agents._shared_data.activity import Threads, follow
 from holdfast.agents._shared_data.changes import Changes, apply_changes
 from holdfast.agents._shared_data.data import is_data, is_object, is_shared_client, parts_among
@@ -149,10 +150,11 @@ class Shared:
             self._unapplied.add(loan)
         return changes
 
-    def discard(self, draft: Draft, is_cancelled: bool) -> None:
+    def discard(self, draft: Draft, loan: Loan, is_cancelled: bool) -> None:
         if draft in self._running:
             self._is_spoiled |= is_cancelled
-            self.note(draft).discard(draft)
+            if self.note(draft).discard(draft):
+                loan.warn_of_kept_change()
             self._end(draft)
 
     def _end(self, draft: Draft) -> None:
@@ -189,6 +191,12 @@ class Loan:
             watch_streams(self._name, self._shared.value)
         return _Drafting(self._shared, self)
 
+    def warn_of_kept_change(self) -> None:
+        warn_once(
+            f"{self._step} has not finished, but a change to `{self._name}` stays that it or a parallel step has made: "
+            "write tools that change it as `async def`, or let them change it last"
+        )
+
     def apply(self, changes: Changes) -> None:
         """Apply the step's record to the handler's object. Raises TerminalError."""
         apply_changes(self._shared.value, changes, self._name, self._step)
@@ -206,7 +214,7 @@ class _Drafting:
         return self._draft
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
-        self._shared.discard(self._draft, isinstance(error, asyncio.CancelledError))
+        self._shared.discard(self._draft, self._loan, isinstance(error, asyncio.CancelledError))
 
 
 class Draft:

@@ -96,6 +96,7 @@ class WorkingCopy:
         self._copy(roots)
         self.value: Any = self._copier.twin_of(original)
         self._pending: list[_Edit] = []
+        self._recorded_for: set[object] = set()  # the writers that may have made an edit which another has recorded
         self._committed: dict[int, tuple[Any, Any]] = {}  # each part that steps have changed, and its content
         self._added = Snapshot()  # the parts that steps have put in
         self._adding_edits: dict[int, _Edit] = {}  # by the id of such a part
@@ -153,6 +154,7 @@ class WorkingCopy:
     def commit(self, writer: object) -> Changes:
         """Return the record of a writer's edits. Raises InvalidValue if a value can't be recorded."""
         own = [edit for edit in self._pending if writer in edit.writers]
+        self._recorded_for = self._recorded_for.union(*(edit.writers for edit in own)) - {writer}
         if not own:
             return []
         values = [edit.change[2] for edit in own]
@@ -189,8 +191,10 @@ class WorkingCopy:
         self._pending = [edit for edit in self._pending if edit.writers and not edit.is_committed]
         return [secrets.token_hex(8), *changes] if changes else []
 
-    def discard(self, writer: object) -> None:
-        """Undo the edits that only this writer can have made."""
+    def discard(self, writer: object) -> bool:
+        """Undo the edits that only this writer can have made. Return whether one that it may have made stays."""
+        stays = writer in self._recorded_for or any(edit.writers > {writer} for edit in self._pending)
+        self._recorded_for.discard(writer)
         for edit in self._pending:
             edit.writers.discard(writer)
         undone = {id(edit.part) for edit in self._pending if not edit.writers}
@@ -202,6 +206,7 @@ class WorkingCopy:
                 if edit.part is part:
                     self._perform(content, edit)
             self._fill(part, content)
+        return stays
 
     def _copy(self, roots: list[Any]) -> None:
         for originals, twins in self._copier.copy_parts(roots):

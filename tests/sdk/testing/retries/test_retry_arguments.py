@@ -142,7 +142,7 @@ def test_a_doubt_holds_a_retry_once_and_for_a_minute(house: Warehouse, caplog: p
 
     house.failures = 2
     assert [second for second, _ in house.run(body, seconds=100)] == [0, 61, 62]
-    assert caplog.text.count("its argument 'amounts' may have changed") == 1
+    assert caplog.text.count("'amounts' may have changed") == 1
 
 
 def test_a_default_is_not_used_again_because_of_a_given_up_step(house: Warehouse) -> None:

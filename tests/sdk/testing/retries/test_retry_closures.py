@@ -1,27 +1,40 @@
 """What the retry of a step gets from its closure and its defaults, beside other steps. They run on virtual time."""
 
+import array
 import asyncio
 import csv
 import hashlib
 import io
+import logging
+import random
+import re
+import sqlite3
+import struct
 import tempfile
 import zipfile
+import zlib
+from collections import deque
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass, field
 from functools import cached_property, partial
+from importlib import import_module
 from pathlib import Path
-from threading import Event
+from threading import Event, Lock
 from types import SimpleNamespace
 from typing import Any
 
 import pydantic
 import pytest
+from google.protobuf.duration_pb2 import Duration
+from google.protobuf.struct_pb2 import Struct
 
 from holdfast import Cancelled, Context, RetryPolicy, Service, saga, step_attempt
 from holdfast.testing import Engine
 from tests.sdk.testing.retries.warehouse import Warehouse
 
-REGISTRY = {"calls": {"count": 0}}
+REGISTRY: dict[str, Any] = {"calls": {"count": 0}, "packer": zlib.compressobj()}
 Reader = Callable[[], object]
 
 
@@ -60,6 +73,18 @@ class Pages:
         return self.number
 
 
+class Signal:
+    """It looks like an array, and must not be pickled."""
+
+    def __init__(self) -> None:
+        self.samples = [1, 2]
+
+    def __array__(self) -> None: ...
+
+    def __getstate__(self) -> None:
+        pytest.fail("the application's code was run")
+
+
 def using(value: Any, use: Callable[[Any], object]) -> Reader:
     return lambda: use(value)
 
@@ -95,6 +120,31 @@ def table() -> Any:
 def scale(sales: Any) -> int:
     sales["cents"] //= 10
     return int(sales["cents"][0])
+
+
+def frame(rows: int = 1) -> Any:
+    polars = import_module("polars")
+    return polars.select(cents=polars.int_range(rows))
+
+
+def lengthen(duration: Duration) -> int:
+    duration.seconds += 1
+    return duration.seconds
+
+
+def constants() -> list[object]:
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+    with closing(sqlite3.connect(":memory:")) as database:
+        database.row_factory = sqlite3.Row
+        row = database.execute("select 1").fetchone()
+    return [re.match("a", "a"), struct.Struct("i"), {"a": 1}.keys(), row, Ed25519PrivateKey.generate(), ValueError("a")]
+
+
+def query() -> object:
+    import sqlalchemy as sa
+
+    return sa.select(sa.Table("sales", sa.MetaData(), sa.Column("cents", sa.Integer)))
 
 
 def archive() -> zipfile.ZipFile:
@@ -135,6 +185,15 @@ CHANGING: dict[str, Callable[[], Reader]] = {
     "written file": lambda: using(io.StringIO(), lambda file: file.write("1") and file.getvalue()),
     "hash": lambda: using(hashlib.sha256(), lambda digest: digest.update(b"1") or digest.hexdigest()),
     "table": lambda: using(table(), scale),
+    "protobuf": lambda: using(Duration(), lengthen),
+    "Polars": lambda: using(frame(), lambda sales: sales.extend(sales.clone()).height),
+    "random": lambda: random.Random(1).random,
+    "numpy's generator": lambda: using(import_module("numpy").random.default_rng(1), lambda draw: draw.random()),
+    "numpy's array": lambda: using(import_module("numpy").ones(2), lambda cents: cents.__imul__(2).sum()),
+    "array": lambda: array.array("i", [1, 2]).pop,
+    "bytearray": lambda: bytearray(b"12").pop,
+    "deque": lambda: deque([1, 2]).popleft,
+    "own array": lambda: using(Signal(), lambda signal: signal.samples.pop()),
     "5,000 rows": lambda: using([{"id": n} for n in range(5_000)], list.pop),
 }
 
@@ -145,6 +204,11 @@ READING: dict[str, Callable[[], Reader]] = {
     "URL": lambda: using(Hook.model_validate({"url": "http://localhost/"}), lambda hook: hook.url.host),
     "5,000 rows": lambda: using([{"id": n} for n in range(5_000)], len),
     "table": lambda: using(table(), lambda sales: int(sales["cents"].sum())),
+    "state in C": lambda: using([Duration(seconds=1), frame(), random.Random(1), hashlib.sha3_256(), Signal()], len),
+    "immutable values in C": lambda: using(constants(), len),
+    "query": lambda: using(query(), id),
+    "handles": lambda: using([Lock(), ThreadPoolExecutor(), logging.getLogger("a"), asyncio.Queue[int]()], len),
+    "registered compressor": lambda: using(REGISTRY["packer"], bool),
     "unread file": lambda: using(io.BytesIO(b"1900"), lambda file: file.getvalue()),
     "unused iterators": lambda: using([iter([1]), (n for n in "a"), map(str, [1])], len),
     "archive": lambda: using(archive(), lambda opened: opened.read("a")),
@@ -178,11 +242,12 @@ def test_a_retry_waits_for_a_replay_if_its_step_has_changed_a_bound_value(house,
 
 
 @pytest.mark.parametrize("kind", READING)
-def test_a_reader_is_retried_beside_a_step_that_waits_for_it(house, kind) -> None:
+def test_a_reader_is_retried_beside_a_step_that_waits_for_it(house, caplog, kind) -> None:
     async def body(ctx: Context) -> None:
         await asyncio.gather(ctx.run(failing_once(house, READING[kind]())), ctx.run(house.is_loaded.wait))
 
     assert ([second for second, _ in house.run(body)], house.starts) == ([0, 1], 1)
+    assert "may have changed" not in caplog.text
 
 
 @pytest.mark.parametrize("kind", ["file", "pop", "nonlocal"])
@@ -195,6 +260,35 @@ def test_a_change_stays_the_steps_own_while_the_handler_runs(house, kind) -> Non
 
     (_, first), retry = house.run(body, seconds=100)
     assert retry == (70, first)
+
+
+def test_a_value_that_hides_its_state_is_in_doubt(house) -> None:
+    async def body(ctx: Context) -> None:
+        pack = using(zlib.compressobj(), lambda packer: packer.compress(b"1900") + packer.flush(zlib.Z_SYNC_FLUSH))
+        await asyncio.gather(ctx.run(failing_once(house, pack)), ctx.run(asyncio.sleep, 20))
+
+    (_, first), retry = house.run(body)
+    assert retry == (20, first)
+
+
+@pytest.mark.parametrize(("adder", "entries"), [("failed step", ["sent", "sent"]), ("neighbour", ["sent"])])
+def test_an_addition_to_a_shared_list_stays_with_a_warning(house, caplog, adder, entries) -> None:
+    """Both programs have the same list at the retry. A replay would mend the first, and lose the other's entry."""
+
+    async def body(ctx: Context) -> None:
+        log: list[str] = []
+
+        async def neighbour() -> None:
+            if adder == "neighbour":
+                log.append("sent")
+            await asyncio.sleep(20)
+
+        send = failing_once(house, lambda: adder == "failed step" and log.append("sent"))
+        await asyncio.gather(ctx.run(send), ctx.run(neighbour))
+        house.note(log)
+
+    assert house.run(body)[-1][1] == entries
+    assert "'log' may have changed" in caplog.text
 
 
 def test_a_function_inside_an_argument_is_read_too(house) -> None:
@@ -296,18 +390,21 @@ def test_the_closure_of_a_step_that_began_alone_is_protected_during_a_cleanup(ho
     assert [content for _, content in house.run(body, cancel_at=2)] == [b"1900"] * 2
 
 
-@pytest.mark.parametrize("kind", ["huge", "registered", "memo"])
+@pytest.mark.parametrize("kind", ["huge", "huge frame", "compressor", "protobuf's map", "registered", "memo"])
 def test_a_doubt_does_not_block_a_retry_for_ever(house, caplog, kind) -> None:
     async def body(ctx: Context) -> None:
         read = {
             "huge": lambda: using([0] * 600_000, len),
+            "huge frame": lambda: using(frame(5_000_000), len),
+            "compressor": lambda: using(zlib.compressobj(), bool),
+            "protobuf's map": lambda: using(Struct().fields, len),
             "registered": lambda: using(REGISTRY["calls"], lambda calls: calls.update(count=calls["count"] + 1)),
             "memo": lambda: using({}, lambda memo: memo.setdefault("rate", 1)),
         }[kind]()
         await asyncio.gather(ctx.run(failing_once(house, read)), ctx.run(house.is_loaded.wait))
 
     assert [second for second, _ in house.run(body, seconds=100)] == [0, 61]
-    assert "its argument 'value' may have changed" in caplog.text
+    assert "'value' may have changed" in caplog.text
 
 
 async def test_a_def_handler_uploads_the_whole_file_again() -> None:

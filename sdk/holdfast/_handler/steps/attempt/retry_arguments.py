@@ -10,6 +10,7 @@
     may have changed such a value, or began without being read   likewise, for a limited time        a replay
     has changed neither                                          in place                            a replay
     is an agent's, and has used up a file or an iterator         waits for them, then a replay       a replay
+    is an agent's tool, and has changed its closure              see `tool_closures`
 
 A replay must wait for the other steps, which may in turn wait for this one. So unchanged data does without it.
 `watched` says what counts as a change in a closure or a default, which other code may have made.
@@ -45,10 +46,12 @@ from holdfast._handler.sameness.lasting import LastingValues
 from holdfast._handler.sameness.mutable_data import SCALARS, holds_mutable_data
 from holdfast._handler.sameness.snapshot import Snapshot
 from holdfast._handler.sameness.streams import Stream
+from holdfast._handler.steps.attempt.tool_closures import ToolClosures
 from holdfast._handler.steps.model.step import Step
 from holdfast._handler.steps.model.watched import (
     CHANGED,
     DOUBTFUL,
+    KEPT,
     UNCHANGED,
     BoundValue,
     HandlerTurns,
@@ -79,6 +82,10 @@ class RetryArguments:
     @cached_property
     def _uses(self) -> WeakValueDictionary[int, Use]:
         return WeakValueDictionary()
+
+    @cached_property
+    def tools(self) -> ToolClosures:
+        return ToolClosures(self._lasting)
 
     # ---------------------------------------------------------------- before a step's first execution
 
@@ -153,7 +160,7 @@ class RetryArguments:
 
     def may_need_replay(self, step: Step) -> bool:
         if is_retried_in_place(step.function):
-            return bool(self._used_up_by_agent(step))
+            return self._verdict_on_agent(step)[0] > KEPT
         arguments = (*step.args, *step.kwargs.values())
         return holds_mutable_data(step.function, arguments, self._app, self._lasting.around_handler)
 
@@ -170,7 +177,7 @@ class RetryArguments:
     def verdict(self, step: Step) -> tuple[Verdict, str]:
         """Return whether the step's data has changed, with the name of the argument or variable that decides this."""
         if is_retried_in_place(step.function):
-            return (CHANGED, name) if (name := self._used_up_by_agent(step)) else (UNCHANGED, "")
+            return self._verdict_on_agent(step)
         if step.policy.at_most_once:  # It is retried only if its function was not called.
             return UNCHANGED, ""
         if step.watched is None:
@@ -188,6 +195,8 @@ class RetryArguments:
         for part, verdict in bound.verdicts():
             if verdict > worst and id(part) not in self._lasting.known:
                 worst = DOUBTFUL if verdict is CHANGED and self._lasting.may_hold(part) else verdict
+        if worst < DOUBTFUL and not all(map(self._lasting.may_hold, bound.contents.unknown())):
+            return DOUBTFUL
         return worst
 
     def _unread_data(self, step: Step) -> str:
@@ -200,13 +209,12 @@ class RetryArguments:
                 return name
         return ""
 
-    def _used_up_by_agent(self, step: Step) -> str:
-        """Return the name of what holds a file or an iterator that an agent's step has used up, or else ""."""
+    def _verdict_on_agent(self, step: Step) -> tuple[Verdict, str]:
         notes = step.notes
         for name, streams in (notes.streams or {}).items() if notes is not None else ():
             if any(each.is_used_up and not self._lasting.includes(each.value) for each in streams):
-                return name
-        return ""
+                return CHANGED, name
+        return self.tools.verdict(step), "closure"
 
 
 def _functions_in(arguments: Iterable[Argument]) -> list[object]:

@@ -7,12 +7,12 @@ failed step must have made::
     change                               only this step holds the part    a parallel step holds it too
     a file or an iterator was used up    CHANGED                          CHANGED
     OVERWRITTEN                          CHANGED                          DOUBTFUL
-    APPENDED, or a file was written      CHANGED                          UNCHANGED
-    FILLED                               DOUBTFUL                         UNCHANGED
+    APPENDED, or a file was written      CHANGED                          KEPT
+    FILLED                               DOUBTFUL                         KEPT
 
 A replay repeats the handler's own changes, so those don't count: `HandlerTurns` compares the values whenever the
 handler runs. A change that may be the handler's, or is below a private attribute, is at most DOUBTFUL. So is a value
-that is too large to read, and an iterator that hides its position.
+that is too large to read or hides its state, and an iterator that hides its position.
 """
 
 from __future__ import annotations
@@ -34,12 +34,14 @@ _MEMBERS_PER_VALUE = 32
 
 class Verdict(IntEnum):
     UNCHANGED = auto()
+    KEPT = auto()
+    """A replay may lose what other steps have collected. So the retry runs at once, with a warning."""
     DOUBTFUL = auto()
     """The retry waits for a replay, but only for a limited time."""
     CHANGED = auto()
 
 
-UNCHANGED, DOUBTFUL, CHANGED = Verdict
+UNCHANGED, KEPT, DOUBTFUL, CHANGED = Verdict
 
 
 @dataclass(eq=False)
@@ -74,7 +76,7 @@ class BoundValue:
                 yield stream.value, CHANGED
             elif stream.has_moved:
                 yield stream.value, self._verdict(stream.value, Change.APPENDED, is_certain=not self.has_had_turn)
-            elif stream.is_input and not stream.is_comparable:
+            elif stream.hides_use:
                 yield stream.value, DOUBTFUL
         self.contents.compare(with_opaque=True)
         for part in self.contents.parts:
@@ -82,12 +84,10 @@ class BoundValue:
                 may_be_handlers = self.has_had_turn if part.is_opaque else self.has_missed_turn
                 is_certain = not (may_be_handlers or part.is_private)
                 yield part.value, self._verdict(part.value, part.change, is_certain=is_certain)
-        if not self.contents.is_complete:
-            yield self.value, DOUBTFUL
 
     def _verdict(self, part: object, change: Change, *, is_certain: bool) -> Verdict:
         if self.is_shared or self.uses.get(id(part), self.uses[id(self.value)]).is_shared:
-            return DOUBTFUL if change is Change.OVERWRITTEN else UNCHANGED
+            return DOUBTFUL if change is Change.OVERWRITTEN else KEPT
         return CHANGED if is_certain and change is not Change.FILLED else DOUBTFUL
 
 
